@@ -19,11 +19,11 @@ from bench.limit import LIMIT_FIGURES
 from bench.machine import python_warning
 from bench.operators import OPERATOR_FIGURES
 from bench.report import Paired, document, figure_table, paired_table
-from bench.scenarios import FIGURES, SCENARIOS, Figure, Sample, Scenario, Terms, measure
+from bench.scenarios import FIGURES, SCENARIOS, Figure, LoginOptions, Sample, Scenario, measure
 from bench.subjects import Subject, checked_out, tgtd_server, this_server
 from bench.uncached import UNCACHED_FIGURES
 from bench.web_page import WEB_FIGURES
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
 
 ALL_FIGURES = (
     UNCACHED_FIGURES
@@ -74,7 +74,7 @@ def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def pair(scenario: Scenario, subjects: tuple[Subject, Subject], terms: Terms) -> Paired:
+def pair(scenario: Scenario, subjects: tuple[Subject, Subject], terms: LoginOptions) -> Paired:
     """Run the load with both servers, in turn."""
     load = scenario.load(terms.duration_s, terms.client_pin)
     rounds: list[tuple[Sample, Sample]] = []
@@ -88,7 +88,7 @@ def pair(scenario: Scenario, subjects: tuple[Subject, Subject], terms: Terms) ->
     return result
 
 
-def figures_of(subjects: Sequence[Subject], name: str, terms: Terms) -> Iterator[Figure]:
+def figures_of(subjects: Sequence[Subject], name: str, terms: LoginOptions) -> Iterator[Figure]:
     for subject in subjects:
         for figure in ALL_FIGURES[name](subject, terms):
             say(f"{name} of {subject.name}: {figure.value}")
@@ -120,7 +120,7 @@ def main() -> None:
     ends_s = time.monotonic() + 60 * options.minutes
     if warning := python_warning():
         say(f"warning: {warning}")
-    terms = Terms(options.rounds, options.seconds, options.client_cpus)
+    terms = LoginOptions(options.rounds, options.seconds, options.client_cpus)
     with ExitStack() as stack:
         temporary = tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory)
         home = Path(stack.enter_context(temporary))

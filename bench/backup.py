@@ -13,14 +13,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.generator import Connection
-from bench.scenarios import Figure, Terms
+from bench.scenarios import Figure, LoginOptions
 from bench.subjects import Subject, filled_image
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import test_unit_ready, write_16
-from tests.support.images import GIB, KIB
-from tests.support.process import Child
-from tests.support.server import Server, Setup, serving
-from tests.support.small_file_system import small_file_system
+from tests.support.servers.server import Server, Setup, serving
+from tests.support.storage.images import GIB, KIB
+from tests.support.system.process import Child
+from tests.support.system.small_file_system import small_file_system
 
 DISK_BYTES = 10 * GIB
 CHANGED_BYTES = DISK_BYTES // 100  # between two backups, in blocks of 4 KiB
@@ -68,7 +68,7 @@ class _Backup:
         return f"{time.monotonic() - self._began_s:.0f} s, {written[1]}"
 
 
-def backup(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def backup(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Back up a server of its own, with one raw disk."""
     with TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
@@ -93,4 +93,4 @@ def backup(subject: Subject, terms: Terms) -> Iterator[Figure]:
         yield Figure(f"4 KiB write, 1 in flight, {name}", value)
 
 
-BACKUP_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {"backup": backup}
+BACKUP_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"backup": backup}

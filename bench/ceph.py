@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bench.clients import Client, Load, perf_random, perf_sequential, qemu_write
-from bench.scenarios import Figure, Sample, Terms, measure
+from bench.scenarios import Figure, LoginOptions, Sample, measure
 from bench.subjects import Subject
-from tests.support.ceph import CephCluster, running_ceph
-from tests.support.images import KIB, MIB
-from tests.support.server import Setup, serving
+from tests.support.ceph.cluster import CephCluster, running_ceph
+from tests.support.servers.server import Setup, serving
+from tests.support.storage.images import KIB, MIB
 
 IMAGE = "bench"
 IMAGE_BYTES = 512 * MIB
@@ -37,7 +37,7 @@ def _rbd_bench(cluster: CephCluster, verb: str, load: Load, count: int, pattern:
     return Sample(operations_per_s, cpu_s * 1e6 / count, 0)
 
 
-def beside_rbd(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def beside_rbd(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure throughput and the processor time of each request, relative to `rbd bench`."""
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
@@ -77,4 +77,6 @@ def _figure(title: str, pairs: list[tuple[Sample, Sample]]) -> Figure:
     )
 
 
-CEPH_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {"beside-rbd": beside_rbd}
+CEPH_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
+    "beside-rbd": beside_rbd
+}

@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.scenarios import Figure, Terms
+from bench.scenarios import Figure, LoginOptions
 from bench.subjects import Subject
 from pyiscsi_target.admin.control import ask
-from tests.support.images import MIB
-from tests.support.process import Child, child
-from tests.support.server import serve_command, toml_document
+from tests.support.servers.server import serve_command, toml_document
+from tests.support.storage.images import MIB
+from tests.support.system.process import Child, child
 
 SIZES = (250, 2500)
 LUNS = 250  # of each target
@@ -96,7 +96,7 @@ def _cost(subject: Subject, home: Path, disks: int) -> Cost:
     return Cost(check_s, start_s, reload_s, status_s, idle_s, memory_bytes)
 
 
-def disks(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def disks(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Check, start, reload and ask servers with few and with many disks."""
     few, many = SIZES
     with tempfile.TemporaryDirectory(dir=subject.home) as home:
@@ -125,4 +125,4 @@ _ROWS: tuple[tuple[str, str, Callable[[Cost], float]], ...] = (
     ("memory of the server", "MiB", lambda cost: cost.memory_bytes / MIB),
 )
 
-DISK_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {"disks": disks}
+DISK_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"disks": disks}

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.scenarios import Figure, Terms
+from bench.scenarios import Figure, LoginOptions
 from bench.subjects import Subject
 from tests.kernel.guest import LINUX, Guest, accelerator, booted
 from tests.kernel.image import image
 from tests.kernel.open_iscsi import disk, log_in, log_out
-from tests.support.server import ROOT
-from tests.support.tgtd import tgtd
+from tests.support.servers.server import ROOT
+from tests.support.servers.tgtd import tgtd
 
 JOBS = (ROOT / "examples" / "disk.fio").read_text("utf-8")
 LOADS = {
@@ -49,7 +49,7 @@ def figure(title: str, rounds: Sequence[tuple[float, float]]) -> Figure:
     return Figure(f"{title}, to tgtd", f"{ratio:.2f}x ({ours:.0f} to {theirs:.0f} a second)")
 
 
-def fio_in_a_guest(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def fio_in_a_guest(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Read from the subject and from tgtd through the kernel of one guest."""
     where = WHERE[accelerator(image().kernel)]
     with (

@@ -18,11 +18,11 @@ from bench.clients import (
     qemu_read,
     qemu_write,
 )
-from bench.scenarios import Figure, Terms, measure
+from bench.scenarios import Figure, LoginOptions, measure
 from bench.subjects import Subject, filled_image
-from tests.support.images import GIB, KIB, MIB
-from tests.support.process import child, run_tool, tool
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
+from tests.support.storage.images import GIB, KIB, MIB
+from tests.support.system.process import child, run_tool, tool
 
 NEW_BYTES = GIB  # the size of a disk whose blocks are written for the first time
 MIN_FIXED, MIN_GROWING, MIN_FIRST_WRITES = 0.97, 0.9, 0.5
@@ -71,7 +71,7 @@ def serving_images(subject: Subject, home: Path, images: Sequence[Path]) -> Iter
         yield Subject(subject.name, server, 0, tuple(images), source=subject.source)
 
 
-def image_formats(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def image_formats(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure reads and writes of allocated blocks, relative to the raw disk."""
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
@@ -110,7 +110,7 @@ def _figure(title: str, ratio: float, goal: float | None) -> Figure:
     return Figure(title, f"{ratio:.2f}x", least, None if goal is None else ratio >= goal)
 
 
-def first_writes(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def first_writes(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure 1 MiB writes to a whole new disk, where each block must be allocated."""
     new = (
         Format("VHDX, blocks of 32 MiB", "new.vhdx", ("--block-size", "32MiB"), MIN_FIRST_WRITES),
@@ -136,7 +136,7 @@ def _first_write_s(subject: Subject, name: str, options: Sequence[str]) -> float
             return qemu_count(served.url(), load, NEW_BYTES // MIB, "-w", "--pattern=165")
 
 
-def beside_qemu(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def beside_qemu(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """For comparison, measure the same image and client with qemu-nbd."""
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
@@ -168,7 +168,7 @@ def _wait_for(socket: Path) -> None:
         time.sleep(0.01)
 
 
-FORMAT_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {
+FORMAT_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
     "image-formats": image_formats,
     "first-writes": first_writes,
     "beside-qemu": beside_qemu,

@@ -27,8 +27,8 @@ from pyiscsi_target.iscsi.constants import (
 from pyiscsi_target.iscsi.digest import DIGEST_LENGTH, digest
 from pyiscsi_target.iscsi.pdu import DataIn, LoginRequest, Pdu, ScsiCommand, decode, stage_flags
 from pyiscsi_target.iscsi.text import decode_pairs, encode_pairs
-from tests.support.pdus import frame
-from tests.support.peer import INITIATOR, ISID, PREFERRED_KEYS
+from tests.support.protocol.pdus import frame
+from tests.support.protocol.peer import INITIATOR, ISID, PREFERRED_KEYS
 
 RUNNING = "running"  # printed before the load begins
 SPAN_BYTES = 1 << 28  # how much of the disk is touched

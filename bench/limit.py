@@ -7,10 +7,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.clients import perf_random
-from bench.scenarios import Figure, Terms, measure
+from bench.scenarios import Figure, LoginOptions, measure
 from bench.subjects import Subject
-from tests.support.images import KIB
-from tests.support.process import child, run_tool
+from tests.support.storage.images import KIB
+from tests.support.system.process import child, run_tool
 
 DEPTHS = (32, 4, 1)
 
@@ -28,7 +28,7 @@ def _null_reader(subject: Subject) -> Iterator[str]:
             yield subject.url().replace(f":{port}/", f":{own_port}/")
 
 
-def near_the_limit(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def near_the_limit(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Read from the subject and from the null reader, in turn."""
     with _null_reader(subject) as url:
         for depth in DEPTHS:

@@ -10,7 +10,7 @@ import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
 
 
 def _first_match(path: str, pattern: str) -> str:

@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from bench.scenarios import Figure, Terms
+from bench.scenarios import Figure, LoginOptions
 from bench.subjects import Subject
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Portal, Session
-from tests.support.images import MIB
-from tests.support.process import child
-from tests.support.server import Server, portals_of, serve_command, toml_document
+from tests.support.servers.server import Server, portals_of, serve_command, toml_document
+from tests.support.storage.images import MIB
+from tests.support.system.process import child
 
 TARGETS, LUNS = 50, 5
 MAX_READ_S, MAX_STATUS_S = 0.05, 0.1
@@ -74,7 +74,7 @@ async def _measure(server: Server, config: Path, rounds: int) -> tuple[float, fl
     return during_reload_s, during_status_s, status_s
 
 
-def operators(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def operators(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Reload half of the targets away and back, and ask for the status, while a host reads."""
     with tempfile.TemporaryDirectory(dir=subject.home) as home:
         config = Path(home) / "config.toml"
@@ -98,6 +98,6 @@ def operators(subject: Subject, terms: Terms) -> Iterator[Figure]:
         )
 
 
-OPERATOR_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {
+OPERATOR_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
     "operators": operators,
 }

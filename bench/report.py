@@ -7,7 +7,7 @@ from pathlib import Path
 
 from bench.machine import machine, processor
 from bench.scenarios import Figure, Sample, Scenario
-from tests.support.images import GIB, MIB
+from tests.support.storage.images import GIB, MIB
 
 MARK = {True: "yes", False: "**no**", None: ""}
 

@@ -25,10 +25,10 @@ from bench.clients import (
 from bench.generator import RUNNING
 from bench.subjects import UNCACHED, Subject
 from pyiscsi_target.client import Initiator, Portal, Session
-from tests.support.images import KIB, MIB
-from tests.support.meter import Meter, resident_bytes
-from tests.support.process import child
-from tests.support.server import TARGET
+from tests.support.servers.server import TARGET
+from tests.support.storage.images import KIB, MIB
+from tests.support.system.meter import Meter, resident_bytes
+from tests.support.system.process import child
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ class Figure:
 
 
 @dataclass(frozen=True)
-class Terms:
+class LoginOptions:
     """How long and how often to measure."""
 
     rounds: int
@@ -129,7 +129,7 @@ class Terms:
 MAX_DIGEST_RATIO = 1.4
 
 
-def digests(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def digests(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Compare the server's CPU time per command with and without digests."""
     for verb, options in (("read", ()), ("write", ("--write",))):
         load = terms.load(64 * KIB, 8)
@@ -164,7 +164,7 @@ def _together(subject: Subject, load: Load) -> float:
         return sum(moved.operations_per_s for moved in runs)
 
 
-def two_sessions(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def two_sessions(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Two sessions on two LUNs together must be at least as fast as one alone.
 
     With 32 commands in flight, one session already keeps two processors busy, one with the server
@@ -224,7 +224,7 @@ async def _idle(subject: Subject, duration_s: float) -> Idle:
     )
 
 
-def idle_sessions(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def idle_sessions(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure the resident memory of idle sessions, after their login and after a read, and CPU.
 
     The server has just started, so its heap has no free memory from earlier loads.
@@ -264,7 +264,7 @@ async def _cost_of_reads(subject: Subject, duration_s: float) -> float:
     return meter.cost.cpu_s * 1e6 / count
 
 
-def slow_initiator(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def slow_initiator(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure the CPU time of an initiator that is no use polling for."""
     cpu_us = asyncio.run(_cost_of_reads(subject, terms.rounds * terms.duration_s))
     yield Figure(f"CPU of a 4 KiB read, {RATE_PER_S} a second", f"{cpu_us:.0f} us")
@@ -285,7 +285,7 @@ def _beside_slow(subject: Subject, load: Load, slow_url: str) -> float:
     return moved.operations_per_s
 
 
-def slow_neighbour(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def slow_neighbour(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure a LUN while every read of another LUN takes 50 ms."""
     if subject.slow_lun is None:
         return
@@ -304,7 +304,7 @@ def slow_neighbour(subject: Subject, terms: Terms) -> Iterator[Figure]:
     )
 
 
-FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {
+FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
     "digests": digests,
     "two-sessions": two_sessions,
     "idle-sessions": idle_sessions,

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.support.images import GIB, MIB
-from tests.support.process import run_tool
-from tests.support.server import ROOT, Server, Setup, serving
-from tests.support.tgtd import tgtd
+from tests.support.servers.server import ROOT, Server, Setup, serving
+from tests.support.servers.tgtd import tgtd
+from tests.support.storage.images import GIB, MIB
+from tests.support.system.process import run_tool
 
 IMAGE_BYTES = GIB
 DISKS = 2

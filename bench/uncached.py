@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bench.clients import qemu_write
-from bench.scenarios import Figure, Terms, measure
+from bench.scenarios import Figure, LoginOptions, measure
 from bench.subjects import UNCACHED, UNCACHED_BYTES, Subject, filled_image
-from tests.support.images import KIB
+from tests.support.storage.images import KIB
 
 DEPTH = 32
 MIN_RATIO = 4.0
@@ -27,7 +27,7 @@ def _synced_writes_per_s(image: Path, duration_s: float) -> float:
     return count / took_s
 
 
-def shared_syncs(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def shared_syncs(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Writes that are in flight together must share their syncs."""
     image = filled_image(subject.home / "synced.img", UNCACHED_BYTES)
     load = terms.load(4 * KIB, DEPTH)
@@ -47,6 +47,6 @@ def shared_syncs(subject: Subject, terms: Terms) -> Iterator[Figure]:
     )
 
 
-UNCACHED_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {
+UNCACHED_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
     "shared-syncs": shared_syncs
 }

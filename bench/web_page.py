@@ -11,13 +11,13 @@ from tempfile import TemporaryDirectory
 from urllib.request import urlopen
 
 from bench.generator import RUNNING, Connection
-from bench.scenarios import Figure, Terms
+from bench.scenarios import Figure, LoginOptions
 from bench.subjects import Subject
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import read_16, test_unit_ready
-from tests.support.images import KIB, MIB
-from tests.support.process import Child, child
-from tests.support.server import Server, Setup, serving
+from tests.support.servers.server import Server, Setup, serving
+from tests.support.storage.images import KIB, MIB
+from tests.support.system.process import Child, child
 
 LONGER_STOP_MAX_S = 0.2
 SETUP = Setup({"disk": {"path": "ram:", "size": MIB}}, server={"web": "127.0.0.1:0"})
@@ -52,7 +52,7 @@ def _p99_s(server: Server, duration_s: float) -> float:
     return statistics.quantiles(took_s, n=100)[-1]
 
 
-def _reads(serve: _Serving, terms: Terms) -> Iterator[tuple[float, float]]:
+def _reads(serve: _Serving, terms: LoginOptions) -> Iterator[tuple[float, float]]:
     """The percentile without and with browsers, in turn."""
     with serve() as server:
         address = _page(server)
@@ -74,7 +74,7 @@ def _stop_s(serve: _Serving, *, browsers: bool) -> float:
             return time.monotonic() - began_s
 
 
-def web_page(subject: Subject, terms: Terms) -> Iterator[Figure]:
+def web_page(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     """Measure a server of its own, with one disk in memory."""
     with TemporaryDirectory(dir=subject.home) as home:
         serve = partial(serving, SETUP, Path(home), source=subject.source)
@@ -100,4 +100,4 @@ def web_page(subject: Subject, terms: Terms) -> Iterator[Figure]:
     )
 
 
-WEB_FIGURES: dict[str, Callable[[Subject, Terms], Iterator[Figure]]] = {"web-page": web_page}
+WEB_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"web-page": web_page}

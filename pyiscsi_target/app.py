@@ -14,14 +14,14 @@ from socket import gethostname
 from typing import Any
 
 from . import __version__
-from .admin.connecting import answer_connect
+from .admin.connect_commands import answer_connect
 from .admin.control import ControlError, ControlServer, Handler, Json, one_at_a_time
-from .admin.faults import ActiveFaults
+from .admin.handlers.disks import operator_requests, report_of
+from .admin.handlers.faults import ActiveFaults
+from .admin.handlers.reload import answer_reload
 from .admin.metrics import Sources, answer_metrics, sample_loop_lag
 from .admin.overview import Overview, overview_of
-from .admin.reload import answer_reload
-from .admin.report import ReservationReport
-from .admin.requests import operator_requests, report_of
+from .admin.schema import ReservationReport
 from .admin.status.last_backups import LastBackups
 from .admin.status.lost_writes import LostWrites
 from .admin.status.recent_events import RecentEvents
@@ -31,25 +31,25 @@ from .config.iscsi_names import normalise
 from .config.load import ConfigError, load_config
 from .config.model import Config
 from .disks.file_checks import has_no_images
-from .disks.placed_state import PlacedState, cluster_of
 from .disks.served import ServedDisks
+from .disks.state_router import StateRouter, cluster_of
 from .disks.watch import DiskWatch
 from .log import log_event
+from .pair.controller import CannotMove, FailoverController
 from .pair.gateway import Gateway
-from .pair.member import CannotMove, Member
 from .pair.rules import QUESTION_S
 from .server.connection import Connection
 from .server.connections import Connections
-from .server.copies import warn_of_copy
-from .server.port_numbers import portal_tags
+from .server.identity.clone_detection import warn_of_copy
+from .server.identity.port_numbers import portal_tags
 from .server.portal import PortalError, Portals
-from .server.reload.late import LateTargets, serve_most
-from .server.reload.reloader import Numbers, Reloader
-from .server.service import Service
+from .server.reload.deferred_targets import LateTargets, serve_most
+from .server.reload.reloader import PortAndLunIds, Reloader
+from .server.running_config import RunningConfig
 from .state.owned_object import OwnedByOther, Owner, Server
 from .state.pools import OwnedObjects
 from .state.store import DamagedState, StateError, StateStore, require_state_dir
-from .storage.file.workers import run_alone
+from .util.threads import run_in_thread
 
 LOGOUT_GRACE_S = 1.0  # for initiators to read that the server closes their connection
 LEAVE_TIMEOUT_S = 5.0  # for a Ceph cluster that may not answer
@@ -94,10 +94,10 @@ class Application:
         self._hurry = asyncio.Event()  # set by a second signal: do not wait for initiators
         self._disks = ServedDisks(base_dir)
         self._units = self._disks.units
-        self.service = Service(config, self._units)
-        self._state: PlacedState | None = None
+        self.service = RunningConfig(config, self._units)
+        self._state: StateRouter | None = None
         self._begins_anew = False  # another server has its disks in Ceph
-        self._member: Member | None = None  # if it is one of two gateways
+        self._member: FailoverController | None = None  # if it is one of two gateways
         self._pools: OwnedObjects | None = None  # those of `_state`
         self._portals = Portals()
         self._events = RecentEvents()
@@ -147,10 +147,12 @@ class Application:
                 why_late = None if self._member is not None else await self._open_disks(state)
                 await self._portals.wait_for_tentative(config.server.portals)
                 self._listen(portal_tags(self.service.config, state))
-                self._backups = await run_alone(partial(LastBackups, state.local))
-                self._lost_writes = await run_alone(partial(LostWrites, state.local, self._disks))
+                self._backups = await run_in_thread(partial(LastBackups, state.local))
+                self._lost_writes = await run_in_thread(
+                    partial(LostWrites, state.local, self._disks)
+                )
                 if self._member is None:
-                    self._serve(Numbers.of(self.service.config, state))
+                    self._serve(PortAndLunIds.of(self.service.config, state))
         except (StateError, PortalError) as error:
             self._portals.close()
             await self._close_disks()
@@ -196,7 +198,7 @@ class Application:
             disks_not_ready=len(self.disks_not_ready()),
         )
 
-    def _join(self) -> Member | None:
+    def _join(self) -> FailoverController | None:
         """Be one of two gateways, if the config has them. Raises StateError."""
         config = self.service.config
         if not config.gateways:
@@ -204,9 +206,9 @@ class Application:
         name = own_gateway(config.gateways)
         if name is None:
             raise StateError(NO_GATEWAY)
-        return Member(Gateway(config, name, cluster_of(config.server)), self)
+        return FailoverController(Gateway(config, name, cluster_of(config.server)), self)
 
-    async def _open_disks(self, state: PlacedState) -> str | None:
+    async def _open_disks(self, state: StateRouter) -> str | None:
         """Open the disks. Returns why some in Ceph must wait. Raises StateError."""
 
         async def open_disks(config: Config) -> None:
@@ -221,12 +223,12 @@ class Application:
             self.status.problems.late = LateTargets(config, reason, self._reloader)
             self._run_in_background(self.status.problems.late.run())
 
-    def _open_state(self) -> PlacedState:
+    def _open_state(self) -> StateRouter:
         config = self.service.config
         state_dir = config.server.state_dir
         is_first_start = has_no_images(config, self._base_dir)
         require_state_dir(state_dir, self._base_dir, is_first_start=is_first_start)
-        self._state = PlacedState(StateStore(state_dir), self._take_pools())
+        self._state = StateRouter(StateStore(state_dir), self._take_pools())
         return self._state
 
     def _take_pools(self, silent: Owner | None = None) -> OwnedObjects:
@@ -253,7 +255,7 @@ class Application:
         self.connections = Connections(self.service)
         self.service.portals = self._portals.change(endpoints, tags, self.connections.accept)
 
-    def _serve(self, numbers: Numbers) -> None:
+    def _serve(self, numbers: PortAndLunIds) -> None:
         service = self.service
         service.change(service.config, service.portals, numbers.ports, numbers.luns)
 
@@ -269,20 +271,20 @@ class Application:
                 hint="commands for the running server do not work",
             )
 
-    # For a gateway (`pair.member.ServerOfDisks`)
+    # For a gateway (`pair.controller.ServerOfDisks`)
 
     async def take_disks(self, silent: Owner | None) -> None:
         """Become the owner of the disks, and then serve them. Raises StateError."""
         assert self._state is not None
         config = self.service.config
         async with self._disks.changing:
-            self._state = state = PlacedState(self._state.local, self._take_pools(silent))
+            self._state = state = StateRouter(self._state.local, self._take_pools(silent))
             try:
                 why_late = await self._open_disks(state)
-                numbers = await run_alone(partial(Numbers.of, self.service.config, state))
-                await run_alone(self._remember_config)
+                numbers = await run_in_thread(partial(PortAndLunIds.of, self.service.config, state))
+                await run_in_thread(self._remember_config)
             except OwnedByOther:
-                await run_alone(state.leave_pools)
+                await run_in_thread(state.leave_pools)
                 raise
             self._serve(numbers)
             # After this gateway has become active, which serves all logins that wait.
@@ -293,7 +295,7 @@ class Application:
         async with self._disks.changing:
             await self._disks.close()
             if self._state is not None:
-                await run_alone(partial(self._state.leave_pools, successor))
+                await run_in_thread(partial(self._state.leave_pools, successor))
 
     def give_up(self, reason: str) -> None:
         """Another server has the disks now: answer no host any more, not even those that wait."""
@@ -333,10 +335,10 @@ class Application:
             if self._state is None or not self._state.is_shared:
                 continue
             try:
-                await run_alone(self._state.check_pools)
+                await run_in_thread(self._state.check_pools)
                 if gateway is not None:
                     gateway.cluster_answers()
-                    await run_alone(self._remember_config)  # in pools that were away, too
+                    await run_in_thread(self._remember_config)  # in pools that were away, too
             except StateError as error:
                 log_event(_log, logging.WARNING, "ceph_not_checked", reason=error)
 
@@ -410,7 +412,7 @@ class Application:
         if self._member is not None:
             self._member.gateway.use(self.service.config)
             with suppress(StateError):  # `_keep_pools` tries again
-                await run_alone(self._remember_config)
+                await run_in_thread(self._remember_config)
         if gc.get_freeze_count():  # as after the start: later collections need not look at all this
             gc.freeze()
         return answer
@@ -423,7 +425,7 @@ class Application:
         """A standby serves nothing that a new start could interrupt."""
         answer: Json = {"applied": not dry_run, "changes": [], "harmful": [], "errors": []}
         try:
-            await run_alone(partial(load_config, file))
+            await run_in_thread(partial(load_config, file))
         except ConfigError as error:
             return {**answer, "applied": False, "problems": [asdict(one) for one in error.problems]}
         if not dry_run:
@@ -536,7 +538,7 @@ class Application:
 
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
-                await run_alone(leave_pools)
+                await run_in_thread(leave_pools)
         except TimeoutError:
             hint = "the next server finds out by itself that this one is gone"
             log_event(_log, logging.WARNING, "ceph_does_not_answer", hint=hint)

@@ -23,17 +23,17 @@ import tomlkit
 
 from . import log
 from .admin.actions.all import action_of
-from .admin.actions.site import Site
+from .admin.actions.context import ActionContext
+from .admin.config_detection import is_config
 from .admin.control import ControlError, Json, ask
-from .admin.recognise import is_config
 from .app import Application
 from .app import StartError as StartError
 from .config.load import ConfigError, load_config
 from .config.model import Config
 from .config.pipe import folder_of
 from .config.values import Endpoint
-from .errors import ExpectedError
 from .storage.schemes import image_path, resolve_path
+from .util.errors import ExpectedError
 
 TARGET = "iqn.2026-11.org.pyiscsi-target:disks"
 
@@ -80,7 +80,9 @@ class Target:
         if self._config is None:
             raise ValueError("the config must set portals, state_dir and drain_timeout_s for this")
         told: list[str] = []
-        site = Site(self._config, dry_run=dry_run, tell=lambda level, text: told.append(text))
+        site = ActionContext(
+            self._config, dry_run=dry_run, tell=lambda level, text: told.append(text)
+        )
         try:
             outcome = action_of({"action": action, **arguments}).run(site)
         except ExpectedError as error:

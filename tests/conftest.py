@@ -9,7 +9,7 @@ import pytest
 from hypothesis import settings
 
 from pyiscsi_target.storage.file import freeze
-from tests.support.ceph import running_ceph
+from tests.support.ceph.cluster import running_ceph
 
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("thorough", deadline=None)  # the tests assert no timings

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from bench.report import table
-from tests.support.images import MIB
-from tests.support.lio import lio
-from tests.support.process import run_tool
-from tests.support.server import PROGRAM, ROOT, TARGET, Setup, serving
-from tests.support.tgtd import tgtd
+from tests.support.servers.lio import lio
+from tests.support.servers.server import PROGRAM, ROOT, TARGET, Setup, serving
+from tests.support.servers.tgtd import tgtd
+from tests.support.storage.images import MIB
+from tests.support.system.process import run_tool
 
 PAGE = ROOT / "docs" / "scoreboard.md"
 MARK = "<!-- What follows is written by: python -m tests.scoreboard -->\n"

@@ -32,9 +32,9 @@ from pyiscsi_target.log import JsonFormatter, KeyValueFormatter
 from pyiscsi_target.server import connections
 from pyiscsi_target.server.limits import memory_budget
 from pyiscsi_target.state import state_file
-from tests.support.live import MIB, config_of, recording, serving
-from tests.support.peer import INITIATOR
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, recording, serving
+from tests.support.servers.server import TARGET
 
 BLOCK = 512
 

@@ -9,7 +9,7 @@ from pyiscsi_target.iscsi.constants import AsyncEvent
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.filters import FilterStore
 from pyiscsi_target.storage.open import open_image
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 
 async def test_a_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatch):

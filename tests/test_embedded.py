@@ -19,7 +19,7 @@ from pyiscsi_target.client import (
 )
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.embedded import TARGET, _with_defaults
-from tests.support.process import run_tool
+from tests.support.system.process import run_tool
 
 MIB = 1 << 20
 BLOCK = b"written".ljust(512, b".")

@@ -15,7 +15,7 @@ import pytest
 from pyiscsi_target import log
 from pyiscsi_target.config.values import Endpoint, Secret
 from pyiscsi_target.server.portal import Peer, Portal
-from tests.support.peer import PATIENCE_S
+from tests.support.protocol.peer import PATIENCE_S
 
 LOGGER = logging.getLogger("pyiscsi_target.test_logs")
 

@@ -10,8 +10,8 @@ from email import message_from_bytes
 import pytest
 
 from pyiscsi_target.version import NEXT, find_version
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 IDENTITY = ["-c", "user.name=lab", "-c", "user.email=lab@example.test"]
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from socket import MSG_PEEK, SO_SNDBUF, SOL_SOCKET, socket
 from typing import Any, TypeVar
 
-from ..errors import ExpectedError
 from ..log import log_event
 from ..state.store import is_in_use
 from ..storage.base import Buffer
+from ..util.errors import ExpectedError
 from .channel import Tokens, connect, listen
 
 LINE_LENGTH_MAXIMUM = 1 << 20  # of a request, in bytes: it may name thousands of disks

@@ -16,12 +16,12 @@ from .. import __version__
 from ..disks.disk import ServedDisk
 from ..disks.served import ServedDisks
 from ..iscsi.constants import LoginStatus
-from ..scsi.counters import DURATIONS_S, Durations
 from ..scsi.logical_unit import LogicalUnit
+from ..scsi.monitoring.statistics import DURATIONS_S, Durations
 from ..server.connections import Connections
-from ..server.service import Service
+from ..server.running_config import RunningConfig
 from .control import Json
-from .faults import ActiveFaults
+from .handlers.faults import ActiveFaults
 from .status.problem import KINDS
 from .status.problems import Problems
 
@@ -32,7 +32,7 @@ LAG_INTERVAL_S = 1.0
 class Sources:
     """Where the metrics come from."""
 
-    service: Service
+    service: RunningConfig
     connections: Connections
     disks: ServedDisks
     faults: ActiveFaults

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ..log import log_event
-from ..server.this_host import in_container
+from ..server.local_addresses import in_container
 
 SOCKET_NAME = "control"  # in the state directory: the socket, or what leads to it
 

@@ -22,8 +22,8 @@ from typing import Any
 
 from ..config.values import Endpoint
 from ..log import LogFormat, log_event
+from ..server.local_addresses import address
 from ..server.portal import bind, bound_endpoint
-from ..server.this_host import address
 from .private_folder import folder_of
 
 # In the state directory. People have copied the first one to hosts that read metrics, so it does

@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ..errors import ExpectedError
-from ..os_errors import reason
 from ..state.state_file import Document, StateError, decode, give_to_owner_of
 from ..storage.file.durability import sync_directory
 from ..storage.file.faults import open_error
 from ..storage.file.lock import try_lock
+from ..util.errors import ExpectedError
+from ..util.os_errors import reason
 from .images import private
 
 CONTENTS = "backup.json"  # what a backup is, and the digests of its files

@@ -21,7 +21,7 @@ from ..storage.file.allocation import PUNCH, allocate_mode, data_runs
 from ..storage.file.durability import sync_file
 from ..storage.file.faults import open_error
 from ..storage.file.new_file import share_blocks
-from .instant import PIECE_BYTES, Piece
+from .point_in_time import PIECE_BYTES, Piece
 
 if TYPE_CHECKING:
     from hashlib import _Hash as Hash

@@ -16,11 +16,11 @@ from ..config.load import read_content
 from ..config.model import Config
 from ..config.pipe import folder_of
 from ..disks.images import DOCUMENT
-from ..disks.records import Served
+from ..disks.records import DiskRecord
 from ..state.store import Document
 from ..storage.create import ImageFormat
 from ..storage.schemes import is_volatile, without_filters
-from .instant import InstantDisk
+from .point_in_time import PointInTimeDisk
 
 CONFIG, DISKS, SECRETS = "config.toml", "config.disks", "config.secrets"
 STATE = "state"  # as without `state_dir`
@@ -40,7 +40,7 @@ def image_of(disk: str) -> str:
 
 
 def portable_config(
-    path: Path, config: Config, disks: Iterable[InstantDisk]
+    path: Path, config: Config, disks: Iterable[PointInTimeDisk]
 ) -> tuple[str, dict[str, bytes]]:
     """The text of the config, and the secret files that it names then. Raises OSError.
 
@@ -91,13 +91,13 @@ def _with_secrets(value: object) -> Iterator[MutableMapping[str, Any]]:
 
 
 def portable_state(
-    state: Mapping[str, Document], disks: Iterable[InstantDisk]
+    state: Mapping[str, Document], disks: Iterable[PointInTimeDisk]
 ) -> dict[str, Document]:
     """The documents, with the disks as raw images."""
     entries = dict(state.get(DOCUMENT, {}).get("disks", {}))
     for disk in disks:
         if disk.name in entries:
             kept = {key: one for key, one in entries[disk.name].items() if key not in _OF_OLD_FILES}
-            entries[disk.name] = {**kept, **Served(ImageFormat.RAW, disk.size_bytes).entry}
+            entries[disk.name] = {**kept, **DiskRecord(ImageFormat.RAW, disk.size_bytes).entry}
     documents = {name: one for name, one in state.items() if name not in _OF_OLD_SERVER}
     return {**documents, DOCUMENT: {"disks": entries}}

@@ -16,10 +16,10 @@ from ..config.edit import set_portals, set_web
 from ..config.load import ConfigError, load_config
 from ..config.model import Config
 from ..config.own_addresses import has_address
-from ..errors import ExpectedError, Mistake
 from ..state.store import Document, StateError, is_in_use
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.durability import sync_directory
+from ..util.errors import ExpectedError, UsageError
 from .folder import CONTENTS, UNFINISHED, backups_in, contents_of, one_at_a_time, settle
 from .images import Progress, copy_image, digest_of, unreliable
 from .portable import CONFIG, DISKS, SECRETS, STATE, remove
@@ -55,7 +55,7 @@ def restore(folder: Path, wanted: Restore, tell: Tell, advance: Callable[[int, i
     """
     backups = [folder] if (folder / CONTENTS).exists() else backups_in(folder)
     if not backups:
-        raise Mistake(f"{folder}: has no backup")
+        raise UsageError(f"{folder}: has no backup")
     with one_at_a_time(wanted.into):
         in_the_way = _in_the_way(wanted)
         for backup in backups:

@@ -17,7 +17,7 @@ from ..storage.base import StorageError, StorageFault
 from ..version import find_version
 from .folder import CONTENTS, backups_in, contents_of, new_backup
 from .images import Progress, digest_of, private, unreliable, write_image
-from .instant import Instant
+from .point_in_time import PointInTime
 from .portable import CONFIG, DISKS, SECRETS, STATE, image_of, portable_config, portable_state
 
 
@@ -35,7 +35,7 @@ def write_backup(
     folder: Path,
     path: Path,
     config: Config,
-    instant: Instant,
+    instant: PointInTime,
     tell: Callable[[int, int], None],
 ) -> NewBackup:
     """Write a backup of the server with the config at `path`, and compare it with its disks.
@@ -82,7 +82,7 @@ def write_backup(
     return NewBackup(backup, last, written_bytes, shares)
 
 
-def _write_config(new: Path, path: Path, config: Config, instant: Instant) -> None:
+def _write_config(new: Path, path: Path, config: Config, instant: PointInTime) -> None:
     """Write all but the images, and make sure that a server could use it."""
     for part in (DISKS, SECRETS, STATE):
         (new / part).mkdir(mode=0o700)
@@ -102,7 +102,7 @@ def _write(path: Path, content: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def _require_same_server(last: Path, about: Document, instant: Instant) -> None:
+def _require_same_server(last: Path, about: Document, instant: PointInTime) -> None:
     """Or `--keep` and `restore` would take the backups of two servers for those of one."""
     with suppress(StateError):  # a damaged one tells nothing
         then = contents_of(last)

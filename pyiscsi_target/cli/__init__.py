@@ -14,8 +14,8 @@ from typing import Any
 import click
 
 from .. import __version__
-from ..errors import ExpectedError, Mistake
 from ..storage.file_names import why_unusable
+from ..util.errors import ExpectedError, UsageError
 from .group import Group
 from .output import prepare_output, tell
 
@@ -76,7 +76,7 @@ class _Main(Group):
             if (why := why_unusable(error)) is None:
                 raise
             tell(ERROR, why)
-            sys.exit(Mistake.exit_status)
+            sys.exit(UsageError.exit_status)
 
 
 def load(name: str) -> click.Command:

@@ -19,10 +19,10 @@ from ..admin.actions.action import (
     option_of,
 )
 from ..admin.actions.all import ACTIONS
+from ..admin.actions.context import ActionContext
 from ..admin.actions.image_files import ImageFiles
-from ..admin.actions.site import Site
 from ..admin.control import ControlError, Json
-from ..admin.mistakes import first_mistake
+from ..admin.validation import first_mistake
 from .config_file import config_argument, config_here, config_option
 from .options import Parsed, parent_folders_option
 from .output import print_table, progress_bar, say, tell
@@ -46,7 +46,7 @@ def command_of(action: type[Action]) -> click.Command:
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
         if (config := config or config_here(disks)) is not None:
-            site = Site(config, None, parent_folders, dry_run, tell, progress_bar)
+            site = ActionContext(config, None, parent_folders, dry_run, tell, progress_bar)
         else:
             site = ImageFiles(Path(), None, parent_folders, dry_run, tell, names=disks)
         run_action(wanted, site)
@@ -124,7 +124,7 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
         raise click.UsageError(first_mistake(error.errors())) from error
 
 
-def run_action(action: Action, site: Site) -> None:
+def run_action(action: Action, site: ActionContext) -> None:
     """Do it and print what has changed, or in a dry run, what would change.
 
     Raises ExpectedError if nothing has changed, and ControlError if the server has applied it, but

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.admission import Admit
+from ..admin.actions.access import Admit
 from ..admin.actions.configs import require_target
-from ..admin.actions.site import Site
+from ..admin.actions.context import ActionContext
 from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from ..config.model import Config
 from ..iscsi.constants import LoginStatus
-from ..printable import one_line
-from ..server.targets import ConfiguredTargets
+from ..server.access.acl import ConfiguredTargets
+from ..util.printable import one_line
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
 from .output import json_option, local_time, print_table, say, say_json, tell
@@ -57,7 +57,7 @@ def allow(
     assert initiator is not None
     chosen = require_target(loaded, config, target)
     admit = make(Admit, {"initiator": initiator, "target": chosen})
-    site = Site(config, dry_run=dry_run, tell=tell)
+    site = ActionContext(config, dry_run=dry_run, tell=tell)
     if last:
         admit = admit.from_page(site)  # a stranger has chosen this name, too
         if not (yes or dry_run):

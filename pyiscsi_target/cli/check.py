@@ -9,18 +9,18 @@ from pathlib import Path
 
 import click
 
-from ..admin.host_check import host_problems
+from ..admin.preflight import host_problems
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
 from ..config.model import Config
 from ..config.pipe import folder_of
 from ..config.values import format_size
 from ..disks.file_checks import names_that_change
-from ..server.copies import REMEDY, this_machine, why_copied
+from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
 from ..state.store import DryRunStore
 from ..storage.create import ImageFormat
-from ..storage.missing_end import why_incomplete
 from ..storage.schemes import image_path
+from ..storage.truncation import why_incomplete
 from .config_file import config_argument
 from .output import say
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from ..admin.recognise import configs_with, is_config
+from ..admin.config_detection import configs_with, is_config
 from ..config.iscsi_names import PREFIXES
 from .output import say
 

@@ -8,7 +8,7 @@ from typing import get_args
 import click
 
 from ..admin.control import ControlError, Json, ask
-from ..admin.faults import ErrorName
+from ..admin.handlers.faults import ErrorName
 from ..config.load import load_config
 from .config_file import config_argument
 from .output import json_option, print_table, say, say_json

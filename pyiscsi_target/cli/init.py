@@ -11,10 +11,10 @@ import click
 from ..admin.actions.new_disk import new_disk, unused_name
 from ..config.create import NewDisk, create_config, require_unused, state_dir_for
 from ..disks.images import KnownDisks
-from ..errors import ExpectedError
+from ..util.errors import ExpectedError
+from .ceph_iscsi_import import take_over_from
 from .options import DISK_SIZE, allow_option, initiators_in, portal_option
 from .output import on_terminal, say, tell
-from .taking_over import take_over_from
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")

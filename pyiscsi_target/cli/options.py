@@ -6,7 +6,7 @@ from typing import Any, Generic, TypeVar, cast
 
 import click
 
-from ..admin.mistakes import check_initiator
+from ..admin.validation import check_initiator
 from ..config.create import DEFAULT_PORTALS
 from ..config.fields import WEB_PORT
 from ..config.iscsi_names import copied_names

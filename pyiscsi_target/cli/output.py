@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ..errors import ExpectedError
-from ..printable import one_line
+from ..util.errors import ExpectedError
+from ..util.printable import one_line
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

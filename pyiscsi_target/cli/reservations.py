@@ -10,14 +10,14 @@ import click
 from rich.console import Console
 
 from .. import log
+from ..admin.actions.context import ActionContext
 from ..admin.actions.reservations import Free, read_reservations
-from ..admin.actions.site import Site
 from ..admin.control import ControlError, NotRunning, ask
-from ..admin.report import ReservationReport
+from ..admin.schema import ReservationReport
 from ..config.load import load_config
 from ..config.model import Config
-from ..printable import one_line
 from ..state.store import require_state_dir
+from ..util.printable import one_line
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
 from .output import json_option, plain, print_table, say, say_json, tell
@@ -66,7 +66,7 @@ def reservations(
     loaded = load_config(config)
     log.configure("kv", logging.WARNING)  # damaged files are reported in the log
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
-    site = Site(config, dry_run=dry_run, tell=tell)
+    site = ActionContext(config, dry_run=dry_run, tell=tell)
     if purged is not None:
         free = make(Free, {"initiator": purged})
         if as_json and not dry_run:

@@ -17,7 +17,7 @@ unit attention, so tests and the validator see exactly what the target answers.
 
 from ..iscsi.chap import Credentials
 from ..iscsi.constants import AsyncEvent, TaskManagement, TaskManagementResponse
-from ..iscsi.initiator_events import AsyncMessageReceived
+from ..iscsi.initiator.events import AsyncMessageReceived
 from ..iscsi.keys import Limits, Parameters
 from ..scsi.reservations import ReservationType
 from ..scsi.task import Status, TaskAttribute

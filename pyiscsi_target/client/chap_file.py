@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ..iscsi.chap import Credentials
-from ..regular_file import open_regular
+from ..util.regular_file import open_regular
 
 FILE_BYTES_MAXIMUM = 4096
 FORM = (

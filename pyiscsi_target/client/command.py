@@ -4,8 +4,8 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 from ..iscsi.constants import TaskManagement
-from ..iscsi.initiator import InitiatorConnection
-from ..iscsi.responses import Buffer
+from ..iscsi.initiator.connection import InitiatorConnection
+from ..iscsi.target.responses import Buffer
 from .connection import Answer, Connection
 from .lun import encode_lun
 from .result import Result

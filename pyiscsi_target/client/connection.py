@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, cast
 
 from ..iscsi.constants import AsyncEvent
-from ..iscsi.initiator import InitiatorConnection
-from ..iscsi.initiator_events import (
+from ..iscsi.initiator.connection import InitiatorConnection
+from ..iscsi.initiator.events import (
     AsyncMessageReceived,
     CommandFinished,
     InitiatorEvent,
@@ -31,7 +31,7 @@ from ..iscsi.initiator_events import (
     TaskManagementFinished,
     TextFinished,
 )
-from ..iscsi.initiator_login import InitiatorSettings
+from ..iscsi.initiator.login import InitiatorSettings
 from .address import Portal
 from .errors import ConnectionLost, LoginRefused, ProtocolViolated, TimedOut
 from .errors import RequestRejected as Rejected

@@ -4,7 +4,7 @@ import secrets
 from dataclasses import dataclass, field, replace
 
 from ..iscsi.chap import Credentials
-from ..iscsi.initiator_login import InitiatorSettings
+from ..iscsi.initiator.login import InitiatorSettings
 from ..iscsi.keys import CRC32C, NONE, Limits
 from ..scsi import transport_ids
 

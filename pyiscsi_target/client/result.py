@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Self
 
-from ..iscsi.initiator_events import CommandFinished
+from ..iscsi.initiator.events import CommandFinished
 from ..scsi.task import Status
 from .sense import Sense
 

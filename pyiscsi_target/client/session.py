@@ -11,10 +11,10 @@ from types import TracebackType
 from typing import Any
 
 from ..iscsi.constants import RESERVED_TAG, TaskManagement
-from ..iscsi.initiator import InitiatorConnection
-from ..iscsi.initiator_events import AsyncMessageReceived
+from ..iscsi.initiator.connection import InitiatorConnection
+from ..iscsi.initiator.events import AsyncMessageReceived
 from ..iscsi.keys import Parameters
-from ..iscsi.responses import Buffer
+from ..iscsi.target.responses import Buffer
 from ..scsi.task import TaskAttribute
 from . import answers, cdbs
 from .address import Portal

@@ -7,7 +7,7 @@ from typing import Any
 
 from ..storage.create import ImageFormat
 from ..storage.vhd.format import DYNAMIC_MAX_BYTES
-from .admission_advice import advise_admission
+from .acl_advice import advise_admission
 from .advertising import unheard_addresses
 from .messages import KeyPath, Message
 from .model import Authentication, ChapConfig, Config, TargetConfig

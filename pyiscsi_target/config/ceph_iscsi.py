@@ -17,8 +17,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from ..os_errors import reason
-from ..regular_file import open_regular
+from ..util.os_errors import reason
+from ..util.regular_file import open_regular
 from .load import ConfigError, config_error
 
 NEWEST_VERSION = 11

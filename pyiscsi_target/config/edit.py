@@ -16,8 +16,8 @@ import tomlkit
 from tomlkit import TOMLDocument
 from tomlkit.items import AoT, InlineTable, SingleKey, Table
 
-from ..os_errors import reason
 from ..storage.file.durability import sync_directory
+from ..util.os_errors import reason
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config
 from .model import Config

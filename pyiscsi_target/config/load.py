@@ -15,12 +15,12 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from ..errors import ExpectedError
-from ..os_errors import reason
-from ..regular_file import open_regular
 from ..scsi.identifiers import parse_naa
 from ..storage import schemes
 from ..storage.text_file import MAX_TEXT_BYTES
+from ..util.errors import ExpectedError
+from ..util.os_errors import reason
+from ..util.regular_file import open_regular
 from . import iscsi_names
 from .advice import advise, advise_values
 from .fields import BACKSLASH_HINT, LoadContext

@@ -15,8 +15,8 @@ from decimal import Decimal
 from pathlib import Path
 
 from ..iscsi.constants import ISCSI_PORT
-from ..os_errors import reason
-from ..regular_file import open_regular
+from ..util.os_errors import reason
+from ..util.regular_file import open_regular
 
 _ROUND_BYTES = 4096  # whole blocks for every disk
 _FEW_BYTES = 1 << 20  # a disk that is smaller was probably meant to be another one

@@ -9,7 +9,7 @@ import random
 from collections import deque
 
 from ..admin.control import ControlError, Json
-from ..admin.report import DemoAction, DemoReport
+from ..admin.schema import DemoAction, DemoReport
 from ..client import ClientError
 from .incidents import SEED_MAXIMUM, plan
 from .outcome import summary

@@ -10,26 +10,28 @@ from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.ceph.disk import CephDisk
 from ..storage.ceph.image import Image, Login, NoImage, create_image, open_unused
 from ..storage.ceph.image_name import ImageName
-from ..storage.file.workers import run_alone
 from ..storage.filters import filtered
 from ..storage.schemes import split, without_filters
+from ..util.threads import run_in_thread
+from .backend import Backend, OpenOptions, ProbeResult
 from .file_checks import require_configured_size, require_whole
-from .place import Look, Opening, Place
-from .records import Served, last_served, state_errors
+from .records import DiskRecord, last_served, state_errors
 
 _log = logging.getLogger(__name__)
 
 
-class Ceph(Place):
+class Ceph(Backend):
     """One image, or a snapshot of one, which nobody can write."""
 
     _opened: Image | None = None
     _is_renamed = False
     harm: str | None = None  # why the image will not be opened again, and what to do
 
-    async def open(self, opening: Opening) -> BackingStore:
+    async def open(self, opening: OpenOptions) -> BackingStore:
         self._loop = asyncio.get_running_loop()
-        return await run_alone(partial(self._open, opening), lambda store: store.close_blocking())
+        return await run_in_thread(
+            partial(self._open, opening), lambda store: store.close_blocking()
+        )
 
     def require_usable(self) -> None:
         try:
@@ -52,10 +54,10 @@ class Ceph(Place):
         server = self.whole.server
         return Login(server.ceph_conf, server.ceph_user)
 
-    def _open(self, opening: Opening) -> BackingStore:
+    def _open(self, opening: OpenOptions) -> BackingStore:
         return filtered(self.config.path, lambda _: self._open_image(opening))
 
-    def _open_image(self, opening: Opening) -> BackingStore:
+    def _open_image(self, opening: OpenOptions) -> BackingStore:
         config, served = self.config, self._served()
         read_only = self._is_read_only
         try:
@@ -101,7 +103,7 @@ class Ceph(Place):
         with suppress(RuntimeError):  # the event loop has ended
             self._loop.call_soon_threadsafe(self.changed)
 
-    def look(self, store: BackingStore) -> Look:
+    def look(self, store: BackingStore) -> ProbeResult:
         size_bytes, available_bytes = store.size_bytes, None
         with suppress(StorageError):  # commands will tell
             size_bytes = store.measure()
@@ -110,12 +112,12 @@ class Ceph(Place):
                 self._warn_of_harm(self._opened, store, size_bytes)
                 if not store.capabilities.read_only:
                     available_bytes = self._opened.available_bytes()
-        return Look(size_bytes, available_bytes=available_bytes)
+        return ProbeResult(size_bytes, available_bytes=available_bytes)
 
     def _warn_of_harm(self, image: Image, store: BackingStore, size_bytes: int) -> None:
         """Or nobody would know before the next takeover, which would find the disk unusable."""
         harm = None if store.capabilities.read_only else image.why_not_durable()
-        served = Served(self.config.image_format, store.size_bytes)
+        served = DiskRecord(self.config.image_format, store.size_bytes)
         try:
             require_whole(self.name, self.config, size_bytes, served, None)
         except StorageError as error:
@@ -132,7 +134,7 @@ class Ceph(Place):
 
     # Create
 
-    def _require_new(self, error: NoImage, served: Served | None) -> None:
+    def _require_new(self, error: NoImage, served: DiskRecord | None) -> None:
         """Raise the error, with what to do, unless the missing image may be created."""
         config, name = self.config, self._name
         if served is not None:
@@ -159,14 +161,14 @@ class Ceph(Place):
 
     # What is stored about it
 
-    def _served(self) -> Served | None:
+    def _served(self) -> DiskRecord | None:
         with state_errors():
             return last_served(self.name, self.config, self.records.of(self.name))
 
     async def remember_size(self, size_bytes: int) -> None:
-        await run_alone(partial(self._remember, size_bytes))
+        await run_in_thread(partial(self._remember, size_bytes))
 
     def _remember(self, size_bytes: int) -> None:
-        served = Served(self.config.image_format, size_bytes, {"path": self.config.path})
+        served = DiskRecord(self.config.image_format, size_bytes, {"path": self.config.path})
         with state_errors():
             self.records.change(self.name, served.entry)

@@ -15,10 +15,10 @@ from ..config.model import Config, DiskConfig
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.sense import Asc
-from ..storage.absent import AbsentStore
 from ..storage.base import StorageError, StorageFault
 from ..storage.file.locks import Locks
-from ..storage.file.workers import run_alone, run_on
+from ..storage.unavailable import AbsentStore
+from ..util.threads import run_in_thread, shielded
 from .disk import ServedDisk
 from .in_parallel import for_each
 from .served import ServedDisks
@@ -77,7 +77,7 @@ class DiskChanges:
     async def _open_new(self, limit: asyncio.Timeout) -> None:
         """Open disks that were not served before. The time is for each, because nobody waits."""
         config, loop = self._config, asyncio.get_running_loop()
-        self._identities = await run_alone(partial(self._disks.identities, config))
+        self._identities = await run_in_thread(partial(self._disks.identities, config))
         new = [name for name in config.disks if name not in self._disks.by_name]
         self._added = await self._disks.make_all(new, config, self._identities)
 
@@ -98,7 +98,7 @@ class DiskChanges:
         config = self._config
         for disk in self._replaced:  # before the old file is closed, which may have no name
             self._at = disk.name
-            await run_alone(disk.place.require_usable)
+            await run_in_thread(disk.place.require_usable)
         through = [  # from now on hosts rely on every write
             disk
             for disk in self._changed
@@ -126,13 +126,13 @@ class DiskChanges:
     async def _flush(self, disk: ServedDisk) -> None:
         self._at = disk.name
         if disk.unit.store.is_ready:
-            await run_on(disk.unit.store.flush())
+            await shielded(disk.unit.store.flush())
 
     async def _close(self, disk: ServedDisk) -> None:
         self._closed.setdefault(disk, disk.config)
         await disk.stop_opening()
         if disk.store is not None:
-            await run_alone(partial(disk.place.keep_locked, disk.store, self._locks))
+            await run_in_thread(partial(disk.place.keep_locked, disk.store, self._locks))
         await disk.close()
 
     async def _undo(self) -> None:

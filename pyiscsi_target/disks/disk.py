@@ -1,9 +1,9 @@
 """One disk that is served, wherever its content is (`place`).
 
 A disk that cannot be opened does not stop the server or other disks. Its logical unit gets a store
-that fails every command (`storage.absent`): it still has its identity and its reservations, and
-answers NOT READY. The server tries to open it again until that succeeds, at the start as well as
-after a later failure. When the disk is back, hosts are told that its content may have changed
+that fails every command (`storage.unavailable`): it still has its identity and its reservations,
+and answers NOT READY. The server tries to open it again until that succeeds, at the start as well
+as after a later failure. When the disk is back, hosts are told that its content may have changed
 (28/00).
 """
 
@@ -19,13 +19,13 @@ from ..config.model import Config, DiskConfig
 from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.settings import DiskSettings
-from ..storage.absent import AbsentStore
 from ..storage.base import BackingStore, StorageError, StorageFault
-from ..storage.before_writes import BeforeWrites
+from ..storage.copy_before_write import BeforeWrites
 from ..storage.file.locks import Locks
-from ..storage.file.workers import run_alone
+from ..storage.unavailable import AbsentStore
+from ..util.threads import run_in_thread
+from .backend import Backend, OpenOptions, ProbeResult, backend_of
 from .free_space import FreeSpace, warning_bytes
-from .place import Look, Opening, Place, place_of
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
 START_TIMEOUT_S = 15.0  # for each disk; slower ones are not ready at first
@@ -37,14 +37,16 @@ _log = logging.getLogger(__name__)
 class ServedDisk:
     """One disk: its config, its place, its store and its logical unit."""
 
-    def __init__(self, config: DiskConfig, unit: LogicalUnit, place: Place, whole: Config) -> None:
+    def __init__(
+        self, config: DiskConfig, unit: LogicalUnit, place: Backend, whole: Config
+    ) -> None:
         self.name = unit.name
         self.unit = unit
         self.place = place
         self.store: BackingStore | None = None  # None until it was opened once
         self.why_not_ready: str | None = None  # None: it is ready, or is being opened
         self.configure(config, whole)
-        self._take(Look(0))
+        self._take(ProbeResult(0))
         self.hangs = False  # whether a command has waited for long
         self.free_space = FreeSpace(unit)
         self._refused_bytes = 0  # a size to which the disk could not grow
@@ -58,7 +60,7 @@ class ServedDisk:
         """Use this config from now on. To apply what concerns the store, open it again."""
         self.config = config
         self.whole = whole
-        kind, place = place_of(config.path), self.place
+        kind, place = backend_of(config.path), self.place
         if not isinstance(place, kind):  # such as a disk that was in a file, and is in memory now
             self.place = kind(self.name, place.records, place.base_dir, place.changed)
         self.place.configure(config, whole)
@@ -73,7 +75,7 @@ class ServedDisk:
     # Open
 
     def start_opening(self, locks: Locks | None = None) -> None:
-        """Try to open the disk until that succeeds. `locks`: see `Opening`."""
+        """Try to open the disk until that succeeds. `locks`: see `OpenOptions`."""
         self._began_s, self._tried = asyncio.get_running_loop().time(), asyncio.Event()
         self._opening = asyncio.create_task(self._keep_opening(self._tried, locks))
 
@@ -115,10 +117,10 @@ class ServedDisk:
 
     async def open(self, locks: Locks | None = None) -> None:
         """Open the store and let commands use it. Raises StorageError."""
-        opening = Opening(self.store is None, self._is_exchanging, self._accepted_bytes, locks)
+        opening = OpenOptions(self.store is None, self._is_exchanging, self._accepted_bytes, locks)
         store = await self.place.open(opening)
         self.store = store
-        self._take(Look(store.size_bytes))
+        self._take(ProbeResult(store.size_bytes))
         self.unit.take_store(store, settings_of(self.config, store))
         if self.why_not_ready is not None:
             self.why_not_ready = None
@@ -191,7 +193,7 @@ class ServedDisk:
 
         `dry_run`: only say it. Raises StorageError, also if it cannot be opened for another reason.
         """
-        device = await run_alone(partial(self.place.accept_device, dry_run=dry_run))
+        device = await run_in_thread(partial(self.place.accept_device, dry_run=dry_run))
         if not self.unit.store.is_ready and not dry_run:
             await self._open_now()
         return device
@@ -242,7 +244,7 @@ class ServedDisk:
         all but `change`, which gets the locks. If `change` fails, the disk is opened all the same.
         If it cannot be opened, it is not ready. Raises what `change` raises, and StorageError.
         """
-        await run_alone(self.image)  # raises if the file was replaced
+        await run_in_thread(self.image)  # raises if the file was replaced
         self._is_exchanging = True
         try:
             with Locks() as locks:  # or another server that waits for the lock would get it
@@ -253,10 +255,10 @@ class ServedDisk:
     async def _exchange(self, change: Callable[[Locks], object], locks: Locks) -> None:
         await self.stop_opening()
         try:
-            await run_alone(partial(self.place.keep_locked, self.unit.store, locks))
+            await run_in_thread(partial(self.place.keep_locked, self.unit.store, locks))
             self._end_backup("a command has changed its file meanwhile")
             await self.unit.store.close()
-            await run_alone(partial(change, locks))
+            await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks)
             self._note_size()
@@ -268,7 +270,7 @@ class ServedDisk:
 
     # Watch
 
-    def _take(self, found: Look) -> None:
+    def _take(self, found: ProbeResult) -> None:
         """Keep what a look has found (see there)."""
         self._medium_bytes = found.size_bytes - found.size_bytes % self.config.block_size
         self.allocated_bytes, self.available_bytes = found.allocated_bytes, found.available_bytes

@@ -14,19 +14,20 @@ from pathlib import Path
 
 from ..config.model import Config, DiskConfig
 from ..log import log_event
-from ..storage.absent import AbsentStore
 from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.devices.writers import recent_writers
 from ..storage.file.allocation import room_to_grow
 from ..storage.file.faults import open_error
 from ..storage.file.locks import Locks
-from ..storage.file.workers import run_alone
 from ..storage.images.children import create_child, descends_from
 from ..storage.images.snapshots import drop_unfinished
 from ..storage.open import open_image, open_store, require_place
 from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
+from ..storage.unavailable import AbsentStore
+from ..util.threads import run_in_thread
+from .backend import Backend, OpenOptions, ProbeResult
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
@@ -35,14 +36,13 @@ from .file_checks import (
     require_whole,
 )
 from .images import Image, mark_image
-from .kept import Kept, kept_of, to_keep
-from .place import Look, Opening, Place
-from .records import DiskRecords, Entry, Served, last_served, state_errors
+from .legacy import Kept, kept_of, to_keep
+from .records import DiskRecord, DiskRecords, Entry, last_served, state_errors
 
 _log = logging.getLogger(__name__)
 
 
-class File(Place):
+class File(Backend):
     """One file or block device."""
 
     _path: Path
@@ -53,7 +53,7 @@ class File(Place):
         super().__init__(name, records, base_dir, changed)
         self._file_id: tuple[int, int] | None = None  # of the open file
         self._knows_served = False
-        self._served: Served | None = None  # see `_last_served`
+        self._served: DiskRecord | None = None  # see `_last_served`
 
     def configure(self, config: DiskConfig, whole: Config) -> None:
         super().configure(config, whole)
@@ -67,9 +67,9 @@ class File(Place):
 
     # Open
 
-    async def open(self, opening: Opening) -> BackingStore:
+    async def open(self, opening: OpenOptions) -> BackingStore:
         try:
-            store = await run_alone(
+            store = await run_in_thread(
                 partial(self._open_known, opening), lambda store: store.close_blocking()
             )
         except OSError as error:  # of the checks: its file system does not answer
@@ -77,7 +77,7 @@ class File(Place):
         self._file_id = file_id(self._path)
         return store
 
-    def _open_known(self, opening: Opening) -> BackingStore:
+    def _open_known(self, opening: OpenOptions) -> BackingStore:
         store = self._open(self._last_served(), opening)
         try:  # before a host can write something that looks like another format
             self._remember(store.size_bytes, store, must_save=opening.is_first)
@@ -89,10 +89,10 @@ class File(Place):
         return store
 
     def require_usable(self) -> None:
-        self._open(self._last_served(), Opening(), dry_run=True).close_blocking()
+        self._open(self._last_served(), OpenOptions(), dry_run=True).close_blocking()
 
     def _open(
-        self, served: Served | None, opening: Opening, *, dry_run: bool = False
+        self, served: DiskRecord | None, opening: OpenOptions, *, dry_run: bool = False
     ) -> BackingStore:
         """Check the file and open it (`dry_run`: see there). Blocking. Raises StorageError."""
         config, path = self.config, self._path
@@ -137,7 +137,7 @@ class File(Place):
             raise
         return store
 
-    def _require_same_device(self, served: Served | None) -> None:
+    def _require_same_device(self, served: DiskRecord | None) -> None:
         if served is not None and served.image is not None and served.image.get("device"):
             require_same_device(self.name, self._path, served.image, self._image())
 
@@ -173,7 +173,7 @@ class File(Place):
         with state_errors():
             return self.records.of(self.name)
 
-    def _last_served(self) -> Served | None:
+    def _last_served(self) -> DiskRecord | None:
         """How the disk was served last. None: never. Blocking. Raises StorageError."""
         if not self._knows_served:
             with state_errors():
@@ -182,7 +182,7 @@ class File(Place):
         return self._served
 
     async def remember_size(self, size_bytes: int) -> None:
-        await run_alone(partial(self._remember, size_bytes))
+        await run_in_thread(partial(self._remember, size_bytes))
 
     def _remember(
         self, size_bytes: int, opened: BackingStore | None = None, *, must_save: bool = False
@@ -194,7 +194,7 @@ class File(Place):
         """
         image_format = self.config.image_format
         size = size_bytes if image_format is ImageFormat.RAW else None
-        served = Served(image_format, size, self._image())
+        served = DiskRecord(image_format, size, self._image())
         kept: Entry = {}
         if opened is not None and image_format is not ImageFormat.RAW:
             kept = to_keep(opened, self._kept())
@@ -230,18 +230,18 @@ class File(Place):
 
     # While it is open
 
-    def look(self, store: BackingStore) -> Look:
+    def look(self, store: BackingStore) -> ProbeResult:
         size_bytes = store.size_bytes
         with suppress(StorageError):  # commands will tell
             size_bytes = store.measure()
         try:
             status = self._path.stat()
         except OSError:
-            return Look(size_bytes, is_lost=True)
+            return ProbeResult(size_bytes, is_lost=True)
         is_other = _id_of(status) != self._file_id
         is_file = stat.S_ISREG(status.st_mode)
         blocks = getattr(status, "st_blocks", None) if is_file else None
-        return Look(
+        return ProbeResult(
             size_bytes,
             allocated_bytes=None if blocks is None else blocks * 512,
             available_bytes=self._room_to_grow() if is_file else None,

@@ -15,18 +15,18 @@ from pathlib import Path
 
 from ..config.messages import Message
 from ..config.model import Config, DiskConfig
-from ..similar_names import SimilarNames
 from ..storage.base import StorageError, StorageFault
 from ..storage.block_sizes import partitioned_block_size
-from ..storage.containers import require_format
 from ..storage.create import ImageFormat, format_of
 from ..storage.devices.device import device_at
 from ..storage.devices.identity import device_with, lasting_link
 from ..storage.file.faults import open_error
 from ..storage.file.locks import Locks, open_locked
+from ..storage.probe import require_format
 from ..storage.schemes import image_path
+from ..util.similar_names import SimilarNames
 from .images import Image
-from .records import Served
+from .records import DiskRecord
 
 
 class SimilarFile(StorageError):
@@ -40,7 +40,7 @@ class SimilarFile(StorageError):
 def require_right_file(
     image: Path,
     disk: DiskConfig,
-    served: Served | None,
+    served: DiskRecord | None,
     names: SimilarNames | None = None,
     locks: Locks | None = None,
 ) -> None:
@@ -131,7 +131,7 @@ def names_that_change(config: Config, base_dir: Path) -> Iterator[Message]:
 
 
 def require_whole(
-    name: str, disk: DiskConfig, size_bytes: int, served: Served | None, accepted: int | None
+    name: str, disk: DiskConfig, size_bytes: int, served: DiskRecord | None, accepted: int | None
 ) -> None:
     """Raise StorageError if the file of a raw disk has become shorter since it was `served` last.
 
@@ -206,7 +206,7 @@ def _is_device(image: Path) -> bool:
     return image.is_relative_to("/dev") and not image.is_relative_to("/dev/shm")
 
 
-def _create_command(image: Path, disk: DiskConfig, served: Served | None) -> str:
+def _create_command(image: Path, disk: DiskConfig, served: DiskRecord | None) -> str:
     words = ["pyiscsi-target", "disk", "create", str(image)]
     if disk.differencing_of is not None:
         words += ["--parent", str(disk.differencing_of)]

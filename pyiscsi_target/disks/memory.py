@@ -1,15 +1,15 @@
 """Disks in memory. Each start begins with an empty one."""
 
 from ..storage.base import BackingStore
-from ..storage.file.workers import run_alone
 from ..storage.open import open_store
 from ..storage.request import DiskRequest
-from .place import Opening, Place
+from ..util.threads import run_in_thread
+from .backend import Backend, OpenOptions
 
 
-class Memory(Place):
-    async def open(self, opening: Opening) -> BackingStore:
-        return await run_alone(self._open, lambda store: store.close_blocking())
+class Memory(Backend):
+    async def open(self, opening: OpenOptions) -> BackingStore:
+        return await run_in_thread(self._open, lambda store: store.close_blocking())
 
     def require_usable(self) -> None:
         self._open().close_blocking()

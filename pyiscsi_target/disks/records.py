@@ -11,17 +11,17 @@ from threading import Lock
 from typing import Any
 
 from ..config.model import DiskConfig
-from ..similar_names import SimilarNames
 from ..state.store import StateError, StateStore
 from ..storage.base import StorageError, StorageFault
 from ..storage.create import ImageFormat
+from ..util.similar_names import SimilarNames
 from .images import DOCUMENT, Image, give_images
 
 Entry = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
+class DiskRecord:
     """How a disk was served last. `size_bytes`: the size of a raw disk; None: any size is right.
 
     `image`: None if an older version has served it.
@@ -41,7 +41,7 @@ class Served:
         }
 
 
-def last_served(name: str, disk: DiskConfig, entry: Entry | None) -> Served | None:
+def last_served(name: str, disk: DiskConfig, entry: Entry | None) -> DiskRecord | None:
     """How the disk was served last, by its entry. None: never. Raises StateError."""
     if entry is None:
         return None
@@ -50,7 +50,7 @@ def last_served(name: str, disk: DiskConfig, entry: Entry | None) -> Served | No
     if served is None:
         return None
     try:
-        return Served(ImageFormat[served.upper()], entry.get("size_bytes"), entry.get("image"))
+        return DiskRecord(ImageFormat[served.upper()], entry.get("size_bytes"), entry.get("image"))
     except (AttributeError, KeyError):
         message = f"{DOCUMENT}: disk {name!r} is stored with the unknown format {served!r}"
         raise StateError(message) from None

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..config.model import Config
-from ..errors import Mistake
 from ..state.store import StateStore
+from ..util.errors import UsageError
 from .identities import draw_again
 from .images import DOCUMENT, KnownDisks
-from .placed_state import state_to_change
 from .reservations import document_name
+from .state_router import state_to_change
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
             was_served = new in entries and entries[new].get("format") is not None
             if was_served and entries[new]["seed"] != entries[old]["seed"]:
                 was = f"was the disk {KnownDisks(directory).image_of(new)}"
-                raise Mistake(f"{new!r} {was}, which hosts may know; use another name")
+                raise UsageError(f"{new!r} {was}, which hosts may know; use another name")
             entries[new] = entries[old]
             state.save(DOCUMENT, {"disks": entries})
         if (reservations := state.load(document_name(old))) is not None:

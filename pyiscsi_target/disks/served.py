@@ -17,17 +17,17 @@ from ..config.model import Config
 from ..log import log_event
 from ..scsi.identifiers import Identity
 from ..scsi.logical_unit import LogicalUnit
-from ..storage.absent import AbsentStore
 from ..storage.base import StorageError, StorageFault
-from ..storage.file.workers import run_alone
 from ..storage.schemes import is_in_ceph
+from ..storage.unavailable import AbsentStore
+from ..util.threads import run_in_thread
+from .backend import backend_of
 from .disk import ServedDisk, settings_of
 from .identities import identities_of
 from .in_parallel import for_each
-from .place import place_of
-from .placed_state import PlacedState
 from .records import DiskRecords
 from .reservations import StoredReservations, read_boot_id
+from .state_router import StateRouter
 
 TURN_S = 1.0  # after which the next disk is opened, too
 CEPH_TIMEOUT_S = 5.0  # for images there: after a takeover, hosts have no other path to the others
@@ -51,7 +51,7 @@ class ServedDisks:
         self._ending: set[asyncio.Task[None]] = set()
         self._base_dir = base_dir
 
-    async def open(self, config: Config, state: PlacedState) -> None:
+    async def open(self, config: Config, state: StateRouter) -> None:
         """Open all disks that can be opened now. Raises StateError."""
         self.use_state(state)
         await self.open_missing(config)
@@ -69,7 +69,7 @@ class ServedDisks:
             await disk.first_attempt(TURN_S)
 
         async with self.opening_together():
-            identities = await run_alone(partial(self.identities, config))
+            identities = await run_in_thread(partial(self.identities, config))
             missing = [name for name in config.disks if name not in self.by_name]
             disks = await self.make_all(missing, config, identities)
             for disk in disks:
@@ -88,17 +88,17 @@ class ServedDisks:
     async def opening_together(self) -> AsyncIterator[None]:
         """Many disks may be opened in the block. What they store is saved at its end."""
         together = self.together()
-        await run_alone(together.__enter__)
+        await run_in_thread(together.__enter__)
         try:
             yield
         finally:
-            await run_alone(partial(together.__exit__, None, None, None))
+            await run_in_thread(partial(together.__exit__, None, None, None))
 
     def together(self) -> AbstractContextManager[None]:
         """Read what is stored about all disks only once. Blocking. Raises StateError."""
         return self._records.together()
 
-    def use_state(self, state: PlacedState) -> None:
+    def use_state(self, state: StateRouter) -> None:
         self._state = state
         self._records = DiskRecords(state)
         self._reservations = StoredReservations(state, read_boot_id())
@@ -115,7 +115,7 @@ class ServedDisks:
         made: dict[str, ServedDisk] = {}
 
         async def make(name: str) -> None:
-            made[name] = await run_alone(partial(self.make, name, config, identities[name]))
+            made[name] = await run_in_thread(partial(self.make, name, config, identities[name]))
 
         await for_each(names, make)
         return [made[name] for name in names]
@@ -127,7 +127,7 @@ class ServedDisks:
         store = AbsentStore(f"{disk.path}: is being opened")
         settings = settings_of(disk, store)
         unit = LogicalUnit(name, store, identity, settings, self._reservations, reserved)
-        place = place_of(disk.path)(name, self._records, self._base_dir, self.news.set)
+        place = backend_of(disk.path)(name, self._records, self._base_dir, self.news.set)
         return ServedDisk(disk, unit, place, config)
 
     def add(self, disk: ServedDisk) -> None:
@@ -159,7 +159,7 @@ class ServedDisks:
             for disk in list(self.by_name.values()):
                 disk.check_file()
 
-        looking = asyncio.create_task(run_alone(check))
+        looking = asyncio.create_task(run_in_thread(check))
         await asyncio.wait({looking}, timeout=LOOK_TIMEOUT_S)
         looking.cancel()
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from time import monotonic
 
 from ..log import log_event
-from ..storage.file.workers import run_alone
+from ..util.threads import run_in_thread
 from .device_events import device_events
 from .disk import ServedDisk
 from .served import ServedDisks
@@ -36,7 +36,7 @@ class DiskWatch:
         with device_events(self._on_device):
             try:
                 while True:
-                    files.add(asyncio.create_task(run_alone(self.check_files)))
+                    files.add(asyncio.create_task(run_in_thread(self.check_files)))
                     _, files = await asyncio.wait(files, timeout=WATCH_INTERVAL_S)
                     self._follow_sizes()
                     disks = self._disks.by_name.values()

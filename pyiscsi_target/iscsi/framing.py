@@ -17,7 +17,7 @@ in use stays in the processor's cache. The alternative, a buffer for each connec
 under load, needs more code and more memory.
 """
 
-from ..memory import page_aligned
+from ..util.memory import page_aligned
 from .constants import BHS_LENGTH
 from .digest import DIGEST_LENGTH, matches
 from .pdu import DATA_SEGMENT_LENGTH_MASK, LENGTHS

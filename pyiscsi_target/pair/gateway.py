@@ -14,14 +14,14 @@ from typing import Any
 
 from ..config.model import Config
 from ..config.values import Endpoint
-from ..iscsi.events import LoginHeld
+from ..iscsi.target.events import LoginHeld
 from ..log import log_event
 from ..server.portal import Peer
 from ..state.owned_object import PATIENCE_S, ObjectReader, Owner
 from ..state.pools import Cluster, NoPool, PoolObjects
 from ..state.store import StateError
-from ..storage.file.workers import run_alone
 from ..storage.schemes import pool_of
+from ..util.threads import run_in_thread
 from .digests import Difference, Digests, random_key
 from .last_served import LastServed
 from .messages import UNKNOWN, Answer, difference, question
@@ -104,7 +104,7 @@ class Gateway:
         while True:
             asked_s = monotonic()
             try:
-                found = await run_alone(partial(self._look, asked_s))
+                found = await run_in_thread(partial(self._look, asked_s))
             except StateError as error:
                 self._standby.last, is_standby = None, False
                 self._note_cluster(str(error))
@@ -254,7 +254,7 @@ class Gateway:
         return answer.encode()
 
     async def watch(self, hosts: Callable[[], Mapping[str, bool]]) -> None:
-        """Know what to answer. `hosts`: see `pair.member.ServerOfDisks`."""
+        """Know what to answer. `hosts`: see `pair.controller.ServerOfDisks`."""
         while True:
             now_s, reached = monotonic(), hosts()
             for name, is_reached in reached.items():

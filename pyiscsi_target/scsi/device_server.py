@@ -18,7 +18,7 @@ from typing import Any
 
 from ..log import log_event
 from ..storage.base import StorageError
-from .commands.in_turn import check_state, data_length, report_attention, run_in_place, run_later
+from .commands.admission import check_state, data_length, report_attention, run_in_place, run_later
 from .commands.read_write import decode_extent
 from .commands.report_supported import has_service_actions
 from .commands.row import (

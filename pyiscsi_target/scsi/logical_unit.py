@@ -11,16 +11,14 @@ from time import time
 from typing import Any
 
 from ..log import log_event
-from ..storage.absent import AbsentStore
 from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.unavailable import AbsentStore
 from . import limits
-from .counters import Statistics
-from .failovers import Failover, FailoverWatch
-from .faults import Faults
 from .identifiers import Identity
 from .mode_pages import ModeState
-from .ordering import STILL_WORKS, BlockRanges, TaskSet
-from .rate_limits import RateLimits
+from .monitoring.failovers import Failover, FailoverWatch
+from .monitoring.multi_writer import WritingHosts
+from .monitoring.statistics import Statistics
 from .reservations import (
     NOTHING,
     PASSES_RESERVE,
@@ -35,13 +33,15 @@ from .reservations import (
     clear_lost,
     purge,
 )
+from .scheduling.fault_injection import Faults
+from .scheduling.rate_limits import RateLimits
+from .scheduling.task_set import STILL_WORKS, RangeLocks, TaskSet
 from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_present
 from .settings import DiskSettings
 from .storage_failures import not_ready, sense_of
 from .task import Nexus, Result, Task, TaskAborted
 from .transport_ids import device_name
 from .unit_attention import UnitAttentions
-from .unreserved_writers import WritingHosts
 
 logger = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ class LogicalUnit:
         self.tasks = TaskSet()
         self.faults = Faults(self.tasks)
         self.rate_limits = RateLimits(self.tasks)
-        self.ranges = BlockRanges()
+        self.ranges = RangeLocks()
         self._ejected = False
         self.space_is_low = False
         self.target_ports: tuple[int, ...] = ()

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, auto
 from typing import Protocol
 
-from ..errors import ExpectedError
+from ..util.errors import ExpectedError
 from .sense import (
     Asc,
     ReservationConflict,

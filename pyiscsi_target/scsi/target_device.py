@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from .commands import inquiry, primary, report_luns
 from .device_server import data_out_length, execute
 from .logical_unit import LogicalUnit
+from .scheduling.queue_slots import stop_waiting
 from .sense import Asc, ScsiError, SenseKey, encode_sense, no_sense
 from .task import Nexus, Outcome, Result, Status, Task
 from .task_management import (
@@ -21,7 +22,6 @@ from .task_management import (
     ask,
     perform,
 )
-from .turns import stop_waiting
 
 _SINGLE_LEVEL = 0x0000_FFFF_FFFF_FFFF  # the three lower levels, zero in a single level LUN
 _PERIPHERAL_MAX = 0x00FF

@@ -6,7 +6,7 @@ from enum import IntEnum
 from sys import intern
 from typing import Any, Protocol
 
-from ..memory import page_aligned
+from ..util.memory import page_aligned
 
 Buffer = bytes | bytearray | memoryview
 _LARGE_BYTES = 256 * 1024

@@ -8,18 +8,18 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
-from ..event_loop import has_more_to_do
 from ..iscsi.constants import FINAL, CommandFlag
-from ..iscsi.events import TransferFailed, TransferRequested
-from ..iscsi.target import TargetConnection
-from ..iscsi.transfer import Command
-from ..scsi import at_once, unflushed
+from ..iscsi.target.connection import TargetConnection
+from ..iscsi.target.data_out import Command
+from ..iscsi.target.events import TransferFailed, TransferRequested
+from ..scsi import fast_path, group_commit
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus, Result, Status, Task
+from ..util.event_loop import has_more_to_do
 from .limits.backlog import length_of
 from .limits.connection_memory import ConnectionMemory
-from .polling import Polling
+from .transport.busy_poll import Polling
 
 # One PDU, of a SIMPLE task
 _USUAL_READ = FINAL | int(CommandFlag.READ) | 1
@@ -86,7 +86,7 @@ class Commands:
         if flags == _USUAL_READ:
             length = command.expected_length
             allocate = self._memory.allocate
-            data = at_once.read(self.nexus, command.lun, command.cdb, length, allocate)
+            data = fast_path.read(self.nexus, command.lun, command.cdb, length, allocate)
             if data:
                 self._engine.succeed_now(command, data)
                 return
@@ -94,8 +94,8 @@ class Commands:
                 self._memory.take_back(length)
         elif flags == _USUAL_WRITE and command.transfer is None:
             length = command.expected_length
-            written = at_once.write(self.nexus, command.lun, command.cdb, command.data, length)
-            if written == at_once.DONE:
+            written = fast_path.write(self.nexus, command.lun, command.cdb, command.data, length)
+            if written == fast_path.DONE:
                 self._engine.succeed_now(command)
                 return
             if written:
@@ -163,7 +163,7 @@ class Commands:
         """Answer a write when it is on the medium, together with all others that wait for that."""
         lu: LogicalUnit = self.nexus.luns[command.lun >> 48]
         task = self._task(command)
-        unflushed.begin(lu, task)
+        group_commit.begin(lu, task)
         self._defer(command, task)
         if lu in self._unflushed:
             self._unflushed[lu].append((command, task))
@@ -174,7 +174,7 @@ class Commands:
     async def _flush(self, lu: LogicalUnit) -> None:
         while written := self._unflushed[lu]:
             self._unflushed[lu] = []
-            results = await unflushed.flush(lu, [task for _, task in written])
+            results = await group_commit.flush(lu, [task for _, task in written])
             for (command, task), result in zip(written, results, strict=True):
                 self._answer(command, task, result)
             self._go_on()

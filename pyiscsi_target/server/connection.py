@@ -11,8 +11,8 @@ continues in the next round of the event loop.
 
 A login ends in two steps. The engine reports the agreement; the server then ends the session that
 is replaced, and sends the last login response. Commands that the old session has left on a disk go
-on: commands of the new one wait for them there (`scsi.ordering`). Until the last one has ended, the
-closed connection exists and its memory counts.
+on: commands of the new one wait for them there (`scsi.scheduling.task_set`). Until the last one has
+ended, the closed connection exists and its memory counts.
 """
 
 import asyncio
@@ -24,7 +24,10 @@ from typing import Any
 from ..config.model import ServerConfig
 from ..iscsi.constants import TaskManagement
 from ..iscsi.constants import TaskManagementResponse as ResponseCode
-from ..iscsi.events import (
+from ..iscsi.framing import BufferPool
+from ..iscsi.target.connection import TargetConnection
+from ..iscsi.target.data_out import Command
+from ..iscsi.target.events import (
     ConnectionFailed,
     Event,
     LoginFailed,
@@ -36,10 +39,7 @@ from ..iscsi.events import (
     TransferFailed,
     TransferRequested,
 )
-from ..iscsi.framing import BufferPool
-from ..iscsi.target import TargetConnection
-from ..iscsi.target_login import LoginError
-from ..iscsi.transfer import Command
+from ..iscsi.target.login import LoginError
 from ..log import log_event
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus
@@ -47,15 +47,15 @@ from ..scsi.task_management import TaskManagementFunction as Function
 from ..scsi.task_management import TaskManagementResponse as Response
 from .commands import Commands
 from .connection_owner import ConnectionOwner
-from .contact import DOUBT_S, Contact
 from .limits.backlog import Backlog, can_wait, command_of, disk_of, length_of
 from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
 from .portal import Peer
-from .sending import bytes_moved, send_all_now, send_nothing, sender_of
 from .sessions import Session
-from .tcp_state import TcpState, tcp_state
+from .transport.liveness import DOUBT_S, PathLiveness
+from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, sender_of
+from .transport.tcp_info import TcpState, tcp_state
 
 FLUSH_LENGTH = 1024 * 1024  # bytes of data-in after which answers are sent before the turn ends
 BACKLOG_MAX = 1024  # events in the backlog above which nothing more is read
@@ -105,7 +105,7 @@ class Connection:
         self.closed = False
         self._ending: asyncio.Task[None] | None = None
         self._opened_at_s = self._heard_at_s = self._turn_began_s = self._loop.time()
-        self._contact = Contact(self._opened_at_s)
+        self._contact = PathLiveness(self._opened_at_s)
         self._pinged_at_s: float | None = None
         self._stalls = StallWatch(self._opened_at_s)
         self._loop.add_reader(accepted, self._wait_for_turn)

@@ -2,13 +2,13 @@
 
 from typing import Protocol, TypeVar
 
-from ..iscsi.events import LoginFailed, LoginHeld
-from ..iscsi.target_login import Agreement
+from ..iscsi.target.events import LoginFailed, LoginHeld
+from ..iscsi.target.login import LoginResult
 from ..scsi.target_device import TargetDevice
-from .limits.turns import Turns
-from .polling import Polling
+from .limits.time_slices import TimeSlices
 from .portal import Peer
 from .sessions import Session
+from .transport.busy_poll import Polling
 
 _C = TypeVar("_C", contravariant=True)  # the connection, which this module must not import
 
@@ -16,10 +16,10 @@ _C = TypeVar("_C", contravariant=True)  # the connection, which this module must
 class ConnectionOwner(Protocol[_C]):
     """What a connection needs of the server."""
 
-    turns: Turns
+    turns: TimeSlices
     polling: Polling | None  # None: off
 
-    def open_session(self, agreement: Agreement, connection: _C) -> Session:
+    def open_session(self, agreement: LoginResult, connection: _C) -> Session:
         """Open the session that a login agreed on. Raises LoginError."""
         ...
 

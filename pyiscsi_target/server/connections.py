@@ -15,30 +15,30 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Set
 
 from ..iscsi.constants import LoginStatus
-from ..iscsi.events import LoginFailed, LoginHeld
 from ..iscsi.framing import RECEIVE_BUFFER_LENGTH, BufferPool
-from ..iscsi.target import TargetConnection
-from ..iscsi.target_login import Agreement, LoginError, TargetMoved
+from ..iscsi.target.connection import TargetConnection
+from ..iscsi.target.events import LoginFailed, LoginHeld
+from ..iscsi.target.login import LoginError, LoginResult, TargetMoved
 from ..log import log_event
-from ..memory import keep_heap, trim_heap
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.target_device import TargetDevice
-from ..storage.file.workers import run_alone
+from ..util.memory import keep_heap, trim_heap
+from ..util.threads import run_in_thread
+from .access.denied_logins import ADMIT_HINT, STATUSES
+from .blackhole import CutCable
 from .connection import Connection
-from .cut_cables import CutCable
-from .left_registrations import warn_of_left_registrations
 from .limits.connection_memory import ARENA_LENGTH
 from .limits.descriptors import CONNECTIONS_MAX, room_for_connections
 from .limits.host import available_bytes
 from .limits.memory_budget import MemoryBudget, default_limit_bytes
-from .limits.turns import Turns
+from .limits.time_slices import TimeSlices
 from .login_policy import REPLACED, PeerPolicy
 from .login_routing import HeldLogins
-from .polling import polling_for
 from .portal import Peer
-from .refusals import ADMIT_HINT, STATUSES
-from .service import Service
+from .running_config import RunningConfig
 from .sessions import Session, SessionRegistry
+from .stale_registrations import warn_of_left_registrations
+from .transport.busy_poll import polling_for
 
 CHECK_INTERVAL_S = 1.0
 FEW_CONNECTIONS = 256  # the server warns if it can have fewer
@@ -115,13 +115,13 @@ class ConnectionLimits:
 class Connections:
     """All connections (a `ConnectionOwner`)."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: RunningConfig) -> None:
         self._service = service
         self.open: set[Connection] = set()
         self._one_ended = asyncio.Event()
         self.limits = ConnectionLimits()
         self._update_limits()
-        self.turns = Turns()
+        self.turns = TimeSlices()
         self.polling = polling_for(service.config.server.poll_us / 1e6)
         self.memory = MemoryBudget(
             service.config.server.memory_limit or default_limit_bytes(available_bytes())
@@ -188,7 +188,7 @@ class Connections:
 
     # `ConnectionOwner`
 
-    def open_session(self, agreement: Agreement, connection: Connection) -> Session:
+    def open_session(self, agreement: LoginResult, connection: Connection) -> Session:
         if cable := self._cut_cables.get(agreement.initiator_name):
             cable.swallow_login(connection)
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "frozen on purpose")
@@ -321,7 +321,7 @@ class Connections:
             self._receive_buffers.shrink()
             self._arenas.shrink()
             if self.memory.is_past_peak():
-                await run_alone(trim_heap, lambda _: None)
+                await run_in_thread(trim_heap, lambda _: None)
             stall_timeout_s = server.ping_timeout_s if self.memory.short else STALL_TIMEOUT_S
             now_s = loop.time()
             for connection in list(self.open):

@@ -1,4 +1,4 @@
-"""The answers that a login needs about one peer (`iscsi.target_login.LoginPolicy`).
+"""The answers that a login needs about one peer (`iscsi.target.login.LoginPolicy`).
 
 Combines the access control of `targets` with the address of the peer and the portal that it uses.
 """
@@ -12,16 +12,16 @@ from ..config.advertising import all_on_loopback
 from ..config.values import Endpoint
 from ..iscsi.constants import LoginStatus
 from ..iscsi.keys import Limits
-from ..iscsi.target_login import NO_TARGET, LoginError, Terms
+from ..iscsi.target.login import NO_TARGET, LoginError, LoginOptions
 from ..log import log_event
+from .access.acl import Address, credentials, engine_limits, parse_address
+from .access.denied_logins import ADMIT_HINT
+from .local_addresses import in_container
 from .portal import Peer, Portal
-from .refusals import ADMIT_HINT
-from .service import Service
-from .targets import Address, credentials, engine_limits, parse_address
-from .this_host import in_container
+from .running_config import RunningConfig
 
 DISCOVERY_LIMITS = Limits()
-REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"  # no target: see `pair.news`
+REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"  # no target: see `pair.takeover_notice`
 
 _ADVERTISE_HINT = (
     "initiators outside of this container's network cannot reach these addresses; for them, set"
@@ -34,21 +34,21 @@ _log = logging.getLogger(__name__)
 class PeerPolicy:
     """The `LoginPolicy` of one connection."""
 
-    def __init__(self, service: Service, peer: Peer) -> None:
+    def __init__(self, service: RunningConfig, peer: Peer) -> None:
         self._service = service
         self._peer = peer
 
-    def discovery_terms(self, initiator_name: str) -> Terms:
+    def discovery_terms(self, initiator_name: str) -> LoginOptions:
         """Every initiator may log in, and sees only the targets that admit it."""
         _refuse_other_forms(initiator_name)
-        return Terms(
+        return LoginOptions(
             name=None,
             limits=DISCOVERY_LIMITS,
             portal_group_tag=self._peer.portal.group_tag,
             credentials=credentials(self._service.config.server.discovery),
         )
 
-    def target_terms(self, initiator_name: str, target_name: str) -> Terms:
+    def target_terms(self, initiator_name: str, target_name: str) -> LoginOptions:
         """The terms of a target that admits the initiator. Raises LoginError."""
         _refuse_other_forms(initiator_name)
         targets = self._service.targets
@@ -62,7 +62,7 @@ class PeerPolicy:
             raise LoginError(
                 LoginStatus.AUTHORIZATION_FAILURE, "the target does not admit this initiator"
             )
-        return Terms(
+        return LoginOptions(
             name=iscsi_names.normalise(target_name),
             limits=engine_limits(target),
             portal_group_tag=self._peer.portal.group_tag,

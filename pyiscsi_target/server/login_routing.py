@@ -1,7 +1,7 @@
 """Which server an initiator logs in to, if several servers have the same targets.
 
-Such a server sets `Service.find_target`. A login to a target then waits until that function says
-where the target is. This blocks nothing else, and lasts `login_timeout_s` at most. Like every
+Such a server sets `RunningConfig.find_target`. A login to a target then waits until that function
+says where the target is. This blocks nothing else, and lasts `login_timeout_s` at most. Like every
 connection without a session, a waiting one is closed if others need its place.
 
 Only admitted initiators get so far. Discovery needs no disks, so every server answers it itself.
@@ -14,8 +14,8 @@ from typing import Protocol
 
 from ..config.values import Endpoint
 from ..iscsi.constants import LoginStatus
-from ..iscsi.events import LoginHeld
-from ..iscsi.target_login import LoginError, TargetMoved
+from ..iscsi.target.events import LoginHeld
+from ..iscsi.target.login import LoginError, TargetMoved
 from ..log import log_event
 from .portal import Peer
 

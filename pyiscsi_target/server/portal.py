@@ -13,8 +13,8 @@ from types import MappingProxyType
 from ..config.own_addresses import has_address, is_missing, is_tentative, is_usable, resolve
 from ..config.values import Endpoint
 from ..log import log_event
-from .port_numbers import distinct_keys
-from .targets import parse_address
+from .access.acl import parse_address
+from .identity.port_numbers import distinct_keys
 
 BACKLOG = 1024  # when it is full, the kernel drops new connections
 ACCEPTS_PER_WAKE_UP = 4  # each takes half a millisecond, during which sessions wait

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from ..iscsi.constants import LoginStatus
-from ..iscsi.target_login import NO_TARGET, Agreement, LoginError
+from ..iscsi.target.login import NO_TARGET, LoginError, LoginResult
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus
-from .service import Service
+from .running_config import RunningConfig
 
 TSIH_MAX = 0xFFFF
 OWN_SESSIONS = 8  # that each initiator may have on a target, for several paths
@@ -34,7 +34,7 @@ class Session:
     """An open session. `nexus` and `device` are None in a discovery session."""
 
     tsih: int
-    agreement: Agreement
+    agreement: LoginResult
     connection: SessionConnection
     address: str
     device: TargetDevice | None = None
@@ -56,7 +56,7 @@ class Session:
         }
 
 
-def session_key(agreement: Agreement) -> SessionKey:
+def session_key(agreement: LoginResult) -> SessionKey:
     """The key of the session that an initiator requests."""
     terms = agreement.terms
     return agreement.initiator_port_name, terms.name, terms.portal_group_tag
@@ -66,7 +66,7 @@ def session_key(agreement: Agreement) -> SessionKey:
 class SessionRegistry:
     """The open sessions by TSIH and by key."""
 
-    service: Service
+    service: RunningConfig
     by_tsih: dict[int, Session] = field(default_factory=dict)
     by_key: dict[SessionKey, Session] = field(default_factory=dict)
     _last_tsih: int = 0
@@ -75,7 +75,7 @@ class SessionRegistry:
         """Open sessions by target name ("" for discovery)."""
         return dict(Counter(s.agreement.terms.name or "" for s in list(self.by_key.values())))
 
-    def open(self, agreement: Agreement, connection: SessionConnection, address: str) -> Session:
+    def open(self, agreement: LoginResult, connection: SessionConnection, address: str) -> Session:
         """Open the session that a login agreed on, and end the one that it replaces.
 
         Raises LoginError.
@@ -94,7 +94,7 @@ class SessionRegistry:
         self.by_tsih[session.tsih] = self.by_key[key] = session
         return session
 
-    def _session_to_keep(self, agreement: Agreement, key: SessionKey) -> Session | None:
+    def _session_to_keep(self, agreement: LoginResult, key: SessionKey) -> Session | None:
         """The session that continues on a new connection (section 6.3.4). None: a new session."""
         if agreement.tsih == 0:
             return None
@@ -105,7 +105,7 @@ class SessionRegistry:
             raise LoginError(LoginStatus.TOO_MANY_CONNECTIONS, "MaxConnections is 1")
         return session
 
-    def _new_tsih(self, agreement: Agreement, address: str) -> int:
+    def _new_tsih(self, agreement: LoginResult, address: str) -> int:
         if len(self.by_tsih) >= TSIH_MAX:
             message = f"the server has {TSIH_MAX} sessions, which is the most that iSCSI allows"
             raise LoginError(LoginStatus.OUT_OF_RESOURCES, message)

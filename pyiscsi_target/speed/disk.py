@@ -4,8 +4,8 @@ import shlex
 from dataclasses import dataclass
 
 from ..client import ClientError, CommandFailed, Initiator, Reservations, Session, TargetUrl, cdbs
-from ..errors import ExpectedError
-from ..printable import one_line
+from ..util.errors import ExpectedError
+from ..util.printable import one_line
 from .load import DiskPlace
 
 _FIRST_BYTES = 1 << 20  # every common file system and partition table has data in these

@@ -21,8 +21,8 @@ from ..client import (
 )
 from ..client.cdbs import read_16, test_unit_ready, write_16
 from ..client.lun import encode_lun
-from ..iscsi.initiator import InitiatorConnection
-from ..iscsi.initiator_events import (
+from ..iscsi.initiator.connection import InitiatorConnection
+from ..iscsi.initiator.events import (
     CommandFinished,
     InitiatorEvent,
     LoginFailed,

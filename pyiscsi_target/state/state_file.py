@@ -16,10 +16,10 @@ from io import FileIO
 from pathlib import Path
 from typing import Any
 
-from ..errors import ExpectedError
-from ..os_errors import reason
 from ..storage.file.allocation import overwrite_in_place
 from ..storage.file.durability import sync_directory, sync_file
+from ..util.errors import ExpectedError
+from ..util.os_errors import reason
 
 Document = dict[str, Any]
 

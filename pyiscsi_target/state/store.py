@@ -21,11 +21,11 @@ from pathlib import Path
 from threading import RLock
 
 from ..log import log_event
-from ..os_errors import reason
-from ..similar_names import SimilarNames
 from ..storage.file.durability import sync_directory
 from ..storage.file.lock import try_lock
 from ..storage.open import may_create, require_writable
+from ..util.os_errors import reason
+from ..util.similar_names import SimilarNames
 from . import state_file
 from .state_file import DamagedState, Document, StateError, encode, give_to_owner_of
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import ClassVar, Self
 
-from ..errors import ExpectedError
+from ..util.errors import ExpectedError
 
 Buffer = bytes | bytearray | memoryview
 

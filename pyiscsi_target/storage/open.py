@@ -17,7 +17,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from ..log import log_event
-from .absent import AbsentStore
 from .base import BackingStore, Capabilities, ImageKind, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders
 from .create import ImageFormat, NewImage, create_image, format_of, require_possible
@@ -37,6 +36,7 @@ from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
 from .schemes import check_scheme, invalid, split
+from .unavailable import AbsentStore
 from .vhd.open import open_vhd
 from .vhdx.disk import VhdxDisk, open_vhdx
 

@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
+from ..util.threads import run_in_thread
 from .base import BackingStore, Buffer, Capabilities, Extent, whole_blocks
 from .blocks.content import require_no_data
 from .blocks.image_file import ImageFile
-from .file.workers import run_alone
 
 
 class RawStore(BackingStore):
@@ -72,7 +72,7 @@ class RawStore(BackingStore):
     async def resize(self, size_bytes: int) -> None:
         if size_bytes < self.size_bytes:
             await require_no_data(self, self.file.name, size_bytes, self.size_bytes)
-        if await run_alone(self.measure) != size_bytes:  # or it was extended before
+        if await run_in_thread(self.measure) != size_bytes:  # or it was extended before
             await self.file.set_size(size_bytes)
             await self.file.flush()
         self.size_bytes = size_bytes

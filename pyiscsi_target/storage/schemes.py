@@ -24,12 +24,12 @@ from .ceph.image_name import ImageName
 class Kind:
     """A kind of disks.
 
-    `place`: its class, as `module:name` in the package `disks`. `name`: for messages.
+    `backend`: its class, as `module:name` in the package `disks`. `name`: for messages.
     `is_volatile`: whether its content is lost when the process ends. `check`: raises StorageError
     if what follows the scheme is wrong.
     """
 
-    place: str
+    backend: str
     name: str
     is_volatile: bool = False
     check: Callable[[str, str], None] = lambda path, rest: None

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from ..printable import one_line
 from ..scsi.sense import Asc
+from ..util.printable import one_line
 
 Attention = tuple[int, int]  # ASC and ASCQ of a unit attention condition
 

@@ -16,7 +16,7 @@ from threading import Thread
 from typing import Any
 
 from .. import log
-from ..admin.actions.site import Site
+from ..admin.actions.context import ActionContext
 from .app import metrics_app, web_app
 from .feed import Feed
 from .listener import listen
@@ -54,7 +54,7 @@ def _listen(name: str, given: Any, settings: dict[str, Any]) -> None:
                 allows_faults=settings["allows_faults"],
                 open_metrics=opens_metrics,
                 admin_token=settings.get("admin_token"),
-                site=config and Site(Path(config), Path(settings["state_dir"])),
+                site=config and ActionContext(Path(config), Path(settings["state_dir"])),
             )
         listen(app, _socket_of(given))
     except BaseException:

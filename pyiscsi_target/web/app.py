@@ -16,14 +16,14 @@ from starlette.routing import Route
 from typing_extensions import TypedDict
 
 from .. import __version__
-from ..admin.actions.site import Site
+from ..admin.actions.context import ActionContext
 from ..admin.control import ControlError, Json, NotRunning
-from ..admin.faults import FaultOptions
-from ..admin.mistakes import first_mistake
-from ..admin.report import StatusReport
-from ..errors import ExpectedError
-from ..printable import one_line
+from ..admin.handlers.faults import FaultOptions
+from ..admin.schema import StatusReport
+from ..admin.validation import first_mistake
 from ..storage.file_names import why_unusable
+from ..util.errors import ExpectedError
+from ..util.printable import one_line
 from .access import ACTIONS, Access
 from .actions.forms import forms
 from .actions.previews import Previews
@@ -73,7 +73,7 @@ def web_app(
     allows_faults: bool,
     open_metrics: bool = False,
     admin_token: str | None = None,
-    site: Site | None = None,
+    site: ActionContext | None = None,
 ) -> FastAPI:
     """The application. `allows_faults`: whether clients with the token may add faults.
 

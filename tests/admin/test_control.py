@@ -21,7 +21,7 @@ from pyiscsi_target.admin.control import (
     ask,
 )
 from pyiscsi_target.state.store import StateStore
-from tests.support.small_file_system import frozen, small_file_system
+from tests.support.system.small_file_system import frozen, small_file_system
 
 
 async def echo(request):

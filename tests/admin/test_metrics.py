@@ -13,10 +13,10 @@ from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.web.metrics import metrics_text
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import INITIATOR
-from tests.support.process import run_tool
-from tests.support.server import ROOT, TARGET
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import ROOT, TARGET
+from tests.support.system.process import run_tool
 
 OTHER = INITIATOR + "x"
 ALERTS, DASHBOARD = ROOT / "configs/alerts.yml", ROOT / "configs/grafana.json"

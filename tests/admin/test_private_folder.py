@@ -11,8 +11,8 @@ import pytest
 from pyiscsi_target.admin import private_folder
 from pyiscsi_target.admin.control import ControlServer, ask
 from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, token_of
-from tests.support.live import recording
-from tests.support.small_file_system import small_file_system
+from tests.support.servers.live import recording
+from tests.support.system.small_file_system import small_file_system
 
 TOKEN = "a-token-of-an-older-version"
 

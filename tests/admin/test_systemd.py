@@ -3,8 +3,8 @@
 import socket
 
 from pyiscsi_target.admin.control import ask
-from tests.support.process import child
-from tests.support.server import ROOT, Setup, serve_command
+from tests.support.servers.server import ROOT, Setup, serve_command
+from tests.support.system.process import child
 
 
 def test_it_comes_when_the_server_is_ready(tmp_path):

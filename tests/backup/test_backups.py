@@ -7,17 +7,17 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.backup.folder import CONTENTS, InUse, backups_in, one_at_a_time, remove_old
-from pyiscsi_target.backup.instant import InstantLost
+from pyiscsi_target.backup.point_in_time import PointInTimeLost
 from pyiscsi_target.backup.restoring import Restore, restore
 from pyiscsi_target.backup.writing import write_backup
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import seeds_of
-from pyiscsi_target.errors import ExpectedError
 from pyiscsi_target.state.store import StateReader
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from tests.support.instant import MemoryInstant
-from tests.support.live import MIB
-from tests.support.small_file_system import fill_up, small_file_system
+from pyiscsi_target.util.errors import ExpectedError
+from tests.support.servers.live import MIB
+from tests.support.storage.point_in_time import MemoryInstant
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 CONFIG = """\
 [server]
@@ -159,7 +159,7 @@ def test_the_next_backup_shares_what_has_not_changed(config, tmp_path):
 
 def test_a_backup_that_fails_leaves_nothing(config, tmp_path):
     folder = tmp_path / "backups"
-    with pytest.raises(InstantLost):
+    with pytest.raises(PointInTimeLost):
         back_up(folder, config, instant(lost_after=3))
     assert backups_in(folder) == []
     with small_file_system(tmp_path) as mounted:

@@ -11,9 +11,9 @@ from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, 
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.server.reload import reloader
-from tests.support.live import config_of, serving
-from tests.support.peer import INITIATOR
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 OTHER_TARGET = "iqn.2026-11.example.test:other"
 NODE_1, NODE_2, NODE_3 = (f"iqn.2026-11.example.test:node{number}" for number in (1, 2, 3))

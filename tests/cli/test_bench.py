@@ -7,12 +7,12 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from tests.support.images import MIB
-from tests.support.live import config_of
-from tests.support.live import serving as serving_here
-from tests.support.redirecting import TWO_PORTALS, redirect_to_second_portal
-from tests.support.server import TARGET, Setup, serving
-from tests.support.tgtd import tgtd
+from tests.support.protocol.redirecting import TWO_PORTALS, redirect_to_second_portal
+from tests.support.servers.live import config_of
+from tests.support.servers.live import serving as serving_here
+from tests.support.servers.server import TARGET, Setup, serving
+from tests.support.servers.tgtd import tgtd
+from tests.support.storage.images import MIB
 
 SHORT = ("--seconds", "0.1")
 CONTENT = b"data that somebody needs".ljust(512, b"\0")

@@ -17,11 +17,11 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.disks.identities import identities_of
 from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.log import fields_of
-from pyiscsi_target.server.copies import why_copied
+from pyiscsi_target.server.identity.clone_detection import why_copied
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.file.locks import Locks
-from tests.support.disk_commands import done
-from tests.support.live import MIB, config_of, serving
+from tests.support.frontends.disk_commands import done
+from tests.support.servers.live import MIB, config_of, serving
 
 SOUND = """
 [disks.a]

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.group import _MEANT
 from pyiscsi_target.config.load import load_config
-from tests.support.live import MIB, config_of
+from tests.support.servers.live import MIB, config_of
 
 
 def run(words):

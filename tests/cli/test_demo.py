@@ -16,7 +16,7 @@ from pyiscsi_target.demo.play import Play
 from pyiscsi_target.demo.scene import WINDOWS
 from pyiscsi_target.demo.shared_log import DemoFailed
 from pyiscsi_target.demo.story import Event
-from tests.support.fast_failover import FAST
+from tests.support.scenarios.fast_failover import FAST
 
 OUTCOME = Outcome([], 3)
 

@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.cli import main
 from pyiscsi_target.client.cdbs import write_16
-from tests.support.live import config_of, serving
-from tests.support.reserving import REGISTER, RESERVE, reserve_out
-from tests.support.server import TARGET
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 NODE, OTHER = (f"iqn.2026-11.lab.example:node{number}" for number in (1, 2))
 CONFLICT = 0x18

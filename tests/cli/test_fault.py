@@ -6,8 +6,8 @@ import json
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from tests.support.live import config_of, serving
-from tests.support.peer import INITIATOR
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
 
 
 async def fault(directory, command, *options):

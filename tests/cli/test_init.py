@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.recognise import is_config
+from pyiscsi_target.admin.config_detection import is_config
 from pyiscsi_target.cli import init as module
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import identities_of
 from pyiscsi_target.state.store import StateStore
-from tests.support.live import MIB
+from tests.support.servers.live import MIB
 
 
 def init(*arguments, answers=""):

@@ -10,7 +10,7 @@ import pytest
 
 from pyiscsi_target import cli
 from pyiscsi_target.cli import main
-from tests.support.process import run_tool
+from tests.support.system.process import run_tool
 
 
 def test_the_module_runs_the_command_line():

@@ -7,9 +7,9 @@ import pytest
 from rich.console import Console
 
 from pyiscsi_target.cli.output import print_table
-from tests.support.images import MIB
-from tests.support.process import run_tool
-from tests.support.server import PROGRAM
+from tests.support.servers.server import PROGRAM
+from tests.support.storage.images import MIB
+from tests.support.system.process import run_tool
 
 NAME = "iqn.2026-11.lab.example:a:rather-long-name-that-must-stay-whole"
 TITLES = ("Target", "LUNs", "Initiators")

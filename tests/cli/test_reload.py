@@ -5,9 +5,9 @@ import asyncio
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import INITIATOR
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 
 async def run(directory, *options):

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report import parts as sources
-from tests.support.server import TARGET, Setup, serving
+from tests.support.servers.server import TARGET, Setup, serving
 
 SECRET, MUTUAL, DISCOVERY = "Correct-Horse-1", 'battery"st\\ple', "discovery&-13"
 NOTE, PASTED, GUESSED = "old: Tr0ub4dor-and-3", "Pasted-in-place-9", "unknown-key-pw-7"

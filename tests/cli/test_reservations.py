@@ -12,15 +12,15 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from pyiscsi_target.admin.requests import report
+from pyiscsi_target.admin.handlers.disks import report
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.reservations import print_reservations
 from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import INITIATOR, ISID
-from tests.support.reserving import SPEC_I_PT, persistent_reserve_out
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR, ISID
+from tests.support.protocol.reserving import SPEC_I_PT, persistent_reserve_out
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 GOOD, CHECK_CONDITION, CONFLICT = 0x00, 0x02, 0x18
 REGISTER, RESERVE = 0, 1

@@ -10,9 +10,9 @@ from rich.console import Console
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.status import print_status
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import INITIATOR
-from tests.support.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB, config_of, serving
 
 NODE = "iqn.1991-05.com.microsoft:node{}.lab.example"
 PORT = NODE.format(1) + ",i,0x400001370000"

@@ -2,8 +2,8 @@
 
 import sys
 
-from tests.support.process import run_tool
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
+from tests.support.system.process import run_tool
 
 DISKS = {"data": {"path": "data.img", "size": "1 MiB"}}
 

@@ -6,8 +6,8 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main, mounts
-from tests.support.process import run_tool
-from tests.support.server import Setup
+from tests.support.servers.server import Setup
+from tests.support.system.process import run_tool
 
 
 def test_systemd_accepts_the_unit_whatever_the_name_of_the_folder(tmp_path):

@@ -8,8 +8,8 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Credentials, Initiator, Portal, Session
 from pyiscsi_target.config.load import load_config
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 OTHER = "iqn.2026-11.example.test:other"
 

@@ -14,10 +14,10 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.client import ConnectionLost, Portal
 from pyiscsi_target.scsi.reservations import ServiceAction
 from pyiscsi_target.validate import Conclusion, Options, Report, node_names
-from tests.support.broken_target import Breaker
-from tests.support.live import config_of, serving
-from tests.support.reports import RESULTS, report
-from tests.support.server import TARGET
+from tests.support.frontends.reports import RESULTS, report
+from tests.support.servers.broken_target import Breaker
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 PATIENCE_S = 60.0
 URL = f"iscsi://127.0.0.1:3260/{TARGET}"

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from pyiscsi_target.client import TaskAborted, TaskManagement
-from tests.support.engine import TEST_UNIT_READY, Policy
-from tests.support.fake_target import all_held, fake_target, holding
+from tests.support.protocol.engine import TEST_UNIT_READY, Policy
+from tests.support.protocol.fake_target import all_held, fake_target, holding
 
 
 @pytest.fixture

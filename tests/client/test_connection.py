@@ -24,9 +24,9 @@ from pyiscsi_target.iscsi.pdu import (
     ScsiCommand,
     ScsiResponse,
 )
-from tests.support.engine import BLOCK_LENGTH, TEST_UNIT_READY, Policy, write_10
-from tests.support.fake_target import all_held, connect, fake_target, holding
-from tests.support.pdus import frame
+from tests.support.protocol.engine import BLOCK_LENGTH, TEST_UNIT_READY, Policy, write_10
+from tests.support.protocol.fake_target import all_held, connect, fake_target, holding
+from tests.support.protocol.pdus import frame
 
 
 @pytest.fixture

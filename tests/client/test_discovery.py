@@ -14,11 +14,11 @@ from pyiscsi_target.client import (
     TimedOut,
     discover,
 )
-from pyiscsi_target.iscsi.events import SessionRequested
-from tests.support.engine import Policy
-from tests.support.fake_target import fake_target
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
+from pyiscsi_target.iscsi.target.events import SessionRequested
+from tests.support.protocol.engine import Policy
+from tests.support.protocol.fake_target import fake_target
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 IQN = "iqn.2026-11.lab.example"
 

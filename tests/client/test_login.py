@@ -15,11 +15,11 @@ from pyiscsi_target.client import (
     Session,
 )
 from pyiscsi_target.iscsi.pdu import LoginResponse
-from tests.support.engine import TARGET_NAME, Policy
-from tests.support.fake_target import fake_target
-from tests.support.live import config_of, serving
-from tests.support.pdus import frame
-from tests.support.server import TARGET
+from tests.support.protocol.engine import TARGET_NAME, Policy
+from tests.support.protocol.fake_target import fake_target
+from tests.support.protocol.pdus import frame
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 OURS, THEIRS, WRONG = b"a secret of ours", b"a secret of theirs", b"the wrong secret"
 ONE_WAY = Credentials("host", OURS)

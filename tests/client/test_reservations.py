@@ -19,8 +19,8 @@ from pyiscsi_target.client import (
     Status,
     reservations,
 )
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 A, B = 0xA11CE, 0xB0B
 WE, WE_RO = ReservationType.WRITE_EXCLUSIVE, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY

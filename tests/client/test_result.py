@@ -3,7 +3,7 @@
 import pytest
 
 from pyiscsi_target.client import Result
-from pyiscsi_target.iscsi.initiator_events import CommandFinished
+from pyiscsi_target.iscsi.initiator.events import CommandFinished
 
 SENSE = bytes.fromhex("700006000000000a000000002a05000000000000")[:18]
 

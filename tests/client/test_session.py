@@ -19,8 +19,8 @@ from pyiscsi_target.client import (
     Status,
     cdbs,
 )
-from tests.support.live import MIB, config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 BLOCK = 512
 POWER_ON = (0x29, 0x00)

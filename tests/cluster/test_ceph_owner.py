@@ -9,8 +9,8 @@ import pytest
 from pyiscsi_target.client import ConnectionLost, Initiator, Portal, Session
 from pyiscsi_target.client.reservations import Reservations
 from pyiscsi_target.scsi.reservations import ReservationType
-from tests.support.peer import PATIENCE_S
-from tests.support.server import TARGET, Setup, serving
+from tests.support.protocol.peer import PATIENCE_S
+from tests.support.servers.server import TARGET, Setup, serving
 
 BLOCKS = 16
 OLD, NEW = 0x1111, 0x2222

@@ -26,12 +26,12 @@ from pyiscsi_target.client.connection import open_connection
 from pyiscsi_target.client.reservations import Reservations
 from pyiscsi_target.iscsi.chap import Credentials
 from pyiscsi_target.scsi.reservations import ReservationType
-from tests.support.ceph import running_ceph
-from tests.support.ceph_pair import ACTIVE, STANDBY, Pair, block, write_until_lost
-from tests.support.clock import FakeClock
-from tests.support.peer import PATIENCE_S
-from tests.support.process import run_tool
-from tests.support.server import ROOT, TARGET
+from tests.support.ceph.cluster import running_ceph
+from tests.support.ceph.pair import ACTIVE, STANDBY, Pair, block, write_until_lost
+from tests.support.protocol.peer import PATIENCE_S
+from tests.support.servers.server import ROOT, TARGET
+from tests.support.system.clock import FakeClock
+from tests.support.system.process import run_tool
 
 BLOCKS = 16
 OLD, NEW = 0x1111, 0x2222
@@ -339,7 +339,7 @@ async def test_a_host_that_reaches_only_the_standby(pair):
 )
 @pytest.mark.usefixtures("ceph")  # which skips the test if Ceph is not installed
 def test_a_gateway_that_loses_one_of_its_networks():
-    command = ["unshare", "--net", sys.executable, "-m", "tests.support.ceph_pair"]
+    command = ["unshare", "--net", sys.executable, "-m", "tests.support.ceph.pair"]
     done = run_tool(command, timeout_s=300, env={"PYTHONPATH": str(ROOT)})
     assert "lost the cluster: the other gateway has the disks" in done.stdout
     assert "lost its hosts: the other gateway has the disks" in done.stdout

@@ -18,13 +18,13 @@ from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import ConnectionLost, Initiator, Portal, Session, TaskAborted
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import TaskManagement
-from tests.support.copies import copy_list, extended_copy, named, segment
-from tests.support.disk_commands import done
-from tests.support.images import MIB, content_of, random_image
-from tests.support.live import Live, config_of, serving
-from tests.support.server import TARGET, Setup
-from tests.support.server import serving as serving_process
-from tests.support.small_file_system import fill_up, small_file_system
+from tests.support.frontends.disk_commands import done
+from tests.support.protocol.extended_copy import copy_list, extended_copy, named, segment
+from tests.support.servers.live import Live, config_of, serving
+from tests.support.servers.server import TARGET, Setup
+from tests.support.servers.server import serving as serving_process
+from tests.support.storage.images import MIB, content_of, random_image
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 BLOCK = 512
 SIZE = 4 * MIB

@@ -1,6 +1,7 @@
 """Hundreds of seeded rounds of fencing, and servers with a fault in which they find it.
 
-Never a write of the fenced node after the GOOD of the preempt: see `tests.support.fencing`.
+Never a write of the fenced node after the GOOD of the preempt: see
+`tests.support.scenarios.fencing`.
 """
 
 import random
@@ -10,12 +11,12 @@ import pytest
 
 from pyiscsi_target.client import Portal
 from pyiscsi_target.scsi import device_server
-from pyiscsi_target.scsi.commands import in_turn
+from pyiscsi_target.scsi.commands import admission
 from pyiscsi_target.scsi.logical_unit import LogicalUnit
-from pyiscsi_target.scsi.ordering import TaskSet
-from tests.support.fencing import Rounds, SlowStore, Violation
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
+from pyiscsi_target.scsi.scheduling.task_set import TaskSet
+from tests.support.scenarios.fencing import Rounds, SlowStore, Violation
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 SERIES = 6
 ROUNDS_A_SERIES = 100
@@ -94,6 +95,6 @@ async def test_the_rounds_find_a_fault(tmp_path, monkeypatch, fault):
         if fault[1] == "stopped":
             monkeypatch.setattr(TaskSet, "let_all_wait_for", _nobody_waits)
         if fault[1] == "check_state":  # also of commands that have waited
-            monkeypatch.setattr(in_turn, "check_state", _not_checked)
+            monkeypatch.setattr(admission, "check_state", _not_checked)
         with pytest.raises(Violation):
             await play(live, 1, 5 * ROUNDS_A_SERIES)  # mostly the first few find it

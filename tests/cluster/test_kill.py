@@ -17,9 +17,9 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.dying_server import STEPS, dying_server
-from tests.support.live import config_of
-from tests.support.server import TARGET
+from tests.support.servers.dying_server import STEPS, dying_server
+from tests.support.servers.live import config_of
+from tests.support.servers.server import TARGET
 
 KEY_A, KEY_B = 0xA, 0xB
 KIND = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY

@@ -15,7 +15,7 @@ from pyiscsi_target.scsi import transport_ids
 from pyiscsi_target.scsi.device_server import execute
 from pyiscsi_target.scsi.sense import Asc
 from pyiscsi_target.scsi.task import Result, Status, Task
-from tests.support.logical_unit import make_disk, make_nexus
+from tests.support.storage.logical_unit import make_disk, make_nexus
 
 NEXUSES = [
     make_nexus("iqn.2026-11.lab.example:one"),

@@ -20,8 +20,8 @@ from pyiscsi_target.client import (
 )
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.scsi import transport_ids
-from tests.support.live import MIB, config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 SECOND = "iqn.2026-11.example.test:second"
 LUN, SAME_LUN, LUN_AT_SECOND = 0, 3, 5

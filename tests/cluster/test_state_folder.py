@@ -20,9 +20,7 @@ from pyiscsi_target.client import (
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.scsi.sense import Asc, SenseKey
-from tests.support.dying_server import NO_ROOM, dying_server
-from tests.support.live import config_of, serving
-from tests.support.reserving import (
+from tests.support.protocol.reserving import (
     CLEAR,
     PREEMPT,
     PREEMPT_AND_ABORT,
@@ -33,8 +31,10 @@ from tests.support.reserving import (
     persistent_reserve_out,
     reserve_out,
 )
-from tests.support.server import TARGET
-from tests.support.small_file_system import fill_up, small_file_system
+from tests.support.servers.dying_server import NO_ROOM, dying_server
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 BLOCK = 512
 GOOD, CHECK_CONDITION, CONFLICT = 0, 2, 0x18

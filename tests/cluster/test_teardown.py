@@ -14,9 +14,8 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import FINAL, CommandFlag, Opcode
 from pyiscsi_target.iscsi.pdu import DataOut, ScsiCommand
 from pyiscsi_target.scsi.task import TaskAttribute
-from tests.support.live import MIB, config_of, serving
-from tests.support.pdus import frame
-from tests.support.reserving import (
+from tests.support.protocol.pdus import frame
+from tests.support.protocol.reserving import (
     PREEMPT,
     PREEMPT_AND_ABORT,
     REGISTER,
@@ -24,6 +23,7 @@ from tests.support.reserving import (
     persistent_reserve_out,
     reserve_out,
 )
+from tests.support.servers.live import MIB, config_of, serving
 
 BLOCK = 512
 ISID_A, ISID_B = bytes(5) + b"\x0a", bytes(5) + b"\x0b"

@@ -17,11 +17,11 @@ from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
-from tests.support.copies import copy_list, extended_copy, named, segment
-from tests.support.images import KIB, MIB, content_of
-from tests.support.logical_unit import make_nexus, sense_of, task_for
-from tests.support.power_cut import cut_power
-from tests.support.small_file_system import remount, small_file_system
+from tests.support.protocol.extended_copy import copy_list, extended_copy, named, segment
+from tests.support.storage.images import KIB, MIB, content_of
+from tests.support.storage.logical_unit import make_nexus, sense_of, task_for
+from tests.support.system.power_cut import cut_power
+from tests.support.system.small_file_system import remount, small_file_system
 
 SIZE = 8 * MIB
 BLOCK = 512

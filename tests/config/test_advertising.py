@@ -3,7 +3,7 @@
 import pytest
 
 from pyiscsi_target.config.advertising import unheard_addresses
-from tests.support.live import config_of
+from tests.support.servers.live import config_of
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from pyiscsi_target.config.ceph_iscsi import (
     read_gateways,
 )
 from pyiscsi_target.config.load import ConfigError
-from tests.support import ceph_iscsi
-from tests.support.ceph_iscsi import ADDRESSES, ENCRYPTED, HOST_1, HOST_2, TARGET, WWN
+from tests.support.ceph import ceph_iscsi
+from tests.support.ceph.ceph_iscsi import ADDRESSES, ENCRYPTED, HOST_1, HOST_2, TARGET, WWN
 
 IMAGES = ["rbd/data", "ssd/quorum"]
 VERSIONS = range(1, 12)

@@ -3,7 +3,7 @@
 import shutil
 
 from pyiscsi_target.config.load import load_config, warnings_of
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
 
 
 def test_the_lab_is_valid_without_warnings(tmp_path):

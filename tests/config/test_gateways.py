@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.config.gateways import OWN_NAME, own_gateway
 from pyiscsi_target.config.load import ConfigError, load_config
-from tests.support.server import toml_document
+from tests.support.servers.server import toml_document
 
 HERE, ELSEWHERE = "127.0.0.1:3260", "192.0.2.1:3260"
 DISK = {"path": "rbd:rbd/data"}

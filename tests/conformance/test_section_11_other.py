@@ -13,7 +13,6 @@ from pyiscsi_target.iscsi.constants import (
     TaskManagement,
     TaskManagementResponse,
 )
-from pyiscsi_target.iscsi.events import LogoutRequested, PingAnswered, TaskManagementRequested
 from pyiscsi_target.iscsi.pdu import (
     AsyncMessage,
     LogoutRequest,
@@ -27,9 +26,14 @@ from pyiscsi_target.iscsi.pdu import (
     TextRequest,
     TextResponse,
 )
+from pyiscsi_target.iscsi.target.events import (
+    LogoutRequested,
+    PingAnswered,
+    TaskManagementRequested,
+)
 from pyiscsi_target.iscsi.text import decode_pairs, encode_pairs
-from tests.support.engine import DISCOVERY_NAMES, TARGET_NAME, EnginePeer, Policy, Target
-from tests.support.pdus import frame
+from tests.support.protocol.engine import DISCOVERY_NAMES, TARGET_NAME, EnginePeer, Policy, Target
+from tests.support.protocol.pdus import frame
 
 PING = Opcode.NOP_OUT | IMMEDIATE
 LOGOUT = Opcode.LOGOUT_REQUEST | IMMEDIATE

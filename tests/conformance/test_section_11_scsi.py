@@ -10,7 +10,7 @@ from pyiscsi_target.iscsi.pdu import (
     ScsiCommand,
     ScsiResponse,
 )
-from tests.support.engine import (
+from tests.support.protocol.engine import (
     BLOCK_LENGTH,
     INVALID_OPCODE_SENSE,
     Disk,

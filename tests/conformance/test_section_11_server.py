@@ -4,8 +4,8 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import TaskManagement, TaskManagementResponse
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 OTHER_INITIATOR = "iqn.2026-11.example.test:other-host"
 BLOCK = 512

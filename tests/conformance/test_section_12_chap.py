@@ -7,7 +7,7 @@ import pytest
 from pyiscsi_target.iscsi.chap import ChapAuthenticator, Credentials, chap_response
 from pyiscsi_target.iscsi.constants import TRANSIT, LoginStatus
 from pyiscsi_target.iscsi.text import decode_pairs, format_binary, parse_binary
-from tests.support.engine import EnginePeer, Policy, Target, names
+from tests.support.protocol.engine import EnginePeer, Policy, Target, names
 
 SECRET = b"a secret of some length"
 OTHER_SECRET = b"another secret of length"

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.iscsi.keys import TABLE, Limits, format_value
 from pyiscsi_target.iscsi.text import decode_pairs
-from tests.support.engine import DISCOVERY_NAMES, EnginePeer, Policy, Target, names
+from tests.support.protocol.engine import DISCOVERY_NAMES, EnginePeer, Policy, Target, names
 
 LIMITS = Limits(
     initial_r2t=False,

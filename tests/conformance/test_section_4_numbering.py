@@ -17,7 +17,7 @@ from pyiscsi_target.iscsi.pdu import (
     TaskManagementResult,
     TextRequest,
 )
-from tests.support.engine import (
+from tests.support.protocol.engine import (
     DISCOVERY_NAMES,
     EnginePeer,
     Policy,

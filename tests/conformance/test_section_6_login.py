@@ -4,7 +4,6 @@ import pytest
 
 from pyiscsi_target.iscsi.chap import Credentials
 from pyiscsi_target.iscsi.constants import CONTINUE, TRANSIT, LoginStatus, Opcode
-from pyiscsi_target.iscsi.events import LoginFailed, LoginHeld, SessionRequested
 from pyiscsi_target.iscsi.keys import Limits
 from pyiscsi_target.iscsi.pdu import (
     BY_OPCODE,
@@ -13,9 +12,10 @@ from pyiscsi_target.iscsi.pdu import (
     NopOut,
     stage_flags,
 )
-from pyiscsi_target.iscsi.target_login import TargetMoved
+from pyiscsi_target.iscsi.target.events import LoginFailed, LoginHeld, SessionRequested
+from pyiscsi_target.iscsi.target.login import TargetMoved
 from pyiscsi_target.iscsi.text import decode_pairs, encode_pairs
-from tests.support.engine import (
+from tests.support.protocol.engine import (
     DISCOVERY_NAMES,
     INITIATOR_NAME,
     ISID,
@@ -26,7 +26,7 @@ from tests.support.engine import (
     Target,
     names,
 )
-from tests.support.pdus import decode_stream
+from tests.support.protocol.pdus import decode_stream
 
 SECURITY_ONLY = stage_flags(0, 0)
 OPERATIONAL_ONLY = stage_flags(1, 0)

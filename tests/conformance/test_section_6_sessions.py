@@ -6,11 +6,11 @@ import pytest
 
 from pyiscsi_target.iscsi.constants import LoginStatus
 from pyiscsi_target.iscsi.keys import Limits, Parameters
-from pyiscsi_target.iscsi.target_login import Agreement, LoginError, Terms
+from pyiscsi_target.iscsi.target.login import LoginError, LoginOptions, LoginResult
 from pyiscsi_target.scsi.task import Nexus
 from pyiscsi_target.server.sessions import Session, SessionRegistry
-from tests.support.engine import INITIATOR_NAME, ISID, TARGET_NAME
-from tests.support.open_service import open_service
+from tests.support.protocol.engine import INITIATOR_NAME, ISID, TARGET_NAME
+from tests.support.servers.open_service import open_service
 
 OTHER_TARGET = "iqn.2026-11.lab.example:other"
 OTHER_ISID = bytes.fromhex("400001370001")
@@ -64,8 +64,8 @@ class Server:
     ):
         """A connection whose login came as far as its session."""
         connection = Connection(self.registry)
-        agreement = Agreement(
-            initiator, isid, tsih, cid, Terms(target, Limits(), group), Parameters()
+        agreement = LoginResult(
+            initiator, isid, tsih, cid, LoginOptions(target, Limits(), group), Parameters()
         )
         connection.session = self.registry.open(agreement, connection, "127.0.0.1")
         return connection

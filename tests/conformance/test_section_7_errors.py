@@ -3,7 +3,6 @@
 import pytest
 
 from pyiscsi_target.iscsi.constants import IMMEDIATE, Opcode, RejectReason
-from pyiscsi_target.iscsi.events import ConnectionFailed
 from pyiscsi_target.iscsi.pdu import (
     DataOut,
     LoginRequest,
@@ -14,8 +13,9 @@ from pyiscsi_target.iscsi.pdu import (
     ScsiResponse,
     TextRequest,
 )
-from tests.support.engine import EnginePeer, Target, write_10
-from tests.support.pdus import frame
+from pyiscsi_target.iscsi.target.events import ConnectionFailed
+from tests.support.protocol.engine import EnginePeer, Target, write_10
+from tests.support.protocol.pdus import frame
 
 BOTH_DIGESTS = ("HeaderDigest", "CRC32C"), ("DataDigest", "CRC32C")
 PING = Opcode.NOP_OUT | IMMEDIATE

@@ -16,7 +16,7 @@ from pyiscsi_target.demo.server import demo_server
 from pyiscsi_target.demo.shared_log import DemoFailed
 from pyiscsi_target.demo.story import Event, EventType
 from pyiscsi_target.scsi.reservations import State
-from tests.support.fast_failover import FAST
+from tests.support.scenarios.fast_failover import FAST
 
 BLOCK = 512
 POWER_OF_A = Incident("power", "A", 1.0)

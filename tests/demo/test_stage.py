@@ -10,7 +10,7 @@ from pyiscsi_target.client import Reservations
 from pyiscsi_target.demo.incidents import CLASSIC_SEED
 from pyiscsi_target.demo.server import demo_server
 from pyiscsi_target.demo.stage import Stage
-from tests.support.fast_failover import FAST
+from tests.support.scenarios.fast_failover import FAST
 
 ENDLESS = replace(FAST, lead_s=60.0, together_s=60.0)  # until a button is pressed
 

@@ -21,8 +21,8 @@ from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.client.session import Portal, Session
 from pyiscsi_target.disks import served
 from pyiscsi_target.disks import watch as disk_watch
+from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.ceph import Ceph
-from pyiscsi_target.disks.place import Opening
 from pyiscsi_target.disks.records import DiskRecords
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError, StorageFault
@@ -31,12 +31,12 @@ from pyiscsi_target.storage.ceph.image import Image, Login, open_unused
 from pyiscsi_target.storage.ceph.image_name import ImageName
 from pyiscsi_target.storage.ceph.objects import SharedObject
 from pyiscsi_target.storage.ceph.pool_space import PoolSpace
-from tests.support.ceph import running_ceph
-from tests.support.live import MIB, Live, config_of, serving
-from tests.support.peer import PATIENCE_S
-from tests.support.process import run_tool
-from tests.support.server import PROGRAM, ROOT, TARGET, Setup
-from tests.support.server import serving as process_serving
+from tests.support.ceph.cluster import running_ceph
+from tests.support.protocol.peer import PATIENCE_S
+from tests.support.servers.live import MIB, Live, config_of, serving
+from tests.support.servers.server import PROGRAM, ROOT, TARGET, Setup
+from tests.support.servers.server import serving as process_serving
+from tests.support.system.process import run_tool
 
 UNMAP = bytes.fromhex("42 00 00 00 00 00 00 00 18 00")
 FIRST_BLOCKS = struct.pack(">HH4xQI4x", 22, 16, 0, 8)
@@ -111,7 +111,7 @@ async def test_two_gateways_need_images_that_can_be_locked(images, tmp_path):
     gateways = {"one": Mock(), "other": Mock()}
     place.configure(config.disks["disk"], config.model_copy(update={"gateways": gateways}))
     with pytest.raises(StorageError, match="rbd feature enable rbd/a exclusive-lock"):
-        await place.open(Opening())
+        await place.open(OpenOptions())
     state.close()
 
 

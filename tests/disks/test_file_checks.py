@@ -7,10 +7,10 @@ import pytest
 
 from pyiscsi_target.config.model import DiskConfig
 from pyiscsi_target.disks.file_checks import require_right_file
-from pyiscsi_target.disks.records import Served
+from pyiscsi_target.disks.records import DiskRecord
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.create import ImageFormat
-from tests.support.disk_commands import done
+from tests.support.frontends.disk_commands import done
 
 SIZE = 8 << 20
 
@@ -38,14 +38,14 @@ def test_the_suggested_command_creates_the_disk(tmp_path, name, keys):
         keys = {"differencing_of": str(tmp_path / keys["differencing_of"])}
         done("create", keys["differencing_of"], "--size", SIZE)
     disk = DiskConfig.model_validate({"path": str(image), **keys})
-    message = refusal(image, Served(disk.image_format), **keys)
+    message = refusal(image, DiskRecord(disk.image_format), **keys)
     program, group, *arguments = shlex.split(message.partition("disk run: ")[2])
     assert (program, group) == ("pyiscsi-target", "disk")
     done(*arguments)
-    require_right_file(image, disk, Served(disk.image_format))
+    require_right_file(image, disk, DiskRecord(disk.image_format))
 
 
-@pytest.mark.parametrize("served", [None, Served(ImageFormat.RAW)])
+@pytest.mark.parametrize("served", [None, DiskRecord(ImageFormat.RAW)])
 def test_a_missing_device_is_not_created(served):
     image = Path("/dev/no-such-disk")
     assert refusal(image, served, size=SIZE) == f"{image}: no such device"
@@ -63,4 +63,4 @@ def test_a_new_disk_has_the_blocks_of_its_partition_table(tmp_path, block_size):
     require_right_file(image, disks[block_size], None)
     with pytest.raises(StorageError, match=f"set block_size = {block_size} in the config"):
         require_right_file(image, disks[other], None)
-    require_right_file(image, disks[other], Served(ImageFormat.RAW))
+    require_right_file(image, disks[other], DiskRecord(ImageFormat.RAW))

@@ -6,7 +6,7 @@ from pyiscsi_target.config.model import DiskConfig
 from pyiscsi_target.disks.free_space import FreeSpace, warning_bytes
 from pyiscsi_target.scsi.sense import Asc
 from pyiscsi_target.scsi.settings import DiskSettings
-from tests.support.logical_unit import make_disk, make_nexus
+from tests.support.storage.logical_unit import make_disk, make_nexus
 
 MIB, GIB = 1 << 20, 1 << 30
 ONE = make_nexus("one")

@@ -8,7 +8,7 @@ import pytest
 from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.disks import changes
 from pyiscsi_target.storage.file import io, workers
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 DISKS = {"hanging": {"path": "hanging.img", "size": 4 * MIB}}
 

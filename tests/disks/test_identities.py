@@ -5,7 +5,7 @@ import pytest
 from pyiscsi_target.config.model import DiskConfig
 from pyiscsi_target.disks.identities import DOCUMENT, identities_of
 from pyiscsi_target.disks.images import KnownDisks, describe_image, mark_image
-from pyiscsi_target.disks.records import DiskRecords, Served, last_served
+from pyiscsi_target.disks.records import DiskRecord, DiskRecords, last_served
 from pyiscsi_target.scsi.identifiers import DEFAULT_VENDOR
 from pyiscsi_target.state.store import StateError, StateStore
 from pyiscsi_target.storage.create import ImageFormat
@@ -85,7 +85,7 @@ def test_how_a_disk_was_served_last(store):
     identity = identities_of({"a": disk()}, store)["a"]
     records = DiskRecords(store)
     assert last_served("a", disk(), records.of("a")) is None
-    served = Served(ImageFormat.RAW, 512, mark_image("/x", store.directory))
+    served = DiskRecord(ImageFormat.RAW, 512, mark_image("/x", store.directory))
     records.change("a", served.entry)
     assert last_served("a", disk(), records.of("a")) == served
     assert identities_of({"a": disk()}, store)["a"] == identity
@@ -93,7 +93,7 @@ def test_how_a_disk_was_served_last(store):
     assert document is not None
     del document["disks"]["a"]["size_bytes"], document["disks"]["a"]["image"]  # as older versions
     store.save(DOCUMENT, document)
-    assert last_served("a", disk(), records.of("a")) == Served(ImageFormat.RAW)
+    assert last_served("a", disk(), records.of("a")) == DiskRecord(ImageFormat.RAW)
 
 
 def test_disks_that_are_opened_together_are_saved_together(store, monkeypatch):
@@ -111,7 +111,7 @@ def test_disks_that_are_opened_together_are_saved_together(store, monkeypatch):
         assert not saved
     assert len(saved) == 1
     assert [last_served(name, disk(), records.of(name)) for name in "ab"] == [
-        Served(ImageFormat.RAW, 512, describe_image("/x", store.directory))
+        DiskRecord(ImageFormat.RAW, 512, describe_image("/x", store.directory))
     ] * 2
     records.change("a", {"size_bytes": 512})  # nothing new
     assert len(saved) == 1

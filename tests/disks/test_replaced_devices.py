@@ -7,17 +7,17 @@ import asyncio
 
 import pytest
 
+from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.file import File
 from pyiscsi_target.disks.file_checks import names_that_change
 from pyiscsi_target.disks.identities import DOCUMENT, identities_of, note_image
 from pyiscsi_target.disks.images import KnownDisks
-from pyiscsi_target.disks.place import Opening
 from pyiscsi_target.disks.records import DiskRecords
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError
-from tests.support.fake_devices import FakeDevices
-from tests.support.images import MIB, sparse_image
-from tests.support.live import config_of
+from tests.support.servers.live import config_of
+from tests.support.storage.images import MIB, sparse_image
+from tests.support.system.fake_devices import FakeDevices
 
 
 class Machine:
@@ -40,7 +40,7 @@ class Machine:
             file.configure(config.disks["disk"], config)
             if accepts:
                 file.accept_device()
-            asyncio.run(file.open(Opening())).close_blocking()
+            asyncio.run(file.open(OpenOptions())).close_blocking()
         finally:
             state.close()
 

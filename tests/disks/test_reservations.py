@@ -17,7 +17,7 @@ from pyiscsi_target.scsi.reservations import (
 )
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateError, StateStore
-from tests.support.peer import PATIENCE_S
+from tests.support.protocol.peer import PATIENCE_S
 
 ONE = ("iqn.2026-11.lab.example:one,i,0x400001370000", 1)
 TWO = ("iqn.2026-11.lab.example:zw\u00f6lf,i,0x400001370000", 2)

@@ -30,13 +30,13 @@ from pyiscsi_target.storage.file.locks import replace_file
 from pyiscsi_target.storage.filters import FilterStore
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
-from tests.support.disk_commands import done, refused
-from tests.support.images import sparse_image
-from tests.support.live import MIB, config_of, serving
-from tests.support.loop_device import loop_device
-from tests.support.peer import PATIENCE_S
-from tests.support.process import run_tool
-from tests.support.store import MemoryStore
+from tests.support.frontends.disk_commands import done, refused
+from tests.support.protocol.peer import PATIENCE_S
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.storage.images import sparse_image
+from tests.support.storage.store import MemoryStore
+from tests.support.system.loop_device import loop_device
+from tests.support.system.process import run_tool
 
 SIZE = 64 * MIB
 

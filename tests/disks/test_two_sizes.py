@@ -10,9 +10,9 @@ from pyiscsi_target.storage.images.snapshots import size_then, take_snapshot
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of
-from tests.support.disk_commands import done
-from tests.support.live import config_of, serving
-from tests.support.vhd_files import made_by, put
+from tests.support.frontends.disk_commands import done
+from tests.support.servers.live import config_of, serving
+from tests.support.storage.vhd_files import made_by, put
 
 SIZE = 33 << 20
 SHOWN = geometry_of(SIZE).size_bytes

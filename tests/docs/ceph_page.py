@@ -9,8 +9,8 @@ import tempfile
 from pathlib import Path
 
 from tests.docs.test_examples import FILE_NAME, PAGES, Reader
-from tests.support.ceph import running_ceph
-from tests.support.process import run_tool
+from tests.support.ceph.cluster import running_ceph
+from tests.support.system.process import run_tool
 
 
 def _main():

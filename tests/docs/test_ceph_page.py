@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 _TIMEOUT_S = 600  # for some 25 commands, on a busy machine
 

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import Child, run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import Child, run_tool
 
 BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TEXTS = {

@@ -5,8 +5,8 @@ import shutil
 import sys
 import tomllib
 
-from tests.support.process import run_tool
-from tests.support.server import PROGRAM, ROOT
+from tests.support.servers.server import PROGRAM, ROOT
+from tests.support.system.process import run_tool
 
 FOLDER = ROOT / "examples" / "sql-cluster"
 CONFIG = tomllib.loads((FOLDER / "config.toml").read_text(encoding="utf-8"))

@@ -2,8 +2,8 @@
 
 import sys
 
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 EXAMPLE = ROOT / "examples" / "test_initiators.py"
 

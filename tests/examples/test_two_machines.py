@@ -2,7 +2,7 @@
 
 import re
 
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
 
 FOLDER = ROOT / "examples" / "two-machines"
 PAGE = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")

@@ -2,8 +2,8 @@
 
 import runpy
 
-from tests.support.live import config_of, serving
-from tests.support.server import ROOT, TARGET
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import ROOT, TARGET
 
 EXAMPLE = ROOT / "examples" / "two_nodes.py"
 

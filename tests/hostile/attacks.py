@@ -7,7 +7,7 @@ is more than to serve everybody else, what the server has to do.
 
 from collections.abc import Awaitable, Callable
 
-from tests.support.siege import Siege
+from tests.support.scenarios.siege import Siege
 
 Attack = Callable[[Siege], Awaitable[None]]
 

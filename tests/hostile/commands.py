@@ -6,8 +6,8 @@ import struct
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import BHS_LENGTH, TaskManagement, TaskManagementResponse
 from tests.hostile.attacks import attack
-from tests.support.images import MIB
-from tests.support.siege import BAD_LUN, DISK_BYTES, SLOW_LUN
+from tests.support.scenarios.siege import BAD_LUN, DISK_BYTES, SLOW_LUN
+from tests.support.storage.images import MIB
 
 BLOCKS = DISK_BYTES // 512
 LONGEST = 16 * MIB  # the maximum of one command

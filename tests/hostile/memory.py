@@ -6,9 +6,9 @@ import contextlib
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.pdu import DataOut
 from tests.hostile.attacks import attack
-from tests.support.images import MIB
-from tests.support.pdus import frame, write_command
-from tests.support.siege import BAD_LUN, LARGEST_SEGMENT_LENGTH
+from tests.support.protocol.pdus import frame, write_command
+from tests.support.scenarios.siege import BAD_LUN, LARGEST_SEGMENT_LENGTH
+from tests.support.storage.images import MIB
 
 FUA = 0x08
 LONGEST = 16 * MIB  # the maximum of one command

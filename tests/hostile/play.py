@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from tests.hostile import commands, logins, memory, protocol, reservations, side_doors, together
 from tests.hostile.attacks import ATTACKS
-from tests.support.siege import Siege, newcomer
+from tests.support.scenarios.siege import Siege, newcomer
 
 AREAS = [
     [area.__name__ for area in areas]

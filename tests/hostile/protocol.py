@@ -8,9 +8,9 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import BHS_LENGTH, FINAL, Opcode, TaskManagement
 from pyiscsi_target.iscsi.pdu import DataOut, TextRequest
 from tests.hostile.attacks import attack
-from tests.support.pdus import frame
-from tests.support.peer import Peer
-from tests.support.siege import BAD_LUN
+from tests.support.protocol.pdus import frame
+from tests.support.protocol.peer import Peer
+from tests.support.scenarios.siege import BAD_LUN
 
 BLOCK = bytes(512)
 DIGESTS = {"HeaderDigest": "CRC32C", "DataDigest": "CRC32C"}

@@ -5,7 +5,7 @@ import asyncio
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.scsi import transport_ids
 from tests.hostile.attacks import attack
-from tests.support.reserving import (
+from tests.support.protocol.reserving import (
     APTPL,
     CLEAR,
     PREEMPT,
@@ -17,7 +17,7 @@ from tests.support.reserving import (
     SPEC_I_PT,
     persistent_reserve_out,
 )
-from tests.support.siege import BAD_LUN
+from tests.support.scenarios.siege import BAD_LUN
 
 REGISTER_AND_MOVE = 7
 CONTROL = 0x0A  # the mode page, SPC-5 clause 7.5.8

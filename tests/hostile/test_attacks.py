@@ -7,7 +7,7 @@ import pytest
 
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.play import AREAS, play
-from tests.support.siege import under_siege
+from tests.support.scenarios.siege import under_siege
 
 
 @pytest.mark.timeout(600)

@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from tests.support.process import Child
-from tests.support.server import serving
+from tests.support.servers.server import serving
+from tests.support.system.process import Child
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import struct
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from tests.support.process import run_tool
+from tests.support.system.process import run_tool
 
 _REQUEST = struct.Struct("=4i32s")  # LUN, lengths of the CDB, of data-out and of data-in; the CDB
 _ANSWER = struct.Struct("=3i252s")  # status, lengths of sense data and of data-in; the sense data

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from pyiscsi_target.admin.instant import instant_of
+from pyiscsi_target.admin.backup_client import instant_of
 from pyiscsi_target.backup.folder import one_at_a_time
 from pyiscsi_target.backup.restoring import Restore, restore
 from pyiscsi_target.backup.writing import write_backup
@@ -16,9 +16,9 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, create_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
-from tests.support.images import KIB, MIB
-from tests.support.loop_device import loop_device
-from tests.support.server import TARGET, Setup, serving
+from tests.support.servers.server import TARGET, Setup, serving
+from tests.support.storage.images import KIB, MIB
+from tests.support.system.loop_device import loop_device
 
 SIZE = 16 * MIB
 PART = 96 * KIB  # of one host; the blocks that a backup keeps belong to two

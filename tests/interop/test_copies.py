@@ -8,10 +8,10 @@ import pytest
 
 from pyiscsi_target.client import Portal, Session
 from tests.interop.sg_devices import SgTools
-from tests.support.images import MIB, random_image
-from tests.support.live import config_of, serving
-from tests.support.process import run_tool
-from tests.support.server import TARGET
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.storage.images import MIB, random_image
+from tests.support.system.process import run_tool
 
 SIZE = 24 * MIB
 

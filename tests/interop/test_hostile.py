@@ -10,9 +10,9 @@ from pyiscsi_target.client import Initiator, Portal, Session
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import BHS_LENGTH
 from pyiscsi_target.iscsi.pdu import DataIn
-from tests.support.images import MIB
-from tests.support.peer import Peer
-from tests.support.server import TARGET, Setup, serving
+from tests.support.protocol.peer import Peer
+from tests.support.servers.server import TARGET, Setup, serving
+from tests.support.storage.images import MIB
 
 
 @pytest.fixture(scope="module")

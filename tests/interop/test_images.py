@@ -2,12 +2,12 @@
 
 from pathlib import Path
 
-from tests.support.disk_commands import done
-from tests.support.images import MIB, random_image
-from tests.support.libvhdi import read_disk
-from tests.support.process import run_tool
-from tests.support.qemu import Where, compare, qemu_io, upload
-from tests.support.server import Setup
+from tests.support.frontends.disk_commands import done
+from tests.support.servers.server import Setup
+from tests.support.storage.images import MIB, random_image
+from tests.support.storage.libvhdi import read_disk
+from tests.support.system.process import run_tool
+from tests.support.system.qemu import Where, compare, qemu_io, upload
 
 SIZE = 12 * MIB
 QEMU_NAME = {".vhd": "vpc", ".vhdx": "vhdx"}

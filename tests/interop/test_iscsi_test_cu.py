@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.images import MIB
-from tests.support.process import run_tool
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
+from tests.support.storage.images import MIB
+from tests.support.system.process import run_tool
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from tests.support.images import GIB, MIB
-from tests.support.process import run_tool
-from tests.support.server import TARGET, Setup, serving
+from tests.support.servers.server import TARGET, Setup, serving
+from tests.support.storage.images import GIB, MIB
+from tests.support.system.process import run_tool
 
 # What iscsi-inq prints for each page
 VPD_PAGES = {

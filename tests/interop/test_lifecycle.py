@@ -5,10 +5,10 @@ import socket
 from pathlib import Path
 
 from pyiscsi_target.client import Portal, Session
-from tests.support.images import MIB
-from tests.support.peer import Peer
-from tests.support.process import child, run_tool, tool
-from tests.support.server import ROOT, TARGET, Setup, events, serve_command
+from tests.support.protocol.peer import Peer
+from tests.support.servers.server import ROOT, TARGET, Setup, events, serve_command
+from tests.support.storage.images import MIB
+from tests.support.system.process import child, run_tool, tool
 
 DRAIN_BOUND = {"drain_timeout_s": 1.0}
 

@@ -4,16 +4,16 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
-from tests.support import server as test_server
-from tests.support.images import MIB
-from tests.support.qemu import Where, qemu_io
-from tests.support.server import Setup
+from tests.support.servers import server as test_server
+from tests.support.servers.server import Setup
+from tests.support.storage.images import MIB
+from tests.support.system.qemu import Where, qemu_io
 
 
 @pytest.mark.parametrize("block_bytes", [32 * MIB, 256 * MIB])
 def test_qemu_writes_zeroes_to_an_image_without_holes(serve, tmp_path, monkeypatch, block_bytes):
     """Such an image frees whole blocks only. 32 MiB is the default of VHDX."""
-    monkeypatch.setattr(test_server, "PROGRAM", "tests.support.like_windows")
+    monkeypatch.setattr(test_server, "PROGRAM", "tests.support.servers.like_windows")
     new = NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 1024 * MIB, block_bytes)
     create_image(tmp_path / "disk.vhdx", new)
     server = serve(Setup({"disk": {"path": tmp_path / "disk.vhdx"}}))

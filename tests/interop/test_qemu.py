@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.images import MIB, random_image
-from tests.support.qemu import Where, by_options, compare, download, qemu_io, upload
-from tests.support.server import Server, Setup
+from tests.support.servers.server import Server, Setup
+from tests.support.storage.images import MIB, random_image
+from tests.support.system.qemu import Where, by_options, compare, download, qemu_io, upload
 
 SIZE = 48 * MIB
 USER, SECRET = "tester", "secret-of-14-b"

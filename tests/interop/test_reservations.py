@@ -1,15 +1,15 @@
 """Persistent reservations after a kill of the server, and without its state folder."""
 
 from pyiscsi_target.client.cdbs import persistent_reserve_in, write_16
-from tests.support.images import MIB
-from tests.support.peer import Peer
-from tests.support.reserving import (
+from tests.support.protocol.peer import Peer
+from tests.support.protocol.reserving import (
     PREEMPT_AND_ABORT,
     REGISTER,
     RESERVE,
     persistent_reserve_out,
 )
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
+from tests.support.storage.images import MIB
 
 NODE_1, NODE_2 = "iqn.2026-11.example.test:node1", "iqn.2026-11.example.test:node2"
 KEY_1, KEY_2 = 0x11, 0x22

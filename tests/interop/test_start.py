@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process import child, run_tool
-from tests.support.qemu import Where, qemu_io
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import child, run_tool
+from tests.support.system.qemu import Where, qemu_io
 
 HERE = ("--allow", "127.0.0.1", "--portal", "127.0.0.1:0")
 WRITE, READ = "write -P 7 1M 64k", "read -P 7 1M 64k"

@@ -1,4 +1,4 @@
-"""The server on a host without the system calls that Windows lacks (`tests.support.like_windows`).
+"""The server without the system calls that Windows lacks (see `like_windows` in the support code).
 
 The imported tests run here a second time, with such a server.
 """
@@ -20,17 +20,17 @@ from tests.interop.test_lifecycle import (
     test_a_second_server_on_the_same_image_waits_until_the_first_is_dead,
 )
 from tests.interop.test_reservations import NODE_1, test_a_failover_over_a_killed_server
-from tests.support import server as test_server
-from tests.support.like_windows import CTRL_BREAK
-from tests.support.process import run_tool
-from tests.support.server import ROOT, TARGET, Setup
+from tests.support.servers import server as test_server
+from tests.support.servers.like_windows import CTRL_BREAK
+from tests.support.servers.server import ROOT, TARGET, Setup
+from tests.support.system.process import run_tool
 
 __all__ = [
     "test_a_failover_over_a_killed_server",
     "test_a_second_server_on_the_same_image_waits_until_the_first_is_dead",
 ]
 
-PROGRAM = "tests.support.like_windows"
+PROGRAM = "tests.support.servers.like_windows"
 TEXT = b"line\nline\r\n\x1a".ljust(512, b"\n")  # what a file in text mode would change
 
 

@@ -16,7 +16,7 @@ from pyiscsi_target.iscsi.chap import (
 )
 from pyiscsi_target.iscsi.constants import LoginStatus
 from pyiscsi_target.iscsi.text import format_binary, parse_binary
-from tests.support.engine import Randomness
+from tests.support.protocol.engine import Randomness
 
 SECRET = b"the initiator's secret"
 MUTUAL_SECRET = b"the target's own secret"

@@ -15,7 +15,7 @@ from pyiscsi_target.iscsi.framing import (
     Framer,
 )
 from pyiscsi_target.iscsi.pdu import NopOut
-from tests.support.pdus import frame
+from tests.support.protocol.pdus import frame
 
 MAX_SEGMENT = 1 << 20
 ALL = 1 << 30

@@ -33,7 +33,7 @@ from pyiscsi_target.iscsi.pdu import (
     opcode_of,
     stage_flags,
 )
-from tests.support.pdus import any_pdu
+from tests.support.protocol.pdus import any_pdu
 
 # Each field and its bytes. All others are reserved.
 ALL = "opcode 0, flags 1, lengths 4-7, itt 16-19"

@@ -2,8 +2,8 @@
 
 import sys
 
-from tests.support.process import run_tool
-from tests.support.server import PROGRAM
+from tests.support.servers.server import PROGRAM
+from tests.support.system.process import run_tool
 
 
 def secret_file(folder, secret):

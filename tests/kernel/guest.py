@@ -18,7 +18,7 @@ from pathlib import Path
 
 from tests.kernel.cards import card_options, connect, disconnect
 from tests.kernel.image import image
-from tests.support.process import child, tool
+from tests.support.system.process import child, tool
 
 QEMU = "qemu-system-x86_64"
 LINUX = "iqn.2026-11.example.test:linux"  # the name of the guest that most stories share

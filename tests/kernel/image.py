@@ -14,7 +14,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.process import run_tool
+from tests.support.system.process import run_tool
 
 PACKAGES = (
     "linux-image-cloud-amd64",

@@ -3,7 +3,7 @@
 import contextlib
 
 from tests.kernel.cards import PORTAL
-from tests.support.server import TARGET, serving
+from tests.support.servers.server import TARGET, serving
 
 CHAP = "node.session.auth."
 DIGESTS = {f"node.conn[0].iscsi.{kind}Digest": "CRC32C" for kind in ("Header", "Data")}

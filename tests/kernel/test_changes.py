@@ -7,7 +7,7 @@ import pytest
 from tests.kernel.administration import command, secret_file
 from tests.kernel.guest import BOOT_AND_STORY_S, LINUX
 from tests.kernel.open_iscsi import CHAP, disk, log_in, serving_to, wait_for_writes
-from tests.support.server import Setup, events
+from tests.support.servers.server import Setup, events
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

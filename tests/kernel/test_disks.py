@@ -5,8 +5,8 @@ import pytest
 from tests.kernel.administration import command
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to
-from tests.support.images import MIB
-from tests.support.server import Setup
+from tests.support.servers.server import Setup
+from tests.support.storage.images import MIB
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.kernel.guest import BOOT_AND_STORY_S, booted
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to, wait_for_writes
-from tests.support.server import Setup
+from tests.support.servers.server import Setup
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

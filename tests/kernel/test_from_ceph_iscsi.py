@@ -5,7 +5,7 @@ import pytest
 from pyiscsi_target.config.ceph_iscsi import naa_of
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import disk, log_in, serving_to
-from tests.support.server import Setup
+from tests.support.servers.server import Setup
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

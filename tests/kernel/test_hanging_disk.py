@@ -4,8 +4,8 @@ import pytest
 
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import disk, log_in, serving_to
-from tests.support.server import Setup
-from tests.support.small_file_system import frozen, small_file_system
+from tests.support.servers.server import Setup
+from tests.support.system.small_file_system import frozen, small_file_system
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

@@ -7,8 +7,8 @@ import pytest
 from tests.kernel.administration import secret_file
 from tests.kernel.cards import PORTAL, card_options, connect
 from tests.kernel.guest import BOOT_AND_STORY_S, BOOT_TIMEOUT_S, QEMU
-from tests.support.process import child, tool
-from tests.support.server import TARGET, Setup, events, serving
+from tests.support.servers.server import TARGET, Setup, events, serving
+from tests.support.system.process import child, tool
 
 pytestmark = pytest.mark.timeout(BOOT_AND_STORY_S)
 

@@ -6,7 +6,7 @@ from tests.kernel.administration import secret_file
 from tests.kernel.cards import PORTAL
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import CHAP, DIGESTS, configure, disk, log_in, node, serving_to
-from tests.support.server import TARGET, Setup, events
+from tests.support.servers.server import TARGET, Setup, events
 
 pytestmark = pytest.mark.timeout(BOOT_AND_STORY_S)
 

@@ -5,7 +5,7 @@ import pytest
 from tests.kernel.cards import PORTAL
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import disk, serving_to, wait_for_writes
-from tests.support.server import Setup
+from tests.support.servers.server import Setup
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

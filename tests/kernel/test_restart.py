@@ -4,7 +4,7 @@ import pytest
 
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to, wait_for_writes
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

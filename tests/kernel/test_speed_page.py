@@ -6,8 +6,8 @@ import pytest
 
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.open_iscsi import disk, log_in, serving_to
-from tests.support.images import MIB
-from tests.support.server import ROOT, Setup
+from tests.support.servers.server import ROOT, Setup
+from tests.support.storage.images import MIB
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

@@ -7,8 +7,8 @@ import pytest
 
 from tests.kernel.guest import BOOT_AND_STORY_S
 from tests.kernel.image import image
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(BOOT_AND_STORY_S)]
 

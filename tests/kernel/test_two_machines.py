@@ -20,9 +20,9 @@ from pyiscsi_target.client import (
 from tests.kernel.debian.image import make_disks
 from tests.kernel.debian.machines import NODES, node, switch
 from tests.kernel.guest import accelerator
-from tests.support.images import MIB, sparse_image
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.storage.images import MIB, sparse_image
+from tests.support.system.process import run_tool
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(1800)]
 

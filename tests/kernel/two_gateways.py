@@ -19,10 +19,10 @@ from tests.kernel.cards import PORTAL
 from tests.kernel.guest import CARDS, LINUX, booted
 from tests.kernel.numbered_blocks import NumberedBlocks
 from tests.kernel.open_iscsi import disk, log_in, log_out
-from tests.support.ceph import running_ceph
-from tests.support.ceph_pair import ACTIVE, STANDBY, Pair
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.ceph.cluster import running_ceph
+from tests.support.ceph.pair import ACTIVE, STANDBY, Pair
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 KEY = "0xa"
 DEVICE = "/dev/dm-0"

@@ -2,7 +2,7 @@
 
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.pair.digests import Difference, Digests
-from tests.support.server import toml_document
+from tests.support.servers.server import toml_document
 
 TARGET = 'targets."iqn.2026-11.example.test:disks"'
 

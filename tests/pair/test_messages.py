@@ -6,7 +6,7 @@
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.pair.digests import Difference, Digests
 from pyiscsi_target.pair.messages import UNKNOWN, Answer, difference, question
-from tests.support.server import toml_document
+from tests.support.servers.server import toml_document
 
 TARGET = "iqn.2026-11.example.test:disks"
 SAID = {

@@ -23,7 +23,7 @@ import click
 from pydantic import BaseModel
 
 from tests.releases.server_names import server_names
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
 
 MOST_ARGUMENTS = 2  # of a command that takes any number
 

@@ -16,8 +16,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from tests.support.process import child, run_tool
-from tests.support.server import TARGET, portals_of, toml_document
+from tests.support.servers.server import TARGET, portals_of, toml_document
+from tests.support.system.process import child, run_tool
 
 MIB = 1 << 20
 NODES = "iqn.2026-11.example.test:a", "iqn.2026-11.example.test:b"

@@ -19,8 +19,8 @@ from urllib.request import urlopen
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.process import child
-from tests.support.server import TARGET, toml_document
+from tests.support.servers.server import TARGET, toml_document
+from tests.support.system.process import child
 
 SIZE = 64 << 20
 DISKS: Mapping[str, Mapping[str, Any]] = {

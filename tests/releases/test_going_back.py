@@ -10,8 +10,8 @@ import tarfile
 import pytest
 
 from tests.releases.served import look, record
-from tests.support.process import child
-from tests.support.server import ROOT, portals_of
+from tests.support.servers.server import ROOT, portals_of
+from tests.support.system.process import child
 
 BEFORE = "e1dec89"
 

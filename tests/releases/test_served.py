@@ -9,7 +9,7 @@ import pytest
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.releases.served import look
-from tests.support.live import serving
+from tests.support.servers.live import serving
 
 RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/served.tar.xz"))
 

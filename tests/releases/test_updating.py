@@ -8,9 +8,9 @@ import pytest
 from pyiscsi_target.storage.vhd.create import NewVhd, new_dynamic, new_fixed
 from tests.releases import served
 from tests.releases.test_going_back import BEFORE, source_of
-from tests.support.process import child, run_tool
-from tests.support.server import ROOT, portals_of
-from tests.support.vhd_files import made_by, put
+from tests.support.servers.server import ROOT, portals_of
+from tests.support.storage.vhd_files import made_by, put
+from tests.support.system.process import child, run_tool
 
 MIB = 1 << 20
 # These programs round 33 MiB down to whole cylinders, and so did the old release.

@@ -11,8 +11,8 @@ import pytest
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Parameters
 from pyiscsi_target.config.load import load_config
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 HERE = Path(__file__).parent
 CONFIGS = sorted(HERE.glob("*/configs/*.toml"))

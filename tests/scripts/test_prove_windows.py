@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 POWERSHELL = shutil.which("pwsh") or shutil.which("pwsh", path=str(ROOT / ".venv/conda/bin"))
 

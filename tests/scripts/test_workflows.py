@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 PLACES = str(ROOT / ".venv/conda/bin")
 ACTIONLINT = shutil.which("actionlint") or shutil.which("actionlint", path=PLACES)

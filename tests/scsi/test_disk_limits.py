@@ -16,8 +16,8 @@ from pyiscsi_target.storage.base import BackingStore, Capabilities, ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
-from tests.support.images import MIB
-from tests.support.logical_unit import SEED, data_of, make_disk, make_nexus, run
+from tests.support.storage.images import MIB
+from tests.support.storage.logical_unit import SEED, data_of, make_disk, make_nexus, run
 
 NEXUS = make_nexus()
 SIZE = 64 * MIB

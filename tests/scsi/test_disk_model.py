@@ -20,8 +20,8 @@ from pyiscsi_target.scsi.logical_unit import LogicalUnit
 from pyiscsi_target.scsi.sense import Asc
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Result, Status, Task
-from tests.support.logical_unit import SEED, make_nexus
-from tests.support.store import MemoryStore
+from tests.support.storage.logical_unit import SEED, make_nexus
+from tests.support.storage.store import MemoryStore
 
 BLOCK = 512
 BLOCKS = 24

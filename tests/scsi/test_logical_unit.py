@@ -8,9 +8,9 @@ from pyiscsi_target.scsi.device_server import execute
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Status, TaskAttribute
-from pyiscsi_target.storage.absent import AbsentStore
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from tests.support.logical_unit import (
+from pyiscsi_target.storage.unavailable import AbsentStore
+from tests.support.storage.logical_unit import (
     attached_disk,
     make_disk,
     make_nexus,

@@ -19,7 +19,7 @@ from pyiscsi_target.scsi.commands.row import Handler
 from pyiscsi_target.scsi.commands.table import COMMANDS
 from pyiscsi_target.scsi.sense import ScsiError, StatusError
 from pyiscsi_target.scsi.task import Result, Task
-from tests.support.logical_unit import data_of, make_disk, make_nexus
+from tests.support.storage.logical_unit import data_of, make_disk, make_nexus
 
 REPORT_SUPPORTED_OPCODES = next(row.handler for row in COMMANDS if row.key == (0xA3, 0x0C))
 HANDLERS: tuple[Handler, ...] = (

@@ -6,7 +6,7 @@ from pyiscsi_target.scsi.commands.report_luns import WELL_KNOWN_REPORT_LUNS
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.target_device import TargetDevice, leave, lun_number
 from pyiscsi_target.scsi.task import Result, Status, Task
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     make_disk,
     make_nexus,

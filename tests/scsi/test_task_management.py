@@ -18,7 +18,7 @@ from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Nexus, Result, Status, Task, TaskAttribute
 from pyiscsi_target.scsi.task_management import TaskManagementFunction as Function
 from pyiscsi_target.scsi.task_management import TaskManagementResponse as Response
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     make_disk,
     make_nexus,
     make_slow_disk,
@@ -26,7 +26,7 @@ from tests.support.logical_unit import (
     start,
     task_for,
 )
-from tests.support.store import MemoryStore
+from tests.support.storage.store import MemoryStore
 
 WRITE = "2a 00 00000000 00 0001"
 READ = "28 00 00000000 00 0001"

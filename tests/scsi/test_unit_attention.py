@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.scsi.sense import Asc
 from pyiscsi_target.scsi.unit_attention import UnitAttentions
-from tests.support.logical_unit import make_nexus
+from tests.support.storage.logical_unit import make_nexus
 
 
 def taken(attentions, nexus):

@@ -5,8 +5,8 @@ import struct
 import pytest
 
 from pyiscsi_target.client import Portal, Session
-from tests.support.live import MIB, config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 BLOCK = 512
 ANC_SUP = 0x02  # of byte 5 of page B2h

@@ -14,8 +14,8 @@ from pyiscsi_target.scsi.task import TaskAttribute
 from pyiscsi_target.server import connection as server_connection
 from pyiscsi_target.server.limits import connection_memory, memory_budget
 from pyiscsi_target.server.limits.connection_memory import UNSENT_LENGTH_MAX
-from tests.support.live import MIB, config_of, serving
-from tests.support.pdus import frame
+from tests.support.protocol.pdus import frame
+from tests.support.servers.live import MIB, config_of, serving
 
 BLOCKS_PER_MIB = MIB // 512
 HELD_FROM = 32 * MIB

@@ -9,8 +9,8 @@ from pyiscsi_target.server.connection import Connection
 from pyiscsi_target.server.connections import ConnectionLimits
 from pyiscsi_target.server.portal import Peer as Ends
 from pyiscsi_target.server.portal import Portal
-from tests.support.live import config_of, serving
-from tests.support.peer import Peer
+from tests.support.protocol.peer import Peer
+from tests.support.servers.live import config_of, serving
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
 

@@ -13,7 +13,7 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import memory_budget
 from pyiscsi_target.storage.base import THREADS_PER_STORE
-from tests.support.live import HeldStore, config_of, serving
+from tests.support.servers.live import HeldStore, config_of, serving
 
 BLOCK = 512
 OTHER_ISID = bytes(5) + b"\x01"

@@ -1,7 +1,7 @@
 """A LUN that has another disk than hosts know, because the config changed while they were away."""
 
-from tests.support.live import MIB, config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 LUNS_CHANGED = (0x3F, 0x0E)
 

@@ -9,9 +9,9 @@ import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Session
 from pyiscsi_target.server.limits import memory_budget
-from tests.support.live import MIB, config_of, serving
-from tests.support.server import TARGET
-from tests.support.small_file_system import frozen, small_file_system
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.system.small_file_system import frozen, small_file_system
 
 BLOCK = 512
 NODES = [Initiator(f"iqn.2026-11.example.test:node{number}") for number in range(2)]

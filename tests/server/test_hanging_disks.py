@@ -9,21 +9,27 @@ from typing import Any
 
 import pytest
 
-from pyiscsi_target.admin import snapshot_requests
 from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.admin.handlers import snapshots
 from pyiscsi_target.admin.status.problems import Problems
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import served as served_disks
 from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.iscsi.constants import TaskManagement
-from pyiscsi_target.scsi import ordering
+from pyiscsi_target.scsi.scheduling import task_set
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file import io, workers
 from pyiscsi_target.storage.open import open_image
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import Peer
-from tests.support.reserving import PREEMPT, REGISTER, RESERVE, persistent_reserve_out, reserve_out
+from tests.support.protocol.peer import Peer
+from tests.support.protocol.reserving import (
+    PREEMPT,
+    REGISTER,
+    RESERVE,
+    persistent_reserve_out,
+    reserve_out,
+)
+from tests.support.servers.live import MIB, config_of, serving
 
 BLOCK = 512
 DISKS = {name: {"path": f"{name}.img", "size": 4 * MIB} for name in ("hanging", "working")}
@@ -214,7 +220,7 @@ async def request(live, name, **arguments):
 
 async def test_requests_do_not_wait_for_a_disk_for_ever(tmp_path, monkeypatch):
     """Or no disk could be changed any more. Hosts can go on where the disk answers."""
-    monkeypatch.setattr(ordering, "HOLD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(task_set, "HOLD_TIMEOUT_S", 0.01)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold("hanging")
@@ -246,7 +252,7 @@ async def test_a_snapshot_does_not_wait_for_a_flush_for_ever(tmp_path, monkeypat
     monkeypatch.setattr(workers, "KernelSyncs", no_syncs)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         monkeypatch.setattr(io, "sync_file", sync)
-        monkeypatch.setattr(snapshot_requests, "HOLD_TIMEOUT_S", 0.5)  # the sync must begin
+        monkeypatch.setattr(snapshots, "HOLD_TIMEOUT_S", 0.5)  # the sync must begin
         try:
             with pytest.raises(ControlError, match=r"'hanging'.* still works on commands"):
                 await request(live, "snapshot", disks=["hanging"], snapshot="one")

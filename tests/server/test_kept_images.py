@@ -9,8 +9,8 @@ from pyiscsi_target.disks.identities import DOCUMENT, note_image
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of, parse_footer
-from tests.support.disk_commands import done, refused
-from tests.support.live import config_of, serving
+from tests.support.frontends.disk_commands import done, refused
+from tests.support.servers.live import config_of, serving
 
 MIB = 1 << 20
 

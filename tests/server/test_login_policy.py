@@ -6,13 +6,13 @@ from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.constants import LoginStatus
-from pyiscsi_target.iscsi.target_login import LoginError
+from pyiscsi_target.iscsi.target.login import LoginError
 from pyiscsi_target.server.login_policy import PeerPolicy
 from pyiscsi_target.server.portal import Peer, Portal
-from pyiscsi_target.server.service import Service
-from tests.support.live import config_of, serving
-from tests.support.peer import INITIATOR
-from tests.support.server import TARGET
+from pyiscsi_target.server.running_config import RunningConfig
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 SECOND = "iqn.2026-11.example.test:second"
 OTHER = "iqn.2026-11.example.test:other"
@@ -25,7 +25,7 @@ def policy(
     config = config_of(tmp_path, targets=targets, server=server)
     bound = [Portal(Endpoint(host, 3260), n) for n, host in enumerate(portals, start=1)]
     peer = Peer(address, 50000, arrived_at, bound[reached])
-    service = Service(config, {})
+    service = RunningConfig(config, {})
     service.portals = bound
     return PeerPolicy(service, peer)
 
@@ -117,7 +117,7 @@ def test_an_advertised_port_that_another_portal_has(tmp_path):
     one, two = (Portal(Endpoint("0.0.0.0", port), tag) for port, tag in ((3260, 1), (3261, 2)))
     for reached in (one, two):
         peer = Peer("203.0.113.1", 50000, "172.17.0.2", reached)
-        service = Service(config, {})
+        service = RunningConfig(config, {})
         service.portals = [one, two]
         assert PeerPolicy(service, peer).send_targets(INITIATOR, None) == [
             (TARGET, [f"{NAT_V4},1", "198.51.100.1:3261,2"])

@@ -7,13 +7,13 @@ import pytest
 from pyiscsi_target.client import ConnectionLost, LoginRefused, Portal, Session, discover
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.constants import LoginStatus
-from pyiscsi_target.iscsi.events import LoginHeld
-from pyiscsi_target.iscsi.target_login import LoginError
+from pyiscsi_target.iscsi.target.events import LoginHeld
+from pyiscsi_target.iscsi.target.login import LoginError
 from pyiscsi_target.server.portal import Peer
-from tests.support.live import config_of, serving
-from tests.support.process import run_tool
-from tests.support.redirecting import TWO_PORTALS, redirect_to_second_portal
-from tests.support.server import TARGET
+from tests.support.protocol.redirecting import TWO_PORTALS, redirect_to_second_portal
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.system.process import run_tool
 
 
 class Answers:

@@ -6,8 +6,8 @@ import os
 from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.disks import file
 from pyiscsi_target.storage.open import open_image
-from tests.support.images import MIB
-from tests.support.live import config_of, serving
+from tests.support.servers.live import config_of, serving
+from tests.support.storage.images import MIB
 
 BECOMING_READY, ANOTHER_HAS_IT, A_PERSON_MUST_ACT = (0x04, 0x01), (0x04, 0x00), (0x04, 0x03)
 

@@ -20,8 +20,8 @@ from pyiscsi_target.server.portal import (
     bind,
     bound_endpoint,
 )
-from tests.support.live import recording
-from tests.support.network import ip, needs_root, own_network
+from tests.support.servers.live import recording
+from tests.support.system.network import ip, needs_root, own_network
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
 

@@ -10,13 +10,13 @@ from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import LoginStatus, TaskManagement
 from pyiscsi_target.iscsi.keys import Limits, Parameters
-from pyiscsi_target.iscsi.target_login import Agreement, Terms
+from pyiscsi_target.iscsi.target.login import LoginOptions, LoginResult
 from pyiscsi_target.scsi.task import TaskAttribute
 from pyiscsi_target.server.sessions import Session, SessionRegistry
-from tests.support.live import MIB, config_of, serving
-from tests.support.open_service import open_service
-from tests.support.peer import INITIATOR, ISID, Peer
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR, ISID, Peer
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.open_service import open_service
+from tests.support.servers.server import TARGET
 
 OTHER_ISID = bytes(5) + b"\x01"
 BLOCK = 512
@@ -124,7 +124,9 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
 class FakeConnection:
     def __init__(self, registry, tsih):
         self.registry = registry
-        agreement = Agreement(INITIATOR, ISID, tsih, 0, Terms(TARGET, Limits()), Parameters())
+        agreement = LoginResult(
+            INITIATOR, ISID, tsih, 0, LoginOptions(TARGET, Limits()), Parameters()
+        )
         self.session: Session | None = registry.open(agreement, self, "192.0.2.1")
 
     def close(self, reason="", *, nexus_lost=True):

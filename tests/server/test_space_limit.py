@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import watch as disk_watch
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 SIZE_BYTES, BLOCK = 256 * MIB, 512
 LIMIT_BYTES = 80 * MIB

@@ -7,9 +7,9 @@ import pytest
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client.cdbs import read_16, write_16
-from tests.support.live import MIB, config_of, serving
-from tests.support.process import child
-from tests.support.server import ROOT
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import ROOT
+from tests.support.system.process import child
 
 SYNCHRONIZE_CACHE = bytes.fromhex("35000000000000000000")
 ROUNDS = 4
@@ -25,7 +25,12 @@ async def test_a_standby_server_waits_during_snapshots(tmp_path, suffix):
             ask, config.server.state_dir, name, disks=["data"], snapshot="one", **more
         )
 
-    standby = (sys.executable, "-m", "tests.support.standby", str(tmp_path / f"data{suffix}"))
+    standby = (
+        sys.executable,
+        "-m",
+        "tests.support.servers.standby",
+        str(tmp_path / f"data{suffix}"),
+    )
     async with serving(config, tmp_path) as live:
         peer = await live.log_in()
         with child(standby, env={"PYTHONPATH": str(ROOT)}) as other:

@@ -11,9 +11,9 @@ from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.iscsi.constants import TaskManagementResponse as Code
 from pyiscsi_target.scsi.task_management import TaskManagementFunction as Function
 from pyiscsi_target.scsi.task_management import TaskManagementResponse as Response
-from tests.support.live import MIB, config_of, serving
-from tests.support.reserving import REGISTER, RESERVE, reserve_out
-from tests.support.server import TARGET
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 # RFC 7143 section 11.5.1 and RFC 7144 section 4.1
 NUMBERS = {

@@ -6,8 +6,8 @@ import pytest
 
 from pyiscsi_target.client import Initiator, parse_url
 from pyiscsi_target.speed.disk import NotMeasured, look, serial_in
-from tests.support.images import MIB
-from tests.support.tgtd import tgtd
+from tests.support.servers.tgtd import tgtd
+from tests.support.storage.images import MIB
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from pyiscsi_target.state.owned_object import OwnedByOther, Server
 from pyiscsi_target.state.pools import Cluster, OwnedObjects, PoolObjects
 from pyiscsi_target.state.store import StateError
 from pyiscsi_target.storage.ceph import objects
-from tests.support.peer import PATIENCE_S
+from tests.support.protocol.peer import PATIENCE_S
 
 RBD = ("rbd", "")
 _numbers = count()

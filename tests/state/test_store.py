@@ -22,7 +22,7 @@ from pyiscsi_target.state.store import (
 )
 from pyiscsi_target.storage.file import lock
 from pyiscsi_target.storage.file.durability import sync_directory, sync_file
-from tests.support.small_file_system import fill_up, small_file_system
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 FIRST, SECOND, THIRD = ({"generation": n, "keys": {"b": [1], "a": None}} for n in (1, 2, 3))
 FILES = ("identities.json", "identities.json.1")

@@ -26,9 +26,9 @@ from pyiscsi_target.storage.images.inspect import mapped_shares
 from pyiscsi_target.storage.images.snapshots import take_snapshot
 from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest
-from tests.support.images import KIB, MIB
-from tests.support.small_file_system import fill_up, small_file_system
-from tests.support.vhdx_disks import read, write
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.vhdx_disks import read, write
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 MAPPED, DEALLOCATED, ANCHORED = (
     Provisioning.MAPPED,

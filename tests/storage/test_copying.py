@@ -8,18 +8,18 @@ from contextlib import AsyncExitStack, nullcontext
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Provisioning, StorageError
-from pyiscsi_target.storage.before_writes import PIECE_BLOCKS, BeforeWrites
+from pyiscsi_target.storage.copy_before_write import PIECE_BLOCKS, BeforeWrites
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
 from pyiscsi_target.storage.file import io
 from pyiscsi_target.storage.file.copy_range import copy_range
 from pyiscsi_target.storage.images.children import create_child
-from pyiscsi_target.storage.old_blocks import BLOCK_BYTES, OldBlocks
 from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest
-from tests.support.images import KIB, MIB, content_of
-from tests.support.power_cut import cut_power
-from tests.support.small_file_system import remount, small_file_system
-from tests.support.store_copies import copy
+from pyiscsi_target.storage.scratch_file import BLOCK_BYTES, OldBlocks
+from tests.support.storage.images import KIB, MIB, content_of
+from tests.support.storage.store_copies import copy
+from tests.support.system.power_cut import cut_power
+from tests.support.system.small_file_system import remount, small_file_system
 
 SIZE = 6 * MIB
 KINDS = {

@@ -41,8 +41,8 @@ from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import restore_snapshot, snapshot_path, take_snapshot
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.raw import RawStore
-from tests.support.images import KIB, MIB
-from tests.support.store_copies import copy
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.store_copies import copy
 
 UNIT = 4096  # the larger sector
 SIZE = 2 * MIB + 3 * 64 * KIB

@@ -17,7 +17,7 @@ from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.schemes import image_path, is_volatile, resolve_path
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from tests.storage.conftest import Opener
-from tests.support.vhdx_disks import lose_power
+from tests.support.storage.vhdx_disks import lose_power
 
 MIB = 1 << 20
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pyiscsi_target.storage.base import Capabilities, Provisioning, StorageError, StorageFault
 from pyiscsi_target.storage.overlay import BLOCK_BYTES, OverlayStore
 from pyiscsi_target.storage.raw import RawStore
-from tests.support.recording_file import RecordingFile
+from tests.support.storage.recording_file import RecordingFile
 
 SECTOR = 512
 SIZE_BYTES = 3 * BLOCK_BYTES + 5 * SECTOR  # the last block is cut

@@ -25,9 +25,9 @@ from pyiscsi_target.storage.images.snapshots import (
     take_snapshot,
 )
 from pyiscsi_target.storage.open import open_image
-from tests.support.images import KIB, MIB, content_of
-from tests.support.power_cut import cut_power, power_cut
-from tests.support.small_file_system import remount, small_file_system
+from tests.support.storage.images import KIB, MIB, content_of
+from tests.support.system.power_cut import cut_power, power_cut
+from tests.support.system.small_file_system import remount, small_file_system
 
 SIZE = 8 * MIB
 FILE_SYSTEM_BYTES = 128 * MIB

@@ -3,8 +3,8 @@
 import pytest
 
 from pyiscsi_target.validate.checks import arbitration
-from tests.support.broken_target import Breaker
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.broken_target import Breaker
+from tests.support.servers.live import MIB, config_of, serving
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from pyiscsi_target.validate.access import (
     wrongly_refused,
 )
 from pyiscsi_target.validate.cluster import Cluster
-from tests.support.broken_target import illegal_request
-from tests.support.validation import options_for
+from tests.support.frontends.validation import options_for
+from tests.support.servers.broken_target import illegal_request
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ import re
 
 from pyiscsi_target.client import Portal, TargetUrl
 from pyiscsi_target.validate import Conclusion, Options, Verdict, validate
-from tests.support.server import ROOT, TARGET
-from tests.support.tgtd import tgtd
-from tests.support.validation import QUICK
+from tests.support.frontends.validation import QUICK
+from tests.support.servers.server import ROOT, TARGET
+from tests.support.servers.tgtd import tgtd
 
 SIZE_BYTES = 64 << 20
 # | title | `id` | this target | tgtd | Linux |

@@ -7,9 +7,9 @@ from pyiscsi_target.scsi.reservations import Change, ServiceAction
 from pyiscsi_target.validate import gates, node_names, pr
 from pyiscsi_target.validate.cluster import KEY_MARK, Cluster, Disk
 from pyiscsi_target.validate.outcome import Failed, Skipped
-from tests.support.broken_target import REFUSED, Breaker
-from tests.support.server import TARGET
-from tests.support.validation import options_for
+from tests.support.frontends.validation import options_for
+from tests.support.servers.broken_target import REFUSED, Breaker
+from tests.support.servers.server import TARGET
 
 FOREIGN_KEY = 0xF00D
 

@@ -4,18 +4,18 @@ import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, Session
 from pyiscsi_target.iscsi.constants import LoginStatus
-from pyiscsi_target.iscsi.target_login import LoginError
+from pyiscsi_target.iscsi.target.login import LoginError
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.server import sessions
-from pyiscsi_target.server.targets import Acl
+from pyiscsi_target.server.access.acl import Acl
 from pyiscsi_target.validate import gates, node_names, pr
 from pyiscsi_target.validate.cluster import KEY_MARK, Cluster
 from pyiscsi_target.validate.mode_pages import is_write_protected
 from pyiscsi_target.validate.outcome import Failed, Skipped
-from tests.support.broken_target import illegal_request
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
-from tests.support.validation import options_for
+from tests.support.frontends.validation import options_for
+from tests.support.servers.broken_target import illegal_request
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 OLD_KEY = 0xABCDEF << 40 | KEY_MARK  # of an earlier run
 

@@ -8,7 +8,7 @@ from pyiscsi_target.scsi.task import Result, Status
 from pyiscsi_target.validate import nodes, requests
 from pyiscsi_target.validate.nodes import Nexus, isid_of
 from pyiscsi_target.validate.outcome import Failed
-from tests.support.server import TARGET
+from tests.support.servers.server import TARGET
 
 NAME = "iqn.2026-11.lab.example:node"
 POWER_ON = Asc.POWER_ON_RESET_OR_BUS_DEVICE_RESET_OCCURRED

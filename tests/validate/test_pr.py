@@ -7,7 +7,7 @@ from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import pr
 from pyiscsi_target.validate.nodes import Nexus
 from pyiscsi_target.validate.outcome import Failed
-from tests.support.server import TARGET
+from tests.support.servers.server import TARGET
 
 KEY, OTHER = 0x11, 0x22
 

@@ -17,7 +17,7 @@ from pyiscsi_target.client import (
 from pyiscsi_target.scsi.reservations import ServiceAction
 from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Result, Status
-from pyiscsi_target.server.targets import Acl
+from pyiscsi_target.server.access.acl import Acl
 from pyiscsi_target.validate import (
     CHECKS,
     Check,
@@ -31,11 +31,11 @@ from pyiscsi_target.validate import (
 from pyiscsi_target.validate.cluster import Cluster
 from pyiscsi_target.validate.outcome import Failed, Passed, Skipped
 from pyiscsi_target.validate.run import _reach
-from tests.support.engine import TARGET_NAME
-from tests.support.fake_target import fake_target
-from tests.support.live import config_of, serving
-from tests.support.server import TARGET
-from tests.support.validation import QUICK, checks_of, options_for, run
+from tests.support.frontends.validation import QUICK, checks_of, options_for, run
+from tests.support.protocol.engine import TARGET_NAME
+from tests.support.protocol.fake_target import fake_target
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 
 def not_passed(report):

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.validate.outcome import Failed
 from pyiscsi_target.validate.vpd import Designator, parse_designators
-from tests.support.designators import (
+from tests.support.protocol.designators import (
     ASCII,
     BINARY,
     EUI64,

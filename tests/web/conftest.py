@@ -2,7 +2,7 @@
 
 import pytest_asyncio
 
-from tests.support.browser import chromium
+from tests.support.frontends.browser import chromium
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")

@@ -9,8 +9,8 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.client import ConnectionLost, Portal, Session
-from tests.support.browser import barriers, showing
-from tests.support.process import child
+from tests.support.frontends.browser import barriers, showing
+from tests.support.system.process import child
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

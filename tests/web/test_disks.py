@@ -7,8 +7,8 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
-from tests.support.browser import barriers, showing
-from tests.support.server import TARGET, Setup, serving
+from tests.support.frontends.browser import barriers, showing
+from tests.support.servers.server import TARGET, Setup, serving
 
 NODE = "iqn.2026-11.lab.example:node1"
 STRANGER = "iqn.2026-11.lab.example:stranger"

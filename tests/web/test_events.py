@@ -3,7 +3,7 @@
 import ast
 import re
 
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
 
 PACKAGE = ROOT / "pyiscsi_target"
 SENTENCES = PACKAGE / "web/static/parts/events.js"

@@ -16,8 +16,8 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.browser import barriers, showing
-from tests.support.server import TARGET, Setup, serving
+from tests.support.frontends.browser import barriers, showing
+from tests.support.servers.server import TARGET, Setup, serving
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 NODE = "iqn.2026-11.lab.example:{}"

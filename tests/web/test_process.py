@@ -21,9 +21,9 @@ from pyiscsi_target.admin.control import Json, ask
 from pyiscsi_target.admin.web_process import WebProcess
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.web.listener import CONNECTIONS_MAX
-from tests.support.network import ip, needs_root, own_network
-from tests.support.process import run_tool
-from tests.support.server import ROOT, TARGET, Setup, serving
+from tests.support.servers.server import ROOT, TARGET, Setup, serving
+from tests.support.system.network import ip, needs_root, own_network
+from tests.support.system.process import run_tool
 
 DISKS = {"data": {"path": "ram:", "size": "64 MiB"}}
 WITH_PAGE = Setup(DISKS, server={"web": "127.0.0.1:0"})

@@ -14,8 +14,8 @@ import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path, PureWindowsPath
 
-from tests.support.process import run_tool
-from tests.support.server import ROOT
+from tests.support.servers.server import ROOT
+from tests.support.system.process import run_tool
 
 VERSION = "3.13"
 _LINKER = "x86_64-w64-mingw32-ld"

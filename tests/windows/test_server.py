@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
-from tests.support.process import child
-from tests.support.server import ROOT, portals_of
+from tests.support.servers.server import ROOT, portals_of
+from tests.support.system.process import child
 from tests.windows.python import missing_tools, windows_python
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -16,9 +16,9 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from pydantic.fields import FieldInfo
 
 from ...config.values import doubt_disk_size, parse_disk_size
-from ...errors import Mistake
+from ...util.errors import UsageError
 from ..command_line import command_line
-from .site import Outcome, Site
+from .context import ActionContext, Outcome
 
 MAX_TEXT = 1000
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class Flags:
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class FormField:
     """A field that the form on the page has, unless the page knows its value.
 
     `choices`: from what the page offers values, see `web/static/actions/fields.js`.
@@ -74,11 +74,11 @@ class Asked:
 
 
 def size_bytes(text: str) -> int:
-    """The value of a text with `SIZE`. Raises Mistake."""
+    """The value of a text with `SIZE`. Raises UsageError."""
     try:
         return parse_disk_size(text)
     except ValueError as error:
-        raise Mistake(f"{text!r} {error}") from error
+        raise UsageError(f"{text!r} {error}") from error
 
 
 Text = Annotated[str, AfterValidator(_check_text)]
@@ -87,7 +87,7 @@ Disk = Annotated[Text, Field(description="The name of a disk in the config.")]
 Target = Annotated[
     Text | None,
     Field(description="Name of the target. Default: the only target."),
-    Asked("Target", choices="targets"),
+    FormField("Target", choices="targets"),
 ]
 Force = Annotated[bool, Field(description="Also if hosts use the disk or have reserved it.")]
 
@@ -124,10 +124,10 @@ class Action(BaseModel, ABC):
     button: ClassVar[Button | None] = None
 
     @abstractmethod
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         """Do it, or in a dry run, say what would change. Blocking. Raises ExpectedError."""
 
-    def from_page(self, site: Site) -> Self:
+    def from_page(self, site: ActionContext) -> Self:
         """The same as a command on the host has it. Raises ControlError if pages may not do it."""
         return self
 

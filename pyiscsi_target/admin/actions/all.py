@@ -5,14 +5,14 @@ from typing import Annotated, get_args
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from ...errors import Mistake
-from ..mistakes import first_mistake
+from ...util.errors import UsageError
+from ..validation import first_mistake
+from .access import Admit, Deny
 from .action import Action
-from .admission import Admit, Deny
 from .backup import BackUp
+from .chap import ChangePassword
 from .devices import AcceptDevice
 from .disks import Attach, Detach
-from .passwords import ChangePassword
 from .rename import Rename
 from .reservations import Free
 from .resize import Resize
@@ -41,10 +41,10 @@ ACTIONS: tuple[type[Action], ...] = get_args(get_args(AnyAction)[0])
 
 
 def action_of(request: Mapping[str, object]) -> Action:
-    """The action that a request names, with its arguments. Raises Mistake."""
+    """The action that a request names, with its arguments. Raises UsageError."""
     try:
         action: Action = TypeAdapter(AnyAction).validate_python(request)
     except ValidationError as error:
         errors = [{**one, "loc": one["loc"][1:]} for one in error.errors()]  # without its name
-        raise Mistake(first_mistake(errors)) from error
+        raise UsageError(first_mistake(errors)) from error
     return action

@@ -1,4 +1,4 @@
-"""Backing up a whole server. `backup` writes the folders; `admin.instant` reads the disks."""
+"""Backing up a whole server. `backup` writes the folders; `admin.backup_client` reads the disks."""
 
 import logging
 import os
@@ -13,13 +13,13 @@ from ...backup.folder import InUse, backups_in, one_at_a_time, remove_old
 from ...backup.writing import write_backup
 from ...config.model import Config
 from ...config.values import format_size
-from ...errors import ExpectedError
 from ...storage.schemes import is_volatile
+from ...util.errors import ExpectedError
+from ..backup_client import instant_of
 from ..control import ControlError
-from ..instant import instant_of
 from ..status.last_backups import note_backup
-from .action import Action, Asked, Button, Text
-from .site import Outcome, Site, change
+from .action import Action, Button, FormField, Text
+from .context import ActionContext, Outcome, change
 
 
 class BackUp(Action):
@@ -37,13 +37,13 @@ class BackUp(Action):
     button = Button("server", "Back up", "Back up all disks", "Back them up")
 
     action: Literal["backup"] = "backup"
-    folder: Annotated[Text, Asked("Folder", choices="backup folder")]
+    folder: Annotated[Text, FormField("Folder", choices="backup folder")]
     keep: Annotated[
         int | None,
         Field(ge=1, description="Keep so many backups, and remove older ones. Default: all."),
     ] = None
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         config = site.load()
         if site.dry_run:
             return self._plan(config)
@@ -63,11 +63,11 @@ class BackUp(Action):
             changes += [change("removed", f"backup {one}") for one in old]
         return Outcome(changes=tuple(changes))
 
-    def _back_up_later(self, site: Site, config: Config) -> None:
+    def _back_up_later(self, site: ActionContext, config: Config) -> None:
         with suppress(ExpectedError):  # the server has noted it
             self._back_up(site, config)
 
-    def _back_up(self, site: Site, config: Config) -> Outcome:
+    def _back_up(self, site: ActionContext, config: Config) -> Outcome:
         folder = Path(os.path.abspath(self.folder))
         try:
             with one_at_a_time(folder):
@@ -80,7 +80,7 @@ class BackUp(Action):
         note_backup(config, folder, "; ".join(outcome.errors) or None)
         return outcome
 
-    def _write(self, site: Site, config: Config, folder: Path) -> Outcome:
+    def _write(self, site: ActionContext, config: Config, folder: Path) -> Outcome:
         disks, needs_server = _disks_of(config), site.page_of is not None
         with (
             site.progress("backing up") as tell,
@@ -99,7 +99,7 @@ class BackUp(Action):
             lines += [f"{old}: removed" for old in remove_old(folder, self.keep)]
         return Outcome(tuple(lines), tuple(missing))
 
-    def from_page(self, site: Site) -> Self:
+    def from_page(self, site: ActionContext) -> Self:
         allowed = site.load().server.backup_folder
         if allowed is None or Path(self.folder) != allowed:
             raise ControlError(

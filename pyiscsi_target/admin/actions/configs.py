@@ -7,7 +7,7 @@ from ...config.iscsi_names import normalise
 from ...config.load import ConfigError, config_error
 from ...config.model import Config
 from ...storage.schemes import image_path, is_in_ceph, without_filters
-from ..recognise import disks_by_file
+from ..config_detection import disks_by_file
 
 
 def require_target(config: Config, path: Path, wanted: str | None) -> str:

@@ -4,7 +4,7 @@ from typing import Literal
 
 from .action import Action, Disk
 from .configs import no_such_disk
-from .site import Outcome, Site, change
+from .context import ActionContext, Outcome, change
 
 
 class AcceptDevice(Action):
@@ -21,7 +21,7 @@ class AcceptDevice(Action):
     action: Literal["accept-device"] = "accept-device"
     disk: Disk
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         config, name = site.load(), self.disk
         if name not in config.disks:
             raise no_such_disk(config, site.file, name)

@@ -14,12 +14,12 @@ from ...disks.images import KnownDisks
 from ...storage.ceph.image import Login
 from ...storage.schemes import is_volatile
 from ..control import ControlError
-from .action import SIZE, Action, Asked, Button, Disk, Force, Target, Text, size_bytes
+from .action import SIZE, Action, Button, Disk, Force, FormField, Target, Text, size_bytes
 from .configs import find_disk, no_such_disk, require_target
+from .context import ActionContext, Outcome
 from .luns import free_lun
 from .new_disk import new_disk, unused_name, warn_of_known_name
-from .page_images import usable_image
-from .site import Outcome, Site
+from .web_images import usable_image
 
 LINUX = "Linux hosts that are connected look for changes with: iscsiadm -m session -R"
 
@@ -38,7 +38,7 @@ class Attach(Action):
     disk: Annotated[
         Text,
         Field(alias="image"),
-        Asked("Image, or the name of a new one", "data.vhdx", choices="images"),
+        FormField("Image, or the name of a new one", "data.vhdx", choices="images"),
     ]
     target: Target = None
     lun: Annotated[
@@ -49,7 +49,7 @@ class Attach(Action):
         Text | None,
         SIZE,
         Field(description="Create the image with this size if it is missing."),
-        Asked("Size, for a new image", "20 GiB"),
+        FormField("Size, for a new image", "20 GiB"),
     ] = None
     name: Annotated[
         Text | None,
@@ -63,7 +63,7 @@ class Attach(Action):
         ),
     ] = None
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         with site.edit() as edit:
             config = edit.config
             target = require_target(config, site.file, self.target)
@@ -80,7 +80,7 @@ class Attach(Action):
             site.explain(LINUX)
         return outcome
 
-    def _add_image(self, site: Site, edit: ConfigEdit) -> str:
+    def _add_image(self, site: ActionContext, edit: ConfigEdit) -> str:
         """Add an image that the config does not have. Returns its name."""
         image, name, config = Path(self.disk), self.name, edit.config
         if name in config.disks:
@@ -105,7 +105,7 @@ class Attach(Action):
         add_disk(edit.document, name, new.path, new.block_size, self.format, new.size_bytes)
         return name
 
-    def from_page(self, site: Site) -> Self:
+    def from_page(self, site: ActionContext) -> Self:
         config = site.load()
         if self.disk in config.disks:
             return self
@@ -129,7 +129,7 @@ class Detach(Action):
     disk: Disk
     force: Force = False
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         with site.edit() as edit:
             name = find_disk(edit.config, self.disk)
             if name is None:

@@ -10,13 +10,13 @@ from ...storage.base import StorageError, StorageFault
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, change_snapshots
 from ...storage.open import open_image
 from ..control import Json
-from .site import Site
+from .context import ActionContext
 
 _CHANGES = {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": DELETE}
 
 
 @dataclass(frozen=True, slots=True)
-class ImageFiles(Site):
+class ImageFiles(ActionContext):
     """The disks are these files, and have their names."""
 
     names: Sequence[str] = ()

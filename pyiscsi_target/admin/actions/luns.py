@@ -5,10 +5,10 @@ from pathlib import Path
 
 from ...config.load import config_error
 from ...config.model import Config
-from ...server.luns import known_luns
+from ...server.identity.lun_history import known_luns
 from ...state.store import StateReader
 from ..control import ControlError, ask
-from .site import Tell
+from .context import Tell
 
 _MAX_CHOSEN_LUN = 255  # Windows sees none above
 

@@ -9,19 +9,19 @@ from ...config.create import NewDisk
 from ...config.edit import disk_name
 from ...config.values import format_size
 from ...disks.images import KnownDisks
-from ...errors import Mistake
-from ...similar_names import SimilarNames
 from ...storage.block_sizes import partitioned_block_size
 from ...storage.ceph.image import Login, NoImage
 from ...storage.create import ImageFormat, format_of
 from ...storage.images.in_ceph import name_in_ceph, open_in_ceph
 from ...storage.images.snapshots import list_snapshots
 from ...storage.images.source import FORMATS, open_source
-from ...storage.missing_end import why_incomplete
 from ...storage.schemes import check_scheme, image_path, without_filters
-from ..recognise import configs_with
+from ...storage.truncation import why_incomplete
+from ...util.errors import UsageError
+from ...util.similar_names import SimilarNames
+from ..config_detection import configs_with
 from .configs import relative_path
-from .site import Tell
+from .context import Tell
 
 _BLOCK_BYTES = 512
 
@@ -52,14 +52,14 @@ def new_disk(
     path = filters + relative_path(image, config)
     if not image.exists():
         if size_bytes is None:
-            raise Mistake(f"{image}: no such file; to create it, use {size_option}")
+            raise UsageError(f"{image}: no such file; to create it, use {size_option}")
         _require_other_name(image)
         return NewDisk(path, size_bytes)
     _refuse_snapshot(image, config)
     store = open_source(image, format_name, "disk attach --format", parent_folders)
     store.close_blocking()
     if not store.size_bytes or store.size_bytes % _BLOCK_BYTES:
-        raise Mistake(
+        raise UsageError(
             f"{image}: is not a disk image: its {store.size_bytes} bytes are no multiple of"
             f" {_BLOCK_BYTES}"
         )
@@ -92,13 +92,13 @@ def _without_file(
             store = open_in_ceph(name, login)
         except NoImage as error:
             if size_bytes is None:
-                raise Mistake(f"{error}; to create it, use {size_option}") from error
+                raise UsageError(f"{error}; to create it, use {size_option}") from error
             return NewDisk(str(image), size_bytes)
         store.close_blocking()
         _warn_of_size(image, store.size_bytes, size_bytes, tell)
         return NewDisk(str(image))
     if size_bytes is None:
-        raise Mistake(f"{image}: has no size; use {size_option}")
+        raise UsageError(f"{image}: has no size; use {size_option}")
     return NewDisk(str(image), size_bytes)
 
 
@@ -116,7 +116,7 @@ def _refuse_snapshot(image: Path, config: Path) -> None:
         how = ["convert", str(image), str(look)]
     commands = (how, ["attach", str(look), "--config", str(config)])
     lines = "; ".join(shlex.join(["pyiscsi-target", "disk", *words]) for words in commands)
-    raise Mistake(
+    raise UsageError(
         f"{image}: is the snapshot {name} of {disk}, which must not change; to look into it, attach"
         f" a copy: {lines}"
     )
@@ -126,7 +126,7 @@ def _require_other_name(image: Path) -> None:
     """Raise Mistake if `image`, which is missing, most likely means an existing file."""
     for similar in SimilarNames().of(image):
         if not any(configs_with([similar])):
-            raise Mistake(
+            raise UsageError(
                 f"{str(image)!r}: no such file, but there is {str(similar)!r}; correct the name"
             )
 

@@ -5,12 +5,12 @@ from typing import Annotated, Literal
 from ...config.edit import rename_disk
 from ...config.load import config_error
 from ...disks.renaming import renamed
-from ...server.luns import remember_luns
+from ...server.identity.lun_history import remember_luns
 from ...state.store import is_in_use
 from ..control import ControlError
-from .action import Action, Asked, Disk, Text
+from .action import Action, Disk, FormField, Text
 from .configs import find_disk, no_such_disk
-from .site import Outcome, Site, change
+from .context import ActionContext, Outcome, change
 
 
 class Rename(Action):
@@ -24,9 +24,9 @@ class Rename(Action):
 
     action: Literal["rename"] = "rename"
     disk: Disk
-    name: Annotated[Text, Asked("New name")]
+    name: Annotated[Text, FormField("New name")]
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         with site.edit() as edit:
             config, disk = edit.config, find_disk(edit.config, self.disk)
             if disk is None:

@@ -4,14 +4,14 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from ...config.model import Config
-from ...disks.placed_state import state_to_read
 from ...disks.reservations import KnownReservations, read_boot_id
+from ...disks.state_router import state_to_read
 from ..command_line import command_line
 from ..control import ControlError, Json, NotRunning, ask
-from ..report import ReservationReport
-from ..requests import report
-from .action import Action, Asked, Button, Text
-from .site import Outcome, Site, change
+from ..handlers.disks import report
+from ..schema import ReservationReport
+from .action import Action, Button, FormField, Text
+from .context import ActionContext, Outcome, change
 
 
 def read_reservations(config: Config) -> tuple[list[ReservationReport], bool]:
@@ -41,12 +41,12 @@ class Free(Action):
     )
 
     action: Literal["free"] = "free"
-    initiator: Annotated[Text, Asked("Name of the initiator")]
+    initiator: Annotated[Text, FormField("Name of the initiator")]
 
     def command_line(self, file: Path) -> str:
         return command_line(self.command, str(file), "--purge", self.initiator)
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         answer = self.ask(site)
         if not answer["purged"]:
             raise ControlError(
@@ -72,7 +72,7 @@ class Free(Action):
         ]
         return Outcome(changes=tuple(changes))
 
-    def ask(self, site: Site) -> Json:
+    def ask(self, site: ActionContext) -> Json:
         """Let the server do it. `purged`: how many registrations each disk had."""
         config, is_dry = site.load(), site.dry_run
         return site.ask(config, "purge", initiator=self.initiator, dry_run=is_dry)

@@ -16,10 +16,10 @@ from ...config.model import Config
 from ...config.values import format_size
 from ...storage.schemes import is_volatile
 from ..control import ControlError
-from .action import SIZE, Action, Asked, Button, Disk, Text, size_bytes
+from .action import SIZE, Action, Button, Disk, FormField, Text, size_bytes
 from .configs import no_such_disk
+from .context import ActionContext, Outcome, change
 from .disks import LINUX
-from .site import Outcome, Site, change
 
 
 class Resize(Action):
@@ -37,9 +37,9 @@ class Resize(Action):
 
     action: Literal["grow"] = "grow"
     disk: Disk
-    size: Annotated[Text, SIZE, Asked("New size, now {size_bytes}", "20 GiB")]
+    size: Annotated[Text, SIZE, FormField("New size, now {size_bytes}", "20 GiB")]
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         config, new_bytes = site.load(), size_bytes(self.size)
         if self.disk not in config.disks:
             raise no_such_disk(config, site.file, self.disk)
@@ -55,7 +55,9 @@ class Resize(Action):
             request(size_bytes=new_bytes)
         return Outcome((f"{self.disk}: {format_size(new_bytes)}",))
 
-    def _plan(self, site: Site, now_bytes: int, new_bytes: int, initiators: list[str]) -> Outcome:
+    def _plan(
+        self, site: ActionContext, now_bytes: int, new_bytes: int, initiators: list[str]
+    ) -> Outcome:
         now, new = format_size(now_bytes), format_size(new_bytes)
         if site.page_of is not None and new_bytes <= now_bytes:
             message = f"disk {self.disk!r} has {now} already; the page only makes disks larger"

@@ -11,16 +11,16 @@ from pydantic import BeforeValidator, Field
 from ...config.load import config_error
 from ...config.model import Config
 from ...config.pipe import folder_of
-from ...errors import Mistake
 from ...storage.base import StorageError, StorageFault
 from ...storage.create import ImageFormat
 from ...storage.images.snapshots import existing_snapshot, list_snapshots, size_then
 from ...storage.schemes import image_path, kind_of
+from ...util.errors import UsageError
 from ..control import Json
-from .action import Action, Asked, Button, Force, Text
+from .action import Action, Button, Force, FormField, Text
 from .configs import no_such_disk
+from .context import ActionContext, Outcome, change
 from .resize import sizes_in_config
-from .site import Outcome, Site, change
 
 _NO_FILE = "snapshots need a file; images in Ceph have their own: rbd snap create POOL/IMAGE@NAME"
 
@@ -42,10 +42,10 @@ class _SnapshotAction(Action):
     advice: ClassVar[str] = ""
 
     action: str
-    snapshot: Annotated[Text, Asked("Snapshot", choices="snapshots")]
+    snapshot: Annotated[Text, FormField("Snapshot", choices="snapshots")]
     disks: Disks
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         config = site.load()
         images = images_with_snapshots(config, site.file, self.disks)
         if not site.dry_run:
@@ -76,7 +76,7 @@ class _SnapshotAction(Action):
         found = (one.taken_s for one in list_snapshots(image) if one.name == self.snapshot)
         return next(found, None)
 
-    def _ask(self, site: Site, config: Config, **options: bool) -> Json:
+    def _ask(self, site: ActionContext, config: Config, **options: bool) -> Json:
         options |= self.model_dump(include={"force"})
         disks = list(self.disks)
         return site.ask(
@@ -100,7 +100,7 @@ class TakeSnapshot(_SnapshotAction):
     done = "taken"
 
     action: Literal["snapshot"] = "snapshot"
-    snapshot: Annotated[Text, Asked("Name of the snapshot", choices="new snapshot")]
+    snapshot: Annotated[Text, FormField("Name of the snapshot", choices="new snapshot")]
 
     def change(self, disk: str, is_raw: bool, taken: str, users: list[str]) -> Json:
         waits = "waits while the file is copied, unless its file system can share blocks"
@@ -180,5 +180,5 @@ def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> d
             raise StorageError(StorageFault.INVALID, message)
         images[disk] = image.resolve()  # not beside a link to it
     if len(set(images.values())) < len(disks):
-        raise Mistake("a disk is named twice")
+        raise UsageError("a disk is named twice")
     return images

@@ -7,11 +7,11 @@ from pydantic import Field
 from ...config.edit import add_target, remove_disk, remove_target
 from ...config.iscsi_names import copied_names, normalise
 from ...config.load import config_error
-from ...errors import Mistake
-from ..mistakes import check_initiator
+from ...util.errors import UsageError
+from ..validation import check_initiator
 from .action import Action, Force, Text, Value
 from .configs import require_target
-from .site import Outcome, Site
+from .context import ActionContext, Outcome
 
 
 class AddTarget(Action):
@@ -34,7 +34,7 @@ class AddTarget(Action):
         Value("initiator"),
     ] = ()
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         with site.edit() as edit:
             if normalise(self.name) in edit.config.targets:
                 raise config_error(site.file, ("targets", self.name), "exists already")
@@ -43,7 +43,7 @@ class AddTarget(Action):
                 try:
                     check_initiator(name)
                 except ValueError as error:
-                    raise Mistake(f"{name!r} {error}") from error
+                    raise UsageError(f"{name!r} {error}") from error
             add_target(edit.document, self.name, allow)
             done = f"target {self.name} is added, and admits {', '.join(allow) or 'nobody'}"
             return site.apply(edit, done)
@@ -62,7 +62,7 @@ class RemoveTarget(Action):
     name: Text
     force: Force = False
 
-    def run(self, site: Site) -> Outcome:
+    def run(self, site: ActionContext) -> Outcome:
         with site.edit() as edit:
             targets, target = edit.config.targets, require_target(edit.config, site.file, self.name)
             others = [one.disks for name, one in targets.items() if name != target]

@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterator
 from ...config.values import format_size
 from ...disks.disk import ServedDisk
 from ...scsi.transport_ids import device_name
-from ...server.left_registrations import left_registrations
-from ...server.service import Service
-from ...server.targets import ConfiguredTargets
+from ...server.access.acl import ConfiguredTargets
+from ...server.running_config import RunningConfig
+from ...server.stale_registrations import left_registrations
 from ..command_line import command_line
 from .problem import Problem
 from .rescue import rescue
@@ -19,7 +19,7 @@ LOW_SPACE = 0.05  # of the size; configs/alerts.yml has the same
 class DiskProblems:
     """Finds the problems of disks. `config_file`: for commands in remedies."""
 
-    def __init__(self, service: Service, config_file: str) -> None:
+    def __init__(self, service: RunningConfig, config_file: str) -> None:
         self._service = service
         self._config_file = config_file
 

@@ -6,18 +6,18 @@ from collections.abc import Callable, Iterator, Sequence
 from ...config.iscsi_names import check_form, normalise
 from ...config.model import Config
 from ...iscsi.constants import LoginStatus
-from ...iscsi.target_login import NEEDS_NO_PASSWORD, NEEDS_PASSWORD
+from ...iscsi.target.login import NEEDS_NO_PASSWORD, NEEDS_PASSWORD
 from ...log import iso_time
+from ...server.access.acl import ConfiguredTargets
+from ...server.access.denied_logins import Refusal
 from ...server.connection import Connection
-from ...server.refusals import Refusal
-from ...server.service import Service
+from ...server.running_config import RunningConfig
 from ...server.sessions import Session
-from ...server.targets import ConfiguredTargets
 from ..command_line import command_line
+from .duplicate_names import SharedNames
+from .flapping import UnsteadyHosts
 from .lost_writes import LostWrites
 from .problem import Problem
-from .shared_names import SharedNames
-from .unsteady_hosts import UnsteadyHosts
 
 REFUSED_S = 3600.0  # how long a refused initiator is a problem: later it was a stranger
 
@@ -36,7 +36,7 @@ _MORE_SESSIONS = (
 class HostProblems:
     """Finds the problems of hosts. `config_file`: for commands in remedies."""
 
-    def __init__(self, service: Service, config_file: str) -> None:
+    def __init__(self, service: RunningConfig, config_file: str) -> None:
         self._service = service
         # Why a target has no room for a session of an initiator at an address, if it has none
         self.why_full: Callable[[str, str, str], str | None] = lambda *_: None

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ...config.model import Config
 from ...state.store import Document, StateError, StateStore
-from ...storage.file.workers import run_alone
+from ...util.threads import run_in_thread
 from ..command_line import command_line
 from ..control import ControlError, Json, NotRunning, ask
 from .problem import Problem
@@ -41,7 +41,7 @@ class LastBackups:
         folder, error = str(request.get("folder")), request.get("error")
         noted = partial(self.note, folder, error and str(error), time.time())
         try:
-            await run_alone(noted)
+            await run_in_thread(noted)
         except StateError as failure:
             raise ControlError(str(failure)) from failure
         return {}

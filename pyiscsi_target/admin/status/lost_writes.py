@@ -18,7 +18,7 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...server.sessions import Session
 from ...state.store import Document, StateError, StateStore
-from ...storage.file.workers import run_alone
+from ...util.threads import run_in_thread
 from ..control import Json
 
 DOCUMENT = "hosts"
@@ -95,7 +95,7 @@ class LostWrites:
                 self._store.save(DOCUMENT, self._document)
 
         try:
-            await run_alone(save)
+            await run_in_thread(save)
         except StateError as error:
             log_event(_log, logging.WARNING, "hosts_not_stored", reason=error)
 

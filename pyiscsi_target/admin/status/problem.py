@@ -7,7 +7,7 @@ them all, so nothing else has to change.
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from ..report import ProblemReport
+from ..schema import ProblemReport
 
 NAMES_SHOWN = 5  # of disks in one entry
 PASSING_S = 30.0  # problems that often end by themselves are logged after this time

@@ -11,8 +11,8 @@ from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...pair.gateway import Gateway
 from ...server.portal import Portals
-from ...server.reload.late import LateTargets
-from ...server.service import Service
+from ...server.reload.deferred_targets import LateTargets
+from ...server.running_config import RunningConfig
 from ..command_line import command_line
 from .disk_problems import DiskProblems
 from .host_problems import HostProblems
@@ -25,7 +25,9 @@ _ORDER = {kind: place for place, kind in enumerate(KINDS)}
 class Problems:
     """Finds the problems of the server."""
 
-    def __init__(self, service: Service, disks: ServedDisks, config_file: Path | None) -> None:
+    def __init__(
+        self, service: RunningConfig, disks: ServedDisks, config_file: Path | None
+    ) -> None:
         self._disks = disks
         self._config_file = str(config_file.absolute()) if config_file else "CONFIG"
         self._of_disks = DiskProblems(service, self._config_file)

@@ -7,7 +7,7 @@ intervals.
 from collections.abc import Callable, Hashable, Mapping
 
 from ...scsi.logical_unit import LogicalUnit
-from ..report import Activity
+from ..schema import Activity
 
 INTERVAL_S = 2.0
 _EARLY_S = 0.5  # a timer may come a little too early

@@ -5,7 +5,7 @@ from collections import deque
 
 from ...log import Flood, fields_of
 from ..control import Json
-from ..report import Event
+from ..schema import Event
 
 EVENTS_MAX = 500
 

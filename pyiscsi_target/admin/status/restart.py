@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from ...storage.schemes import is_volatile
-from ..report import DiskReport, GatewayReport, RestartReport
+from ..schema import DiskReport, GatewayReport, RestartReport
 from .problem import Problem
 
 # What a new start would not find any more. Hosts still use it.

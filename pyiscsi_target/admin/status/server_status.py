@@ -15,19 +15,21 @@ from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...iscsi.keys import Parameters
 from ...log import iso_time
-from ...printable import one_line
-from ...scsi.counters import Durations
-from ...scsi.failovers import KEPT, Failover
+from ...scsi.monitoring.failovers import KEPT, Failover
+from ...scsi.monitoring.statistics import Durations
 from ...scsi.task import Nexus
 from ...scsi.transport_ids import device_name
 from ...server.connection import Connection
 from ...server.connections import Connections
-from ...server.left_registrations import left_registrations
-from ...server.service import Service
+from ...server.running_config import RunningConfig
 from ...server.sessions import Session
+from ...server.stale_registrations import left_registrations
+from ...util.printable import one_line
 from ..control import ControlError, Json
-from ..faults import ActiveFaults
-from ..report import (
+from ..handlers.disks import report_of
+from ..handlers.faults import ActiveFaults
+from ..handlers.snapshots import unknown_disk
+from ..schema import (
     DemoReport,
     DiskReport,
     FailoverReport,
@@ -36,9 +38,7 @@ from ..report import (
     SessionReport,
     StatusReport,
 )
-from ..requests import report_of
-from ..snapshot_requests import unknown_disk
-from .messages import Messages
+from .alerts import Messages
 from .problem import summary
 from .problem_log import ProblemLog
 from .problems import Problems
@@ -58,7 +58,7 @@ class ServerStatus:
 
     def __init__(
         self,
-        service: Service,
+        service: RunningConfig,
         connections: Connections,
         disks: ServedDisks,
         events: RecentEvents,

@@ -10,7 +10,7 @@ import click
 
 from ..actions import add_commands
 from ..group import Group
-from .former import import_
+from .deprecated import import_
 from .identity import new_identity
 from .images import check, compact, convert, create, info, merge, repair
 from .snapshots import snapshots

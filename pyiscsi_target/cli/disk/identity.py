@@ -9,8 +9,8 @@ from ...admin.actions.configs import find_disk, no_such_disk
 from ...config.load import load_config
 from ...config.model import DiskConfig
 from ...disks.identities import draw_again
-from ...disks.placed_state import state_to_change
 from ...disks.reservations import KnownReservations, read_boot_id
+from ...disks.state_router import state_to_change
 from ...scsi.identifiers import Identity
 from ...state.store import StateError, is_in_use
 from ..config_file import config_option

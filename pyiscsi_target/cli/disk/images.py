@@ -24,9 +24,9 @@ from ...storage.images.inspect import ImageDescription, describe_chain, mapped_s
 from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
 from ...storage.images.source import FORMATS, open_source
-from ...storage.missing_end import why_incomplete
 from ...storage.open import open_image
 from ...storage.schemes import is_in_ceph
+from ...storage.truncation import why_incomplete
 from ...storage.vhd.check import FOOTER_MISSING
 from ...storage.vhd.disk import VhdDisk
 from ...storage.vhd.format import DYNAMIC_MAX_BYTES

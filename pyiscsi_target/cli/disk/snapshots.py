@@ -4,8 +4,8 @@ from pathlib import Path
 
 import click
 
+from ...admin.actions.context import ActionContext
 from ...admin.actions.image_files import ImageFiles
-from ...admin.actions.site import Site
 from ...admin.actions.snapshots import images_with_snapshots
 from ...admin.control import Json
 from ...config.values import format_size
@@ -22,7 +22,7 @@ from ..output import json_option, local_time, print_table, say, say_json
 def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> None:
     """List the snapshots of every DISK, oldest first."""
     config = config or config_here(disks)
-    site = ImageFiles(Path(), names=disks) if config is None else Site(config)
+    site = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
     images = images_with_snapshots(site.load(), site.file, disks)
     found = {disk: [_describe(one) for one in list_snapshots(images[disk])] for disk in disks}
     if as_json:

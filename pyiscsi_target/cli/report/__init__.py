@@ -17,9 +17,9 @@ import click
 import tomlkit
 
 from ...config.load import ConfigError, load_config
-from ...errors import ExpectedError
 from ...storage.file.new_file import new_file
-from ...storage.file.workers import run_alone
+from ...util.errors import ExpectedError
+from ...util.threads import run_in_thread
 from ..config_file import config_argument
 from ..options import ImagePath
 from ..output import say
@@ -84,7 +84,7 @@ async def _collect(calls: Mapping[str, Part]) -> dict[str, object]:
         async with gate:
             try:
                 async with asyncio.timeout(PART_LIMIT_S):
-                    return await run_alone(call)
+                    return await run_in_thread(call)
             except TimeoutError:
                 return [f"no answer within {PART_LIMIT_S:g} s"]
             except ExpectedError as error:

@@ -19,7 +19,7 @@ from ...config.model import Config
 from ...config.pipe import folder_of
 from ...log import KeyValueFormatter
 from ...server.limits.host import available_bytes, available_processors
-from ...server.this_host import in_container
+from ...server.local_addresses import in_container
 from ...storage.base import StorageError, StorageFault
 from ...storage.images.check import check_image
 from ...storage.images.inspect import ImageDescription, describe_chain

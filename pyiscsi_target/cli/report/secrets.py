@@ -28,8 +28,8 @@ from ...config.model import (
     TargetLimits,
 )
 from ...config.pipe import folder_of
-from ...os_errors import reason
 from ...server.reload.plan import SECRETIVE
+from ...util.os_errors import reason
 
 LEFT_OUT = "(left out)"
 

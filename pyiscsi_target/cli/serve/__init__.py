@@ -18,9 +18,9 @@ from urllib.parse import urlsplit
 import click
 
 from ... import log
-from ...admin.connecting import connect_lines
+from ...admin.config_detection import is_config
+from ...admin.connect_commands import connect_lines
 from ...admin.overview import Overview
-from ...admin.recognise import is_config
 from ...admin.systemd import notify_ready
 from ...admin.web_process import WebProcess
 from ...app import Application, StartError
@@ -29,9 +29,9 @@ from ...config.load import load_config, warnings_of
 from ...config.model import Config
 from ...config.pipe import folder_of, is_pipe
 from ...config.values import Endpoint, parse_endpoint
-from ...event_loop import PollingEventLoop
-from ...os_errors import reason
 from ...server.limits.descriptors import raise_limit
+from ...util.event_loop import PollingEventLoop
+from ...util.os_errors import reason
 from ..options import DISK_SIZE, WEB, allow_option, portal_option
 from ..output import print_table, say, say_json
 from .create_missing import create_missing_images

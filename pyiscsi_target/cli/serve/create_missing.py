@@ -11,12 +11,12 @@ from pathlib import Path
 from ...config.model import Config
 from ...disks.identities import forget_sizes
 from ...log import log_event
-from ...similar_names import SimilarNames
 from ...storage.base import ImageKind
 from ...storage.create import NewImage, create_image
 from ...storage.images.children import create_child
 from ...storage.open import require_place
 from ...storage.schemes import image_path
+from ...util.similar_names import SimilarNames
 
 _log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from pathlib import Path
 import click
 
 from ...admin.actions.new_disk import new_disk, unused_name
+from ...admin.config_detection import configs_with, disks_by_file
 from ...admin.control import ControlError, NotRunning, ask
-from ...admin.recognise import configs_with, disks_by_file
 from ...config.create import NewDisk, create_config, state_dir_for
 from ...config.edit import add_disk, add_lun, edit_config, set_portals, set_web
 from ...config.load import config_error, load_config
@@ -28,7 +28,7 @@ from ...config.model import Config, InitiatorRule, is_pattern
 from ...config.values import parse_endpoint
 from ...disks.images import KnownDisks
 from ...iscsi.constants import ISCSI_PORT
-from ...server.this_host import in_container, private_networks
+from ...server.local_addresses import in_container, private_networks
 from ...storage.schemes import image_path
 from ..output import tell
 

@@ -28,7 +28,7 @@ from ..logical_unit import LogicalUnit
 from ..reservations import Access
 from ..sense import Asc, ScsiError, SenseKey, StatusError
 from ..task import PART_OF_COPY, Outcome, Result, Task, TaskAborted, fresh_buffer
-from .in_turn import run_later
+from .admission import run_later
 from .read_write import decode_extent, flush
 from .row import BEFORE_ATTENTION, CommandRow
 

@@ -4,8 +4,8 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...iscsi.events import Event, PingAnswered, TaskManagementRequested, TransferRequested
-from ...iscsi.transfer import Command
+from ...iscsi.target.data_out import Command
+from ...iscsi.target.events import Event, PingAnswered, TaskManagementRequested, TransferRequested
 from ...scsi.limits import MAXIMUM_TRANSFER_LENGTH_BYTES
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.target_device import TargetDevice, unit_at

@@ -9,7 +9,7 @@ take longer than the turn. If that is large, it is an arena of its own.
 from collections.abc import Callable
 
 from ...iscsi.framing import BufferPool
-from ...memory import page_aligned
+from ...util.memory import page_aligned
 from .memory_budget import OWN_LENGTH, MemoryBudget, Share
 
 ARENA_LENGTH = 2 * 1024 * 1024  # bytes for the data-in of one wake-up

@@ -16,7 +16,7 @@ from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
 from ...config.values import format_size
 from ...disks.changes import reopens
-from ..targets import ConfiguredTargets
+from ..access.acl import ConfiguredTargets
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,12 +22,12 @@ from ...scsi.logical_unit import LogicalUnit
 from ...scsi.target_device import leave
 from ...scsi.task import Nexus
 from ...state.store import StateStore
-from ...storage.file.workers import run_alone
+from ...util.threads import run_in_thread
 from ..connections import Connections
-from ..luns import LunDisks, remember_luns
-from ..port_numbers import number_ports, portal_tags
+from ..identity.lun_history import LunDisks, remember_luns
+from ..identity.port_numbers import number_ports, portal_tags
 from ..portal import Portals
-from ..service import Service
+from ..running_config import RunningConfig
 from ..sessions import Session
 from .plan import DiskUse, Fate, OpenSession, Plan, fate, make_plan
 
@@ -42,7 +42,7 @@ class HarmfulReload(Exception):
         self.plan = plan
 
 
-class Numbers(NamedTuple):
+class PortAndLunIds(NamedTuple):
     """What hosts know the parts of a config by. `luns`: those that get another disk."""
 
     tags: list[int]  # of the portals
@@ -72,7 +72,7 @@ class _Served(NamedTuple):
 class Reloader:
     """The parts of the server that a reload changes."""
 
-    service: Service
+    service: RunningConfig
     disks: ServedDisks
     portals: Portals
     connections: Connections
@@ -120,7 +120,9 @@ class Reloader:
                 if plan.harmful and not force:
                     raise HarmfulReload(plan)
                 # Not earlier: this forgets numbers of removed targets, to which reservations refer.
-                tags, ports, luns = await run_alone(partial(Numbers.of, config, self.state))
+                tags, ports, luns = await run_in_thread(
+                    partial(PortAndLunIds.of, config, self.state)
+                )
                 accept = self.connections.accept
                 portals = self.portals.change(config.server.portals, tags, accept)
                 changes.apply()

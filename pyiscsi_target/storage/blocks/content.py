@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator
 
-from ...memory import page_aligned
+from ...util.memory import page_aligned
 from ..base import BackingStore, Provisioning, StorageError, StorageFault
 from .buffers import first_nonzero
 

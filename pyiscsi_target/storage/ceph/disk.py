@@ -12,6 +12,7 @@ from ctypes import byref, c_char
 from functools import partial
 from typing import Any
 
+from ...util.threads import run_in_thread
 from ..base import (
     BackingStore,
     Buffer,
@@ -22,7 +23,6 @@ from ..base import (
     StorageFault,
 )
 from ..blocks.content import require_no_data
-from ..file.workers import run_alone
 from .calls import libraries
 from .image import Image
 from .operations import Call, Operations
@@ -134,13 +134,15 @@ class CephDisk(BackingStore):
 
     async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
         end = offset_bytes + length_bytes
-        used, known_end = await run_alone(partial(self.image.used_ranges, offset_bytes, end, limit))
+        used, known_end = await run_in_thread(
+            partial(self.image.used_ranges, offset_bytes, end, limit)
+        )
         return list(_with_holes(offset_bytes, used, known_end))[:limit]
 
     async def resize(self, size_bytes: int) -> None:
         if self.capabilities.read_only:  # another client has extended it
             await self._operations.all_ended()
-            await run_alone(self.image.reopen)
+            await run_in_thread(self.image.reopen)
             self._operations.attach()
             self.size_bytes = self.image.size_bytes
             return
@@ -151,7 +153,7 @@ class CephDisk(BackingStore):
                 await require_no_data(self, self.image.name, size_bytes, end_bytes)
             self.size_bytes = size_bytes  # before a look could take the image for cut short
         try:
-            await run_alone(partial(self.image.resize, size_bytes))
+            await run_in_thread(partial(self.image.resize, size_bytes))
         except BaseException:
             self.size_bytes = before_bytes
             raise
@@ -166,7 +168,7 @@ class CephDisk(BackingStore):
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
                 with self._operations.stopped():
-                    await run_alone(self._close)
+                    await run_in_thread(self._close)
 
     def close_blocking(self) -> None:
         with self._operations.stopped():

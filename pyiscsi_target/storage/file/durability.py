@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from ..base import StorageError
+from .batcher import Batcher
 from .faults import storage_error
-from .groups import Groups
 
 try:
     import fcntl
@@ -82,7 +82,7 @@ class Durability:
     def __init__(self, sync: Callable[[], Awaitable[None]], name: str) -> None:
         """`sync` puts all that was written on the medium. Raises OSError."""
         self._sync = sync
-        self._syncs = Groups(self._sync_once)
+        self._syncs = Batcher(self._sync_once)
         self._name = name
         self._failure: StorageError | None = None
 

@@ -2,7 +2,7 @@
 
 import errno
 
-from ...os_errors import reason
+from ...util.os_errors import reason
 from ..base import StorageError, StorageFault
 from ..devices.refusals import why_refused
 

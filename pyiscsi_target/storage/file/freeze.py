@@ -21,8 +21,8 @@ from functools import cache
 
 from .access_time import ask_access_time
 from .allocation import file_system_type
+from .freeze_hints import FreezeHints
 from .io_uring import ask_io_uring
-from .openings import Openings
 
 TRUST_S = 0.001
 IMMINENT_S = 0.25  # writes stopped at most 27 ms after the root was opened, on a busy machine
@@ -58,7 +58,7 @@ class FreezeProbe:
         self._opened.close()
 
 
-_openings = Openings()
+_openings = FreezeHints()
 
 
 def _best_way(fd: int, opened: ExitStack) -> Callable[[], bool]:

@@ -36,14 +36,14 @@ from contextlib import contextmanager, suppress
 
 from ..base import BackingStore, Buffer, Extent, StorageError, StorageFault, WriteNow
 from .allocation import PUNCH, RESERVE, ZERO, allocate_mode, room_to_grow
+from .batcher import Batcher
+from .blocking_budget import SLOW_S, BlockingBudget
 from .calls import best_calls, open_again, takes_nowait
 from .copy_range import copy_range
 from .durability import Durability, sync_file
 from .faults import storage_error
 from .freeze import FreezeProbe, always, freeze_probe, is_remote, never
-from .groups import Groups
 from .length import FileLength
-from .pace import SLOW_S, Pace
 from .range_extents import range_extents
 from .workers import Workers
 
@@ -120,8 +120,8 @@ class FileIo:
         allocation_unit_bytes: int = 1,
         anchors: bool = False,
         limit_bytes: int | None = None,
-        read_pace: Pace | None = None,
-        write_pace: Pace | None = None,
+        read_pace: BlockingBudget | None = None,
+        write_pace: BlockingBudget | None = None,
     ) -> None:
         self.name = name
         self.read_only = read_only
@@ -138,14 +138,14 @@ class FileIo:
         self._memory = memory
         self._allocation_unit_bytes = allocation_unit_bytes
         self._calls = best_calls()
-        self._read_pace = read_pace or Pace()
-        self._write_pace = write_pace or Pace()
+        self._read_pace = read_pace or BlockingBudget()
+        self._write_pace = write_pace or BlockingBudget()
         self._syncs_in_kernel = False
         self._took_s = 0.0  # see `_note_time`
         self._workers = Workers(name)
         self._durability = Durability(self._sync_all, name)
         self._own_fd: int | None = None  # the same file, for syncs of ranges; see `open_again`
-        self._own_syncs = Groups(self._write_and_sync_all)
+        self._own_syncs = Batcher(self._write_and_sync_all)
         self._durable_writes = 0  # in flight
         self._cached_bytes = 0  # written since the last sync, but not by durable writes
         self._aging_bytes, self._aging_since_s = 0, 0.0  # see `_much_is_cached`

@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from time import monotonic
 from typing import ClassVar
 
-from ...event_loop import PollingEventLoop
+from ...util.event_loop import PollingEventLoop
 from . import io_uring
 
 PLACES = 32  # syncs of one file at a time

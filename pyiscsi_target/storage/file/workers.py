@@ -10,8 +10,7 @@ times for the interpreter lock, and a flush took 130 us longer.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, InvalidStateError
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
@@ -201,47 +200,3 @@ class Workers:
                 self._jobs.put(None)
             while self._threads:
                 self._threads.pop().join()
-
-
-async def run_on(work: Coroutine[Any, Any, R]) -> R:
-    """Await calls that cannot be cancelled, such as a flush. If this is cancelled, they go on."""
-    return await asyncio.shield(asyncio.ensure_future(work))
-
-
-def _forget(result: object) -> None:
-    pass
-
-
-async def run_alone(call: Callable[[], R], discard: Callable[[R], object] = _forget) -> R:
-    """Run a call that may hang in a thread of its own, which does not keep the process from ending.
-
-    `asyncio.to_thread` has a few threads for everything, and calls that hang would use up all of
-    them. If this is cancelled, the call goes on and `discard` gets its result. Raises what the call
-    raises.
-    """
-    outcome: Future[R] = Future()
-
-    def run() -> None:
-        try:
-            result = call()
-        except BaseException as error:
-            with suppress(InvalidStateError):
-                outcome.set_exception(error)
-            return
-        try:
-            outcome.set_result(result)
-        except InvalidStateError:  # cancelled
-            discard(result)
-
-    thread = Thread(target=run, daemon=True)
-    thread.start()
-    try:
-        result = await asyncio.wrap_future(outcome)
-    except asyncio.CancelledError:
-        if not outcome.cancel() and outcome.exception() is None:  # it ended at the same time
-            discard(outcome.result())
-        raise
-    finally:
-        if not outcome.cancelled():
-            thread.join()  # it has nothing left to do
-    return result

@@ -4,12 +4,12 @@ from pathlib import Path
 
 from ..base import BackingStore, Finding, Remedy, StorageError, StorageFault
 from ..blocks.chain import ParentFolders
-from ..containers import require_format
 from ..create import ImageFormat, format_of
 from ..file.locks import Locks
-from ..missing_end import why_incomplete
 from ..open import open_image
+from ..probe import require_format
 from ..raw import RawStore
+from ..truncation import why_incomplete
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhdx.disk import VhdxDisk

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
-from ...memory import page_aligned
+from ...util.memory import page_aligned
 from ..base import BackingStore, StorageError, StorageFault
 from ..blocks.buffers import all_zero, same
 from ..blocks.content import CHUNK_BYTES, data_chunks, read_into

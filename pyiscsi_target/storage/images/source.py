@@ -5,9 +5,9 @@ from pathlib import Path
 
 from ..base import BackingStore
 from ..ceph.image import Login
-from ..containers import require_format
 from ..create import ImageFormat, format_of
 from ..open import open_image
+from ..probe import require_format
 from .in_ceph import name_in_ceph, open_in_ceph
 
 FORMATS = {image_format.name.lower(): image_format for image_format in ImageFormat}

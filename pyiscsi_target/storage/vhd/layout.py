@@ -88,7 +88,7 @@ class Layout:
             return self.footer_offset is not None and size_bytes <= self.footer_offset
         return size_bytes <= len(self.table) * self.header.block_size
 
-    def place_of(self, offset_bytes: int) -> int | None:
+    def backend_of(self, offset_bytes: int) -> int | None:
         """Where the file has this byte of the disk. None: it has no block for it."""
         if self.footer.disk_type == DiskType.FIXED:
             return offset_bytes

@@ -45,5 +45,5 @@ def choose_size(
 
 
 def _has_backup_gpt(file: ImageFile, layout: Layout, end_bytes: int) -> bool:
-    place = layout.place_of(end_bytes - SECTOR)
+    place = layout.backend_of(end_bytes - SECTOR)
     return place is not None and file.read_blocking(place, SECTOR).startswith(_GPT_SIGNATURE)

@@ -2,9 +2,9 @@
 
 from typing_extensions import TypedDict
 
-from ...admin.actions.page_images import free_images
-from ...admin.actions.site import Site
+from ...admin.actions.context import ActionContext
 from ...admin.actions.snapshots import images_with_snapshots
+from ...admin.actions.web_images import free_images
 from ...log import iso_time
 from ...storage.images.snapshots import list_snapshots
 
@@ -29,7 +29,7 @@ class Choices(TypedDict):
     backup_folder: str | None
 
 
-def choices_of(site: Site, disk: str | None) -> Choices:
+def choices_of(site: ActionContext, disk: str | None) -> Choices:
     """Blocking. Raises ExpectedError."""
     config = site.load()
     if disk is None:

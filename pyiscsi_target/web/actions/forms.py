@@ -2,7 +2,7 @@
 
 from dataclasses import asdict
 
-from ...admin.actions.action import Action, Asked, Button, fields_of, marked
+from ...admin.actions.action import Action, Button, FormField, fields_of, marked
 from ...admin.actions.all import ACTIONS
 from ...admin.actions.snapshots import TakeSnapshot
 from ...admin.control import Json
@@ -13,7 +13,7 @@ _OF_ALL = Button(
 
 
 def forms() -> list[Json]:
-    """What `Button` says of each action that has one, and `Asked` of its `fields`."""
+    """What `Button` says of each action that has one, and `FormField` of its `fields`."""
     buttons: list[tuple[type[Action], Button]] = [
         *((one, one.button) for one in ACTIONS if one.button is not None),
         (TakeSnapshot, _OF_ALL),
@@ -28,5 +28,5 @@ def _fields(action: type[Action]) -> list[Json]:
     return [
         {"name": field.alias or name, **asdict(asked), "required": field.is_required()}
         for name, field in fields_of(action)
-        if (asked := marked(field, Asked)) is not None
+        if (asked := marked(field, FormField)) is not None
     ]

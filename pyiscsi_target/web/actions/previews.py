@@ -14,11 +14,11 @@ from hashlib import sha256
 from typing import TypeVar
 
 from ...admin.actions.action import Action
-from ...admin.actions.site import Outcome, Site
+from ...admin.actions.context import ActionContext, Outcome
 from ...admin.control import ControlError
-from ...errors import ExpectedError
-from ...os_errors import reason
-from ...storage.file.workers import run_alone
+from ...util.errors import ExpectedError
+from ...util.os_errors import reason
+from ...util.threads import run_in_thread
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ class _Seen:
 class Previews:
     """The previews that the page has shown lately."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: ActionContext) -> None:
         self.site = site
         self._seen: dict[str, _Seen] = {}
         self._changing = asyncio.Lock()
@@ -111,7 +111,7 @@ class Previews:
             raise Outdated("nothing was done: another change is still under way") from None
         try:
             await self._require_same(seen)
-            return await run_alone(partial(seen.preview.action.run, self.site))
+            return await run_in_thread(partial(seen.preview.action.run, self.site))
         finally:
             self._changing.release()
 
@@ -130,7 +130,7 @@ async def answered(look: Callable[[], T]) -> T:
     """Look at files in a thread of its own: their file system may hang. Raises ExpectedError."""
     try:
         async with asyncio.timeout(LOOK_TIMEOUT_S):
-            return await run_alone(look)
+            return await run_in_thread(look)
     except TimeoutError:
         message = "a disk or its folder does not answer; try again when it does"
         raise ControlError(message) from None

@@ -11,7 +11,7 @@ from typing_extensions import TypedDict
 
 from ...admin.actions.all import AnyAction
 from ...admin.control import Json
-from ...errors import ExpectedError
+from ...util.errors import ExpectedError
 from ..access import ACTIONS, is_local
 from .choices import Choices, choices_of
 from .previews import Outdated, Previews, answered

@@ -15,11 +15,11 @@ from pyiscsi_target.admin.actions.rename import Rename
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
-from tests.support.admin_page import administered
-from tests.support.live import MIB
-from tests.support.peer import INITIATOR
-from tests.support.reserving import REGISTER, reserve_out
-from tests.support.server import TARGET
+from tests.support.frontends.admin_page import administered
+from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.reserving import REGISTER, reserve_out
+from tests.support.servers.live import MIB
+from tests.support.servers.server import TARGET
 
 OTHER = "iqn.2026-11.example.test:other"
 NODE = "iqn.2026-11.example.test:node2"

@@ -9,14 +9,14 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.actions.backup import BackUp
-from pyiscsi_target.admin.actions.site import Site
+from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.control import ControlError
 from pyiscsi_target.backup.folder import backups_in
 from pyiscsi_target.cli import main
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
-from tests.support.live import MIB, config_of, serving
-from tests.support.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB, config_of, serving
 
 DISKS: dict[str, dict[str, Any]] = {
     "raw": {"path": "raw.img", "size": 4 * MIB},
@@ -104,7 +104,7 @@ async def test_the_page_writes_only_where_the_config_says(tmp_path):
     backups = tmp_path / "backups"
     config = config_of(tmp_path, server={"backup_folder": str(backups)})
     async with serving(config, tmp_path):
-        site = Site(tmp_path / "config.toml", config.server.state_dir)
+        site = ActionContext(tmp_path / "config.toml", config.server.state_dir)
         with pytest.raises(ControlError, match="the page backs up only to the backup_folder"):
             BackUp(folder=str(tmp_path / "other")).from_page(site)
         backup = BackUp(folder=str(backups)).from_page(site)

@@ -8,10 +8,10 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import seeds_of
 from pyiscsi_target.disks.reservations import KnownReservations, read_boot_id
 from pyiscsi_target.state.store import StateReader
-from tests.support.disk_commands import disk, done, refused
-from tests.support.live import MIB, config_of, serving
-from tests.support.reserving import REGISTER, RESERVE, reserve_out
-from tests.support.server import TARGET
+from tests.support.frontends.disk_commands import disk, done, refused
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 DISKS = {name: {"path": f"{name}.img", "size": MIB} for name in ("data", "other")}
 

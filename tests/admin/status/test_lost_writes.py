@@ -10,8 +10,8 @@ from pyiscsi_target.admin.status import lost_writes
 from pyiscsi_target.admin.status.lost_writes import DOCUMENT, REPORTED_S
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.admin.status.test_problems import problems, run
-from tests.support.live import MIB, Live, config_of, serving
-from tests.support.peer import INITIATOR
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, Live, config_of, serving
 
 Start = Callable[..., AbstractAsyncContextManager[Live]]
 

@@ -20,15 +20,15 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.chap import Credentials
 from pyiscsi_target.pair.digests import Difference
 from pyiscsi_target.pair.gateway import PairState
-from pyiscsi_target.server.targets import ConfiguredTargets
+from pyiscsi_target.server.access.acl import ConfiguredTargets
 from pyiscsi_target.storage.devices import writers
 from pyiscsi_target.web.metrics import metrics_text
-from tests.support.live import MIB, config_of, recording, serving
-from tests.support.loop_device import loop_device
-from tests.support.peer import INITIATOR, ISID
-from tests.support.reserving import REGISTER, RESERVE, persistent_reserve_out, reserve_out
-from tests.support.server import TARGET
-from tests.support.small_file_system import fill_up, small_file_system
+from tests.support.protocol.peer import INITIATOR, ISID
+from tests.support.protocol.reserving import REGISTER, RESERVE, persistent_reserve_out, reserve_out
+from tests.support.servers.live import MIB, config_of, recording, serving
+from tests.support.servers.server import TARGET
+from tests.support.system.loop_device import loop_device
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 OTHER = "iqn.2026-11.lab.example:other"
 

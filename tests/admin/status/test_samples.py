@@ -6,7 +6,7 @@ import pytest
 
 from pyiscsi_target.admin.status import samples as module
 from pyiscsi_target.admin.status.samples import KEPT, SENT_VALUES_MAX, SPANS, Samples
-from pyiscsi_target.scsi.counters import Statistics
+from pyiscsi_target.scsi.monitoring.statistics import Statistics
 
 START_S = 100.0
 

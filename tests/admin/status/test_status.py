@@ -4,10 +4,10 @@ import asyncio
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client.cdbs import read_16, write_16
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import INITIATOR, ISID
-from tests.support.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR, ISID
+from tests.support.protocol.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 ABSENT = "iqn.2026-11.lab.example:absent"
 

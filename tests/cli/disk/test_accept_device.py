@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.support.disk_commands import done, refused
-from tests.support.fake_devices import FakeDevices
-from tests.support.live import config_of, serving
+from tests.support.frontends.disk_commands import done, refused
+from tests.support.servers.live import config_of, serving
+from tests.support.system.fake_devices import FakeDevices
 
 
 @pytest.mark.parametrize("runs", [False, True])

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.disks import Attach
-from pyiscsi_target.admin.actions.site import Site
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import identities_of
 from pyiscsi_target.disks.images import DOCUMENT, mark_image
-from pyiscsi_target.disks.records import DiskRecords, Served
+from pyiscsi_target.disks.records import DiskRecord, DiskRecords
 from pyiscsi_target.state.store import StateStore
-from tests.support.live import MIB, config_of, serving
-from tests.support.server import TARGET
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 
 CONFIG = f"""# My lab.
 [server]
@@ -147,7 +147,7 @@ def test_detached_again(config, tmp_path):
 def test_many_at_once(config, tmp_path):
     """Each one gets a LUN of its own."""
     actions = [Attach(disk=str(tmp_path / f"{name}.img"), size="1 MiB") for name in "abcdef"]
-    threads = [threading.Thread(target=one.run, args=[Site(config)]) for one in actions]
+    threads = [threading.Thread(target=one.run, args=[ActionContext(config)]) for one in actions]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -162,7 +162,7 @@ def naa_of(config):
     try:
         identities = identities_of(loaded.disks, store)
         for name, one in loaded.disks.items():
-            served = Served(one.image_format, None, mark_image(one.path, store.directory))
+            served = DiskRecord(one.image_format, None, mark_image(one.path, store.directory))
             DiskRecords(store).change(name, served.entry)
     finally:
         store.close()

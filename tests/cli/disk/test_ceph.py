@@ -8,9 +8,9 @@ import pytest
 from pyiscsi_target.cli.disk import images
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from tests.support.disk_commands import done, refused
-from tests.support.images import MIB
-from tests.support.server import TARGET, toml_document
+from tests.support.frontends.disk_commands import done, refused
+from tests.support.servers.server import TARGET, toml_document
+from tests.support.storage.images import MIB
 
 DATA = random.Random(5).randbytes(MIB)
 

@@ -5,7 +5,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 DISKS = {name: {"path": f"{name}.img", "size": MIB} for name in ("a", "b")}
 

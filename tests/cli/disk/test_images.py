@@ -14,10 +14,10 @@ from pyiscsi_target.cli.disk.images import bar
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx import replay as vhdx_replay
-from tests.support.disk_commands import disk, done, names, refused, told
-from tests.support.images import random_image
-from tests.support.process import run_tool
-from tests.support.vhdx_disks import lose_power
+from tests.support.frontends.disk_commands import disk, done, names, refused, told
+from tests.support.storage.images import random_image
+from tests.support.storage.vhdx_disks import lose_power
+from tests.support.system.process import run_tool
 
 MIB = 1 << 20
 

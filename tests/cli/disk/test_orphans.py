@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 
 def disk(*arguments):

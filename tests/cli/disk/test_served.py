@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.without_server import change_disks
+from pyiscsi_target.admin.offline import change_disks
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.base import ImageKind
@@ -17,9 +17,9 @@ from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image, f
 from pyiscsi_target.storage.file.lock import lock_image
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.open import open_image
-from tests.support.disk_commands import done
-from tests.support.images import sparse_image
-from tests.support.live import MIB, config_of, serving
+from tests.support.frontends.disk_commands import done
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.storage.images import sparse_image
 
 DISKS: dict[str, dict[str, Any]] = {
     name: {"path": f"{name}.img", "size": MIB} for name in ("quorum", "data")
@@ -209,7 +209,7 @@ def test_the_config_has_the_larger_size_before_the_disk(tmp_path, monkeypatch):
         sizes.append((load_config(config).disks["data"].size_bytes, size_bytes))
         return answer
 
-    monkeypatch.setattr("pyiscsi_target.admin.actions.site.change_disks", changed)
+    monkeypatch.setattr("pyiscsi_target.admin.actions.context.change_disks", changed)
     done("resize", "data", 3 * MIB, "--config", config)
     done("snapshot", "large", "data", "--config", config)
     done("resize", "data", MIB, "--config", config)

@@ -12,9 +12,9 @@ from pyiscsi_target.admin.control import ControlError
 from pyiscsi_target.cli.serve import images as module
 from pyiscsi_target.cli.serve.images import Options, config_for
 from pyiscsi_target.config.load import ConfigError, load_config, warnings_of
-from pyiscsi_target.errors import ExpectedError, Mistake
 from pyiscsi_target.storage.file.locks import open_locked
-from tests.support.live import MIB, serving
+from pyiscsi_target.util.errors import ExpectedError, UsageError
+from tests.support.servers.live import MIB, serving
 
 NODE = "iqn.1991-05.com.microsoft:node1"
 NEW = Options(size_bytes=8 * MIB, allow=(NODE,), portals=("127.0.0.1:0",))
@@ -158,7 +158,7 @@ def test_files_that_are_no_free_disk_images_are_refused(tmp_path, monkeypatch, n
 def test_a_name_that_is_nearly_right_creates_no_empty_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(512))
     for name in ("Data.img", "data.img "):
-        with pytest.raises(Mistake, match=f"{name}.*but there is .*/data.img"):
+        with pytest.raises(UsageError, match=f"{name}.*but there is .*/data.img"):
             config_for(images(tmp_path, name), NEW)
     config_for(images(tmp_path, "data.img"), NEW)  # now it belongs to another disk
     assert config_for(images(tmp_path, "Data.img"), NEW) == tmp_path / "Data.toml"

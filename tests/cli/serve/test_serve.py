@@ -19,8 +19,8 @@ from rich.console import Console
 from pyiscsi_target.admin.overview import overview_of
 from pyiscsi_target.app import StartError
 from pyiscsi_target.cli import main
-from tests.support.process import run_tool
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
+from tests.support.system.process import run_tool
 
 CONFIG = """
 [server]

@@ -9,7 +9,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from tests.support.process import run_tool, tool
+from tests.support.system.process import run_tool, tool
 
 BOOT = Path(__file__).parent / "boot"
 

@@ -12,7 +12,7 @@ import socket
 import threading
 
 from tests.kernel.guest import QEMU, Guest
-from tests.support.process import child, tool
+from tests.support.system.process import child, tool
 
 NODES = ("node1", "node2")
 BOOT_TIMEOUT_S = 600  # emulated, on a busy machine

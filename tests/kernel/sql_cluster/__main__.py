@@ -21,8 +21,8 @@ from tests.kernel.debian.machines import NODES, node, switch
 from tests.kernel.guest import accelerator
 from tests.kernel.sql_cluster.client import SQL_PASSWORD, Client
 from tests.kernel.sql_cluster.picture import Picture
-from tests.support.process import child
-from tests.support.server import ROOT, portals_of, serve_command
+from tests.support.servers.server import ROOT, portals_of, serve_command
+from tests.support.system.process import child
 
 EXAMPLE = ROOT / "examples" / "sql-cluster"
 CHAP_SECRET = "0123456789abcdef"  # of a target that only the play reaches

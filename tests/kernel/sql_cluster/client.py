@@ -6,7 +6,7 @@ import threading
 import time
 from dataclasses import dataclass, field
 
-from tests.support.process import tool
+from tests.support.system.process import tool
 
 SQL_PASSWORD = "example"
 _ANSWER_TIMEOUT_S = 15

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Status
-from tests.support.logical_unit import make_disk_and_store, make_nexus, run, sense_of
+from tests.support.storage.logical_unit import make_disk_and_store, make_nexus, run, sense_of
 
 BLOCKS = 2048
 OUT_OF_RANGE = (SenseKey.ILLEGAL_REQUEST, Asc.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE)

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
-from tests.support.logical_unit import data_of, make_disk, make_nexus, run, sense_of
+from tests.support.storage.logical_unit import data_of, make_disk, make_nexus, run, sense_of
 
 READ_CAPACITY_10 = "25"
 

@@ -7,17 +7,30 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.commands import copying
 from pyiscsi_target.scsi.device_server import execute
-from pyiscsi_target.scsi.faults import Fault
 from pyiscsi_target.scsi.logical_unit import LogicalUnit
 from pyiscsi_target.scsi.reservations import NOTHING, Reservation, ReservationType, State
+from pyiscsi_target.scsi.scheduling.fault_injection import Fault
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Result, Status, TaskAttribute
 from pyiscsi_target.scsi.task_management import TaskManagementFunction
 from pyiscsi_target.storage.base import StorageFault
-from tests.support.copies import copy_list, extended_copy, make_named_disk, named, segment
-from tests.support.logical_unit import make_nexus, sense_of, settle, start, store_of, task_for
+from tests.support.protocol.extended_copy import (
+    copy_list,
+    extended_copy,
+    make_named_disk,
+    named,
+    segment,
+)
+from tests.support.storage.logical_unit import (
+    make_nexus,
+    sense_of,
+    settle,
+    start,
+    store_of,
+    task_for,
+)
 
 PIECE, PIECES = 16, 4
 BLOCKS = PIECE * PIECES  # of one copy

@@ -2,7 +2,7 @@ import pytest
 
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Status
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,

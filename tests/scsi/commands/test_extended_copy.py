@@ -13,15 +13,9 @@ from pyiscsi_target.scsi.commands.extended_copy import (
 from pyiscsi_target.scsi.sense import Asc, ScsiError, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Status
-from tests.support.copies import copy_list, extended_copy, named, segment
-from tests.support.copies import make_named_disk as disk
-from tests.support.logical_unit import (
-    data_of,
-    make_nexus,
-    run,
-    sense_of,
-    store_of,
-)
+from tests.support.protocol.extended_copy import copy_list, extended_copy, named, segment
+from tests.support.protocol.extended_copy import make_named_disk as disk
+from tests.support.storage.logical_unit import data_of, make_nexus, run, sense_of, store_of
 
 BLOCK = 512
 

@@ -6,7 +6,14 @@ from pyiscsi_target.scsi.commands import inquiry
 from pyiscsi_target.scsi.sense import Asc, ScsiError, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Task
-from tests.support.logical_unit import data_of, field_of, make_disk, make_nexus, run, sense_of
+from tests.support.storage.logical_unit import (
+    data_of,
+    field_of,
+    make_disk,
+    make_nexus,
+    run,
+    sense_of,
+)
 
 STANDARD = "12 00 00 00 FF 00"
 

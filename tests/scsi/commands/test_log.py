@@ -5,7 +5,7 @@ import pytest
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import Extent, Provisioning
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,

@@ -4,7 +4,7 @@ from pyiscsi_target.scsi.commands.primary import absent_request_sense
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Status, Task
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,

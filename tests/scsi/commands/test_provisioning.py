@@ -9,7 +9,7 @@ from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.storage.base import Capabilities, Extent, Provisioning, StorageFault
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,

@@ -11,7 +11,7 @@ from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Result, Status, Task
 from pyiscsi_target.storage.base import StorageFault
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,

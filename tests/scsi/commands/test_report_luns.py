@@ -3,7 +3,14 @@ import pytest
 from pyiscsi_target.scsi.commands.report_luns import encode_lun, report_luns
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Task
-from tests.support.logical_unit import data_of, field_of, make_disk, make_nexus, run, sense_of
+from tests.support.storage.logical_unit import (
+    data_of,
+    field_of,
+    make_disk,
+    make_nexus,
+    run,
+    sense_of,
+)
 
 WELL_KNOWN = "c101000000000000"
 

@@ -4,7 +4,14 @@ from pyiscsi_target.scsi.commands.table import commands_of
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import Capabilities
-from tests.support.logical_unit import data_of, field_of, make_disk, make_nexus, run, sense_of
+from tests.support.storage.logical_unit import (
+    data_of,
+    field_of,
+    make_disk,
+    make_nexus,
+    run,
+    sense_of,
+)
 
 RCTD = 0x80
 

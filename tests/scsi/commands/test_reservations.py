@@ -17,7 +17,7 @@ from pyiscsi_target.scsi.reservations import (
 )
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Nexus, Result, Status, TaskAttribute
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     data_of,
     field_of,
     make_disk,

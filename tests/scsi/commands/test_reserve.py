@@ -7,7 +7,7 @@ import pytest
 from pyiscsi_target.scsi.device_server import data_out_length
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
 from pyiscsi_target.scsi.task import Result, Status
-from tests.support.logical_unit import data_of, make_disk, make_nexus, run, task_for
+from tests.support.storage.logical_unit import data_of, make_disk, make_nexus, run, task_for
 
 ONE, TWO, THREE = make_nexus("one"), make_nexus("two"), make_nexus("three")
 RESERVE = {6: "16", 10: "56"}

@@ -12,7 +12,7 @@ from pyiscsi_target.scsi.commands.table import COMMANDS, commands_of
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import Capabilities
-from tests.support.logical_unit import field_of, make_disk, make_nexus, run, sense_of
+from tests.support.storage.logical_unit import field_of, make_disk, make_nexus, run, sense_of
 
 ANCHORING = Capabilities(deallocate_granularity_bytes=4096, anchors=True)
 CDB_LENGTH_BY_GROUP = {0: 6, 1: 10, 2: 10, 4: 16, 5: 12}

@@ -6,7 +6,7 @@ from pyiscsi_target.scsi import limits
 from pyiscsi_target.scsi.commands.verify import first_difference
 from pyiscsi_target.scsi.sense import Asc, SenseKey
 from pyiscsi_target.scsi.task import Status
-from tests.support.logical_unit import (
+from tests.support.storage.logical_unit import (
     field_of,
     make_disk,
     make_disk_and_store,

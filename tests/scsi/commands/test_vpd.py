@@ -8,7 +8,7 @@ from pyiscsi_target.scsi.commands import vpd
 from pyiscsi_target.scsi.identifiers import Identity
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.storage.base import Capabilities
-from tests.support.logical_unit import SEED, data_of, make_disk, make_nexus, run
+from tests.support.storage.logical_unit import SEED, data_of, make_disk, make_nexus, run
 
 
 def read_page(lu, page_code, nexus=None):

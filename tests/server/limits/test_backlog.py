@@ -5,7 +5,7 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.server.limits import memory_budget
-from tests.support.live import config_of, serving
+from tests.support.servers.live import config_of, serving
 
 COMPLETE, NO_SUCH_TASK = 0, 1
 

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.iscsi.constants import TaskManagement
-from tests.support.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, serving
 
 OTHER_ISID = bytes(5) + b"\x01"
 DISKS = {"disk": {"path": "disk.img"}}

@@ -15,8 +15,8 @@ from pyiscsi_target.server.limits.descriptors import (
     room_for_connections,
     too_few_for,
 )
-from tests.support.process import run_tool, tool
-from tests.support.server import TARGET, Setup, events, serving
+from tests.support.servers.server import TARGET, Setup, events, serving
+from tests.support.system.process import run_tool, tool
 
 MIB = 1 << 20
 

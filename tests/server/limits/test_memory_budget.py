@@ -10,7 +10,6 @@ import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.model import MIN_MEMORY_LIMIT_BYTES
-from pyiscsi_target.server import contact
 from pyiscsi_target.server.limits.memory_budget import (
     MIB,
     OWN_LENGTH,
@@ -19,7 +18,8 @@ from pyiscsi_target.server.limits.memory_budget import (
     Share,
     default_limit_bytes,
 )
-from tests.support.live import config_of, serving
+from pyiscsi_target.server.transport import liveness
+from tests.support.servers.live import config_of, serving
 
 FREE_LENGTH = 16 * MIB
 
@@ -163,7 +163,7 @@ FROZEN, GOOD = 0, 1  # LUNs
 @pytest.fixture
 def patient(monkeypatch):
     """No host seems to have given up its path, however slow this machine is."""
-    monkeypatch.setattr(contact, "DOUBT_S", math.inf)
+    monkeypatch.setattr(liveness, "DOUBT_S", math.inf)
 
 
 @contextlib.asynccontextmanager

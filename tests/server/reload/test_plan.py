@@ -15,7 +15,7 @@ from pyiscsi_target.server.reload.plan import (
     fate,
     make_plan,
 )
-from tests.support.live import MIB, config_of
+from tests.support.servers.live import MIB, config_of
 
 ONE, TWO = "iqn.2026-11.example.test:one", "iqn.2026-11.example.test:two"
 NODE_A, NODE_B = "iqn.2026-11.example.test:a", "iqn.2026-11.example.test:b"

@@ -11,8 +11,8 @@ import pytest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.server import connections
-from tests.support.live import MIB, config_of, serving
-from tests.support.peer import INITIATOR
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, serving
 
 BLOCK = 512
 BLOCKS = 256

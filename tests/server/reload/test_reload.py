@@ -16,10 +16,10 @@ from pyiscsi_target.server.reload import reloader
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
 from pyiscsi_target.storage.images.children import create_child
-from tests.support.live import MIB, PATIENCE_S, config_of, serving
-from tests.support.loop_device import loop_device
-from tests.support.peer import INITIATOR
-from tests.support.server import TARGET
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, PATIENCE_S, config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.system.loop_device import loop_device
 
 OTHER = "iqn.2026-11.example.test:other"
 BLOCK = 512

@@ -8,9 +8,9 @@ from pyiscsi_target.storage.base import Capabilities, Extent, Provisioning, Stor
 from pyiscsi_target.storage.blocks.image import BlockImage, uninterrupted
 from pyiscsi_target.storage.blocks.layout import Piece, Source
 from pyiscsi_target.storage.blocks.table import UNKNOWN, BlockTable
-from tests.support.recording_file import RecordingFile
-from tests.support.store import MemoryStore
-from tests.support.vhdx_disks import read, write
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.store import MemoryStore
+from tests.support.storage.vhdx_disks import read, write
 
 BLOCK = 4096
 MAPPED, DEALLOCATED = Provisioning.MAPPED, Provisioning.DEALLOCATED

@@ -10,7 +10,7 @@ from pyiscsi_target.storage.blocks.parent import (
     read_parent,
     read_parent_now,
 )
-from tests.support.store import MemoryStore
+from tests.support.storage.store import MemoryStore
 
 MAPPED, DEALLOCATED = Provisioning.MAPPED, Provisioning.DEALLOCATED
 

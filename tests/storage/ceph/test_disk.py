@@ -9,8 +9,8 @@ from pyiscsi_target.storage.base import Provisioning, StorageError, StorageFault
 from pyiscsi_target.storage.ceph.disk import CephDisk
 from pyiscsi_target.storage.ceph.image import Image, Login, create_image
 from pyiscsi_target.storage.ceph.image_name import ImageName
-from tests.support.images import MIB
-from tests.support.store_copies import copy
+from tests.support.storage.images import MIB
+from tests.support.storage.store_copies import copy
 
 NAME = ImageName.parse("rbd/store")
 SIZE = 32 * MIB

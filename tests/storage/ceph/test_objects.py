@@ -10,7 +10,7 @@ import pytest
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.ceph.library import Cluster
 from pyiscsi_target.storage.ceph.objects import Fenced, SharedObject
-from tests.support.peer import PATIENCE_S
+from tests.support.protocol.peer import PATIENCE_S
 
 Connect = Callable[[], tuple[str, SharedObject]]
 _numbers = count()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.fake_devices import FakeDevices
+from tests.support.system.fake_devices import FakeDevices
 
 
 @pytest.fixture

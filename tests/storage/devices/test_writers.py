@@ -11,8 +11,8 @@ from pyiscsi_target.storage.devices.writers import local_writers, recent_writers
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
-from tests.support.images import MIB, sparse_image
-from tests.support.loop_device import loop_device
+from tests.support.storage.images import MIB, sparse_image
+from tests.support.system.loop_device import loop_device
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from pyiscsi_target.storage.file.allocation import (
     extents,
     is_copy_on_write,
 )
-from tests.support.small_file_system import small_file_system
+from tests.support.system.small_file_system import small_file_system
 
 SIZE_BYTES = 1 << 20
 MAPPED, DEALLOCATED, ANCHORED = (

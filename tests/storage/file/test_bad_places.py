@@ -10,9 +10,9 @@ from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file import io, workers
 from pyiscsi_target.storage.file.io import LITTLE_BYTES
 from pyiscsi_target.storage.open import open_image
-from tests.support.images import KIB, MIB
-from tests.support.loop_device import loop_device
-from tests.support.small_file_system import fill_up, small_file_system
+from tests.support.storage.images import KIB, MIB
+from tests.support.system.loop_device import loop_device
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 GOOD_BYTES = 4 * MIB
 

@@ -11,7 +11,7 @@ from pyiscsi_target.storage.file.allocation import (
     logical_block_bytes,
     physical_block_bytes,
 )
-from tests.support.loop_device import loop_device
+from tests.support.system.loop_device import loop_device
 
 MIB = 1 << 20
 

@@ -9,7 +9,7 @@ from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image, format_of
 from pyiscsi_target.storage.file.new_file import copy_file
 from pyiscsi_target.storage.open import open_image
-from tests.support.small_file_system import fill_up, small_file_system
+from tests.support.system.small_file_system import fill_up, small_file_system
 
 MIB = 1 << 20
 

@@ -8,7 +8,7 @@ from pyiscsi_target.storage.base import Capabilities
 from pyiscsi_target.storage.file import copy_range, io
 from pyiscsi_target.storage.file.io import FileIo
 from pyiscsi_target.storage.raw import RawStore
-from tests.support.small_file_system import small_file_system
+from tests.support.system.small_file_system import small_file_system
 
 LENGTH = 1 << 16
 

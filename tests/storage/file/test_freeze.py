@@ -10,9 +10,9 @@ import pytest
 
 from pyiscsi_target.storage.file import freeze, io_uring
 from pyiscsi_target.storage.file.freeze import freeze_probe
+from pyiscsi_target.storage.file.freeze_hints import LOOK_S, FreezeHints
 from pyiscsi_target.storage.file.io import FileIo
-from pyiscsi_target.storage.file.openings import LOOK_S, Openings
-from tests.support.small_file_system import frozen, small_file_system
+from tests.support.system.small_file_system import frozen, small_file_system
 
 LENGTH_BYTES = 64 * 1024
 
@@ -161,7 +161,7 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
         asked += 1
         return True
 
-    openings = Openings()
+    openings = FreezeHints()
     folder = mounted / "disks"
     folder.mkdir()
     fd = file_in(folder)
@@ -192,7 +192,7 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
 @pytest.mark.parametrize("opened", [".", "disks"])
 def test_folders_can_be_frozen_and_files_are_only_used(mounted, opened):
     """`fsfreeze` accepts any folder. Those below a folder of the root cannot all be watched."""
-    openings = Openings()
+    openings = FreezeHints()
     folder = mounted / "disks"
     folder.mkdir()
     fd = file_in(folder)
@@ -206,7 +206,7 @@ def test_folders_can_be_frozen_and_files_are_only_used(mounted, opened):
 
 
 def test_folders_of_the_system_are_only_used(mounted):
-    openings = Openings()
+    openings = FreezeHints()
     folder = mounted / "tmp"
     folder.mkdir()
     fd = file_in(folder)
@@ -222,7 +222,7 @@ def test_folders_of_the_system_are_only_used(mounted):
 def test_a_file_in_the_root_is_not_watched(mounted):
     """Each of its reads and writes would cost more; it is asked before every write instead."""
     fd = file_in(mounted)
-    assert not Openings().watch(fd)
+    assert not FreezeHints().watch(fd)
     os.close(fd)
 
 
@@ -235,7 +235,7 @@ def test_a_part_of_a_file_system_is_not_watched(mounted):
     subprocess.run(["mount", "--bind", str(folder.parent), str(given)], check=True)
     try:
         fd = file_in(given / folder.name)
-        assert not Openings().watch(fd)
+        assert not FreezeHints().watch(fd)
         os.close(fd)
     finally:
         subprocess.run(["umount", "--lazy", str(given)], check=True)
@@ -255,7 +255,7 @@ def test_an_overlay_is_not_watched(tmp_path):
             disks = overlay / "disks"
             disks.mkdir()
             fd = file_in(disks)
-            assert not Openings().watch(fd)
+            assert not FreezeHints().watch(fd)
             probe = freeze_probe(fd)
             assert probe is not None
             assert probe.may_write()
@@ -274,7 +274,7 @@ def test_a_root_is_watched_whatever_its_name_is(tmp_path):
         folder = mounted / "disks"
         folder.mkdir()
         fd = file_in(folder)
-        openings = Openings()
+        openings = FreezeHints()
         assert openings.watch(fd)
         os.listdir(mounted)
         assert openings.elapsed_s(0.0) == 0

@@ -13,8 +13,8 @@ import pytest
 from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
 from pyiscsi_target.storage.file import io as module
 from pyiscsi_target.storage.file import workers
+from pyiscsi_target.storage.file.blocking_budget import BlockingBudget
 from pyiscsi_target.storage.file.io import LITTLE_BYTES, FileIo, remaining
-from pyiscsi_target.storage.file.pace import Pace
 from tests.storage.conftest import NOWAIT, POSITIONED
 
 LENGTH_BYTES = 64 * 1024
@@ -54,7 +54,10 @@ async def make(tmp_path, clock):
         path = tmp_path / "disk.img"
         path.write_bytes(b"a" * LENGTH_BYTES)
         fd = os.open(path, os.O_RDWR)
-        paces = {"read_pace": Pace(clock, clock.waits), "write_pace": Pace(clock, clock.waits)}
+        paces = {
+            "read_pace": BlockingBudget(clock, clock.waits),
+            "write_pace": BlockingBudget(clock, clock.waits),
+        }
         made.append(FileIo(fd, "/a/disk", **{**paces, **options}))
         return made[-1]
 

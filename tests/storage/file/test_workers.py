@@ -5,7 +5,8 @@ import threading
 import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from pyiscsi_target.storage.file.workers import Workers, run_alone
+from pyiscsi_target.storage.file.workers import Workers
+from pyiscsi_target.util.threads import run_in_thread
 
 
 @pytest.fixture
@@ -147,9 +148,9 @@ async def test_threads_start_when_needed_and_end_at_close():
 
 
 async def test_a_call_that_runs_alone_answers_or_raises():
-    assert await run_alone(lambda: 5, discard=print) == 5
+    assert await run_in_thread(lambda: 5, discard=print) == 5
     with pytest.raises(StorageError, match="broken"):
-        await run_alone(_break, discard=print)
+        await run_in_thread(_break, discard=print)
 
 
 def _break():
@@ -158,7 +159,7 @@ def _break():
 
 async def test_what_nobody_waits_for_any_more_is_discarded():
     gate, discarded = Gate(), queue.SimpleQueue[str]()
-    waiting = asyncio.create_task(run_alone(gate, discarded.put))
+    waiting = asyncio.create_task(run_in_thread(gate, discarded.put))
     await asyncio.to_thread(gate.begun.wait, 10)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):  # at once: the call may never end

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from pyiscsi_target.storage.vhd.format import parse_footer, parse_header
-from tests.support.disk_commands import disk, done, refused
+from tests.support.frontends.disk_commands import disk, done, refused
 
 MIB = 1 << 20
 

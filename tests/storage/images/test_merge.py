@@ -8,10 +8,10 @@ from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.images.merge import merge_into_parent
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.open import open_vhd
-from tests.support import vhdx_disks
-from tests.support.images import MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhd_files import (
+from tests.support.storage import vhdx_disks
+from tests.support.storage.images import MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhd_files import (
     contents,
     open_blocks,
     open_parent,
@@ -20,7 +20,7 @@ from tests.support.vhd_files import (
     small_dynamic,
     write_bytes,
 )
-from tests.support.watched_file import WatchedFile, forget
+from tests.support.storage.watched_file import WatchedFile, forget
 
 BLOCK = 16 * 512
 SIZE = 6 * BLOCK + 512

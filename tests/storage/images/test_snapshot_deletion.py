@@ -26,10 +26,10 @@ from pyiscsi_target.storage.images.snapshots import (
     take_snapshot,
 )
 from pyiscsi_target.storage.open import open_image
-from tests.support.images import KIB, MIB, content_of
-from tests.support.killed_states import killed_states
-from tests.support.libvhdi import read_disk
-from tests.support.process import run_tool
+from tests.support.storage.images import KIB, MIB, content_of
+from tests.support.storage.killed_states import killed_states
+from tests.support.storage.libvhdi import read_disk
+from tests.support.system.process import run_tool
 
 SIZE = 3 * MIB + 64 * KIB
 NAMES = ("one", "two", "three")

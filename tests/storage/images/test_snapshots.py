@@ -23,7 +23,7 @@ from pyiscsi_target.storage.images.snapshots import (
     take_snapshot,
 )
 from pyiscsi_target.storage.open import open_image
-from tests.support.small_file_system import small_file_system
+from tests.support.system.small_file_system import small_file_system
 
 MIB = 1 << 20
 

@@ -7,8 +7,8 @@ import pytest
 
 from pyiscsi_target.storage.vhd.compact import MOVED_AT_ONCE
 from pyiscsi_target.storage.vhd.format import parse_footer
-from tests.support.recording_file import RecordingFile
-from tests.support.vhd_files import (
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhd_files import (
     open_blocks,
     open_parent,
     read_all,
@@ -16,7 +16,7 @@ from tests.support.vhd_files import (
     small_dynamic,
     write_bytes,
 )
-from tests.support.watched_file import WatchedFile, forget
+from tests.support.storage.watched_file import WatchedFile, forget
 
 BLOCK = 16 * 512
 SIZE = 40 * BLOCK + 512

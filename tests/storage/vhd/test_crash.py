@@ -14,8 +14,8 @@ import pytest
 
 from pyiscsi_target.storage.base import BackingStore, Provisioning, end_of
 from pyiscsi_target.storage.blocks.chain import ParentPaths
-from tests.support.recording_file import RecordingFile
-from tests.support.vhd_files import (
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhd_files import (
     open_blocks,
     open_parent,
     read_all,

@@ -10,8 +10,8 @@ from pyiscsi_target.storage.blocks.chain import ParentPaths
 from pyiscsi_target.storage.vhd.create import ParentOfNew, new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import DYNAMIC_MAX_BYTES, DiskType, Footer
 from pyiscsi_target.storage.vhd.layout import read_layout
-from tests.support.process import run_tool
-from tests.support.vhd_files import put
+from tests.support.storage.vhd_files import put
+from tests.support.system.process import run_tool
 
 MIB = 1 << 20
 

@@ -18,10 +18,9 @@ from pyiscsi_target.storage.vhd.allocation import COPIED_BYTES
 from pyiscsi_target.storage.vhd.create import ParentOfNew, new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import parse_footer
 from pyiscsi_target.storage.vhd.open import open_vhd
-from tests.support.libvhdi import read_disk
-from tests.support.process import run_tool
-from tests.support.recording_file import RecordingFile
-from tests.support.vhd_files import (
+from tests.support.storage.libvhdi import read_disk
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhd_files import (
     contents,
     open_blocks,
     put,
@@ -29,6 +28,7 @@ from tests.support.vhd_files import (
     small_dynamic,
     write_bytes,
 )
+from tests.support.system.process import run_tool
 
 MIB = 1 << 20
 SIZE = 9 * MIB + 7 * 512

@@ -25,7 +25,7 @@ from pyiscsi_target.storage.vhd.format import (
     stamp_of,
     unicode_name,
 )
-from tests.support.process import run_tool
+from tests.support.system.process import run_tool
 
 GIB = 1 << 30
 ID = bytes.fromhex("00112233445566778899aabbccddeeff")

@@ -14,8 +14,8 @@ from pyiscsi_target.storage.vhd.create import ParentOfNew, new_dynamic, new_fixe
 from pyiscsi_target.storage.vhd.format import Footer, Header, checksum, parse_footer
 from pyiscsi_target.storage.vhd.layout import MAX_BLOCKS, free_places, read_layout, sorted_entries
 from pyiscsi_target.storage.vhd.open import open_vhd
-from tests.support.recording_file import RecordingFile
-from tests.support.vhd_files import (
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhd_files import (
     contents,
     open_parent,
     read_all,

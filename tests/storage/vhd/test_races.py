@@ -10,8 +10,14 @@ import random
 import pytest
 
 from pyiscsi_target.storage.vhd import space as vhd_space
-from tests.support.recording_file import JitteryFile, RecordingFile
-from tests.support.vhd_files import open_blocks, open_parent, read_all, small_child, small_dynamic
+from tests.support.storage.recording_file import JitteryFile, RecordingFile
+from tests.support.storage.vhd_files import (
+    open_blocks,
+    open_parent,
+    read_all,
+    small_child,
+    small_dynamic,
+)
 
 SECTOR = 512
 BLOCK = 16 * SECTOR

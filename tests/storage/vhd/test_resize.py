@@ -11,9 +11,8 @@ from pyiscsi_target.storage.vhd.disk import VhdDisk
 from pyiscsi_target.storage.vhd.fixed import FixedVhd
 from pyiscsi_target.storage.vhd.format import parse_footer
 from pyiscsi_target.storage.vhd.open import open_vhd
-from tests.support.process import run_tool
-from tests.support.recording_file import RecordingFile
-from tests.support.vhd_files import (
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhd_files import (
     contents,
     open_parent,
     read_all,
@@ -21,7 +20,8 @@ from tests.support.vhd_files import (
     small_dynamic,
     write_bytes,
 )
-from tests.support.watched_file import WatchedFile
+from tests.support.storage.watched_file import WatchedFile
+from tests.support.system.process import run_tool
 
 BLOCK = 16 * 512
 SIZE = 5 * BLOCK + 3 * 512

@@ -10,8 +10,8 @@ from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of, parse_footer
-from tests.support.disk_commands import done, told
-from tests.support.vhd_files import made_by, put
+from tests.support.frontends.disk_commands import done, told
+from tests.support.storage.vhd_files import made_by, put
 
 MIB = 1 << 20
 SIZE = 33 * MIB

@@ -2,9 +2,9 @@
 
 from pyiscsi_target.storage.base import Remedy
 from pyiscsi_target.storage.vhdx.format import HEADER_OFFSETS, REGION_TABLE_OFFSETS
-from tests.support.images import MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import fill, new_file, open_disk, read, reopened, write
+from tests.support.storage.images import MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import fill, new_file, open_disk, read, reopened, write
 
 
 async def test_findings_and_repair():

@@ -5,10 +5,10 @@ import random
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
-from tests.support.images import MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import new_file, open_disk, read, reopened, write
-from tests.support.watched_file import WatchedFile, forget
+from tests.support.storage.images import MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import new_file, open_disk, read, reopened, write
+from tests.support.storage.watched_file import WatchedFile, forget
 
 BLOCKS = 8
 SIZE = BLOCKS * MIB

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pyiscsi_target.storage.base import ImageKind
-from tests.support.images import MIB
-from tests.support.vhdx_disks import (
+from tests.support.storage.images import MIB
+from tests.support.storage.vhdx_disks import (
     SECTOR,
     STEPS,
     Model,

@@ -11,7 +11,7 @@ from pyiscsi_target.storage.vhdx.disk import open_vhdx
 from pyiscsi_target.storage.vhdx.format import HEADER_OFFSETS, MIB, TIB, FileIdentifier
 from pyiscsi_target.storage.vhdx.header import read_headers
 from pyiscsi_target.storage.vhdx.metadata import read_metadata, read_regions
-from tests.support.recording_file import RecordingFile
+from tests.support.storage.recording_file import RecordingFile
 
 LINK = ParentLink(UUID(int=5), ParentPaths((".\\p.vhdx", "p"), ("C:\\p.vhdx",)))
 

@@ -13,9 +13,9 @@ from pyiscsi_target.storage.base import (
     StorageFault,
 )
 from pyiscsi_target.storage.vhdx import allocation
-from tests.support.images import MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import (
+from tests.support.storage.images import MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import (
     SECTOR,
     CrashingFile,
     Model,

@@ -7,8 +7,8 @@ from pyiscsi_target.storage.vhdx.format import LOG_SECTOR_BYTES, MIB, NO_GUID
 from pyiscsi_target.storage.vhdx.header import read_headers
 from pyiscsi_target.storage.vhdx.log import LogWriter
 from pyiscsi_target.storage.vhdx.replay import Log
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import new_file
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import new_file
 
 TARGET = 3 * MIB  # the BAT
 

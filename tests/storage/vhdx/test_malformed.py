@@ -31,9 +31,9 @@ from pyiscsi_target.storage.vhdx.format import (
     sealed,
 )
 from pyiscsi_target.storage.vhdx.header import read_headers
-from tests.support.images import KIB, MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import new_file, open_disk, read, reopened, write
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import new_file, open_disk, read, reopened, write
 
 HEADER_BYTES = Header.LAYOUT.size
 LOG, METADATA, BAT, BLOCKS = MIB, 2 * MIB, 3 * MIB, 4 * MIB

@@ -15,11 +15,11 @@ from pyiscsi_target.storage.file.io import FileIo
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
-from tests.support import libvhdi
-from tests.support.images import MIB
-from tests.support.process import run_tool
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import Model, apply_step, differing, open_disk, read, write
+from tests.support.storage import libvhdi
+from tests.support.storage.images import MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import Model, apply_step, differing, open_disk, read, write
+from tests.support.system.process import run_tool
 
 SIZE = 40 * MIB + 512
 

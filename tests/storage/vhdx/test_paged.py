@@ -10,9 +10,9 @@ from pyiscsi_target.storage.blocks.chain import ParentPaths
 from pyiscsi_target.storage.vhdx import tables
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from pyiscsi_target.storage.vhdx.disk import open_vhdx
-from tests.support.images import MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import fill, made_child, open_disk, read, reopened, write
+from tests.support.storage.images import MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import fill, made_child, open_disk, read, reopened, write
 
 TIB = 1 << 40
 

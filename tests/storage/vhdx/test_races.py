@@ -9,9 +9,9 @@ import random
 
 import pytest
 
-from tests.support.images import KIB, MIB
-from tests.support.recording_file import JitteryFile, RecordingFile
-from tests.support.vhdx_disks import (
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.recording_file import JitteryFile, RecordingFile
+from tests.support.storage.vhdx_disks import (
     SECTOR,
     Model,
     check_crashes,

@@ -16,9 +16,9 @@ from pyiscsi_target.storage.vhdx.format import (
 from pyiscsi_target.storage.vhdx.header import read_headers
 from pyiscsi_target.storage.vhdx.log_entry import build_entry, entry_length
 from pyiscsi_target.storage.vhdx.replay import OverlaidFile, replay
-from tests.support.images import KIB, MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import fill, new_file, open_disk, read, write
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import fill, new_file, open_disk, read, write
 
 GUID = UUID(int=7)
 LOG = MIB

@@ -6,9 +6,9 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.vhdx.format import BlockState
-from tests.support.images import GIB, MIB
-from tests.support.recording_file import RecordingFile
-from tests.support.vhdx_disks import (
+from tests.support.storage.images import GIB, MIB
+from tests.support.storage.recording_file import RecordingFile
+from tests.support.storage.vhdx_disks import (
     CrashingFile,
     Model,
     PowerLost,

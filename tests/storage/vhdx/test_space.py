@@ -7,8 +7,8 @@ import pytest
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.vhdx.format import MIB
 from pyiscsi_target.storage.vhdx.space import GROWTH_BYTES_MAX, Space, SpaceMap
-from tests.support.recording_file import JitteryFile, RecordingFile
-from tests.support.vhdx_disks import fill, new_file, open_disk, read, reopened, write
+from tests.support.storage.recording_file import JitteryFile, RecordingFile
+from tests.support.storage.vhdx_disks import fill, new_file, open_disk, read, reopened, write
 
 
 class SizedFile(RecordingFile):

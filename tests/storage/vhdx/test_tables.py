@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pyiscsi_target.storage.vhdx.bat import Geometry
 from pyiscsi_target.storage.vhdx.format import GIB, MIB
 from pyiscsi_target.storage.vhdx.tables import SectorBitmaps, runs
-from tests.support.recording_file import RecordingFile
+from tests.support.storage.recording_file import RecordingFile
 
 
 @given(st.lists(st.booleans(), max_size=80))

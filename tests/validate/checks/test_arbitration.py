@@ -13,11 +13,8 @@ from pyiscsi_target.scsi.reservations import (
 from pyiscsi_target.scsi.sense import invalid_cdb_field
 from pyiscsi_target.validate import Verdict
 from pyiscsi_target.validate.checks import arbitration
-from tests.support.broken_target import REFUSED, Breaker
-from tests.support.validation import (
-    Breakage,
-    judge,
-)
+from tests.support.frontends.validation import Breakage, judge
+from tests.support.servers.broken_target import REFUSED, Breaker
 
 PREEMPT, RESERVE = ServiceAction.PREEMPT, ServiceAction.RESERVE
 WE_RO = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY

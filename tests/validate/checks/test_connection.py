@@ -8,18 +8,14 @@ from pyiscsi_target.client import Credentials, LoginRefused, Portal, Session
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.iscsi.constants import LoginStatus
 from pyiscsi_target.server import sessions
+from pyiscsi_target.server.access.acl import Acl
 from pyiscsi_target.server.login_policy import PeerPolicy
-from pyiscsi_target.server.targets import Acl
 from pyiscsi_target.validate import Verdict
 from pyiscsi_target.validate.nodes import Nexus
-from tests.support.live import config_of, serving
-from tests.support.redirecting import redirect_to_second_portal
-from tests.support.server import TARGET
-from tests.support.validation import (
-    Breakage,
-    judge,
-    run,
-)
+from tests.support.frontends.validation import Breakage, judge, run
+from tests.support.protocol.redirecting import redirect_to_second_portal
+from tests.support.servers.live import config_of, serving
+from tests.support.servers.server import TARGET
 
 
 def refuse(suffix):

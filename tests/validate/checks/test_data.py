@@ -10,14 +10,8 @@ from pyiscsi_target.validate import Conclusion, Verdict
 from pyiscsi_target.validate.checks import data
 from pyiscsi_target.validate.checks.data import area
 from pyiscsi_target.validate.gates import writes
-from tests.support.broken_target import CONFLICT, illegal_request, with_bytes
-from tests.support.validation import (
-    Breakage,
-    assert_fails,
-    judge,
-    names,
-    run,
-)
+from tests.support.frontends.validation import Breakage, assert_fails, judge, names, run
+from tests.support.servers.broken_target import CONFLICT, illegal_request, with_bytes
 
 READ_10, WRITE_10, SYNCHRONIZE_CACHE, PR_OUT = 0x28, 0x2A, 0x35, 0x5F
 FUA = 0x08

@@ -5,8 +5,8 @@ import struct
 from pyiscsi_target.client import Result as Answered
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import Verdict
-from tests.support.broken_target import illegal_request, with_bytes
-from tests.support.validation import Breakage, judge
+from tests.support.frontends.validation import Breakage, judge
+from tests.support.servers.broken_target import illegal_request, with_bytes
 
 INQUIRY, MODE_SENSE_6, READ_CAPACITY_10, REPORT_LUNS = 0x12, 0x1A, 0x25, 0xA0
 

@@ -3,7 +3,7 @@
 import pytest
 
 from pyiscsi_target.validate import CHECKS
-from tests.support.validation import assert_fails
+from tests.support.frontends.validation import assert_fails
 from tests.validate.checks import (
     test_arbitration,
     test_connection,

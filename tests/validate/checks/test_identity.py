@@ -6,8 +6,8 @@ from collections import defaultdict
 from pyiscsi_target.scsi.commands import vpd
 from pyiscsi_target.scsi.task import Nexus
 from pyiscsi_target.validate import Verdict
-from tests.support.broken_target import illegal_request, with_bytes
-from tests.support.designators import (
+from tests.support.frontends.validation import Breakage, judge, run
+from tests.support.protocol.designators import (
     ASCII,
     BINARY,
     EUI64,
@@ -17,12 +17,8 @@ from tests.support.designators import (
     T10,
     descriptor,
 )
-from tests.support.live import config_of, serving
-from tests.support.validation import (
-    Breakage,
-    judge,
-    run,
-)
+from tests.support.servers.broken_target import illegal_request, with_bytes
+from tests.support.servers.live import config_of, serving
 
 
 def another_name(unique):

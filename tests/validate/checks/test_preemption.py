@@ -12,11 +12,8 @@ from pyiscsi_target.scsi.reservations import (
 )
 from pyiscsi_target.scsi.sense import Asc, invalid_cdb_field
 from pyiscsi_target.validate import Importance, Verdict, node_names
-from tests.support.broken_target import REFUSED
-from tests.support.validation import (
-    Breakage,
-    run,
-)
+from tests.support.frontends.validation import Breakage, run
+from tests.support.servers.broken_target import REFUSED
 
 PREEMPT, AND_ABORT = ServiceAction.PREEMPT, ServiceAction.PREEMPT_AND_ABORT
 IGNORE = ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY

@@ -5,13 +5,9 @@ import struct
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import Verdict
 from pyiscsi_target.validate.checks.provisioning import area
-from tests.support.broken_target import illegal_request, with_bytes
-from tests.support.live import MIB, config_of, serving
-from tests.support.validation import (
-    Breakage,
-    judge,
-    run,
-)
+from tests.support.frontends.validation import Breakage, judge, run
+from tests.support.servers.broken_target import illegal_request, with_bytes
+from tests.support.servers.live import MIB, config_of, serving
 
 INQUIRY, UNMAP, SERVICE_ACTION_IN = 0x12, 0x42, 0x9E
 READ_CAPACITY_16, GET_LBA_STATUS = 0x10, 0x12

@@ -6,8 +6,8 @@ from pyiscsi_target.scsi.reservations import Change, ServiceAction, State
 from pyiscsi_target.scsi.sense import invalid_cdb_field
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import Verdict
-from tests.support.broken_target import REFUSED, illegal_request, with_bytes
-from tests.support.validation import Breakage, judge
+from tests.support.frontends.validation import Breakage, judge
+from tests.support.servers.broken_target import REFUSED, illegal_request, with_bytes
 
 PR_IN, PR_OUT = 0x5E, 0x5F
 REGISTER = ServiceAction.REGISTER

@@ -14,13 +14,8 @@ from pyiscsi_target.scsi.reservations import (
 from pyiscsi_target.scsi.sense import Asc, ReservationConflict, invalid_cdb_field
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.validate import Verdict
-from tests.support.broken_target import (
-    CONFLICT,
-    REFUSED,
-    illegal_request,
-    with_bytes,
-)
-from tests.support.validation import Breakage, judge
+from tests.support.frontends.validation import Breakage, judge
+from tests.support.servers.broken_target import CONFLICT, REFUSED, illegal_request, with_bytes
 
 PR_IN, PR_OUT = 0x5E, 0x5F
 READ_RESERVATION = 1

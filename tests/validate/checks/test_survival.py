@@ -3,8 +3,8 @@
 from pyiscsi_target.scsi import reservations as rules
 from pyiscsi_target.scsi.sense import ReservationConflict
 from pyiscsi_target.validate import Verdict
-from tests.support.broken_target import Breaker
-from tests.support.validation import Breakage, run
+from tests.support.frontends.validation import Breakage, run
+from tests.support.servers.broken_target import Breaker
 
 
 def same_node_is_registered(state, nexus):

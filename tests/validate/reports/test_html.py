@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 import pytest
 
 from pyiscsi_target.validate.reports.html import Markup, as_html, fill
-from tests.support.reports import report
+from tests.support.frontends.reports import report
 
 VOID = {"meta", "br", "col"}
 

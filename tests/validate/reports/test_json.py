@@ -10,7 +10,7 @@ import pytest
 from pyiscsi_target import __version__
 from pyiscsi_target.validate import Report
 from pyiscsi_target.validate.reports.json import SCHEMA, as_json
-from tests.support.reports import report
+from tests.support.frontends.reports import report
 
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "validate.md"
 

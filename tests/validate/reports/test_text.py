@@ -6,7 +6,7 @@ import re
 from rich.console import Console
 
 from pyiscsi_target.validate.reports.text import print_report
-from tests.support.reports import report
+from tests.support.frontends.reports import report
 
 
 def printed(*, terminal, width=120):

@@ -18,9 +18,9 @@ from pyiscsi_target.client import (
     Session,
 )
 from pyiscsi_target.config.load import load_config
-from tests.support.browser import barriers, showing
-from tests.support.process import run_tool
-from tests.support.server import TARGET, Setup, events, serving
+from tests.support.frontends.browser import barriers, showing
+from tests.support.servers.server import TARGET, Setup, events, serving
+from tests.support.system.process import run_tool
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -13,7 +13,7 @@ import pytest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, token_of
 from pyiscsi_target.config.load import load_config
-from tests.support.server import Setup, serving
+from tests.support.servers.server import Setup, serving
 
 MIB = 1 << 20
 DISKS = {"data": {"path": "data.vhdx", "size": 8 * MIB}, "raw": {"path": "raw.img", "size": MIB}}

@@ -9,10 +9,10 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.load import load_config
-from tests.support.admin_page import ADMIN, PATH, TOKEN, administered
-from tests.support.live import MIB
-from tests.support.peer import INITIATOR
-from tests.support.server import TARGET
+from tests.support.frontends.admin_page import ADMIN, PATH, TOKEN, administered
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB
+from tests.support.servers.server import TARGET
 
 DISKS = {"data": {"path": "data.vhdx", "size": 8 * MIB}}
 NODE = "iqn.2026-11.example.test:node{}"

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.admin_page import administered
-from tests.support.live import MIB
-from tests.support.peer import INITIATOR
-from tests.support.reserving import REGISTER, RESERVE, reserve_out
-from tests.support.server import TARGET
+from tests.support.frontends.admin_page import administered
+from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB
+from tests.support.servers.server import TARGET
 
 NODE = "iqn.2026-11.example.test:node2"
 DISKS = {

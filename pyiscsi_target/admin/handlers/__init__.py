@@ -1,0 +1,1 @@
+"""Handlers for the requests that arrive on the control socket."""

@@ -1,0 +1,218 @@
+"""Faults on purpose: what operators and tests can ask for, and which faults there are now.
+
+A restart ends them all. `scsi.scheduling.fault_injection` says how they happen.
+"""
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import count
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+
+from ...config.iscsi_names import normalise
+from ...config.values import parse_duration
+from ...log import log_event
+from ...scsi.commands.row import WITHOUT_MEDIUM, CommandRow
+from ...scsi.commands.table import COMMANDS
+from ...scsi.logical_unit import LogicalUnit
+from ...scsi.reservations import Access
+from ...scsi.scheduling.fault_injection import Fault
+from ...scsi.task import Status
+from ...storage.base import StorageFault
+from ..control import ControlError, Handler, Json
+from ..schema import FaultReport
+from ..validation import first_mistake
+from .snapshots import unknown_disk
+
+ErrorName = Literal["medium", "hardware", "not-ready", "busy", "task-set-full", "full"]
+
+_ERRORS: Mapping[ErrorName | None, StorageFault | Status | None] = {
+    None: None,
+    "medium": StorageFault.MEDIUM,
+    "hardware": StorageFault.INVALID,  # has no sense data of its own: HARDWARE ERROR
+    "not-ready": StorageFault.BUSY,
+    "busy": Status.BUSY,
+    "task-set-full": Status.TASK_SET_FULL,
+    "full": StorageFault.OUT_OF_SPACE,
+}
+_ONLY_IF_NAMED = "PERSISTENT RESERVE OUT"
+_WITHOUT_STORE = ("TEST UNIT READY", "READ CAPACITY(10)", "READ CAPACITY(16)")
+_FREEZE_OPTIONS = {"freeze", "initiator", "duration"}
+_FORMER_COMMANDS = ("write atomic", "write atomic(16)")  # accepted, but they hit nothing
+_OTHER_LAYOUT = ("UNMAP", "GET LBA STATUS")  # their CDBs do not say which blocks they use
+
+_log = logging.getLogger(__name__)
+
+
+def _check_duration(text: str) -> str:
+    parse_duration(text)
+    return text
+
+
+def _blocks(text: str) -> range:
+    match = re.fullmatch("([0-9]{1,20})(?:-([0-9]{1,20}))?", text)
+    blocks = range(int(match[1]), int(match[2] or match[1]) + 1) if match else None
+    if not blocks:
+        raise ValueError("is not a range of blocks; write one like '0-2047'")
+    return blocks
+
+
+def _check_blocks(text: str) -> str:
+    _blocks(text)
+    return text
+
+
+Duration = Annotated[str, AfterValidator(_check_duration)]
+
+
+class FaultOptions(BaseModel):
+    """The options of `pyiscsi-target fault add`, which describes them, or of `fault freeze`."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+
+    freeze: bool = False
+    latency: Duration | None = None
+    stall: bool = False
+    error: ErrorName | None = None
+    disk: str | None = None
+    initiator: Annotated[str, AfterValidator(normalise)] | None = None
+    command: str | None = None
+    lba: Annotated[str, AfterValidator(_check_blocks)] | None = None
+    every: Annotated[int, Field(ge=1)] = 1
+    duration: Duration | None = None
+
+    def fault(self) -> Fault:
+        """Raises ControlError if no command can have it."""
+        if not (self.latency or self.stall or self.error):
+            raise ControlError("a fault needs a latency, a stall or an error")
+        rows = [row for row in COMMANDS if self._concerns(row)]
+        if self.command is not None:
+            names = sorted({_short_name(row) for row in rows})
+            wanted = self.command.lower()
+            rows = [row for row in rows if wanted in (_short_name(row), row.name.lower())]
+            if not rows and wanted not in _FORMER_COMMANDS:
+                known = ", ".join(names)
+                raise ControlError(f"command {self.command!r} cannot have this fault; use {known}")
+        return Fault(
+            frozenset(row.key for row in rows),
+            None if self.stall else parse_duration(self.latency or "0s"),
+            _ERRORS[self.error],
+            self.initiator,
+            None if self.lba is None else _blocks(self.lba),
+            self.every,
+        )
+
+    def _concerns(self, row: CommandRow) -> bool:
+        is_named = self.command is not None
+        if row.flags & WITHOUT_MEDIUM and not (is_named and row.name.startswith(_ONLY_IF_NAMED)):
+            return False
+        if row.name in _WITHOUT_STORE and not is_named and (self.stall or not self.error):
+            return (
+                False  # a real disk answers them while it hangs, and Linux asks before it goes on
+            )
+        if self.lba is None and self.error not in ("medium", "full"):
+            return True
+        has_lba = row.access in (Access.READS, Access.WRITES) and row.name not in _OTHER_LAYOUT
+        return has_lba and (row.writes or self.error != "full")
+
+
+def _short_name(row: CommandRow) -> str:
+    """`read` for READ(10), without the service action of a PERSISTENT RESERVE OUT."""
+    return re.split("[(,]", row.name)[0].lower()
+
+
+@dataclass(frozen=True, slots=True)
+class _Active:
+    options: FaultOptions
+    fault: Fault | None  # None: the initiator is frozen
+    end: ExitStack
+
+
+class ActiveFaults:
+    """The faults that there are now, by number."""
+
+    def __init__(
+        self, units: Mapping[str, LogicalUnit], freeze: Callable[[str], Callable[[], None]]
+    ) -> None:
+        """`freeze` silences an initiator, and returns the function that ends this."""
+        self._units = units
+        self._freeze = freeze
+        self._numbers = count(1)
+        self._active: dict[int, _Active] = {}
+
+    def handlers(self) -> dict[str, Handler]:
+        """The requests to the running server."""
+
+        async def add(request: Json) -> Json:
+            return {"fault": self.add(request.get("options"))}
+
+        async def clear(request: Json) -> Json:
+            return {"cleared": self.clear(request.get("fault"))}
+
+        return {"add_fault": add, "clear_faults": clear}
+
+    def add(self, options: object) -> int:
+        """Begin a fault, and return its number. Raises ControlError."""
+        try:
+            wanted = FaultOptions.model_validate(options)
+        except ValidationError as error:
+            raise ControlError(first_mistake(error.errors(include_url=False))) from error
+        end = ExitStack()
+        fault = None
+        if wanted.freeze:
+            end.callback(self._freeze(self._initiator_to_freeze(wanted)))
+        else:
+            fault = self._add_to_disks(wanted, end)
+        number = next(self._numbers)
+        if wanted.duration is not None:
+            duration_s = parse_duration(wanted.duration)
+            timer = asyncio.get_running_loop().call_later(duration_s, self.clear, number)
+            end.callback(timer.cancel)
+        self._active[number] = _Active(wanted, fault, end)
+        told = wanted.model_dump(exclude_defaults=True)
+        log_event(_log, logging.WARNING, "fault_added", fault=number, **told)
+        return number
+
+    def _add_to_disks(self, wanted: FaultOptions, end: ExitStack) -> Fault:
+        if wanted.disk is not None and wanted.disk not in self._units:
+            raise unknown_disk(wanted.disk, self._units)
+        fault = wanted.fault()
+        for unit in self._units.values() if wanted.disk is None else [self._units[wanted.disk]]:
+            unit.faults.add(fault)
+            end.callback(unit.faults.remove, fault)
+        return fault
+
+    def _initiator_to_freeze(self, wanted: FaultOptions) -> str:
+        if wanted.initiator is None or wanted.model_fields_set - _FREEZE_OPTIONS:
+            raise ControlError("a freeze needs an initiator, and can have a duration")
+        for number, active in self._active.items():
+            if active.options.freeze and active.options.initiator == wanted.initiator:
+                raise ControlError(f"fault {number} freezes this initiator already")
+        return wanted.initiator
+
+    def clear(self, number: object = None) -> list[int]:
+        """End a fault, or all. Returns the numbers of those that have ended."""
+        cleared = [one for one in self._active if number in (None, one)]
+        for one in cleared:
+            self._active.pop(one).end.close()
+            log_event(_log, logging.WARNING, "fault_ended", fault=one)
+        return cleared
+
+    @property
+    def count(self) -> int:
+        return len(self._active)
+
+    def report(self) -> list[FaultReport]:
+        return [
+            {
+                "fault": number,
+                "commands": active.fault.seen // active.fault.every if active.fault else 0,
+                **active.options.model_dump(exclude_defaults=True),  # type: ignore[typeddict-item]
+            }
+            for number, active in self._active.items()
+        ]

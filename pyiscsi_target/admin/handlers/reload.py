@@ -1,0 +1,115 @@
+"""The request `reload`: read the config file again, and serve what it says now.
+
+The answer has the `changes`, whether they are `applied`, and what keeps them from it: `problems` of
+the file, or `harmful` changes, which need `force`. `errors` are about what does not
+work yet, such as disks that hang. Everything is also logged, because a signal asks for a reload,
+too.
+"""
+
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from ...config.load import ConfigError, Problem, load_config, warnings_of
+from ...config.messages import Message
+from ...config.model import Config
+from ...log import log_event
+from ...server.portal import PortalError
+from ...server.reload.plan import Plan
+from ...server.reload.reloader import HarmfulReload, Reloader
+from ...state.store import StateError
+from ...storage.base import StorageError
+from ...util.threads import run_in_thread
+from ..control import ControlError, Json
+
+_log = logging.getLogger(__name__)
+
+
+async def answer_reload(request: Json, file: Path, reloader: Reloader) -> Json:
+    """`request`: `config` (the file that the operator means), `dry_run` and `force`.
+
+    With `dry_run`, `candidate` can be a file that would replace the config.
+
+    Raises ControlError if something fails. Then nothing has changed.
+    """
+    _require_same_file(request.get("config"), file)
+    dry_run, force = bool(request.get("dry_run")), bool(request.get("force"))
+    if dry_run and request.get("candidate"):
+        file = Path(str(request["candidate"]))
+    try:
+        config = await run_in_thread(partial(load_config, file))
+    except ConfigError as error:
+        return _answer(file, problems=error.problems, logs=not dry_run)
+    plan = await reloader.plan(config)
+    errors: list[str] = []
+    applied = not (dry_run or plan.impossible or (plan.harmful and not force))
+    if applied:
+        try:
+            errors = await reloader.apply(config, force=force)
+        except HarmfulReload as error:
+            plan, applied = error.plan, False
+        except (PortalError, StateError, StorageError) as error:
+            log_event(_log, logging.ERROR, "reload_failed", file=file, reason=error)
+            raise ControlError(f"nothing has changed: {error}") from error
+    return _answer(
+        file,
+        plan,
+        problems=await _locate(plan.impossible, config, file),
+        harmful=await _locate(plan.harmful, config, file) if not force else [],
+        errors=errors,
+        applied=applied,
+        logs=not dry_run,
+    )
+
+
+def _require_same_file(wanted: object, file: Path) -> None:
+    with suppress(OSError):  # a missing file is an error of its own
+        if wanted is not None and not os.path.samefile(str(wanted), file):
+            raise ControlError(f"the server was started with {file}, not with {wanted}")
+
+
+async def _locate(messages: Sequence[Message], config: Config, file: Path) -> list[Problem]:
+    """The messages with their lines in the file."""
+    if not messages:
+        return []
+    return await run_in_thread(partial(warnings_of, config, file, lambda _: messages))
+
+
+def _answer(
+    file: Path,
+    plan: Plan | None = None,
+    *,
+    problems: Sequence[Problem] = (),
+    harmful: Sequence[Problem] = (),
+    errors: Sequence[str] = (),
+    applied: bool = False,
+    logs: bool,
+) -> Json:
+    changes = [asdict(change) for change in plan.changes] if plan is not None else []
+    if logs:
+        for problem in (*problems, *harmful):
+            log_event(_log, logging.WARNING, "reload_refused", file=file, **asdict(problem))
+        for error in errors:
+            log_event(_log, logging.ERROR, "reload_unfinished", reason=error)
+        for change in changes if applied else ():
+            log_event(
+                _log,
+                logging.INFO,
+                "config_changed",
+                what=f"{change['what']} {change['action']}",
+                details="; ".join(change["details"]) or None,
+                sessions="; ".join(change["sessions"]) or None,
+            )
+        if applied:
+            log_event(_log, logging.INFO, "reloaded", file=file)
+    return {
+        "applied": applied,
+        "changes": changes,
+        "problems": [asdict(problem) for problem in problems],
+        "harmful": [asdict(problem) for problem in harmful],
+        "errors": list(errors),
+    }

@@ -1,0 +1,163 @@
+"""Finds out whether this host could serve a config now. Changes nothing.
+
+It takes the steps of a starting server with the same code, so that the two agree. But its state
+saves nothing, and disks are only opened for a moment. What the running server of this config uses
+is no problem, so that one is asked first.
+"""
+
+import os
+from collections.abc import Generator, Iterator, Mapping, Set
+from contextlib import ExitStack
+from pathlib import Path
+
+from ..config.gateways import NO_GATEWAY, own_gateway
+from ..config.messages import Message
+from ..config.model import Config, ServerConfig
+from ..config.values import Endpoint, parse_endpoint
+from ..disks.disk import ServedDisk
+from ..disks.file_checks import SimilarFile, has_no_images, require_configured_size
+from ..disks.served import ServedDisks
+from ..disks.state_router import StateRouter, state_to_read
+from ..server.identity.port_numbers import number_ports, portal_tags
+from ..server.portal import PortalError, Portals, bind
+from ..server.reload.deferred_targets import without_pool
+from ..state.owned_object import OwnedByOther
+from ..state.pools import NoPool
+from ..state.store import (
+    DryRunStore,
+    StateError,
+    is_in_use,
+    require_state_dir,
+)
+from ..storage.base import StorageError, StorageFault
+from .control import ControlError, Json, NotRunning, ask
+
+_STATE_DIR = ("server", "state_dir")
+
+
+def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
+    """Why a server could not start, or which disks would not be ready. Blocking.
+
+    `base_dir`: the folder of the config file.
+    """
+    state = DryRunStore(config.server.state_dir)
+    running: Json = {"server": {"portals": []}, "disks": []}
+    state_problem = None
+    try:
+        is_first_start = has_no_images(config, base_dir)
+        require_state_dir(state.directory, base_dir, is_first_start=is_first_start)
+        state.require_writable()
+        running = ask(state.directory, "status")
+    except NotRunning:
+        pass
+    except (ControlError, StateError) as error:
+        state_problem = str(error)
+        yield _STATE_DIR, state_problem
+        if is_in_use(state.directory):  # nobody knows which disks and ports are its own
+            return
+    if config.gateways and own_gateway(config.gateways) is None:
+        yield ("gateways",), NO_GATEWAY
+        return
+    yield from _portals(config.server, [*map(parse_endpoint, running["server"]["portals"])])
+    with ExitStack() as closing:
+        opened = ServedDisks(base_dir)
+        try:
+            config = yield from _without_missing_pools(config)
+            placed = closing.enter_context(state_to_read(config))
+            disks = _make(opened, config, placed)
+            if not running["disks"]:  # or this server has the disks
+                placed.require_free()
+        except OwnedByOther as error:
+            if not config.gateways:  # which wait for each other, and cannot both open the disks
+                yield ("server", "ceph_object"), str(error)
+            return
+        except StateError as error:
+            if state_problem is None:
+                yield _STATE_DIR, str(error)
+            return
+        yield from _disks(opened, disks, running)
+
+
+def _without_missing_pools(config: Config) -> Generator[Message, None, Config]:
+    """The config without the disks in Ceph that nobody can reach, which are problems."""
+    while True:
+        try:
+            with state_to_read(config):
+                return config
+        except NoPool as error:
+            smaller = without_pool(error.pool, config)
+            for name in sorted(config.disks.keys() - smaller.disks.keys()):
+                yield ("disks", name, "path"), str(error)
+            config = smaller
+
+
+def _disks(opened: ServedDisks, disks: list[ServedDisk], running: Json) -> Iterator[Message]:
+    served = {disk["name"]: disk for disk in running["disks"]}
+    own_files = frozenset(os.path.realpath(disk.path) for disk in disks if disk.path is not None)
+    with opened.together():
+        for disk in disks:
+            if problem := _problem(disk, served, own_files):
+                yield ("disks", disk.name), problem
+
+
+def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
+    """`own`: where the running server listens. Of a portal with such a port, try the address."""
+    ports = {endpoint.port for endpoint in own}
+    tried = [Endpoint(one.host, 0) if one.port in ports else one for one in server.portals]
+    portals = Portals()
+    try:
+        wrong = portals.prepare(tried)
+    except PortalError as error:
+        wrong = {**error.refused}
+    finally:
+        portals.discard()
+    for index, endpoint in enumerate(tried):
+        if endpoint in wrong:
+            yield ("server", "portals", index), f"{server.portals[index]}: {wrong[endpoint]}"
+    if server.web is not None and "web" in server.model_fields_set and not own:
+        try:
+            bind(server.web).close()
+        except OSError as error:
+            yield ("server", "web"), f"{server.web}: {error.strerror or error}"
+
+
+def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[ServedDisk]:
+    """The disks, not open yet. Raises StateError if a server could not start."""
+    disks.use_state(state)
+    identities = disks.identities(config)
+    number_ports(list(config.targets), portal_tags(config, state), state)
+    return [disks.make(name, config, identities[name]) for name in config.disks]
+
+
+def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) -> str | None:
+    """Why the disk would not work.
+
+    `served`: the disks of the running server, by name. `own_files`: the files of all disks.
+    """
+    try:
+        _require_usable(disk, served)
+    except SimilarFile as error:
+        if os.path.realpath(error.found) not in own_files:
+            return str(error)
+    except StorageError as error:
+        return str(error)
+    if disk.unit.reservations.lost:
+        return (
+            "its reservations are lost, because their files in state_dir are damaged; restore them"
+            f" from a backup, or run: pyiscsi-target reservations CONFIG --clear-lost {disk.name}"
+        )
+    if disk.name in served and served[disk.name]["problem"]:
+        return f"the running server says: {served[disk.name]['problem']}"
+    return None
+
+
+def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> None:
+    """Raise StorageError if the disk cannot be opened, unless the running server has it open."""
+    try:
+        disk.place.require_usable()
+    except StorageError as error:
+        files = {os.path.realpath(one["path"]): one for one in served.values()}
+        own = files.get(os.path.realpath(disk.path or disk.config.path))
+        if error.fault is not StorageFault.BUSY or own is None:
+            raise
+        require_configured_size(disk.name, disk.config, own["size_bytes"])

@@ -1,0 +1,65 @@
+"""What `init --from` does: take over the disks, targets and passwords of ceph-iscsi."""
+
+import logging
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from ..config.ceph_iscsi import MAX_BYTES, Gateways, parse_gateways, read_gateways
+from ..config.ceph_iscsi_import import take_over
+from ..config.create import require_unused
+from ..config.values import MIN_SECRET_BYTES
+from .output import on_terminal, say, tell
+
+_OBJECT = "gateway.conf"
+_IN_CEPH = "rbd:"
+_USER = "admin"
+
+
+def take_over_from(source: str, config: Path, portals: Sequence[str]) -> None:
+    """Write `config`, and print what differs and what is left to do. Raises ExpectedError."""
+    require_unused(config)
+    in_ceph = source.startswith(_IN_CEPH)
+    gateways = _from_cluster(source) if in_ceph else read_gateways(Path(source))
+    if on_terminal():
+        gateways = gateways.with_passwords(_ask)
+    done = take_over(gateways, config, portals)
+    say(f"{config}: written, with the disks and targets of ceph-iscsi")
+    for note in done.notes:
+        tell(logging.WARNING, f"- {note}")
+    for file, user in done.missing.items():
+        tell(
+            logging.WARNING,
+            f"- the password of {user} is encrypted; write it into {file}, and run:"
+            f" {shlex.join(['chmod', '600', str(file)])}",
+        )
+    say("Stop the gateways before this server starts. Then run:")
+    say(shlex.join(["pyiscsi-target", "serve", str(config)]))
+
+
+def _from_cluster(source: str) -> Gateways:
+    """Read the object from `rbd:POOL`, with the cluster's usual configuration and user."""
+    from ..storage.ceph.library import Cluster
+
+    pool_name, _, name = source.removeprefix(_IN_CEPH).partition("/")
+    cluster = Cluster(None, _USER)
+    try:
+        pool = cluster.pool(pool_name)
+        try:
+            content = pool.read_object(name or _OBJECT, MAX_BYTES + 1)
+        finally:
+            pool.close()
+    finally:
+        cluster.close()
+    return parse_gateways(content, Path(source))
+
+
+def _ask(user: str, purpose: str) -> str | None:
+    question = f"Password of {user} ({purpose}), or nothing to write it into a file later"
+    while True:
+        answer: str = click.prompt(question, default="", show_default=False, hide_input=True)
+        if not answer or len(answer.encode()) >= MIN_SECRET_BYTES:
+            return answer or None
+        say(f"a password has at least {MIN_SECRET_BYTES} characters", err=True)

@@ -1,0 +1,1 @@
+"""The target side of the protocol: login, session, connection, data transfer and responses."""

@@ -1,0 +1,108 @@
+"""The responses of a login (RFC 7143 sections 11.12 and 11.13).
+
+`target_login` has the rules; this module numbers and sends the responses.
+
+A login ends in two steps. First `receive` returns the agreement. Then the server opens the session,
+and `accept` sends the last response. If the new session replaces an old one, the server first ends
+the old one and waits until none of its commands runs any more. So a reinstated session never sees
+a late write of its predecessor.
+"""
+
+from collections.abc import Callable
+
+from ..command_window import CommandWindow
+from ..pdu import LoginRequest, LoginResponse
+from ..text import ProtocolError, encode_pairs
+from .login import LoginPolicy, LoginResult, Reply, TargetLogin, TargetMoved
+from .responses import ResponseWriter
+
+LOGIN_REQUESTS_MAX = 64  # in one login, so that an endless one fails
+_STAGE_BITS = 0x0C
+
+
+class LoginPhase:
+    """The login of one connection. `writer` gets the responses."""
+
+    def __init__(
+        self, policy: LoginPolicy, random_bytes: Callable[[int], bytes], writer: ResponseWriter
+    ) -> None:
+        self._login = TargetLogin(policy, random_bytes)
+        self._writer = writer
+        self._requests = 0
+        self._request = LoginRequest()
+        self._final: Reply | None = None
+
+    @property
+    def begun(self) -> bool:
+        """Whether a Login Request has arrived."""
+        return self._requests > 0
+
+    @property
+    def initiator_name(self) -> str:
+        """Who logs in; empty until the first request."""
+        return self._login.initiator_name
+
+    @property
+    def target_name(self) -> str:
+        """The target, or NO_TARGET; empty until the first request."""
+        return self._login.target_name
+
+    @property
+    def held(self) -> bool:
+        """Whether the last request gets its answer from `resume`, or from `refuse`."""
+        return self._login.held is not None
+
+    def receive(self, request: LoginRequest, data: bytes) -> LoginResult | None:
+        """Answer a request, or return the agreement if it was the last one.
+
+        If the login is `held` afterwards, there is no answer yet. Raises ProtocolError.
+        """
+        self._requests += 1
+        if self._final is not None:
+            raise ProtocolError("a Login Request after the last one")
+        if self._requests > LOGIN_REQUESTS_MAX:
+            raise ProtocolError(f"more than {LOGIN_REQUESTS_MAX} Login Requests")
+        if self._requests == 1:
+            self._writer.window = CommandWindow(request.cmd_sn, 1)
+        self._request = request
+        reply = self._login.receive(request, data)
+        return None if reply is None else self._answer(reply)
+
+    def resume(self) -> LoginResult | None:
+        """Answer the request that was held, like `receive`."""
+        return self._answer(self._login.resume())
+
+    def _answer(self, reply: Reply) -> LoginResult | None:
+        if reply.agreed:
+            self._final = reply
+            return self._login.agreement
+        self._respond(reply.flags, reply.data)
+        return None
+
+    def accept(self, tsih: int) -> LoginResult:
+        """Send the last response, which has the TSIH of the new session."""
+        agreement = self._login.agreement
+        assert self._final is not None
+        assert agreement is not None
+        self._writer.window.widen(agreement.terms.queue_depth)
+        self._respond(self._final.flags, self._final.data, tsih=tsih)
+        return agreement
+
+    def refuse(self, error: ProtocolError) -> None:
+        """Send the response that ends the login, unless the peer has never sent a request."""
+        pairs = [("TargetAddress", error.address)] if isinstance(error, TargetMoved) else []
+        if self.begun:
+            self._respond(
+                self._request.flags & _STAGE_BITS, encode_pairs(pairs), status=error.status
+            )
+
+    def _respond(self, flags: int, data: bytes = b"", status: int = 0, tsih: int = 0) -> None:
+        response = LoginResponse(
+            flags=flags,
+            isid=self._request.isid,
+            tsih=tsih or self._request.tsih,
+            itt=self._request.itt,
+            stat_sn=self._writer.next_stat_sn(),
+            status=status,
+        )
+        self._writer.queue(response, data)

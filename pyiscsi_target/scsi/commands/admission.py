@@ -1,0 +1,92 @@
+"""Run a command when nothing stands in its way: the checks of its disk, its turn, and its place.
+
+`device_server` runs the commands of hosts so, and `copying` what a copy does on each of its disks.
+"""
+
+from collections.abc import Coroutine
+from typing import Any
+
+from ..logical_unit import LogicalUnit
+from ..scheduling.fault_injection import Fault
+from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, StatusError
+from ..task import Result, Status, Task
+from .read_write import decode_extent
+from .row import BEFORE_ATTENTION, IN_PARTS, WHILE_LOST, WITHOUT_MEDIUM, CommandRow
+
+
+def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
+    """Raise the reason why the command may not run now, in the order of SAM-6 clause 5.3.3.
+
+    An outdated write comes first: after a unit attention, hosts would send it again. A nexus in
+    doubt gets BUSY before all that it should hear.
+    """
+    if row.writes and lu.tasks.is_outdated(task):
+        raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
+    if task.nexus.in_doubt:
+        raise StatusError(Status.BUSY)
+    if not row.flags & BEFORE_ATTENTION:
+        report_attention(lu, task)
+    if lu.unrestricted is not None:
+        _check_reservations(lu, task, row)
+    if not row.flags & WITHOUT_MEDIUM and (reason := lu.why_not_ready()):
+        raise reason
+    if row.writes:
+        if lu.read_only:
+            raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
+        if lu.mode.software_write_protect:
+            raise ScsiError(SenseKey.DATA_PROTECT, Asc.LOGICAL_UNIT_SOFTWARE_WRITE_PROTECTED)
+
+
+def report_attention(lu: LogicalUnit, task: Task) -> None:
+    asc = lu.attentions.take(task.nexus)
+    if asc is not None:
+        raise ScsiError(SenseKey.UNIT_ATTENTION, asc)
+
+
+def _check_reservations(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
+    if lu.reservations.lost and not row.flags & WHILE_LOST:
+        raise ScsiError(SenseKey.DATA_PROTECT, Asc.PERSISTENT_RESERVATION_INFORMATION_LOST)
+    if lu.conflicts(task.nexus, row.access) and not (
+        row.never_conflicts and row.never_conflicts(task.cdb)
+    ):
+        raise ReservationConflict
+
+
+def data_length(lu: LogicalUnit, task: Task) -> int:
+    """How many bytes a command that uses blocks transfers, in either direction."""
+    _, blocks = decode_extent(task.cdb)
+    return sum(map(len, task.data_out)) or min(blocks * lu.block_size, task.data_in_limit)
+
+
+async def run_later(lu: LogicalUnit, task: Task, row: CommandRow, faults: list[Fault]) -> Result:
+    for fault in faults:
+        await lu.faults.delay(task, fault)
+    if row.is_limited:
+        await lu.rate_limits.turn(task, data_length(lu, task))
+    await lu.tasks.turn(task)
+    check_state(lu, task, row)  # it may have changed meanwhile
+    for fault in faults:
+        fault.fail(decode_extent(task.cdb)[0], lu.block_size)
+    outcome = row.handler(lu, task)
+    return outcome if isinstance(outcome, Result) else await run_in_place(lu, task, outcome)
+
+
+async def run_in_place(lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any, Result]) -> Result:
+    """Run a command when it has a place on the disk. Until then it has not begun."""
+    row = task.row
+    if row.flags & (WITHOUT_MEDIUM | IN_PARTS):
+        return await pending
+    size = lu.block_size, lu.block_count
+    try:
+        if await lu.tasks.place(task, lu.store):
+            check_state(lu, task, row)
+            if size != (lu.block_size, lu.block_count):
+                pending.close()
+                outcome = row.handler(lu, task)
+                if isinstance(outcome, Result):
+                    return outcome
+                pending = outcome
+        return await pending
+    finally:
+        pending.close()  # it may not have begun
+        lu.tasks.places.leave(task, lu.store)

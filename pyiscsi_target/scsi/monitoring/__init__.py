@@ -1,0 +1,1 @@
+"""Observers of a logical unit: I/O statistics, failovers and unreserved writers."""

@@ -1,0 +1,1 @@
+"""What a task can wait for before and while it runs."""

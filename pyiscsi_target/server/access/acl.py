@@ -1,0 +1,132 @@
+"""Access control: which initiators may use which targets, and which disks they see there.
+
+Denies by default: a target without matching rule admits nobody. Works on config values only.
+"""
+
+import ipaddress
+from collections.abc import Mapping
+
+from ...config import iscsi_names
+from ...config.fields import Digest
+from ...config.model import Authentication, Config, InitiatorRule, TargetConfig
+from ...iscsi.chap import Credentials
+from ...iscsi.keys import CRC32C, NONE
+from ...iscsi.keys import Limits as EngineLimits
+from .acl_index import Address as Address
+from .acl_index import RuleIndex
+
+LunMap = Mapping[int, str]
+
+# What a digest setting offers (RFC 7143 section 13.1). The initiator chooses.
+_DIGEST_OFFERS: Mapping[Digest, str] = {
+    "off": NONE,
+    "offered": f"{CRC32C},{NONE}",
+    "required": CRC32C,
+}
+
+
+class Acl:
+    """The rules of one target. The first that matches decides."""
+
+    def __init__(self, target: TargetConfig) -> None:
+        self._rules = RuleIndex(target.initiators)
+        self._target = target
+
+    def rule_for(self, name: str, address: Address | None) -> InitiatorRule | None:
+        """The rule that admits an initiator, by its normalised name."""
+        return self._rules.first(name, address)
+
+    def luns_of(self, rule: InitiatorRule) -> LunMap:
+        """What initiators see that this rule admits: LUN number -> disk name."""
+        return self._target.luns if rule.luns is None else rule.luns
+
+    def may_use(self, name: str, disk: str) -> bool:
+        return any(disk in self.luns_of(rule).values() for rule in self._rules.of_name(name))
+
+
+def parse_address(text: str) -> Address | None:
+    """The address of a peer. IPv4 addresses that are mapped to IPv6 become IPv4 again."""
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        return None
+    mapped = address.ipv4_mapped if isinstance(address, ipaddress.IPv6Address) else None
+    return mapped or address
+
+
+class ConfiguredTargets:
+    """All targets of a config, with their rules."""
+
+    def __init__(self, config: Config) -> None:
+        self._targets = dict(config.targets)
+        self._acls = {name: Acl(target) for name, target in config.targets.items()}
+
+    def get(self, target_name: str) -> TargetConfig | None:
+        """The target of this name; upper and lower case are the same."""
+        return self._targets.get(iscsi_names.normalise(target_name))
+
+    def admit(self, target_name: str, initiator_name: str, address: str) -> LunMap | None:
+        """The LUN map of an initiator. None: no such target, or the initiator is not admitted."""
+        rule = self.rule_for(target_name, initiator_name, address)
+        return (
+            None if rule is None else self._acls[iscsi_names.normalise(target_name)].luns_of(rule)
+        )
+
+    def rule_for(self, target_name: str, initiator_name: str, address: str) -> InitiatorRule | None:
+        """The rule that admits an initiator. None: as for `admit`."""
+        acl = self._acls.get(iscsi_names.normalise(target_name))
+        if acl is None:
+            return None
+        return acl.rule_for(iscsi_names.normalise(initiator_name), parse_address(address))
+
+    def authentication(
+        self, target_name: str, initiator_name: str, address: str
+    ) -> Authentication | None:
+        """What an initiator needs for a login: its own password, or that of the target.
+
+        None: there is no such target.
+        """
+        rule = self.rule_for(target_name, initiator_name, address)
+        return rule if rule is not None and rule.chap else self.get(target_name)
+
+    def may_use(self, initiator_name: str, disk: str) -> bool:
+        """Whether the initiator is admitted to the disk, from whichever address."""
+        name = iscsi_names.normalise(initiator_name)
+        return any(acl.may_use(name, disk) for acl in self._acls.values())
+
+    def visible_targets(self, initiator_name: str, address: str) -> list[str]:
+        """The names of the targets that admit an initiator, for discovery."""
+        initiator, source = iscsi_names.normalise(initiator_name), parse_address(address)
+        return [
+            name for name, acl in self._acls.items() if acl.rule_for(initiator, source) is not None
+        ]
+
+
+def credentials(authentication: Authentication) -> tuple[Credentials, ...]:
+    """The CHAP credentials that are valid for a login. Empty: no CHAP."""
+    mutual = authentication.mutual_chap
+    return tuple(
+        Credentials(
+            name=chap.user,
+            secret=chap.secret.reveal(),
+            mutual_name=mutual.user if mutual else None,
+            mutual_secret=mutual.secret.reveal() if mutual else None,
+            doubt=(doubt := chap.secret.doubt()) and f"{chap.secret.path} {doubt}",
+        )
+        for chap in authentication.chap
+    )
+
+
+def engine_limits(target: TargetConfig) -> EngineLimits:
+    """What the target offers in a login."""
+    limits = target.limits
+    return EngineLimits(
+        header_digest=_DIGEST_OFFERS[target.header_digest],
+        data_digest=_DIGEST_OFFERS[target.data_digest],
+        initial_r2t=limits.initial_r2t,
+        immediate_data=limits.immediate_data,
+        max_recv_data_segment_length=limits.max_recv_data_segment_length,
+        max_burst_length=limits.max_burst_length,
+        first_burst_length=limits.first_burst_length,
+        max_outstanding_r2t=limits.max_outstanding_r2t,
+    )

@@ -1,0 +1,80 @@
+"""Portal group tags, and the relative target port identifiers of SCSI ports.
+
+Each portal is a portal group, and for each target a SCSI target port. Registrations refer to the
+numbers of these ports, so the numbers are stored, and do not change when the lists in the config
+are sorted or grow (SPC-5 clause 4.2.2).
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from itertools import count
+
+from ...config.model import Config
+from ...config.values import Endpoint
+from ...state.store import StateError, StateStore
+
+_PORTALS, _PORTS = "portals", "target-ports"
+
+
+def portal_tags(config: Config, store: StateStore) -> list[int]:
+    """The portal group tags of this server's portals. Raises StateError."""
+    if config.gateways:  # both gateways must have the same tags, which hosts know from discovery
+        return [*range(1, len(config.server.portals) + 1)]
+    return number_portals(config.server.portals, store)
+
+
+def number_portals(endpoints: Sequence[Endpoint], store: StateStore) -> list[int]:
+    """The portal group tags of the endpoints. New ones are stored first. Raises StateError."""
+    keys = distinct_keys(endpoints)
+    numbers = _number(keys, _PORTALS, store)
+    return [numbers[key] for key in keys]
+
+
+def number_ports(
+    targets: Sequence[str], portals: Sequence[int], store: StateStore
+) -> Mapping[tuple[str, int], int]:
+    """The relative target port identifier of each (target name, portal group tag).
+
+    Unique in the whole server, because a disk may be in several targets. Raises StateError.
+    """
+    keys = {f"{portal} {target}": (target, portal) for target in targets for portal in portals}
+    numbers = _number(list(keys), _PORTS, store)
+    return {pair: numbers[key] for key, pair in keys.items()}
+
+
+def _number(keys: Sequence[str], document: str, store: StateStore) -> dict[str, int]:
+    """Numbers from 1 on. A new key gets the lowest number that no other key has.
+
+    So if a portal is replaced by another, registrations through the old one stay valid.
+    """
+    stored = _stored(document, store)
+    numbers = {key: stored[key] for key in keys if key in stored}
+    taken = set(numbers.values())
+    free = (number for number in count(1) if number not in taken)
+    for key in keys:
+        if key not in numbers:
+            numbers[key] = next(free)
+    if numbers != stored:
+        store.save(document, {"numbers": numbers})
+    return numbers
+
+
+def distinct_keys(endpoints: Sequence[Endpoint]) -> list[str]:
+    """A unique key for each endpoint. Equal ones (port 0 may be repeated) are numbered."""
+    seen: Counter[str] = Counter()
+    keys = []
+    for endpoint in endpoints:
+        text = str(endpoint)
+        seen[text] += 1
+        keys.append(text if seen[text] == 1 else f"{text} {seen[text]}")
+    return keys
+
+
+def _stored(name: str, store: StateStore) -> dict[str, int]:
+    document = store.load(name)
+    if document is None:
+        return {}
+    try:
+        return {str(key): int(number) for key, number in document["numbers"].items()}
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise StateError(f"the document {name!r} is invalid: {error!r}") from error

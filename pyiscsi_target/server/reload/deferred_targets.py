@@ -1,0 +1,115 @@
+"""Targets with disks in Ceph whose state is not known when the server starts.
+
+The cluster or a pool does not answer, a pool is gone, or the state of an image is elsewhere. So
+nobody knows the identities and the reservations of these disks. Hosts that log in to such a target
+wait, as they do while a server restarts. All other targets are served meanwhile.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from ...config.model import Config
+from ...config.values import Endpoint
+from ...iscsi.target.events import LoginHeld
+from ...log import log_event
+from ...state.pools import NoPool
+from ...state.store import StateError
+from ...storage.base import StorageError
+from ...storage.images.in_ceph import name_in_ceph
+from ...storage.schemes import without_filters
+from ..access.acl import ConfiguredTargets
+from ..portal import Peer, PortalError
+from .reloader import HarmfulReload, Reloader
+
+RETRY_S = 2.0
+
+_log = logging.getLogger(__name__)
+
+
+async def serve_most(config: Config, serve: Callable[[Config], Awaitable[object]]) -> str | None:
+    """Serve all of the config that can be served now. Returns why that is not all."""
+    reason = None
+    while True:
+        try:
+            await serve(config)
+            return reason
+        except NoPool as error:
+            reason, config = str(error), without_pool(error.pool, config)
+
+
+def without_pool(pool: tuple[str, ...] | None, config: Config) -> Config:
+    """The config without the disks in a pool, and without their targets. `pool`: see `NoPool`."""
+    place = pool or ()
+    images = {
+        name: name_in_ceph(Path(without_filters(disk.path))) for name, disk in config.disks.items()
+    }
+    lost = {
+        name
+        for name, image in images.items()
+        if image is not None and place == (image.pool, image.namespace, image.image)[: len(place)]
+    }
+    disks = {name: disk for name, disk in config.disks.items() if name not in lost}
+    targets = {name: one for name, one in config.targets.items() if not one.disks & lost}
+    return config.model_copy(update={"disks": disks, "targets": targets})
+
+
+class LateTargets:
+    """Serves the whole config as soon as that is possible. `reason`: why it is not."""
+
+    def __init__(self, config: Config, reason: str, make_reloader: Callable[[], Reloader]) -> None:
+        self.reason: str | None = reason
+        self._config = config
+        self._make_reloader = make_reloader
+        self._service = make_reloader().service
+        self._changed = asyncio.Event()  # replaced whenever more is served
+        self._note_served()
+        self._service.find_target = self._find_target
+        log_event(
+            _log,
+            logging.ERROR,
+            "waiting_for_ceph",
+            reason=reason,
+            disks=", ".join(sorted(config.disks.keys() - self._served.disks.keys())),
+            hint="hosts that log in to their targets wait, and the server tries again",
+        )
+
+    def _note_served(self) -> None:
+        self._served = self._service.config
+        self._service.targets = ConfiguredTargets(self._config)  # hosts find all of them
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    async def _find_target(self, login: LoginHeld, peer: Peer) -> Endpoint | None:
+        while self.reason is not None and login.target_name not in self._service.devices:
+            await self._changed.wait()
+        return None
+
+    async def run(self) -> None:
+        """Try again until the config is served, or another one after a reload."""
+        while self.reason is not None:
+            await asyncio.sleep(RETRY_S)
+            reloader = self._make_reloader()
+            async with reloader.disks.changing:
+                if self._service.config is self._served:
+                    await self._try(reloader)
+                else:
+                    self.reason = None
+        self._service.find_target = None
+        self._changed.set()
+        log_event(_log, logging.WARNING, "ceph_answers", disks=len(self._service.config.disks))
+
+    async def _try(self, reloader: Reloader) -> None:
+        async def apply(config: Config) -> None:
+            if config.disks.keys() != self._served.disks.keys():
+                # A reload alone would open all of them or none.
+                await reloader.disks.open_missing(config)
+                await reloader.apply(config, force=True)
+
+        try:
+            self.reason = await serve_most(self._config, apply)
+        except (StateError, StorageError, PortalError, HarmfulReload) as error:
+            self.reason = str(error)
+        if self._service.config is not self._served:
+            self._note_served()

@@ -1,0 +1,1 @@
+"""Socket-level helpers: sending, busy polling and path liveness."""

@@ -1,0 +1,78 @@
+"""Send many buffers through a non-blocking socket with one `sendmsg`, without joining them."""
+
+import contextlib
+import socket
+import struct
+from collections.abc import Callable
+
+from ...iscsi.target.responses import Buffer
+
+IOV_MAX = 1024  # buffers per sendmsg (the same on Linux, macOS and the BSDs)
+PLAIN_SEND_LENGTH = 64 * 1024  # bytes joined for one send on systems without sendmsg
+SENT_AT_ONCE = 4 * 1024 * 1024  # bytes after which others have their turn
+
+_MOVED = struct.Struct("=120xQQ")  # bytes_acked and bytes_received in Linux' struct tcp_info
+
+Send = Callable[[list[Buffer]], int]
+
+
+def sender_of(connection: socket.socket) -> Send:
+    """A function that sends buffers and returns how many bytes were sent."""
+    if hasattr(connection, "sendmsg"):
+        return connection.sendmsg
+
+    def send_plain(buffers: list[Buffer]) -> int:
+        chunk = bytearray()
+        for buffer in buffers:
+            chunk += memoryview(buffer)[: PLAIN_SEND_LENGTH - len(chunk)]
+            if len(chunk) == PLAIN_SEND_LENGTH:
+                break
+        return connection.send(chunk)
+
+    return send_plain
+
+
+def send_nothing(buffers: list[Buffer]) -> int:
+    """The sender of a socket that is always full."""
+    raise BlockingIOError
+
+
+def send_all_now(send: Send, buffers: list[Buffer]) -> bool:
+    """Send `buffers` and remove from the list what was sent. Raises OSError.
+
+    False if some are left: the socket is full, or others should have their turn.
+    """
+    left = SENT_AT_ONCE
+    while buffers:
+        window = buffers if len(buffers) <= IOV_MAX else buffers[:IOV_MAX]
+        try:
+            sent = send(window)
+        except (BlockingIOError, InterruptedError):
+            return False
+        if sent == sum(map(len, window)):
+            del buffers[: len(window)]
+        else:
+            _remove(buffers, sent)
+            left -= sent
+            if left <= 0:
+                return False
+    return True
+
+
+def _remove(buffers: list[Buffer], sent: int) -> None:
+    count = 0
+    while sent >= len(buffers[count]):
+        sent -= len(buffers[count])
+        count += 1
+    if sent:
+        buffers[count] = memoryview(buffers[count])[sent:]
+    del buffers[:count]
+
+
+def bytes_moved(connection: socket.socket) -> dict[str, int]:
+    """How much a TCP connection has received and sent. Linux counts that; elsewhere it is empty."""
+    with contextlib.suppress(AttributeError, OSError, struct.error):
+        info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MOVED.size)
+        sent, received = _MOVED.unpack(info)
+        return {"received_bytes": received, "sent_bytes": sent}
+    return {}

@@ -1,0 +1,53 @@
+"""Await blocking calls that may hang or that cannot be cancelled."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
+from threading import Thread
+from typing import Any, TypeVar
+
+R = TypeVar("R")
+
+
+async def shielded(work: Coroutine[Any, Any, R]) -> R:
+    """Await work that must finish even if the caller is cancelled, such as a flush."""
+    return await asyncio.shield(asyncio.ensure_future(work))
+
+
+def _forget(result: object) -> None:
+    pass
+
+
+async def run_in_thread(call: Callable[[], R], discard: Callable[[R], object] = _forget) -> R:
+    """Run a call that may hang in a dedicated daemon thread.
+
+    `asyncio.to_thread` shares a small pool, which hung calls would exhaust. If the caller is
+    cancelled, the call continues and `discard` receives its result. Exceptions propagate.
+    """
+    outcome: Future[R] = Future()
+
+    def run() -> None:
+        try:
+            result = call()
+        except BaseException as error:
+            with suppress(InvalidStateError):
+                outcome.set_exception(error)
+            return
+        try:
+            outcome.set_result(result)
+        except InvalidStateError:  # cancelled
+            discard(result)
+
+    thread = Thread(target=run, daemon=True)
+    thread.start()
+    try:
+        result = await asyncio.wrap_future(outcome)
+    except asyncio.CancelledError:
+        if not outcome.cancel() and outcome.exception() is None:  # it ended at the same time
+            discard(outcome.result())
+        raise
+    finally:
+        if not outcome.cancelled():
+            thread.join()  # it has nothing left to do
+    return result

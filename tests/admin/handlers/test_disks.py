@@ -1,0 +1,73 @@
+"""Requests to a running server that has sessions.
+
+Those about reservations are in tests/cli/test_reservations.py.
+"""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.client.cdbs import read_16, write_16
+from tests.support.servers.live import MIB, config_of, serving
+
+SIZE = MIB
+READ_CAPACITY_10 = bytes.fromhex("25000000000000000000")
+DISKS: dict[str, dict[str, Any]] = {
+    "disk": {"path": "disk.img", "size": SIZE},
+    "fixed": {"path": "fixed.img", "size": SIZE, "read_only": True},
+}
+
+
+async def request(live, name, **arguments):
+    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
+
+
+async def test_a_disk_grows_under_a_session(tmp_path):
+    disks = {"disk": DISKS["disk"]}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        one, two = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
+        answer = await request(live, "resize", disk="disk", size_bytes=2 * SIZE)
+        assert answer == {"disk": "disk", "before_bytes": SIZE, "size_bytes": 2 * SIZE}
+        for peer in (one, two):
+            assert (await peer.command(bytes(6))).asc == (0x2A, 0x09)
+            done = await peer.command(READ_CAPACITY_10, read_bytes=8)
+            assert int.from_bytes(done.data[:4]) == 2 * SIZE // 512 - 1
+        last = 2 * SIZE // 512 - 1
+        assert not (await one.command(write_16(last, 1), data=b"z" * 512)).status
+        assert (await two.command(read_16(last, 1), read_bytes=512)).data == b"z" * 512
+    assert (tmp_path / "disk.img").stat().st_size == 2 * SIZE
+
+
+async def test_a_disk_shrinks_if_its_end_is_empty(tmp_path):
+    disks = {"disk": DISKS["disk"]}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        middle = SIZE // 2 // 512
+        assert not (await peer.command(write_16(middle, 1), data=b"z" * 512)).status
+        with pytest.raises(ControlError, match=r"keeps its size: .*disk.img: holds data at byte"):
+            await request(live, "resize", disk="disk", size_bytes=SIZE // 2)
+        assert not (await peer.command(read_16(middle, 1), read_bytes=512)).status
+        await request(live, "resize", disk="disk", size_bytes=3 * SIZE // 4)
+        await peer.ready()
+        gone = 3 * SIZE // 4 // 512
+        assert (await peer.command(read_16(gone, 1), read_bytes=512)).asc == (0x21, 0x00)
+
+
+async def test_sizes_that_are_refused(tmp_path):
+    (tmp_path / "fixed.img").write_bytes(bytes(SIZE))
+    refused: list[tuple[dict[str, Any], str]] = [
+        ({"disk": "dusk", "size_bytes": SIZE}, "no disk 'dusk'; the server has: disk, fixed"),
+        ({"size_bytes": SIZE}, "no disk None"),
+        ({"disk": "disk"}, "multiple of 512 bytes, not None"),
+        ({"disk": "disk", "size_bytes": SIZE + 1}, "multiple of 512"),
+        ({"disk": "disk", "size_bytes": 0}, "multiple of 512"),
+        ({"disk": "disk", "size_bytes": 512 << 70}, "must be at most"),
+        ({"disk": "disk", "size_bytes": "1G"}, "multiple of 512"),
+        ({"disk": "fixed", "size_bytes": 2 * SIZE}, "'fixed' is read-only"),
+    ]
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        for arguments, message in refused:
+            with pytest.raises(ControlError, match=message):
+                await request(live, "resize", **arguments)

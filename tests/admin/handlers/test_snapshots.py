@@ -1,0 +1,361 @@
+"""Taking, restoring and deleting snapshots while disks are in use."""
+
+import asyncio
+import os
+import shutil
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import pytest
+
+from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.admin.handlers.snapshots import SnapshotRequests
+from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.disks import file as disk_file
+from pyiscsi_target.disks.disk import ServedDisk
+from pyiscsi_target.storage.file import new_file
+from pyiscsi_target.storage.images import snapshots
+from pyiscsi_target.storage.images.snapshots import list_snapshots
+from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import MIB, config_of, serving
+
+BOTH: dict[str, dict[str, Any]] = {
+    name: {"path": f"{name}.img", "size": MIB} for name in ("quorum", "data")
+}
+
+
+async def request(live, name, **arguments):
+    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
+
+
+async def write(peer, content, lba=0):
+    """Write the same block to both disks, one after the other."""
+    for lun in (0, 1):
+        done = await peer.command(write_16(lba, 1), data=content.to_bytes(512), lun=lun)
+        assert not done.status
+
+
+async def read(peer, lun, lba=0):
+    done = await peer.command(read_16(lba, 1), read_bytes=512, lun=lun)
+    assert not done.status
+    return int.from_bytes(done.data)
+
+
+async def ready(peer):
+    for lun in (0, 1):
+        while (await peer.command(bytes(6), lun=lun)).status:
+            pass
+
+
+async def test_two_disks_at_one_instant(tmp_path):
+    """Meanwhile a host writes records, each to one disk and then to the other."""
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        peer = await live.log_in()
+        await ready(peer)
+        stopped = asyncio.Event()
+
+        async def node():
+            content = 0
+            while not stopped.is_set():
+                content += 1
+                await write(peer, content)
+            return content
+
+        writing = asyncio.create_task(node())
+        taken = []
+        for number in range(5):
+            answer = await request(
+                live, "snapshot", disks=["quorum", "data"], snapshot=f"s{number}"
+            )
+            assert answer == {"snapshot": f"s{number}", "disks": ["quorum", "data"]}
+            taken.append([(tmp_path / f"{disk}@s{number}.img").read_bytes() for disk in BOTH])
+        stopped.set()
+        last = await writing
+        assert last > 5
+        for quorum, data in taken:  # the first disk is a record ahead, or both have the same
+            first, second = int.from_bytes(quorum[:512]), int.from_bytes(data[:512])
+            assert first - second in (0, 1)
+        assert [one.name for one in list_snapshots(tmp_path / "data.img")] == [
+            f"s{n}" for n in range(5)
+        ]
+        assert await read(peer, 0) == last
+        await request(live, "delete-snapshot", disks=["data", "quorum"], snapshot="s1")
+        assert len(list_snapshots(tmp_path / "data.img")) == 4
+
+
+async def test_who_has_reserved_a_disk_is_named_first(tmp_path):
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        await live.log_in(initiator="iqn.2000-01.lab.example:another")
+        peer = await live.log_in()
+        await reserve_out(peer, REGISTER, 0, 1)
+        await reserve_out(peer, RESERVE, 1)
+        await request(live, "snapshot", disks=["quorum"], snapshot="start")
+        with pytest.raises(ControlError, match=f"in use by {INITIATOR}, which has reserved it;"):
+            await request(live, "restore", disks=["quorum"], snapshot="start")
+
+
+async def test_restore(tmp_path):
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        peer = await live.log_in()
+        await ready(peer)
+        await write(peer, 1)
+        await request(live, "snapshot", disks=["quorum", "data"], snapshot="start")
+        await write(peer, 2)
+        with pytest.raises(ControlError, match=r"in use by iqn.*; log out there, or use --force"):
+            await request(live, "restore", disks=["quorum", "data"], snapshot="start")
+        assert await read(peer, 0) == 2
+        await request(live, "restore", disks=["quorum", "data"], snapshot="start", force=True)
+        for lun in (0, 1):
+            assert (await peer.command(bytes(6), lun=lun)).asc == (0x28, 0x00)
+            assert await read(peer, lun) == 1
+        await write(peer, 3)
+        await peer.log_out()
+        await live.until(lambda: not live.app.connections.sessions.by_key)
+        await request(live, "restore", disks=["data"], snapshot="start")
+        again = await live.log_in()
+        await ready(again)
+        assert [await read(again, lun) for lun in (0, 1)] == [3, 1]
+
+
+async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content(
+    tmp_path, monkeypatch
+):
+    """Some wait with their data, and the data of one comes after the restore."""
+    copying, go_on = Event(), Event()
+
+    def copy_file(*arguments, **options):
+        copying.set()
+        assert go_on.wait(10)
+        new_file.copy_file(*arguments, **options)
+
+    async with serving(config_of(tmp_path, disks={"data": BOTH["data"]}), tmp_path) as live:
+        peer = await live.log_in()
+        await peer.ready()
+        await request(live, "snapshot", disks=["data"], snapshot="zero")
+        monkeypatch.setattr(snapshots, "copy_file", copy_file)
+        restore = asyncio.create_task(
+            request(live, "restore", disks=["data"], snapshot="zero", force=True)
+        )
+        await asyncio.to_thread(copying.wait, 10)
+        old = b"\1" * 512
+        waiting = []
+        for lba in range(3):
+            tag, write = peer.scsi(write_16(lba, 1), data=old, immediate_bytes=512)
+            await peer.send(write)
+            waiting.append(tag)
+        tag, write = peer.scsi(write_16(3, 1), data=old, serve=False)
+        await peer.send(write)
+        r2t = await peer.r2t()
+        tasks = live.app._units["data"].tasks
+        await live.until(lambda: len(tasks.unfinished) == 4)
+        go_on.set()
+        await restore
+        await peer.send(peer.data_out(r2t, old))
+        for one in (*waiting, tag):  # neither host nor multipath driver repeats them
+            assert (await peer.finish(one)).asc == (0x27, 0x00)
+        assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
+        assert [await read(peer, 0, lba) for lba in range(4)] == [0, 0, 0, 0]
+        assert not (await peer.command(write_16(0, 1), data=old)).status
+        assert not tasks.barriers
+
+
+async def test_a_restore_also_restores_the_size(tmp_path):
+    disks = {"data": BOTH["data"]}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        await request(live, "snapshot", disks=["data"], snapshot="small")
+        await request(live, "resize", disk="data", size_bytes=2 * MIB)
+        await request(live, "snapshot", disks=["data"], snapshot="large")
+        await request(live, "restore", disks=["data"], snapshot="small", force=True)
+        await peer.ready()
+        assert live.app._units["data"].block_count == MIB // 512
+        assert (await peer.command(read_16(MIB // 512, 1), read_bytes=512)).asc == (0x21, 0x00)
+
+
+async def test_requests_that_are_refused(tmp_path):
+    disks = {**BOTH, "memory": {"path": "ram:", "size": MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        await request(live, "snapshot", disks=["data"], snapshot="one")
+        for name, wanted, snapshot, message in (
+            ("snapshot", ["data"], "../x", "cannot name a snapshot"),
+            ("snapshot", ["dota"], "x", "no disk 'dota'"),
+            ("snapshot", [["data"]], "x", "no disk .*; the server has"),
+            ("snapshot", [], "x", "names no disks"),
+            ("snapshot", "data", "x", "names no disks"),
+            ("snapshot", None, None, "names no disks"),
+            ("snapshot", ["memory"], "x", "'memory' cannot have snapshots"),
+            ("snapshot", ["quorum", "data"], "one", "disk 'data': .* this snapshot already exists"),
+            ("restore", ["data"], "x", "no such snapshot of data.img"),
+        ):
+            with pytest.raises(ControlError, match=message):
+                await request(live, name, disks=wanted, snapshot=snapshot)
+        assert not (tmp_path / "quorum@one.img").exists()
+
+
+@pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
+async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
+    """It fails for the second disk, so it is reverted on the first."""
+    disks = {name: {"path": f"{name}{suffix}", "size": 64 * MIB} for name in BOTH}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        await ready(peer)
+        await write(peer, 1)
+        in_the_way = [
+            tmp_path / f".data{suffix}.tmp{suffix}",
+            tmp_path / f".data@one{suffix}.tmp{suffix}",
+        ]
+        for directory in in_the_way:
+            directory.mkdir()
+        with pytest.raises(ControlError, match="disk 'data': "):
+            await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
+        assert not (tmp_path / f"quorum@one{suffix}").exists()
+        await write(peer, 2)
+        assert [await read(peer, lun) for lun in (0, 1)] == [2, 2]
+        for directory in in_the_way:
+            directory.rmdir()
+        await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
+
+
+async def test_a_disk_works_after_a_failed_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", 0)
+    monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        peer = await live.log_in()
+        await ready(peer)
+        await write(peer, 1)
+        with pytest.raises(ControlError, match="too many to copy"):
+            await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
+        await write(peer, 2)
+        assert await read(peer, 1) == 2
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
+async def test_snapshots_of_vhd_and_vhdx_under_load(tmp_path, suffix):
+    """A session keeps writing. The image becomes a child of each snapshot."""
+    disks = {"data": {"path": f"data{suffix}", "size": 64 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        for number in range(1, 6):
+            data = number.to_bytes(512)
+            assert not (await peer.command(write_16(number, 1), data=data)).status
+            assert not (await peer.command(write_16(0, 1), data=data)).status
+            await request(live, "snapshot", disks=["data"], snapshot=f"s{number}")
+        assert [await read(peer, 0, lba) for lba in range(6)] == [5, 1, 2, 3, 4, 5]
+        await request(live, "delete-snapshot", disks=["data"], snapshot="s1")  # s2 is made of it
+        assert [await read(peer, 0, lba) for lba in range(6)] == [5, 1, 2, 3, 4, 5]
+        await request(live, "restore", disks=["data"], snapshot="s2", force=True)
+        assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
+        assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
+        with pytest.raises(ControlError, match=r"has several: .*delete other snapshots among"):
+            await request(live, "delete-snapshot", disks=["data"], snapshot="s2")
+        for name in ("s5", "s4", "s3", "s2"):  # of the last one the image is made
+            await request(live, "delete-snapshot", disks=["data"], snapshot=name)
+            assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
+async def test_a_disk_that_grew_since_its_snapshots(tmp_path, suffix):
+    """Both snapshots are deleted while a session uses the disk."""
+    disks = {"data": {"path": f"data{suffix}", "size": 8 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        last = 16 * MIB // 512 - 1
+        assert not (await peer.command(write_16(0, 1), data=bytes(511) + b"\1")).status
+        await request(live, "snapshot", disks=["data"], snapshot="s1")
+        await request(live, "resize", disk="data", size_bytes=16 * MIB)
+        await peer.ready()
+        assert not (await peer.command(write_16(last, 1), data=bytes(511) + b"\2")).status
+        await request(live, "snapshot", disks=["data"], snapshot="s2")
+        for name in ("s1", "s2"):
+            await request(live, "delete-snapshot", disks=["data"], snapshot=name)
+            assert [await read(peer, 0, lba) for lba in (0, last)] == [1, 2]
+        assert live.app._units["data"].block_count == last + 1
+    assert [name for name in os.listdir(tmp_path) if "@" in name] == []
+
+
+@pytest.mark.parametrize(("suffix", "becomes"), [(".vhdx", "replaced"), (".img", "gone")])
+async def test_a_file_that_was_replaced_is_refused(tmp_path, suffix, becomes):
+    """It would be another disk, without a warning to any host."""
+    disks = {name: {"path": f"{name}{suffix}", "size": 64 * MIB} for name in BOTH}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        live.allowed_error = "disk_file_lost"  # if the server looks at its files meanwhile
+        peer = await live.log_in()
+        await ready(peer)
+        await write(peer, 1)
+        await request(live, "snapshot", disks=["data"], snapshot="zero")
+        served = tmp_path / f"data{suffix}"
+        served.rename(tmp_path / "moved")
+        if becomes == "replaced":
+            served.write_bytes((tmp_path / "moved").read_bytes())
+        for name in ("snapshot", "restore", "delete-snapshot"):
+            with pytest.raises(
+                ControlError, match=r"disk 'data': .* is not the file that is serve"
+            ):
+                await request(live, name, disks=["quorum", "data"], snapshot="one", force=True)
+        await write(peer, 2)
+        assert [await read(peer, lun) for lun in (0, 1)] == [2, 2]
+        (tmp_path / "moved").rename(served)
+        await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
+        assert [await read(peer, lun) for lun in (0, 1)] == [2, 2]
+
+
+async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, monkeypatch):
+    back, came_back = Event(), []
+
+    def look(path):
+        came_back.append(back.wait(10))
+
+    # The server looks at its files from time to time, too.
+    monkeypatch.setattr(ServedDisk, "check_file", lambda disk: None)
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        peer = await live.log_in()
+        await ready(peer)
+        with monkeypatch.context() as patch:
+            patch.setattr(disk_file, "file_id", look)
+            snapshot = SnapshotRequests(live.app._disks).handlers["snapshot"]
+            asked = asyncio.ensure_future(snapshot({"disks": ["data"], "snapshot": "x"}))
+            await write(peer, 1)
+            await reserve_out(peer, REGISTER, action_key=1)
+            back.set()
+            with pytest.raises(ControlError, match="is not the file that is served"):
+                await asked
+        assert came_back == [True]
+
+
+async def test_state_files_that_disappear_while_disks_are_served(tmp_path):
+    """The server has read them before, so a snapshot still works."""
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        peer = await live.log_in()
+        await ready(peer)
+        await write(peer, 1)
+        files = [*live.app.service.config.server.state_dir.glob("identities*")]
+        for harm in (lambda file: file.write_bytes(b"damaged"), Path.unlink):
+            for file in files:
+                harm(file)
+            await request(live, "snapshot", disks=["data"], snapshot="one")
+            await request(live, "delete-snapshot", disks=["data"], snapshot="one")
+        assert await read(peer, 1) == 1
+
+
+async def test_a_file_that_is_replaced_while_a_request_waits(tmp_path):
+    """The new file does not have the latest writes, so the request must fail."""
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        live.allowed_error = "disk_file_lost"  # if the server looks at its files meanwhile
+        peer = await live.log_in()
+        await ready(peer)
+        await write(peer, 1)
+        changing = live.app._disks.changing
+        snapshot = SnapshotRequests(live.app._disks).handlers["snapshot"]
+        async with changing:  # another disk is merged
+            asked = asyncio.ensure_future(snapshot({"disks": ["data"], "snapshot": "one"}))
+            await live.until(lambda: bool(changing._waiters))
+            shutil.copy(tmp_path / "data.img", tmp_path / "copy")
+            (tmp_path / "copy").replace(tmp_path / "data.img")
+            await write(peer, 2)
+        with pytest.raises(ControlError, match="is not the file that is served"):
+            await asked
+        assert await read(peer, 1) == 2

@@ -1,0 +1,163 @@
+"""Hosts that come back again and again, and large packets that do not arrive."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from pyiscsi_target.admin.status.flapping import WINDOW_S, UnsteadyHosts
+from pyiscsi_target.client import cdbs
+from pyiscsi_target.server.transport.tcp_info import TcpState
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
+from tests.support.system.network import enter, ip, needs_root, own_network
+
+
+class Host:
+    """A host whose sessions are looked at every second."""
+
+    def __init__(self, address="192.0.2.2", local_address="192.0.2.1"):
+        self.hosts = UnsteadyHosts()
+        self.now_s = 0.0
+        self._session: Any = SimpleNamespace(
+            tsih=1,
+            started_s=0.0,
+            address=address,
+            agreement=SimpleNamespace(initiator_name=INITIATOR),
+        )
+        peer = SimpleNamespace(local_address=local_address)
+        self._connection: Any = SimpleNamespace(peer=peer, tcp_state=lambda: self._state)
+
+    def look(self, *, timeouts=0, overtaken=0, sent=0, received=0):
+        self._state = TcpState(timeouts, 9000, 2 * bool(timeouts), overtaken, sent, received)
+        self.now_s += 1
+        self.hosts.look([(self._session, self._connection)], self.now_s)
+
+    def lose(self, reason):
+        self.hosts.closed(self._session, self._connection, reason)
+        self._session.tsih += 1
+
+    def problems(self):
+        return [host.ping for host in self.hosts]
+
+
+def test_a_host_that_talks_but_gets_no_data():
+    host = Host("fe80::2", "fe80::1%eth1")
+    for timeouts in range(5):
+        host.look(timeouts=timeouts, received=100)
+    assert not host.problems(), "it may have lost its power"
+    host.look(timeouts=5, received=148)
+    assert not host.problems(), "it was frozen, and TCP has not tried again since"
+    host.look(timeouts=6, received=148)
+    assert host.problems() == ["ping -M do -s 8952 fe80::2%eth1"]
+    host.look(sent=5000, received=200)  # its next login
+    assert host.problems()
+    host.look(sent=2 << 20, received=300)
+    assert not host.problems(), "it gets its data now"
+
+
+def test_a_host_that_gets_only_the_last_packet():
+    """Which is smaller than the others."""
+    host = Host()
+    for timeouts in (1, 2, 3):
+        assert not host.problems()
+        host.look(timeouts=timeouts, overtaken=1, received=100)
+    assert host.problems()
+
+
+@pytest.mark.parametrize(
+    "reason", ["no answer to a ping", "connection lost: No route to host", "reinstated"]
+)
+def test_a_host_that_is_gone_again_and_again(reason):
+    host = Host()
+    for _ in range(3):
+        assert not host.problems()
+        for _ in range(6):
+            host.look(received=100)
+        host.lose(reason)
+    assert host.problems() == ["ping -M do -s 8972 192.0.2.2"]
+    host.now_s += WINDOW_S
+    host.look()
+    assert not host.problems()
+
+
+@pytest.mark.parametrize("reason", ["closed by the initiator", "dropped on purpose", "reinstated"])
+def test_programs_that_end_their_connections(reason):
+    """Many do so without a logout."""
+    host = Host()
+    for number in range(20):
+        host.look(received=number)
+        host.lose(reason)
+    assert not host.problems()
+
+
+async def test_a_host_that_answers_no_ping(tmp_path):
+    """Unless its cable is cut on purpose."""
+    pings = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
+    async with serving(config_of(tmp_path, server=pings), tmp_path) as live:
+        for is_cut in (True, False, False, False):
+            assert not live.app.status.problems.find()
+            peer = await live.log_in()
+            plug_in = live.app.connections.freeze(INITIATOR) if is_cut else lambda: None
+            await live.until(lambda: not live.app.connections.sessions.by_tsih)
+            plug_in()
+            await peer.ended()
+        (problem,) = live.app.status.problems.find()
+        assert (problem.kind, problem.initiator) == ("host_unsteady", INITIATOR)
+        assert "3 times" in problem.text
+
+
+# With a real network
+
+
+@pytest.fixture
+def narrow(request):
+    """A bridge that loses large packets, between the networks of a server and of a host."""
+    mtu, bridge_mtu, version = request.param
+    addresses = ("192.0.2.1/24", "192.0.2.2/24")
+    if version == 6:
+        addresses = ("2001:db8::1/64 nodad", "2001:db8::2/64 nodad")
+    with own_network() as server, own_network() as host:
+        enter(server)
+        ip("link add bridge type bridge")
+        ip("link add port type veth peer name cable")
+        ip(f"link set cable netns /proc/{os.getpid()}/fd/{host}")
+        ip(f"link set port master bridge mtu {bridge_mtu} up")
+        ip(f"link set bridge mtu {mtu} gso_max_segs 1 up")
+        ip(f"address add {addresses[0]} dev bridge")
+        enter(host)
+        ip(f"link set cable mtu {mtu} up")
+        ip(f"address add {addresses[1]} dev cable")
+        enter(server)
+        yield server, host
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("narrow", "portal", "command"),
+    [
+        ((4000, 1500, 4), "192.0.2.1:3260", "ping -M do -s 3972 192.0.2.2"),
+        ((1500, 1400, 6), "[2001:db8::1]:3260", "ping -M do -s 1452 2001:db8::2"),
+    ],
+    indirect=["narrow"],
+)
+async def test_a_wrong_mtu(tmp_path, narrow, portal, command):
+    server, host = narrow
+    async with serving(config_of(tmp_path, server={"portals": [portal]}), tmp_path) as live:
+        enter(host)
+        peer = await live.log_in()
+        enter(server)
+        assert not live.app.status.problems.find()
+        await peer.send(peer.scsi(cdbs.read_16(0, 128), read_bytes=65536)[1])
+        problem = await _problem(live, peer)
+        assert (problem.kind, problem.command) == ("host_unsteady", command)
+
+
+async def _problem(live, peer):
+    """Wait for one, while the host goes on talking."""
+    while not (found := live.app.status.problems.find()):
+        await peer.send(peer.nop_out()[1])
+        await asyncio.sleep(0.1)  # the kernel repeats the lost packets
+    return found[0]

@@ -1,0 +1,420 @@
+"""The login, the target's side: stages, long requests and answers, authentication, errors."""
+
+from dataclasses import fields
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from pyiscsi_target.iscsi.chap import Credentials, chap_response
+from pyiscsi_target.iscsi.constants import CONTINUE, TRANSIT, LoginStatus, Stage
+from pyiscsi_target.iscsi.keys import Limits
+from pyiscsi_target.iscsi.pdu import LoginRequest
+from pyiscsi_target.iscsi.target.login import LOGIN_SEGMENT_LENGTH, NAME_LENGTH, TargetLogin
+from pyiscsi_target.iscsi.text import (
+    TEXT_TOTAL_LENGTH,
+    Pairs,
+    ProtocolError,
+    decode_pairs,
+    encode_pairs,
+    format_binary,
+    parse_binary,
+)
+from tests.support.protocol.engine import (
+    DISCOVERY_NAMES,
+    INITIATOR_NAME,
+    ISID,
+    TARGET_NAME,
+    Policy,
+    Randomness,
+    names,
+)
+
+SECRET = b"a secret of some length"
+CREDENTIALS = Credentials("host", SECRET, "disk", b"another secret")
+SECURITY, OPERATIONAL, FULL_FEATURE = Stage.SECURITY, Stage.OPERATIONAL, Stage.FULL_FEATURE
+RESERVED_STAGE = 2
+
+
+def stay(stage):
+    return stage << 2
+
+
+def move(current, following):
+    return TRANSIT | current << 2 | following
+
+
+TO_OPERATIONAL = move(SECURITY, OPERATIONAL)
+TO_FULL_FEATURE = move(OPERATIONAL, FULL_FEATURE)
+AT_ONCE = move(SECURITY, FULL_FEATURE)
+UNKNOWN: Pairs = [(f"X-key-{number}", "v") for number in range(60)]
+SMALL = ("MaxRecvDataSegmentLength", "512")
+LEGAL_MOVES = {(SECURITY, OPERATIONAL), (SECURITY, FULL_FEATURE), (OPERATIONAL, FULL_FEATURE)}
+
+
+class Subject:
+    """A login, with requests that differ only in flags and keys."""
+
+    def __init__(self, **policy):
+        self.login = TargetLogin(Policy(**policy), Randomness())
+
+    def send(self, flags, pairs=b"", **header):
+        text = pairs if isinstance(pairs, bytes) else encode_pairs(pairs)
+        request = LoginRequest(**{"flags": flags, "isid": ISID, "itt": 1, "cid": 1, **header})
+        return self.login.receive(request, text)
+
+    def refused(self, flags, pairs=b"", **header):
+        with pytest.raises(ProtocolError) as caught:
+            self.send(flags, pairs, **header)
+        assert self.login.agreement is None
+        return caught.value.status
+
+    def chap(self, **changes):
+        """Do both CHAP steps. The second request has the T bit."""
+        asked = dict(decode_pairs(self.send(stay(SECURITY), [("CHAP_A", "7")]).data))
+        challenge = parse_binary(asked["CHAP_C"])
+        proof = chap_response("7", int(asked["CHAP_I"]), SECRET, challenge)
+        keys = {"CHAP_N": "host", "CHAP_R": format_binary(proof), **changes}
+        return self.send(AT_ONCE, [*keys.items()])
+
+
+def keys_of(reply):
+    return dict(decode_pairs(reply.data))
+
+
+class TestStages:
+    @pytest.mark.parametrize(
+        "path",
+        [
+            [AT_ONCE],
+            [TO_FULL_FEATURE],
+            [TO_OPERATIONAL, TO_FULL_FEATURE],
+            [stay(SECURITY), AT_ONCE],
+            [stay(OPERATIONAL), stay(OPERATIONAL), TO_FULL_FEATURE],
+            [stay(SECURITY), TO_OPERATIONAL, stay(OPERATIONAL), TO_FULL_FEATURE],
+        ],
+    )
+    def test_every_order_of_stages(self, path):
+        subject = Subject()
+        pairs = names()
+        for flags in path:
+            reply = subject.send(flags, pairs)
+            assert reply.flags == flags
+            pairs = []
+        assert reply.agreed
+        assert subject.login.stage is FULL_FEATURE
+
+    @pytest.mark.parametrize(
+        ("current", "following"),
+        [
+            (current, following)
+            for current in range(4)
+            for following in range(4)
+            if (current, following) not in LEGAL_MOVES
+        ],
+    )
+    def test_every_other_order_is_refused(self, current, following):
+        status = Subject().refused(move(current, following), names())
+        assert status == LoginStatus.INITIATOR_ERROR
+
+    @pytest.mark.parametrize(
+        ("first", "second"),
+        [
+            (stay(SECURITY), stay(OPERATIONAL)),
+            (stay(SECURITY), TO_FULL_FEATURE),
+            (stay(OPERATIONAL), stay(SECURITY)),
+            (TO_OPERATIONAL, stay(SECURITY)),
+            (TO_OPERATIONAL, AT_ONCE),
+            (TO_OPERATIONAL, stay(FULL_FEATURE)),
+            (TO_OPERATIONAL, stay(RESERVED_STAGE)),
+        ],
+    )
+    def test_csg_must_be_the_current_stage(self, first, second):
+        subject = Subject()
+        subject.send(first, names())
+        assert subject.refused(second) == LoginStatus.INITIATOR_ERROR
+
+    def test_nsg_is_ignored_without_the_t_bit(self):
+        reply = Subject().send(stay(OPERATIONAL) | RESERVED_STAGE, names())
+        assert reply.flags == stay(OPERATIONAL)
+
+
+class TestIdentity:
+    def test_the_agreement_has_all_that_a_session_needs(self):
+        subject = Subject()
+        subject.send(TO_FULL_FEATURE, names(), tsih=5, cid=6)
+        agreement = subject.login.agreement
+        assert agreement is not None
+        assert (agreement.isid, agreement.tsih, agreement.cid) == (ISID, 5, 6)
+        assert agreement.initiator_name == INITIATOR_NAME
+        assert agreement.terms.name == TARGET_NAME
+        assert not agreement.discovery
+        assert agreement.initiator_port_name == f"{INITIATOR_NAME},i,0x{ISID.hex()}"
+
+
+class TestRefusals:
+    """Each reason has its status of section 11.13.5."""
+
+    @pytest.mark.parametrize(
+        ("pairs", "status"),
+        [
+            ([], LoginStatus.MISSING_PARAMETER),
+            (names()[1:], LoginStatus.MISSING_PARAMETER),
+            (names()[:2], LoginStatus.MISSING_PARAMETER),
+            (names(initiator_name=""), LoginStatus.MISSING_PARAMETER),
+            (names(target_name=""), LoginStatus.MISSING_PARAMETER),
+            (names(target_name="iqn.2026-11.lab.example:other"), LoginStatus.NOT_FOUND),
+            (names(initiator_name="x" * (NAME_LENGTH + 1)), LoginStatus.INITIATOR_ERROR),
+            (names(initiator_name="iqn.a b"), LoginStatus.INITIATOR_ERROR),
+            (names(initiator_name="iqn.a\x07b"), LoginStatus.INITIATOR_ERROR),
+            # a comma ends the name in a SCSI port name: `<name>,i,0x<ISID>`
+            (names(initiator_name="iqn.a,i,0x400001370000"), LoginStatus.INITIATOR_ERROR),
+            ([names()[0], ("SessionType", "Odd")], LoginStatus.SESSION_TYPE_NOT_SUPPORTED),
+            ([*names(), names()[0], ("InitiatorName", "iqn.other")], LoginStatus.INITIATOR_ERROR),
+            ([*names(), ("InitiatorAlias", "Reject")], LoginStatus.INITIATOR_ERROR),
+            ([*names(), ("MaxRecvDataSegmentLength", "1")], LoginStatus.INITIATOR_ERROR),
+            (names(target_name="x" * (NAME_LENGTH + 1)), LoginStatus.INITIATOR_ERROR),
+            (names(target_name="iqn.a\x07b"), LoginStatus.INITIATOR_ERROR),
+            (b"InitiatorName\0", LoginStatus.INITIATOR_ERROR),
+            (b"InitiatorName=\xff\0", LoginStatus.INITIATOR_ERROR),
+        ],
+    )
+    @pytest.mark.parametrize("flags", [AT_ONCE, TO_FULL_FEATURE])
+    def test_an_invalid_first_request(self, flags, pairs, status):
+        assert Subject().refused(flags, pairs) == status
+
+    @pytest.mark.parametrize(
+        "status", [status for status in LoginStatus if status is not LoginStatus.SUCCESS]
+    )
+    def test_a_refusal_of_the_policy(self, status):
+        subject = Subject(refusals={INITIATOR_NAME: status})
+        assert subject.refused(TO_FULL_FEATURE, names()) == status
+
+    def test_a_refused_initiator_has_a_name(self):
+        subject = Subject(refusals={INITIATOR_NAME: LoginStatus.AUTHORIZATION_FAILURE})
+        subject.refused(TO_FULL_FEATURE, names())
+        assert subject.login.initiator_name == INITIATOR_NAME
+        assert subject.login.target_name == TARGET_NAME
+
+    @pytest.mark.parametrize("flags", [stay(OPERATIONAL), TO_FULL_FEATURE])
+    def test_names_cannot_change_after_the_first_request(self, flags):
+        subject = Subject()
+        subject.send(stay(OPERATIONAL), names())
+        other = [("TargetName", "iqn.2026-11.lab.example:other")]
+        assert subject.refused(flags, other) == LoginStatus.INITIATOR_ERROR
+
+    def test_the_session_type_must_be_in_the_first_request(self):
+        subject = Subject()
+        subject.send(stay(OPERATIONAL), [names()[0], names()[2]])
+        late = [("SessionType", "Discovery")]
+        assert subject.refused(stay(OPERATIONAL), late) == LoginStatus.INITIATOR_ERROR
+
+
+class TestContinuation:
+    @given(cuts=st.lists(st.integers(0, 200), max_size=6))
+    def test_a_long_request_is_answered_at_its_end(self, cuts):
+        text = encode_pairs([*names(), ("MaxBurstLength", "4096")])
+        subject = Subject()
+        start = 0
+        for cut in sorted(cuts):
+            reply = subject.send(CONTINUE | stay(OPERATIONAL), text[start:cut])
+            assert (reply.flags, reply.data, reply.agreed) == (stay(OPERATIONAL), b"", False)
+            start = max(start, min(cut, len(text)))
+        reply = subject.send(TO_FULL_FEATURE, text[start:])
+        assert reply.agreed
+        assert keys_of(reply)["MaxBurstLength"] == "4096"
+
+    def test_a_request_has_a_maximum_length(self):
+        subject = Subject()
+        for _ in range(TEXT_TOTAL_LENGTH // LOGIN_SEGMENT_LENGTH):
+            subject.send(CONTINUE | stay(OPERATIONAL), b"a" * LOGIN_SEGMENT_LENGTH)
+        status = subject.refused(CONTINUE | stay(OPERATIONAL), b"a")
+        assert status == LoginStatus.INITIATOR_ERROR
+
+    @pytest.mark.parametrize("flags", [stay(OPERATIONAL), TO_FULL_FEATURE])
+    def test_a_long_answer_takes_several_responses(self, flags):
+        subject = Subject()
+        reply = subject.send(flags, [*names(), SMALL, *UNKNOWN])
+        text = b""
+        while reply.flags & CONTINUE:
+            assert reply.flags == CONTINUE | stay(OPERATIONAL)
+            assert len(reply.data) == 512
+            assert not reply.agreed
+            text += reply.data
+            reply = subject.send(flags)
+        assert reply.flags == flags
+        answers = dict(decode_pairs(text + reply.data))
+        assert answers.keys() >= {name for name, _ in UNKNOWN}
+
+    def test_the_stage_changes_only_if_the_last_request_has_the_t_bit(self):
+        """The T bit is set only in answer to the T bit (section 11.13.6)."""
+        subject = Subject()
+        reply = subject.send(TO_FULL_FEATURE, [*names(), SMALL, *UNKNOWN])
+        while reply.flags & CONTINUE:
+            reply = subject.send(stay(OPERATIONAL))
+        assert (reply.flags, reply.agreed) == (stay(OPERATIONAL), False)
+        assert subject.send(TO_FULL_FEATURE).agreed
+
+    def test_keys_during_a_long_answer_are_refused(self):
+        subject = Subject()
+        subject.send(stay(OPERATIONAL), [*names(), SMALL, *UNKNOWN])
+        assert subject.refused(stay(OPERATIONAL), b"A=b\0") == LoginStatus.INITIATOR_ERROR
+
+
+class TestAnnouncements:
+    def test_keys_are_declared_once(self):
+        subject = Subject(alias="a disk")
+        subject.send(stay(OPERATIONAL), names())
+        assert keys_of(subject.send(TO_FULL_FEATURE)) == {}
+
+    def test_our_segment_length_is_declared_in_the_operational_stage(self):
+        subject = Subject(limits=Limits(max_recv_data_segment_length=65536))
+        assert "MaxRecvDataSegmentLength" not in keys_of(subject.send(TO_OPERATIONAL, names()))
+        reply = subject.send(TO_FULL_FEATURE)
+        assert keys_of(reply)["MaxRecvDataSegmentLength"] == "65536"
+        assert subject.login.agreement is not None
+        assert subject.login.agreement.parameters.max_recv_data_segment_length == 65536
+
+    def test_without_a_declaration_the_default_length_applies(self):
+        subject = Subject(limits=Limits(max_recv_data_segment_length=65536))
+        assert "MaxRecvDataSegmentLength" not in keys_of(subject.send(AT_ONCE, names()))
+        assert subject.login.agreement is not None
+        assert subject.login.agreement.parameters.max_recv_data_segment_length == 8192
+
+
+class TestDiscovery:
+    def test_it_needs_no_target_and_gets_no_portal_group_tag(self):
+        subject = Subject(alias="a disk")
+        reply = subject.send(TO_FULL_FEATURE, DISCOVERY_NAMES)
+        assert reply.agreed
+        assert keys_of(reply).keys() == {"MaxRecvDataSegmentLength"}
+        assert subject.login.agreement is not None
+        assert subject.login.agreement.discovery
+
+    def test_a_target_name_is_ignored(self):
+        subject = Subject()
+        assert subject.send(TO_FULL_FEATURE, [*DISCOVERY_NAMES, names()[2]]).agreed
+        assert subject.login.agreement is not None
+        assert subject.login.agreement.terms.name is None
+
+    def test_it_has_its_own_credentials(self):
+        subject = Subject(discovery_credentials=CREDENTIALS)
+        status = subject.refused(TO_FULL_FEATURE, DISCOVERY_NAMES)
+        assert status == LoginStatus.AUTHENTICATION_FAILURE
+        assert Subject(credentials=CREDENTIALS).send(TO_FULL_FEATURE, DISCOVERY_NAMES).agreed
+
+
+class TestAuthentication:
+    METHOD = ("AuthMethod", "CHAP,None")
+
+    @staticmethod
+    def secured():
+        subject = Subject(credentials=CREDENTIALS)
+        reply = subject.send(TO_OPERATIONAL, [*names(), TestAuthentication.METHOD])
+        assert reply.flags == stay(SECURITY), "no move before the initiator is known"
+        assert keys_of(reply)["AuthMethod"] == "CHAP"
+        return subject
+
+    def test_method_and_algorithm_in_one_request(self):
+        subject = Subject(credentials=CREDENTIALS)
+        reply = subject.send(stay(SECURITY), [*names(), self.METHOD, ("CHAP_A", "5")])
+        assert keys_of(reply).keys() >= {"AuthMethod", "CHAP_A", "CHAP_I", "CHAP_C"}
+
+    @pytest.mark.parametrize("flags", [TO_FULL_FEATURE, stay(OPERATIONAL), TO_OPERATIONAL, AT_ONCE])
+    def test_it_cannot_be_skipped(self, flags):
+        status = Subject(credentials=CREDENTIALS).refused(flags, names())
+        assert status == LoginStatus.AUTHENTICATION_FAILURE
+
+    @pytest.mark.parametrize("flags", [TO_OPERATIONAL, AT_ONCE])
+    def test_the_stage_cannot_change_during_chap(self, flags):
+        subject = self.secured()
+        assert subject.send(flags).flags == stay(SECURITY)
+        subject.send(stay(SECURITY), [("CHAP_A", "7")])
+        assert subject.send(flags).flags == stay(SECURITY)
+
+    @pytest.mark.parametrize(
+        "keys",
+        [
+            [("AuthMethod", "None")],
+            [("AuthMethod", "KRB5,SRP")],
+            [("AuthMethod", "")],
+            [("CHAP_A", "7")],
+            [("AuthMethod", "CHAP"), ("CHAP_A", "4")],
+            [("AuthMethod", "CHAP"), ("CHAP_N", "host"), ("CHAP_R", "0x00")],
+            [("AuthMethod", "CHAP"), ("CHAP_A", "7"), ("CHAP_A", "5")],
+            [("AuthMethod", "CHAP"), ("CHAP_A", "7," * 200)],
+        ],
+    )
+    def test_invalid_authentication_keys(self, keys):
+        subject = Subject(credentials=CREDENTIALS)
+        status = subject.refused(stay(SECURITY), [*names(), *keys])
+        assert status == LoginStatus.AUTHENTICATION_FAILURE
+
+    @pytest.mark.parametrize("keys", [[("AuthMethod", "CHAP")], [("AuthMethod", "None")]])
+    def test_the_method_is_chosen_once(self, keys):
+        assert self.secured().refused(stay(SECURITY), keys) == LoginStatus.INITIATOR_ERROR
+
+    def test_a_target_without_credentials_refuses_chap_only(self):
+        status = Subject().refused(AT_ONCE, [*names(), ("AuthMethod", "CHAP")])
+        assert status == LoginStatus.AUTHENTICATION_FAILURE
+
+    def test_no_secret_is_in_the_representation(self):
+        subject = self.secured()
+        subject.chap()
+        for shown in (subject.login, subject.login.agreement):
+            for text in (repr(shown), str(shown)):
+                assert SECRET.decode() not in text
+                assert SECRET.hex() not in text
+                assert "another secret" not in text
+
+
+@given(
+    requests=st.lists(
+        st.tuples(
+            st.integers(0, 255),
+            st.one_of(
+                st.binary(max_size=60),
+                st.lists(
+                    st.sampled_from(
+                        [
+                            *names(),
+                            ("AuthMethod", "CHAP,None"),
+                            ("CHAP_A", "7,5"),
+                            ("CHAP_N", "host"),
+                            ("CHAP_R", "0x00"),
+                            ("MaxBurstLength", "512"),
+                            ("MaxRecvDataSegmentLength", "512"),
+                        ]
+                    ),
+                    max_size=6,
+                ).map(encode_pairs),
+            ),
+        ),
+        max_size=6,
+    ),
+    secured=st.booleans(),
+)
+def test_any_requests_are_answered_or_refused(requests, secured):
+    """No random request can skip the authentication or raise another exception."""
+    subject = Subject(credentials=CREDENTIALS if secured else None)
+    statuses: list[LoginStatus] = []
+    for flags, text in requests:
+        try:
+            reply = subject.send(flags, text)
+        except ProtocolError as error:
+            statuses.append(error.status)
+            break
+        assert not reply.flags & TRANSIT or flags & TRANSIT
+        if reply.agreed:
+            assert not secured
+            break
+    assert LoginStatus.SUCCESS not in statuses
+
+
+def test_two_logins_share_no_state():
+    """Mutable defaults would be shared."""
+    first, second = Subject().login, Subject().login
+    for item in fields(first):
+        value = getattr(first, item.name)
+        if isinstance(value, list | dict | set):
+            assert value is not getattr(second, item.name)

@@ -1,0 +1,219 @@
+"""Which changes of a reservation are failovers, and what the log and the status say of them."""
+
+import asyncio
+import logging
+
+import pytest
+
+from pyiscsi_target.scsi.monitoring.failovers import STEPS_MAX, FailoverWatch
+from pyiscsi_target.scsi.reservations import (
+    Request,
+    Reservation,
+    ReservationType,
+    ServiceAction,
+    State,
+    change,
+    purge,
+)
+from pyiscsi_target.scsi.sense import Asc
+from pyiscsi_target.scsi.task import Status
+from tests.support.storage.logical_unit import make_disk, make_nexus, run, task_for
+
+KEYS = {"a": 1, "b": 2, "c": 3}
+REGISTRANTS_ONLY = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+ALL_REGISTRANTS = ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS
+WRITE = "2a 00 00000000 00 0001"
+
+
+class Disk:
+    """A disk and its hosts, all registered. Each call happens one second after the last one."""
+
+    def __init__(self, holder, type=REGISTRANTS_ONLY, hosts="abc"):
+        self.watch = FailoverWatch()
+        self.now_s = 0.0
+        self.connected = set(hosts)
+        held = Reservation(type, make_nexus(holder).key if holder else None)
+        self.state = State({make_nexus(name).key: KEYS[name] for name in hosts}, held)
+
+    def write(self, *hosts):
+        for host in hosts:
+            self.now_s += 1
+            self.watch.wrote(host, self.now_s)
+            self.watch.last_write_s = self.now_s
+
+    def connect(self, host):
+        self.watch.connected(host)
+        self.connected.add(host)
+
+    def disconnect(self, host):
+        self.now_s += 1
+        self.watch.disconnected(host, self.now_s)
+        self.connected.discard(host)
+
+    def reserve_out(self, host, action, other=None):
+        nexus, type = make_nexus(host).key, self.state.reservation
+        request = Request(
+            action,
+            scope_and_type=type.type if type else REGISTRANTS_ONLY,
+            key=self.state.registrations.get(nexus, 0),
+            action_key=KEYS[other] if other else 0,
+        )
+        self._change(change(self.state, nexus, request).state, host)
+
+    def current(self):
+        return told(self.watch.current(self.state, self.connected))
+
+    def purge(self, host):
+        self._change(purge(self.state, host).state, "operator")
+
+    def _change(self, after, by):
+        self.now_s += 1
+        self.watch.reservations_changed(self.state, after, by, self.now_s)
+        self.state = after
+
+    @property
+    def past(self):
+        return [told(failover) for failover in self.watch.past]
+
+
+def told(failover):
+    """For example "a>b 3.0: last_write a, preempted b, first_write b"."""
+    if failover is None:
+        return ""
+    steps = ", ".join(f"{step.type} {step.initiator}" for step in failover.steps)
+    return f"{failover.old}>{failover.new} {failover.gap_s}: {steps}"
+
+
+def test_a_dead_owner_is_preempted():
+    disk = Disk("a", hosts="ab")
+    disk.write("a", "a")
+    assert not disk.current()
+    disk.disconnect("a")
+    assert disk.current() == "a>None None: last_write a, disconnected a"
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")
+    before = "last_write a, disconnected a, preempted b"
+    assert disk.current() == f"a>b None: {before}"
+    disk.disconnect("a")
+    disk.write("b", "b")
+    assert disk.past == [f"a>b 4.0: {before}, first_write b"]
+    assert not disk.current()
+
+
+def test_an_owner_that_comes_back_keeps_the_disk():
+    disk = Disk("a")
+    disk.write("a")
+    disk.disconnect("a")
+    disk.connect("a")
+    assert not disk.current()
+    disk.reserve_out("a", ServiceAction.RELEASE)
+    disk.reserve_out("a", ServiceAction.REGISTER)
+    disk.reserve_out("b", ServiceAction.RESERVE)
+    disk.write("b")
+    assert disk.past == ["a>b 5.0: last_write a, released a, reserved b, first_write b"]
+
+
+def test_the_node_that_fences_need_not_be_the_new_owner():
+    disk = Disk("a")
+    disk.write("a")
+    disk.reserve_out("c", ServiceAction.PREEMPT, "a")
+    assert disk.current() == "a>None None: last_write a, preempted c"
+    disk.write("b")
+    assert disk.past == ["a>b 2.0: last_write a, preempted c, first_write b"]
+
+
+def test_an_owner_hands_the_disk_over():
+    disk = Disk("a")
+    disk.write("a")
+    disk.reserve_out("a", ServiceAction.RELEASE)
+    disk.reserve_out("b", ServiceAction.RESERVE)
+    disk.write("b")
+    assert disk.past == ["a>b 3.0: last_write a, released a, reserved b, first_write b"]
+
+
+@pytest.mark.parametrize(
+    ("holder", "type"), [("c", REGISTRANTS_ONLY), (None, ALL_REGISTRANTS)], ids=["one", "all"]
+)
+def test_only_a_registration_is_removed(holder, type):
+    """The disk goes to the node that writes, which need not be the one that has fenced."""
+    disk = Disk(holder, type)
+    disk.write("a")
+    disk.reserve_out("c", ServiceAction.PREEMPT, "a")
+    disk.write("b")
+    assert disk.past == ["a>b 2.0: last_write a, preempted c, first_write b"]
+
+
+def test_the_operator_removes_a_dead_owner():
+    disk = Disk("a")
+    disk.write("a")
+    disk.purge("a")
+    disk.reserve_out("b", ServiceAction.RESERVE)
+    disk.write("b")
+    assert disk.past == ["a>b 3.0: last_write a, preempted operator, reserved b, first_write b"]
+
+
+def test_what_is_no_failover():
+    disk = Disk("a")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "a")  # a has never written
+    disk.write("b")
+    disk.reserve_out("b", ServiceAction.PREEMPT, "c")  # a mere registrant
+    disk.reserve_out("b", ServiceAction.RELEASE)
+    disk.reserve_out("b", ServiceAction.RESERVE)  # it has the disk back
+    disk.disconnect("b")
+    disk.write("a", "b")
+    disk.reserve_out("b", ServiceAction.RELEASE)
+    disk.write("b", "a")  # the reservation ended before, and b went on
+    assert disk.past == []
+
+
+def test_hosts_that_write_by_turns_cause_one_at_most():
+    """So a cluster file system does not flood the log."""
+    disk = Disk("a")
+    disk.write(*"abc" * 10)
+    disk.reserve_out("a", ServiceAction.PREEMPT, "c")
+    disk.write(*"ab" * 10)
+    assert disk.past == ["c>a 2.0: last_write c, preempted a, first_write a"]
+
+
+def test_hosts_that_quarrel_cannot_fill_the_memory():
+    disk = Disk("a")
+    disk.write("a")
+    disk.reserve_out("a", ServiceAction.RELEASE)
+    for host in "bc" * STEPS_MAX:
+        disk.reserve_out(host, ServiceAction.RESERVE)
+        disk.reserve_out(host, ServiceAction.RELEASE)
+    disk.write("b")
+    (failover,) = disk.watch.past
+    assert len(failover.steps) == STEPS_MAX + 2
+
+
+def test_a_disk_logs_it_once(caplog):
+    caplog.set_level(logging.INFO)
+    lu = make_disk()
+    a, b = (make_nexus(name) for name in "ab")
+    for nexus in (a, b):
+        lu.attach(nexus, Asc.POWER_ON_OCCURRED)
+        lu.attentions.take(nexus)
+
+    def reserve_out(nexus, action, key, action_key=0):
+        request = Request(action, scope_and_type=5, key=key, action_key=action_key)
+        asyncio.run(lu.change_reservations(task_for(nexus, "5f"), request))
+        lu.attentions.take(nexus)
+
+    reserve_out(a, ServiceAction.REGISTER, 0, 1)
+    reserve_out(b, ServiceAction.REGISTER, 0, 2)
+    reserve_out(a, ServiceAction.RESERVE, 1)
+    for writer in (a, a):
+        assert run(lu, writer, WRITE, [bytes(512)]).status == Status.GOOD
+    lu.detach(a)
+    (begun,) = lu.failovers()
+    assert [step.type for step in begun.steps] == ["last_write", "disconnected"]
+    lu.attach(a, Asc.POWER_ON_OCCURRED)  # it was away only for a moment
+    assert not lu.failovers()
+    reserve_out(b, ServiceAction.PREEMPT, 2, 1)
+    for _ in range(2):
+        assert run(lu, b, WRITE, [bytes(512)]).status == Status.GOOD
+    (record,) = (record for record in caplog.records if record.getMessage() == "failover")
+    fields = record.__dict__["event_fields"]
+    (failover,) = lu.failovers()
+    assert fields == {"disk": "disk", "from": "a", "to": "b", "gap_s": failover.gap_s}
+    assert [step.type for step in failover.steps] == ["last_write", "preempted", "first_write"]

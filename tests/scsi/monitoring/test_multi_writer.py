@@ -1,0 +1,170 @@
+"""Two hosts that write one disk without a reservation: the log warns, once for each pair."""
+
+import logging
+
+import pytest
+
+from pyiscsi_target.scsi.monitoring import multi_writer as unreserved_writers
+from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
+from pyiscsi_target.scsi.sense import Asc
+from pyiscsi_target.scsi.settings import DiskSettings
+from pyiscsi_target.scsi.task import Nexus, Status
+from tests.support.storage.logical_unit import make_disk, make_nexus, run
+
+WRITE = "2a 00 00000000 00 0001"
+WRITE_NOTHING = "2a 00 00000000 00 0000"
+BLOCK = 512
+ALL_REGISTRANTS = ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS
+
+
+class Hosts:
+    """Hosts on one disk, by name; `warned` are the pairs that the log names."""
+
+    def __init__(self, lu, caplog):
+        self.lu = lu
+        self._caplog = caplog
+        self._nexuses: dict[tuple[str, int], Nexus] = {}
+
+    def log_in(self, name, port=1):
+        nexus = self._nexuses[name, port] = make_nexus(name, port=port)
+        self.lu.attach(nexus, Asc.POWER_ON_OCCURRED)
+        self.lu.attentions.take(nexus)
+
+    def log_out(self, name, port=1):
+        self.lu.detach(self._nexuses.pop((name, port)))
+
+    def write(self, *names, port=1):
+        for name in names:
+            result = run(self.lu, self._nexuses[name, port], WRITE, [bytes(BLOCK)])
+            assert result.status == Status.GOOD
+
+    def command(self, name, cdb):
+        assert run(self.lu, self._nexuses[name, 1], cdb).status == Status.GOOD
+
+    @property
+    def warned(self):
+        records = [r for r in self._caplog.records if r.getMessage() == "two_writers"]
+        assert all(record.levelno == logging.WARNING for record in records)
+        return [tuple(r.__dict__["event_fields"]["initiators"].split(", ")) for r in records]
+
+
+@pytest.fixture
+def hosts(caplog):
+    hosts = Hosts(make_disk(), caplog)
+    for name in ("a", "b", "c"):
+        hosts.log_in(name)
+    return hosts
+
+
+def test_a_pair_is_named_once(hosts):
+    hosts.write("a", "a")
+    assert not hosts.warned
+    hosts.write("b", "a", "b", "a")
+    assert hosts.warned == [("a", "b")]
+    hosts.log_out("b")
+    hosts.log_in("b")
+    hosts.write("b", "a")
+    assert hosts.warned == [("a", "b")]
+    hosts.write("c")
+    assert hosts.warned == [("a", "b"), ("a", "c"), ("b", "c")]
+    assert hosts.lu.writing_hosts.pairs == {frozenset(pair) for pair in ("ab", "ac", "bc")}
+
+
+def test_hosts_write_together_until_only_one_is_left(hosts):
+    writers = hosts.lu.writing_hosts
+    hosts.write("a")
+    assert not writers.together
+    hosts.write("b")
+    assert writers.together == ["a", "b"]
+    hosts.log_out("a")
+    assert not writers.together
+
+
+def test_several_paths_of_one_host_are_no_fault(hosts):
+    hosts.log_in("a", port=2)
+    for port in (1, 2, 1, 2):
+        hosts.write("a", port=port)
+    hosts.log_out("a", port=2)
+    assert not hosts.warned
+    hosts.write("b")
+    assert hosts.warned == [("a", "b")]
+
+
+def test_paths_of_one_host_share_its_name():
+    """So the hot path tells hosts apart by identity."""
+    one, two = (make_nexus("".join(["iqn.", "host"]), port=port) for port in (1, 2))
+    assert one.initiator_name is two.initiator_name
+
+
+def test_a_disk_that_moves_to_another_host_is_no_fault(hosts):
+    for name in ("a", "b", "a"):
+        hosts.write(name)
+        hosts.log_out(name)
+        hosts.log_in(name)
+    assert not hosts.warned
+
+
+def test_a_host_that_comes_back_and_goes_on_writing(hosts):
+    """Its session was lost, and another host took the disk."""
+    hosts.write("a")
+    hosts.log_out("a")
+    hosts.write("b")
+    hosts.log_in("a")
+    assert not hosts.warned
+    hosts.write("a")
+    assert hosts.warned == [("b", "a")]
+
+
+def test_writes_of_nothing_do_not_count(hosts):
+    hosts.write("a")
+    hosts.command("b", WRITE_NOTHING)
+    assert not hosts.warned
+
+
+def test_a_persistent_reservation_says_who_writes(caplog):
+    names = "a", "b"
+    registered = {make_nexus(name).key: 1 for name in names}
+    state = State(registered, Reservation(ALL_REGISTRANTS, None), 1)
+    hosts = Hosts(make_disk(reservations=state), caplog)
+    for name in names:
+        hosts.log_in(name)
+    hosts.write("a", "b", "a", "b")
+    assert not hosts.warned
+
+
+def test_registrations_alone_keep_nobody_apart(caplog):
+    state = State({make_nexus("a").key: 1}, None, 1)
+    hosts = Hosts(make_disk(reservations=state), caplog)
+    for name in ("a", "b"):
+        hosts.log_in(name)
+        hosts.write(name)
+    assert hosts.warned == [("a", "b")]
+
+
+def test_a_reserve_hands_the_disk_over(hosts):
+    hosts.write("a")
+    hosts.command("b", "16")
+    hosts.write("b")
+    hosts.command("b", "17")
+    hosts.write("b")
+    assert not hosts.warned
+    hosts.write("a", "b")
+    assert hosts.warned == [("a", "b")]
+
+
+def test_a_disk_for_several_writers_until_the_config_changes(caplog):
+    lu = make_disk(DiskSettings(multi_writer=True))
+    hosts = Hosts(lu, caplog)
+    for name in ("a", "b"):
+        hosts.log_in(name)
+    hosts.write("a", "b", "a", "b")
+    assert not hosts.warned
+    lu.take_store(lu.store, DiskSettings())
+    hosts.write("a", "b")  # no host was told of a change, or its write would fail
+    assert hosts.warned == [("a", "b")]
+
+
+def test_the_pairs_are_bounded(hosts, monkeypatch):
+    monkeypatch.setattr(unreserved_writers, "PAIRS_MAX", 2)
+    hosts.write("a", "b", "c", "a")
+    assert len(hosts.warned) == len(hosts.lu.writing_hosts.pairs) == 2

@@ -1,0 +1,77 @@
+"""A frozen initiator: the server neither hears nor reaches it, and it does not see that."""
+
+import pytest
+
+from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.server import blackhole
+from tests.support.protocol.peer import INITIATOR
+from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
+from tests.support.servers.live import config_of, serving
+
+OTHER = "iqn.2026-11.example.test:other"
+BLOCK = b"w" * 512
+FREEZE = {"freeze": True, "initiator": INITIATOR}
+
+
+def assert_silent(peer):
+    """Nothing has arrived, not even the end of the connection."""
+    with pytest.raises(BlockingIOError):
+        peer.socket.recv(1)
+
+
+async def test_a_short_freeze_delays_commands(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        node, other = await live.log_in(), await live.log_in(initiator=OTHER)
+        await reserve_out(node, REGISTER, 0, 1)
+        await reserve_out(node, RESERVE, 1)
+        store = live.hold()
+        reading, read = node.scsi(read_16(1, 1), read_bytes=512)
+        await node.send(read)
+        await store.begun.get()
+        live.app.faults.add(FREEZE)
+        store.gate.set()  # its command ends, but the answer must wait
+        writing, write = node.scsi(write_16(0, 1), data=BLOCK, immediate_bytes=512)
+        await node.send(write)
+        assert (await other.command(read_16(0, 1), read_bytes=512)).data == bytes(512)
+        assert (await other.command(write_16(0, 1), data=BLOCK)).status == 0x18  # it is reserved
+        await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
+        assert_silent(node)
+        live.app.faults.clear()
+        assert (await node.finish(reading)).data == bytes(512)
+        assert not (await node.finish(writing)).status
+        assert (await node.command(read_16(0, 1), read_bytes=512)).data == BLOCK
+
+
+async def test_a_long_freeze_ends_the_session_unseen(tmp_path):
+    """The server gives the node up as it does with a real one, and takes it back afterwards."""
+    config = config_of(tmp_path, server={"ping_interval_s": 0.1, "ping_timeout_s": 0.1})
+    async with serving(config, tmp_path) as live:
+        node = await live.log_in()
+        live.app.faults.add(FREEZE)
+        _, write = node.scsi(write_16(0, 1), data=BLOCK, immediate_bytes=512)
+        await node.send(write)
+        await live.until(lambda: not live.app.connections.open)
+        assert live.events("connection_lost")[0]["reason"] == "no answer to a ping"
+        assert_silent(node)
+        live.app.faults.clear()
+        await node.ended()
+        again = await live.log_in()
+        assert (await again.command(read_16(0, 1), read_bytes=512)).data == bytes(512)
+
+
+async def test_a_frozen_initiator_cannot_log_in(tmp_path, monkeypatch):
+    monkeypatch.setattr(blackhole, "LOGINS_MAX", 1)
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        live.app.faults.add({**FREEZE, "duration": "60min"})
+        for _ in range(2):
+            peer = await live.connect()
+            await live.until(lambda: bool(live.app.connections.open))
+            await peer.send(peer.login_request())
+            await live.until(lambda: not live.app.connections.open)
+        first, second = live.peers
+        await first.ended()  # only so many sockets stay open
+        assert_silent(second)
+        await live.log_in(initiator=OTHER)
+        live.app.faults.clear()
+        await second.ended()
+        await live.log_in()

@@ -1,0 +1,263 @@
+"""The usual READ and WRITE take a short way. Whatever is special must be as on the long one.
+
+The same commands are played twice, the second time without the short way. All answers and all
+counters must be the same.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from pyiscsi_target.client.cdbs import read_16, write_16
+from pyiscsi_target.scsi import fast_path
+from pyiscsi_target.scsi.logical_unit import LogicalUnit
+from pyiscsi_target.scsi.scheduling.fault_injection import Fault
+from pyiscsi_target.scsi.sense import Asc
+from pyiscsi_target.scsi.task import Task, TaskAttribute
+from pyiscsi_target.storage.base import StorageFault
+from tests.support.servers.live import MIB, config_of, serving
+
+BLOCK = 512
+OTHER = "iqn.2026-11.example.test:other"
+DISKS = {name: {"path": "ram:", "size": MIB} for name in ("disk", "second")}
+Change = Callable[["World"], AbstractAsyncContextManager[None]]
+
+
+class World:
+    """A disk, a host that uses it, and another one."""
+
+    def __init__(self, live, peer, other):
+        self.live, self.peer, self.other = live, peer, other
+        self.lu: LogicalUnit = live.app._units["disk"]
+        self.nexus, self.other_nexus = self.lu.attentions.nexuses
+        self.seen: list[Any] = []
+
+    async def play(self, *requests):
+        """Send commands together, and note their answers and what the disk has counted."""
+        await self.peer.send(*[pdu for _, pdu in requests])
+        for tag, _ in requests:
+            done = await self.peer.finish(tag)
+            self.seen.append(({**asdict(done.pdu), "stat_sn": 0, "max_cmd_sn": 0}, done.data))
+        self.seen.append(self.peer.max_cmd_sn)  # those before depend on the order of the answers
+        counted = asdict(self.lu.statistics)
+        del counted["waits"]
+        self.seen.append(counted)
+
+
+def commands(peer, **more):
+    """Each kind of READ and WRITE that has a short way, and the first block back."""
+    write: Any = partial(peer.scsi, data=b"w" * BLOCK, immediate_bytes=BLOCK, **more)
+    read: Any = partial(peer.scsi, read_bytes=BLOCK, **more)
+    return [
+        write(write_16(0, 1)),
+        write(bytes.fromhex("2a 00 00000001 00 0001 00")),
+        read(read_16(0, 1)),
+        read(bytes.fromhex("28 00 00000001 00 0001 00")),
+    ]
+
+
+# What may be special about the disk or the host
+
+
+@asynccontextmanager
+async def nothing(world):
+    yield
+
+
+def setting(target, name, value):
+    @asynccontextmanager
+    async def change(world):
+        owner = target(world)
+        before = getattr(owner, name)
+        setattr(owner, name, value(world) if callable(value) else value)
+        yield
+        setattr(owner, name, before)
+
+    return change
+
+
+@asynccontextmanager
+async def attention(world):
+    world.lu.attentions.establish(world.nexus, Asc.CAPACITY_DATA_HAS_CHANGED)
+    yield
+
+
+@asynccontextmanager
+async def attention_of_another(world):
+    world.lu.attentions.establish(world.other_nexus, Asc.CAPACITY_DATA_HAS_CHANGED)
+    yield
+    world.lu.attentions.take(world.other_nexus)
+
+
+@asynccontextmanager
+async def fault(world):
+    keys = frozenset((opcode, 0) for opcode in (0x28, 0x2A, 0x88, 0x8A))
+    every_second = Fault(keys, error=StorageFault.MEDIUM, every=2)
+    world.lu.faults.add(every_second)
+    yield
+    world.lu.faults.remove(every_second)
+
+
+@asynccontextmanager
+async def limit(world):
+    limits = world.lu.rate_limits
+    limits.change(1_000_000, None, of_initiators=False)
+    yield
+    world.seen.append(limits.disk._commands_until_s > 0)
+    limits.change(None, None, of_initiators=False)
+
+
+@asynccontextmanager
+async def hold(world):
+    """The commands wait for the end of a hold."""
+    held = world.lu.tasks.hold()
+    await held.__aenter__()
+    tasks = world.lu.tasks.unfinished
+
+    async def let_go():
+        await world.live.until(lambda: len(tasks) == 4)
+        await held.__aexit__(None, None, None)
+
+    ending = asyncio.create_task(let_go())
+    yield
+    await ending
+
+
+@asynccontextmanager
+async def order(world):
+    """The commands wait for an ORDERED write of the other host, which waits for the disk."""
+    before, tasks = world.lu.store, world.lu.tasks.unfinished
+    store = world.live.hold()
+    ordered: Any = {"immediate_bytes": BLOCK, "attribute": int(TaskAttribute.ORDERED)}
+    tag, pdu = world.other.scsi(write_16(0, 1), data=b"o" * BLOCK, **ordered)
+    await world.other.send(pdu)
+    await store.begun.get()
+    ending = asyncio.create_task(let_go(world, len(tasks) + 4, store.gate.set))
+    yield
+    await ending
+    assert (await world.other.finish(tag)).status == 0
+    world.lu.store = before
+
+
+@asynccontextmanager
+async def exclusive(world):
+    """The commands wait for another one that nobody may see half done."""
+    gate = asyncio.Event()
+
+    async def use_blocks():
+        async with world.lu.ranges.hold(
+            Task(world.other_nexus, 0, bytes(16)), 0, 2, exclusive=True
+        ):
+            await gate.wait()
+
+    using = asyncio.create_task(use_blocks())
+    await world.live.until(lambda: bool(world.lu.ranges.exclusive_count))
+    ending = asyncio.create_task(let_go(world, 4, gate.set))
+    yield
+    await asyncio.gather(using, ending)
+
+
+async def let_go(world, waiting, end):
+    """End what makes commands wait, when so many wait."""
+    await world.live.until(lambda: len(world.lu.tasks.unfinished) == waiting)
+    end()
+
+
+def of_disk(world):
+    return world.lu
+
+
+CHANGES: Mapping[str, Change] = {
+    "nothing": nothing,
+    "a unit attention": attention,
+    "a unit attention of another host": attention_of_another,
+    "reserved by another host": setting(of_disk, "reserved_by", lambda world: world.other_nexus),
+    "reserved by itself": setting(of_disk, "reserved_by", lambda world: world.nexus),
+    "ejected": setting(of_disk, "ejected", True),
+    "read-only": setting(of_disk, "read_only", True),
+    "write protection": setting(lambda world: world.lu.mode, "software_write_protect", True),
+    "no write cache": setting(lambda world: world.lu.mode, "write_cache_enabled", False),
+    "a path in doubt": setting(lambda world: world.nexus, "in_doubt", True),
+    "another host has written": setting(lambda world: world.lu.writing_hosts, "last", OTHER),
+    "a fault": fault,
+    "a limit": limit,
+    "a hold": hold,
+    "order": order,
+    "blocks in exclusive use": exclusive,
+}
+SHORT = {"nothing", "a unit attention of another host", "no write cache"}
+
+
+def odd_commands(peer):
+    """Commands that are themselves special."""
+    write: Any = partial(peer.scsi, data=b"o" * BLOCK, immediate_bytes=BLOCK)
+    read: Any = partial(peer.scsi, read_bytes=BLOCK)
+    return [
+        *commands(peer, lun=0x4001),  # flat addressing of LUN 1
+        *commands(peer, lun=0x0100),
+        *commands(peer, lun=7),
+        *commands(peer, attribute=int(TaskAttribute.ORDERED)),
+        *commands(peer, attribute=int(TaskAttribute.HEAD_OF_QUEUE)),
+        *commands(peer, attribute=int(TaskAttribute.ACA)),
+        *commands(peer, immediate=True),
+        peer.scsi(write_16(0, 1), data=b"r" * BLOCK),  # after an R2T
+        *(write(write_16(lba, blocks)) for lba, blocks in ((0, 0), (0, 2), (2048, 1), (2047, 2))),
+        *(read(read_16(lba, blocks)) for lba, blocks in ((0, 0), (0, 2), (2048, 1), (2**63, 1))),
+        peer.scsi(read_16(0, 1), read_bytes=2 * BLOCK),
+        peer.scsi(write_16(0, 1), data=b"l" * 2 * BLOCK, immediate_bytes=2 * BLOCK),
+        *(read(bytes([0x88, flags]) + read_16(0, 1)[2:]) for flags in (0x08, 0x10, 0x20, 0x01)),
+        *(write(bytes([0x8A, flags]) + write_16(0, 1)[2:]) for flags in (0x08, 0x10, 0x20)),
+        read(read_16(0, 1)[:14] + b"\x05\x00"),  # a group number
+        read(read_16(0, 1)[:14] + b"\x00\x04"),  # NACA
+        read(write_16(0, 1)),
+        write(read_16(0, 1)),
+    ]
+
+
+async def play(directory, taken):
+    """Play everything. Returns what the host has seen, and counts the commands on the short way."""
+    async with serving(config_of(directory, disks=DISKS), directory) as live:
+        peer = await live.log_in()
+        live.allowed_error = "disk_error"  # the fault
+        world = World(live, peer, await live.log_in(initiator=OTHER))
+        await peer.ready(lun=1)
+        await world.play(*commands(peer))
+        for name, change in CHANGES.items():
+            before = taken["all"]
+            async with change(world):
+                await world.play(*commands(peer))
+            taken[name] = taken["all"] - before
+            world.lu.writing_hosts.last = world.nexus.initiator_name
+        world.nexus.luns[0x0100] = world.lu  # only flat addressing reaches it
+        for request in odd_commands(peer):
+            await world.play(request)
+        return world.seen
+
+
+async def test_both_ways_give_the_same(tmp_path, monkeypatch):
+    taken = {"all": 0}
+
+    def counted(way):
+        def take(*arguments):
+            result = way(*arguments)
+            taken["all"] += bool(result)
+            return result
+
+        return take
+
+    monkeypatch.setattr(fast_path, "read", counted(fast_path.read))
+    monkeypatch.setattr(fast_path, "write", counted(fast_path.write))
+    directories = [tmp_path / "short", tmp_path / "long"]
+    for directory in directories:
+        directory.mkdir()
+    short = await play(directories[0], taken)
+    assert {name for name, count in taken.items() if count == 4} == SHORT
+    monkeypatch.setattr(fast_path, "read", lambda *_: None)
+    monkeypatch.setattr(fast_path, "write", lambda *_: False)
+    long = await play(directories[1], {"all": 0})
+    assert len(short) == len(long)
+    for one, other in zip(short, long, strict=True):
+        assert one == other

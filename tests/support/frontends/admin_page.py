@@ -1,0 +1,93 @@
+"""The page of an administrator without a browser and without HTTP: what its actions answer."""
+
+import contextlib
+import json
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from starlette.types import Message
+
+from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.web.app import web_app
+from pyiscsi_target.web.feed import Feed
+from tests.support.servers.live import Live, config_of, serving
+
+TOKEN, ADMIN = "for-reading", "for-acting"
+PATH = "/api/actions"
+
+
+class AdminPage:
+    """Sends requests to the web application of a server."""
+
+    def __init__(self, directory: Path, live: Live) -> None:
+        self.live = live
+        self.config = directory / "config.toml"
+        self.state_dir = live.app.service.config.server.state_dir
+        self.restart()
+
+    def restart(self) -> None:
+        """The process of the page begins anew."""
+        feed, site = Feed(self.state_dir), ActionContext(self.config, self.state_dir)
+        self._app = web_app(feed, TOKEN, allows_faults=False, admin_token=ADMIN, site=site)
+
+    async def ask(
+        self, path: str = PATH, body: object = None, *, client: str = "127.0.0.1", **headers: str
+    ) -> tuple[int, Any]:
+        """The status and the JSON of the answer. POST if there is a `body`, otherwise GET."""
+        url = urlsplit(path)
+        given = {
+            "host": "localhost:9860",
+            "authorization": f"Bearer {ADMIN}",
+            "content-type": "application/json",
+            **{name.replace("_", "-"): value for name, value in headers.items()},
+        }
+        scope = {
+            "type": "http",
+            "method": "GET" if body is None else "POST",
+            "path": url.path,
+            "query_string": url.query.encode(),
+            "client": (client, 50000),
+            "server": ("127.0.0.1", 9860),
+            "scheme": "http",
+            "headers": [(name.encode(), value.encode()) for name, value in given.items()],
+        }
+        requests = [{"type": "http.request", "body": json.dumps(body).encode()}]
+        sent: list[Message] = []
+
+        async def receive() -> Message:
+            return requests.pop()
+
+        async def send(message: Message) -> None:
+            sent.append(message)
+
+        await self._app(scope, receive, send)
+        return sent[0]["status"], json.loads(b"".join(one["body"] for one in sent[1:]))
+
+    async def look(self, action: str, **request: object) -> dict[str, Any]:
+        """The preview of an action."""
+        status, preview = await self.ask(body={"action": action, **request})
+        assert status == 200, preview
+        assert isinstance(preview, dict)
+        return preview
+
+    async def do(self, preview: Mapping[str, Any], **options: Any) -> dict[str, Any]:
+        """What the page says when it is done."""
+        status, done = await self.ask(f"{PATH}/{preview['id']}", {}, **options)
+        assert status == 200, done
+        assert isinstance(done, dict)
+        return done
+
+    async def refused(self, action: str, **request: object) -> str:
+        """Why there is no preview."""
+        status, answer = await self.ask(body={"action": action, **request})
+        assert status == 400, answer
+        return str(answer["detail"])
+
+
+@contextlib.asynccontextmanager
+async def administered(directory: Path, **config: Any) -> AsyncIterator[AdminPage]:
+    """A server and its page. `config`: see `config_of`."""
+    async with serving(config_of(directory, **config), directory) as live:
+        yield AdminPage(directory, live)

@@ -1,0 +1,57 @@
+"""A network of its own for a test, whose addresses it can change. Linux gives that only to root."""
+
+import contextlib
+import ctypes
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.system.process import run_tool
+
+_CLONE_NEWNET = 0x40000000
+
+needs_root = pytest.mark.skipif(
+    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root gets a network of its own"
+)
+
+
+def ip(command: str) -> None:
+    """Run `ip` of iproute2 in the network of this thread."""
+    run_tool(["ip", *command.split()])
+
+
+@contextlib.contextmanager
+def own_network() -> Iterator[int]:
+    """Put this thread into a new network, which has only loopback. Yields a descriptor of it.
+
+    Sockets stay in the network in which they were made.
+    """
+    with _network() as before:
+        _call("unshare", _CLONE_NEWNET)
+        try:
+            ip("link set lo up")
+            with _network() as new:
+                yield new
+        finally:
+            enter(before)
+
+
+def enter(network: int) -> None:
+    """Put this thread into another network."""
+    _call("setns", network, _CLONE_NEWNET)
+
+
+@contextlib.contextmanager
+def _network() -> Iterator[int]:
+    descriptor = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _call(name: str, *arguments: int) -> None:
+    if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
+        number = ctypes.get_errno()
+        raise OSError(number, f"{name}: {os.strerror(number)}")

@@ -1,0 +1,170 @@
+"""Run programs, and wait for lines of their output.
+
+Every child process is ended by its pid, also if the test fails.
+"""
+
+import contextlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, ClassVar
+
+from tests.support.servers.forked import Forked
+
+INSTALL_HINT = "run scripts/install-test-tools"
+
+
+def tool(name: str) -> str:
+    """Return the path of a program. Raises FileNotFoundError, so that no test is skipped."""
+    path = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin")
+    if path is None:
+        raise FileNotFoundError(f"{name} is not installed: {INSTALL_HINT}")
+    return path
+
+
+def run_tool(
+    command: Sequence[str | Path],
+    *,
+    timeout_s: float = 60,
+    check: bool = True,
+    env: Mapping[str, str] | None = None,
+) -> subprocess.CompletedProcess[str]:
+    """Run a program until it ends. With `check`, a failure raises an error with its output."""
+    done = subprocess.run(
+        [tool(str(command[0])), *map(str, command[1:])],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        timeout=timeout_s,
+        env={**os.environ, **(env or {})},
+        check=False,
+    )
+    if check and done.returncode != 0:
+        raise AssertionError(
+            f"{' '.join(map(str, command))}: exit {done.returncode}\n{done.stdout}{done.stderr}"
+        )
+    return done
+
+
+class Child:
+    """A running program. `lines` has its standard error, and with `merge` all of its output."""
+
+    alive: ClassVar[set[int]] = set()
+
+    def __init__(
+        self,
+        command: Sequence[str | Path],
+        *,
+        cwd: Path | None = None,
+        env: Mapping[str, str] | None = None,
+        merge: bool = False,
+        is_forked: bool = False,
+    ) -> None:
+        """`is_forked`: `command` has only the arguments of `pyiscsi-target`."""
+        self.command = [str(part) for part in command]
+        self.lines: list[str] = []
+        self._news = threading.Condition()
+        self._ended = False
+        env = {**os.environ, **(env or {})}
+        self._process: Any = (
+            Forked(self.command, cwd or Path.cwd(), env)
+            if is_forked
+            else subprocess.Popen(
+                self.command,
+                cwd=cwd,
+                env=env,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE if merge else subprocess.DEVNULL,
+                stderr=subprocess.STDOUT if merge else subprocess.PIPE,
+                text=True,
+                errors="replace",
+            )
+        )
+        stream = self._process.stdout if merge else self._process.stderr
+        assert stream is not None
+        self._stream = stream
+        self.pid = self._process.pid
+        self.alive.add(self.pid)
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
+
+    def _read(self) -> None:
+        for line in self._stream:
+            with self._news:
+                self.lines.append(line.rstrip("\n"))
+                self._news.notify_all()
+        with self._news:
+            self._ended = True
+            self._news.notify_all()
+
+    @property
+    def output(self) -> str:
+        return "\n".join(self.lines)
+
+    @property
+    def running(self) -> bool:
+        return self._process.poll() is None
+
+    def matches(self, pattern: str) -> list[re.Match[str]]:
+        """Return a match for each line so far that contains the pattern."""
+        return [match for line in list(self.lines) if (match := re.search(pattern, line))]
+
+    def wait_for_line(self, pattern: str, *, nth: int = 1, timeout_s: float = 30) -> re.Match[str]:
+        """Wait for a line that contains the pattern, or for the `nth` such line.
+
+        Raises if the program ends without it.
+        """
+        with self._news:
+            self._news.wait_for(lambda: len(self.matches(pattern)) >= nth or self._ended, timeout_s)
+            if len(found := self.matches(pattern)) >= nth:
+                return found[nth - 1]
+        state = "ended" if self._ended else f"did not print it within {timeout_s} s"
+        raise AssertionError(f"{self.command[:4]} {state}; wanted {pattern!r}:\n{self.output}")
+
+    def send_signal(self, number: signal.Signals) -> None:
+        self._process.send_signal(number)
+
+    def wait(self, *, timeout_s: float = 30) -> int:
+        """Wait until the program ends. Return its exit status."""
+        status = self._process.wait(timeout_s)
+        self._reader.join(timeout_s)
+        self._stream.close()
+        self.alive.discard(self.pid)
+        return status
+
+    def kill(self) -> int:
+        """Send SIGKILL, and wait."""
+        self._process.kill()
+        return self.wait()
+
+    def stop(self, *, timeout_s: float = 20) -> int:
+        """Send SIGTERM, and SIGKILL after the timeout. Return the exit status."""
+        self._process.terminate()
+        try:
+            return self.wait(timeout_s=timeout_s)
+        except subprocess.TimeoutExpired:
+            return self.kill()
+
+
+@contextlib.contextmanager
+def child(
+    command: Sequence[str | Path], *, cwd: Path | None = None, **options: Any
+) -> Iterator[Child]:
+    """Run a program during the block, and kill it at the end if it still runs.
+
+    `options`: those of `Child`.
+    """
+    process = Child(command, cwd=cwd, **options)
+    try:
+        yield process
+    finally:
+        if process.running:
+            process.kill()
+        else:
+            process.wait()

@@ -1,0 +1,97 @@
+"""Make a small file system that a test can fill or freeze. This needs root."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.storage.images import MIB, sparse_image
+
+_MAKE = {
+    "ext4": ("mkfs.ext4", "-q", "-m", "0"),
+    "xfs": ("mkfs.xfs", "-q"),
+    "btrfs": ("mkfs.btrfs", "-q"),
+    "ntfs": ("mkfs.ntfs", "--quick", "--force"),  # with ntfs-3g, it keeps no permissions
+}
+_LEAST_BYTES = {"ext4": 48 * MIB, "xfs": 300 * MIB, "btrfs": 120 * MIB, "ntfs": 64 * MIB}
+
+
+@contextlib.contextmanager
+def small_file_system(
+    directory: Path, kind: str = "ext4", *, size_bytes: int = 0
+) -> Iterator[Path]:
+    """Mount a new file system below `directory`, or skip the test if that is not possible.
+
+    By default, it is as small as possible.
+    """
+    command = _MAKE[kind]
+    if shutil.which(command[0]) is None or not hasattr(os, "geteuid") or os.geteuid():
+        pytest.skip(f"no {kind} can be made here")
+    image = sparse_image(directory / f"{kind}.fs", size_bytes or _LEAST_BYTES[kind])
+    mounted = directory / f"mounted-{kind}"
+    mounted.mkdir()
+    subprocess.run([*command, str(image)], check=True, capture_output=True)
+    done = subprocess.run(
+        ["mount", "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
+    )
+    if done.returncode:
+        pytest.skip(f"nothing can be mounted here: {done.stderr.strip()}")
+    try:
+        yield mounted
+    finally:
+        # A test that failed may have left files open.
+        subprocess.run(["umount", "--lazy", str(mounted)], check=True)
+
+
+def remount(mounted: Path) -> None:
+    """Unmount a file system of `small_file_system`, and mount it again."""
+    image = mounted.with_name(mounted.name.removeprefix("mounted-") + ".fs")
+    subprocess.run(["umount", str(mounted)], check=True)
+    subprocess.run(["mount", "-o", "loop", str(image), str(mounted)], check=True)
+
+
+def fill_up(directory: Path) -> None:
+    """Fill the file system of the folder."""
+    with open(directory / "filler", "wb", buffering=0) as file:
+        for length in (4 * MIB, 64 * 1024, 4096):
+            with contextlib.suppress(OSError):
+                while file.write(b"f" * length) == length:
+                    pass
+        with contextlib.suppress(OSError):
+            os.fsync(file.fileno())
+
+
+_FREEZER = """
+import fcntl, os, select, sys
+FIFREEZE, FITHAW = 0xC0045877, 0xC0045878
+mounted = os.open(sys.argv[1], os.O_RDONLY)
+fcntl.ioctl(mounted, FIFREEZE, 0)
+try:
+    print("frozen", flush=True)
+    told = select.select([sys.stdin], [], [], float(sys.argv[2]))[0]
+finally:
+    fcntl.ioctl(mounted, FITHAW, 0)
+sys.exit(not told)
+"""
+LONGEST_FREEZE_S = 20
+
+
+@contextlib.contextmanager
+def frozen(mounted: Path, longest_s: int = LONGEST_FREEZE_S) -> Iterator[None]:
+    """Freeze the file system during the block.
+
+    Another process does this, so that the file system thaws even if this process hangs.
+    """
+    command = [sys.executable, "-c", _FREEZER, str(mounted), str(longest_s)]
+    freezer = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    with freezer:
+        assert freezer.stdin is not None
+        assert freezer.stdout is not None
+        assert freezer.stdout.readline() == b"frozen\n"
+        yield
+    assert freezer.returncode == 0, f"not thawed within {longest_s} s"
