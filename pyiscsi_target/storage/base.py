@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from ..util.errors import ExpectedError
 
@@ -164,6 +164,12 @@ class Finding:
 WriteNow = Callable[[int, Sequence[Buffer]], bool]
 """`BackingStore.write_now`"""
 
+Completion = tuple[Any, bytes | StorageError | None]
+"""The token of a submitted request and its result: the data read, None for a write, or an error."""
+
+OnComplete = Callable[[list[Completion]], None]
+"""Receives all of its requests that completed in one wake-up of the event loop. Must not raise."""
+
 THREADS_PER_STORE = 8  # so many calls that may block run at a time
 COPIED_EXTENTS = 64  # by one `copy_to`, so that the caller can stop between two
 
@@ -229,6 +235,35 @@ class BackingStore(ABC):
 
         The caller must not change `data` until this returns. Raises StorageError.
         """
+
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        """Queue a read for which `read_now` has returned False, without a task or a future.
+
+        Returns False, and does nothing, if the caller must use `read` instead. Otherwise
+        `on_complete` receives `(token, result)` exactly once, on the event loop, and never during
+        this call or `start_submitted`. The request cannot be cancelled. Does not raise.
+
+        By default, nothing can be submitted, so a store that wraps another one cannot be bypassed
+        by accident.
+        """
+        return False
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        """Queue a durable (FUA) write, or one that `write_now` has declined; see `submit_read`.
+
+        The data is copied, so the caller may reuse its buffers immediately. The write can reach
+        the medium at any time until it completes.
+        """
+        return False
 
     @abstractmethod
     async def flush(self) -> None:
