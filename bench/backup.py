@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.generator import Connection
-from bench.scenarios import Figure, LoginOptions
+from bench.scenarios import Figure, RunOptions
 from bench.subjects import Subject, filled_image
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import test_unit_ready, write_16
@@ -68,7 +68,7 @@ class _Backup:
         return f"{time.monotonic() - self._began_s:.0f} s, {written[1]}"
 
 
-def backup(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def backup(subject: Subject, terms: RunOptions) -> Iterator[Figure]:
     """Back up a server of its own, with one raw disk."""
     with TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
@@ -93,4 +93,4 @@ def backup(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
         yield Figure(f"4 KiB write, 1 in flight, {name}", value)
 
 
-BACKUP_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"backup": backup}
+BACKUP_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"backup": backup}

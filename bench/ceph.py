@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bench.clients import Client, Load, perf_random, perf_sequential, qemu_write
-from bench.scenarios import Figure, LoginOptions, Sample, measure
+from bench.scenarios import Figure, RunOptions, Sample, measure
 from bench.subjects import Subject
 from tests.support.ceph.cluster import CephCluster, running_ceph
 from tests.support.servers.server import Setup, serving
@@ -17,10 +17,10 @@ from tests.support.storage.images import KIB, MIB
 IMAGE = "bench"
 IMAGE_BYTES = 512 * MIB
 LOADS: tuple[tuple[str, str, Client, int, int], ...] = (
-    ("4 KiB random read, 32 in flight", "read", perf_random, 4 * KIB, 32),
-    ("4 KiB write, 32 in flight", "write", qemu_write, 4 * KIB, 32),
-    ("1 MiB read, 8 in flight", "read", perf_sequential, MIB, 8),
-    ("1 MiB write, 8 in flight", "write", qemu_write, MIB, 8),
+    ("4 KiB random read, QD 32", "read", perf_random, 4 * KIB, 32),
+    ("4 KiB write, QD 32", "write", qemu_write, 4 * KIB, 32),
+    ("1 MiB read, QD 8", "read", perf_sequential, MIB, 8),
+    ("1 MiB write, QD 8", "write", qemu_write, MIB, 8),
 )
 
 
@@ -37,7 +37,7 @@ def _rbd_bench(cluster: CephCluster, verb: str, load: Load, count: int, pattern:
     return Sample(operations_per_s, cpu_s * 1e6 / count, 0)
 
 
-def beside_rbd(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def beside_rbd(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Measure throughput and the processor time of each request, relative to `rbd bench`."""
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
@@ -47,12 +47,12 @@ def beside_rbd(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
             fill = Load(MIB, 8, 0)
             _rbd_bench(cluster, "write", fill, IMAGE_BYTES // MIB, "seq")
             for title, verb, client, block_bytes, depth in LOADS:
-                load = terms.load(block_bytes, depth)
+                load = options.load(block_bytes, depth)
                 pattern = "rand" if client is perf_random else "seq"
                 pairs = []
-                for _ in range(terms.rounds):
+                for _ in range(options.rounds):
                     ours = _ours(subject, cluster, home, client, load)
-                    count = max(round(ours.operations_per_s * terms.duration_s), depth)
+                    count = max(round(ours.operations_per_s * options.duration_s), depth)
                     pairs.append((ours, _rbd_bench(cluster, verb, load, count, pattern)))
                 yield _figure(title, pairs)
 
@@ -77,6 +77,6 @@ def _figure(title: str, pairs: list[tuple[Sample, Sample]]) -> Figure:
     )
 
 
-CEPH_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
+CEPH_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
     "beside-rbd": beside_rbd
 }

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from bench.formats import serving_images
-from bench.scenarios import Figure, LoginOptions
+from bench.scenarios import Figure, RunOptions
 from bench.subjects import Subject, filled_image
 from tests.support.storage.images import GIB, sparse_image
 from tests.support.system.process import run_tool
@@ -24,7 +24,7 @@ FILE_SYSTEMS = ("xfs", "ext4")  # files share their blocks on the first one only
 TIMEOUT_S = 1800
 
 
-def copies(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def copies(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Copy a full disk to two empty ones, on a new file system of each kind. This needs root."""
     for kind in FILE_SYSTEMS:
         size = f"{COPIED_BYTES // GIB} GiB"
@@ -57,4 +57,4 @@ def _copy_s(served: Subject, disk: int, *options: str) -> float:
     return time.monotonic() - began_s
 
 
-COPY_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"copies": copies}
+COPY_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"copies": copies}

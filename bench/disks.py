@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.scenarios import Figure, LoginOptions
+from bench.scenarios import Figure, RunOptions
 from bench.subjects import Subject
 from pyiscsi_target.admin.control import ask
 from tests.support.servers.server import serve_command, toml_document
@@ -96,7 +96,7 @@ def _cost(subject: Subject, home: Path, disks: int) -> Cost:
     return Cost(check_s, start_s, reload_s, status_s, idle_s, memory_bytes)
 
 
-def disks(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def disks(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Check, start, reload and ask servers with few and with many disks."""
     few, many = SIZES
     with tempfile.TemporaryDirectory(dir=subject.home) as home:
@@ -125,4 +125,4 @@ _ROWS: tuple[tuple[str, str, Callable[[Cost], float]], ...] = (
     ("memory of the server", "MiB", lambda cost: cost.memory_bytes / MIB),
 )
 
-DISK_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"disks": disks}
+DISK_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"disks": disks}

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.scenarios import Figure, LoginOptions
+from bench.scenarios import Figure, RunOptions
 from bench.subjects import Subject
 from tests.kernel.guest import LINUX, Guest, accelerator, booted
 from tests.kernel.image import image
@@ -20,10 +20,10 @@ from tests.support.servers.tgtd import tgtd
 
 JOBS = (ROOT / "examples" / "disk.fio").read_text("utf-8")
 LOADS = {
-    "4k-32": "4 KiB random read, 32 in flight",
-    "4k-1": "4 KiB random read, 1 in flight",
-    "64k-8": "64 KiB random read, 8 in flight",
-    "1m-4": "1 MiB random read, 4 in flight",
+    "4k-32": "4 KiB random read, QD 32",
+    "4k-1": "4 KiB random read, QD 1",
+    "64k-8": "64 KiB random read, QD 8",
+    "1m-4": "1 MiB random read, QD 4",
 }
 WHERE = {
     "kvm": "fio in a Linux guest",
@@ -49,7 +49,7 @@ def figure(title: str, rounds: Sequence[tuple[float, float]]) -> Figure:
     return Figure(f"{title}, to tgtd", f"{ratio:.2f}x ({ours:.0f} to {theirs:.0f} a second)")
 
 
-def fio_in_a_guest(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def fio_in_a_guest(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Read from the subject and from tgtd through the kernel of one guest."""
     where = WHERE[accelerator(image().kernel)]
     with (
@@ -64,9 +64,9 @@ def fio_in_a_guest(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
             devices.append(disk(guest, lun, card=card))
         for job, title in LOADS.items():
             rounds = []
-            for _ in range(terms.rounds):
+            for _ in range(options.rounds):
                 subject.settle()  # both serve the same image
-                ours, theirs = (_fio(guest, one, job, terms.duration_s) for one in devices)
+                ours, theirs = (_fio(guest, one, job, options.duration_s) for one in devices)
                 rounds.append((ours, theirs))
             yield figure(f"{where}: {title}", rounds)
         log_out(guest)

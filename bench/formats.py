@@ -18,7 +18,7 @@ from bench.clients import (
     qemu_read,
     qemu_write,
 )
-from bench.scenarios import Figure, LoginOptions, measure
+from bench.scenarios import Figure, RunOptions, measure
 from bench.subjects import Subject, filled_image
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import GIB, KIB, MIB
@@ -46,22 +46,22 @@ FORMATS = (
     Format("VHDX, dynamic", "dynamic.vhdx", (), MIN_GROWING),
 )
 QEMU_LOADS: tuple[tuple[str, Client, int, int], ...] = (
-    ("4 KiB read, 32 in flight", qemu_read, 4 * KIB, 32),
-    ("4 KiB write, 32 in flight", qemu_write, 4 * KIB, 32),
-    ("1 MiB write, 8 in flight", qemu_write, MIB, 8),
+    ("4 KiB read, QD 32", qemu_read, 4 * KIB, 32),
+    ("4 KiB write, QD 32", qemu_write, 4 * KIB, 32),
+    ("1 MiB write, QD 8", qemu_write, MIB, 8),
 )
 LOADS: tuple[tuple[str, Client, int, int], ...] = (
-    ("4 KiB random read, 32 in flight", perf_random, 4 * KIB, 32),
-    ("1 MiB read, 8 in flight", perf_sequential, MIB, 8),
-    ("4 KiB write, 32 in flight", qemu_write, 4 * KIB, 32),
-    ("1 MiB write, 8 in flight", qemu_write, MIB, 8),
+    ("4 KiB random read, QD 32", perf_random, 4 * KIB, 32),
+    ("1 MiB read, QD 8", perf_sequential, MIB, 8),
+    ("4 KiB write, QD 32", qemu_write, 4 * KIB, 32),
+    ("1 MiB write, QD 8", qemu_write, MIB, 8),
 )
 
 
-def _disk(subject: Subject, *arguments: object) -> None:
-    """Run `pyiscsi-target disk`."""
+def disk_command(source: Path, *arguments: object) -> None:
+    """Run `pyiscsi-target disk` from the checkout `source`."""
     command = [sys.executable, "-m", "pyiscsi_target", "disk", *map(str, arguments)]
-    run_tool(command, timeout_s=600, env={"PYTHONPATH": str(subject.source)})
+    run_tool(command, timeout_s=600, env={"PYTHONPATH": str(source)})
 
 
 @contextmanager
@@ -71,19 +71,19 @@ def serving_images(subject: Subject, home: Path, images: Sequence[Path]) -> Iter
         yield Subject(subject.name, server, 0, tuple(images), source=subject.source)
 
 
-def image_formats(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def image_formats(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Measure reads and writes of allocated blocks, relative to the raw disk."""
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
         source = filled_image(home / "source.img")
         # One program writes all, because this determines the size of the page cache's folios.
         for kind in (RAW, *FORMATS):
-            _disk(subject, "convert", source, home / kind.name, *kind.options)
+            disk_command(subject.source, "convert", source, home / kind.name, *kind.options)
         source.unlink()
         images = [home / kind.name for kind in (RAW, *FORMATS)]
         with serving_images(subject, home, images) as served:
             for title, client, block_bytes, depth in LOADS:
-                ratios = _ratios(served, client, terms.load(block_bytes, depth), terms.rounds)
+                ratios = _ratios(served, client, run.load(block_bytes, depth), run.rounds)
                 for kind, ratio in zip(FORMATS, ratios, strict=True):
                     yield _figure(f"{kind.title}: {title}, to raw", ratio, kind.goal)
 
@@ -110,40 +110,40 @@ def _figure(title: str, ratio: float, goal: float | None) -> Figure:
     return Figure(title, f"{ratio:.2f}x", least, None if goal is None else ratio >= goal)
 
 
-def first_writes(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def first_writes(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Measure 1 MiB writes to a whole new disk, where each block must be allocated."""
     new = (
         Format("VHDX, blocks of 32 MiB", "new.vhdx", ("--block-size", "32MiB"), MIN_FIRST_WRITES),
         Format("VHD", "new.vhd", (), None),
     )
     ratios: dict[str, list[float]] = {kind.name: [] for kind in new}
-    for _ in range(terms.rounds):
+    for _ in range(run.rounds):
         raw_s = _first_write_s(subject, "new.img", ())
         for kind in new:
             ratios[kind.name].append(raw_s / _first_write_s(subject, kind.name, kind.options))
     for kind in new:
-        title = f"{kind.title}: 1 MiB write into new blocks, 8 in flight, to a new raw file"
+        title = f"{kind.title}: 1 MiB write into new blocks, QD 8, to a new raw file"
         yield _figure(title, statistics.median(ratios[kind.name]), kind.goal)
 
 
 def _first_write_s(subject: Subject, name: str, options: Sequence[str]) -> float:
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         image = Path(directory) / name
-        _disk(subject, "create", image, "--size", NEW_BYTES, *options)
+        disk_command(subject.source, "create", image, "--size", NEW_BYTES, *options)
         with serving_images(subject, Path(directory), [image]) as served:
             load = Load(MIB, 8, 60)
             # Not zeroes, because some formats do not write them.
             return qemu_count(served.url(), load, NEW_BYTES // MIB, "-w", "--pattern=165")
 
 
-def beside_qemu(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def beside_qemu(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """For comparison, measure the same image and client with qemu-nbd."""
     with tempfile.TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
         raw = filled_image(home / "raw.img")
         images = [home / "ours.vhdx", home / "theirs.vhdx"]
         for image in images:
-            _disk(subject, "convert", raw, image)
+            disk_command(subject.source, "convert", raw, image)
         raw.unlink()
         socket = home / "nbd"
         address = f"nbd+unix:///?socket={socket}"
@@ -154,9 +154,9 @@ def beside_qemu(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
         ):
             _wait_for(socket)
             for title, client, block_bytes, depth in QEMU_LOADS:
-                load = terms.load(block_bytes, depth)
+                load = run.load(block_bytes, depth)
                 ratios = []
-                for _ in range(terms.rounds):
+                for _ in range(run.rounds):
                     theirs = client(address, load).operations_per_s
                     ratios.append(measure(served, client, load).operations_per_s / theirs)
                 ratio = statistics.median(ratios)
@@ -168,7 +168,7 @@ def _wait_for(socket: Path) -> None:
         time.sleep(0.01)
 
 
-FORMAT_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
+FORMAT_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
     "image-formats": image_formats,
     "first-writes": first_writes,
     "beside-qemu": beside_qemu,

@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.clients import perf_random
-from bench.scenarios import Figure, LoginOptions, measure
+from bench.scenarios import Figure, RunOptions, measure
 from bench.subjects import Subject
 from tests.support.storage.images import KIB
 from tests.support.system.process import child, run_tool
@@ -28,18 +28,18 @@ def _null_reader(subject: Subject) -> Iterator[str]:
             yield subject.url().replace(f":{port}/", f":{own_port}/")
 
 
-def near_the_limit(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def near_the_limit(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Read from the subject and from the null reader, in turn."""
     with _null_reader(subject) as url:
         for depth in DEPTHS:
-            load = terms.load(4 * KIB, depth)
+            load = options.load(4 * KIB, depth)
             shares = [
                 measure(subject, perf_random, load).operations_per_s
                 / perf_random(url, load).operations_per_s
-                for _ in range(terms.rounds)
+                for _ in range(options.rounds)
             ]
             yield Figure(
-                f"4 KiB random read, {depth} in flight, to a server that only answers",
+                f"4 KiB random read, QD {depth}, to a server that only answers",
                 f"{statistics.median(shares):.2f}x",
             )
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from bench.scenarios import Figure, LoginOptions
+from bench.scenarios import Figure, RunOptions
 from bench.subjects import Subject
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Portal, Session
@@ -74,7 +74,7 @@ async def _measure(server: Server, config: Path, rounds: int) -> tuple[float, fl
     return during_reload_s, during_status_s, status_s
 
 
-def operators(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def operators(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Reload half of the targets away and back, and ask for the status, while a host reads."""
     with tempfile.TemporaryDirectory(dir=subject.home) as home:
         config = Path(home) / "config.toml"
@@ -83,7 +83,7 @@ def operators(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
         with child(serve_command(config), cwd=Path(home), env=environment) as process:
             process.wait_for_line(r"event=ready\b")
             server = Server(process, portals_of(process))
-            measured = asyncio.run(_measure(server, config, terms.rounds))
+            measured = asyncio.run(_measure(server, config, options.rounds))
     for title, took_s, goal_s in zip(
         ("longest 4 KiB read during a reload", "longest 4 KiB read during `status`", "`status`"),
         measured,
@@ -98,6 +98,6 @@ def operators(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
         )
 
 
-OPERATOR_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
+OPERATOR_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
     "operators": operators,
 }

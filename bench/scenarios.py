@@ -48,21 +48,21 @@ class Scenario:
 
 
 SCENARIOS = (
-    Scenario("read-4k-q1", "4 KiB random read, 1 in flight", perf_random, 4 * KIB, 1, 1.6),
-    Scenario("read-4k-q4", "4 KiB random read, 4 in flight", perf_random, 4 * KIB, 4, 1.6),
-    Scenario("read-4k-q32", "4 KiB random read, 32 in flight", perf_random, 4 * KIB, 32, 3.0),
-    Scenario("read-64k-q16", "64 KiB read, 16 in flight", perf_sequential, 64 * KIB, 16, 1.8),
-    Scenario("read-256k-q8", "256 KiB read, 8 in flight", perf_sequential, 256 * KIB, 8, 2.2),
-    Scenario("read-1m-q8", "1 MiB read, 8 in flight", qemu_read, MIB, 8, None),
-    Scenario("write-4k-q1", "4 KiB write, 1 in flight", qemu_write, 4 * KIB, 1, None),
-    Scenario("write-4k-q4", "4 KiB write, 4 in flight", qemu_write, 4 * KIB, 4, None),
-    Scenario("write-4k-q32", "4 KiB write, 32 in flight", qemu_write, 4 * KIB, 32, 2.2),
-    Scenario("write-64k-q16", "64 KiB write, 16 in flight", qemu_write, 64 * KIB, 16, 3.8),
-    Scenario("write-1m-q8", "1 MiB write, 8 in flight", qemu_write, MIB, 8, 2.0),
-    Scenario("commit-fua", "4 KiB write with FUA, 1 in flight", qemu_write_fua, 4 * KIB, 1, 1.0),
+    Scenario("read-4k-q1", "4 KiB random read, QD 1", perf_random, 4 * KIB, 1, 1.6),
+    Scenario("read-4k-q4", "4 KiB random read, QD 4", perf_random, 4 * KIB, 4, 1.6),
+    Scenario("read-4k-q32", "4 KiB random read, QD 32", perf_random, 4 * KIB, 32, 3.0),
+    Scenario("read-64k-q16", "64 KiB read, QD 16", perf_sequential, 64 * KIB, 16, 1.8),
+    Scenario("read-256k-q8", "256 KiB read, QD 8", perf_sequential, 256 * KIB, 8, 2.2),
+    Scenario("read-1m-q8", "1 MiB read, QD 8", qemu_read, MIB, 8, None),
+    Scenario("write-4k-q1", "4 KiB write, QD 1", qemu_write, 4 * KIB, 1, None),
+    Scenario("write-4k-q4", "4 KiB write, QD 4", qemu_write, 4 * KIB, 4, None),
+    Scenario("write-4k-q32", "4 KiB write, QD 32", qemu_write, 4 * KIB, 32, 2.2),
+    Scenario("write-64k-q16", "64 KiB write, QD 16", qemu_write, 64 * KIB, 16, 3.8),
+    Scenario("write-1m-q8", "1 MiB write, QD 8", qemu_write, MIB, 8, 2.0),
+    Scenario("commit-fua", "4 KiB write with FUA, QD 1", qemu_write_fua, 4 * KIB, 1, 1.0),
     Scenario(
         "commit-flush",
-        "4 KiB write, then SYNCHRONIZE CACHE, 1 in flight",
+        "4 KiB write, then SYNCHRONIZE CACHE, QD 1",
         qemu_write_flush,
         4 * KIB,
         1,
@@ -71,7 +71,7 @@ SCENARIOS = (
     *(
         Scenario(
             f"uncached-4k-q{depth}",
-            f"4 KiB write without a write cache, {depth} in flight",
+            f"4 KiB write without a write cache, QD {depth}",
             qemu_write,
             4 * KIB,
             depth,
@@ -115,7 +115,7 @@ class Figure:
 
 
 @dataclass(frozen=True)
-class LoginOptions:
+class RunOptions:
     """How long and how often to measure."""
 
     rounds: int
@@ -129,20 +129,20 @@ class LoginOptions:
 MAX_DIGEST_RATIO = 1.4
 
 
-def digests(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def digests(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Compare the server's CPU time per command with and without digests."""
     for verb, options in (("read", ()), ("write", ("--write",))):
-        load = terms.load(64 * KIB, 8)
+        load = run.load(64 * KIB, 8)
         plain, checked = own_client(*options), own_client(*options, "--digests")
         pairs = [
             (measure(subject, plain, load), measure(subject, checked, load))
-            for _ in range(terms.rounds)
+            for _ in range(run.rounds)
         ]
         ratio = statistics.median(b.cpu_us / a.cpu_us for a, b in pairs)
         sides = zip(*pairs, strict=True)
         cpu_us = [statistics.median(s.cpu_us for s in side) for side in sides]
         yield Figure(
-            f"CPU with both digests, 64 KiB {verb}, 8 in flight, to without",
+            f"CPU with both digests, 64 KiB {verb}, QD 8, to without",
             f"{ratio:.2f}x ({cpu_us[1]:.0f} to {cpu_us[0]:.0f} us)",
             f"<= {MAX_DIGEST_RATIO}x",
             ratio <= MAX_DIGEST_RATIO,
@@ -164,21 +164,20 @@ def _together(subject: Subject, load: Load) -> float:
         return sum(moved.operations_per_s for moved in runs)
 
 
-def two_sessions(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def two_sessions(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Two sessions on two LUNs together must be at least as fast as one alone.
 
     With 32 commands in flight, one session already keeps two processors busy, one with the server
     and one with the client. With fewer commands in flight, a second session can gain something.
     """
     for depth in (1, 8, 32):
-        load = terms.load(4 * KIB, depth)
+        load = run.load(4 * KIB, depth)
         shares = [
-            _share(subject, load, partial(_together, subject, load)) for _ in range(terms.rounds)
+            _share(subject, load, partial(_together, subject, load)) for _ in range(run.rounds)
         ]
         ratio = statistics.median(shares)
         title = (
-            "two sessions on two LUNs together to one alone, "
-            f"4 KiB random read, {depth} in flight each"
+            f"two sessions on two LUNs together to one alone, 4 KiB random read, QD {depth} each"
         )
         yield Figure(title, f"{ratio:.2f}x", ">= 1.0x", ratio >= 1.0)
 
@@ -224,7 +223,7 @@ async def _idle(subject: Subject, duration_s: float) -> Idle:
     )
 
 
-def idle_sessions(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def idle_sessions(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Measure the resident memory of idle sessions, after their login and after a read, and CPU.
 
     The server has just started, so its heap has no free memory from earlier loads.
@@ -232,7 +231,7 @@ def idle_sessions(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     if subject.fresh is None:
         return
     with subject.fresh() as bare:
-        idle = asyncio.run(_idle(bare, terms.rounds * terms.duration_s))
+        idle = asyncio.run(_idle(bare, run.rounds * run.duration_s))
     for when, size in (
         ("after login", idle.logged_in_bytes),
         ("after a 64 KiB read each", idle.worked_bytes),
@@ -264,9 +263,9 @@ async def _cost_of_reads(subject: Subject, duration_s: float) -> float:
     return meter.cost.cpu_s * 1e6 / count
 
 
-def slow_initiator(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def slow_initiator(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Measure the CPU time of an initiator that is no use polling for."""
-    cpu_us = asyncio.run(_cost_of_reads(subject, terms.rounds * terms.duration_s))
+    cpu_us = asyncio.run(_cost_of_reads(subject, run.rounds * run.duration_s))
     yield Figure(f"CPU of a 4 KiB read, {RATE_PER_S} a second", f"{cpu_us:.0f} us")
 
 
@@ -285,26 +284,26 @@ def _beside_slow(subject: Subject, load: Load, slow_url: str) -> float:
     return moved.operations_per_s
 
 
-def slow_neighbour(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def slow_neighbour(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Measure a LUN while every read of another LUN takes 50 ms."""
     if subject.slow_lun is None:
         return
-    load = terms.load(4 * KIB, 32)
+    load = run.load(4 * KIB, 32)
     slow_url = subject.server.url(subject.slow_lun)
     shares = [
         _share(subject, load, lambda: _beside_slow(subject, load, slow_url))
-        for _ in range(terms.rounds)
+        for _ in range(run.rounds)
     ]
     ratio = statistics.median(shares)
     yield Figure(
-        "4 KiB random read, 32 in flight, beside a LUN with 50 ms a read, to alone",
+        "4 KiB random read, QD 32, beside a LUN with 50 ms a read, to alone",
         f"{ratio:.2f}x",
         f">= {MIN_SHARE_BESIDE_SLOW}x",
         ratio >= MIN_SHARE_BESIDE_SLOW,
     )
 
 
-FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
+FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
     "digests": digests,
     "two-sessions": two_sessions,
     "idle-sessions": idle_sessions,

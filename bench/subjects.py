@@ -74,7 +74,7 @@ def _images(directory: Path) -> tuple[Path, ...]:
     return *cached, filled_image(directory / "uncached.img", UNCACHED_BYTES)
 
 
-def _pinned(pin: str) -> list[str]:
+def pinned(pin: str) -> list[str]:
     return ["taskset", "-c", pin] if pin else []
 
 
@@ -99,7 +99,7 @@ def this_server(name: str, directory: Path, *, source: Path, pin: str) -> Iterat
     disks[f"disk{UNCACHED}"]["write_cache"] = False
     slow = directory / "slow.img"
     disks["slow"] = {"path": f"delay:{SLOW_DELAY}:{slow}", "size": IMAGE_BYTES}
-    with serving(Setup(disks), directory, command=_pinned(pin), source=source) as server:
+    with serving(Setup(disks), directory, command=pinned(pin), source=source) as server:
         fresh = partial(bare_server, name, directory, source=source)
         yield Subject(
             name,
@@ -109,7 +109,7 @@ def this_server(name: str, directory: Path, *, source: Path, pin: str) -> Iterat
             slow_lun=len(images),
             fresh=fresh,
             source=source,
-            prefix=tuple(_pinned(pin)),
+            prefix=tuple(pinned(pin)),
             home=directory,
         )
 
@@ -118,7 +118,7 @@ def this_server(name: str, directory: Path, *, source: Path, pin: str) -> Iterat
 def tgtd_server(directory: Path, *, pin: str) -> Iterator[Subject]:
     """Run Debian's tgtd."""
     images = _images(directory)
-    with tgtd(images, command=_pinned(pin), uncached=(UNCACHED,)) as server:
+    with tgtd(images, command=pinned(pin), uncached=(UNCACHED,)) as server:
         yield Subject("tgtd", server, 1, images)
 
 

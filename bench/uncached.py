@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bench.clients import qemu_write
-from bench.scenarios import Figure, LoginOptions, measure
+from bench.scenarios import Figure, RunOptions, measure
 from bench.subjects import UNCACHED, UNCACHED_BYTES, Subject, filled_image
 from tests.support.storage.images import KIB
 
@@ -27,19 +27,19 @@ def _synced_writes_per_s(image: Path, duration_s: float) -> float:
     return count / took_s
 
 
-def shared_syncs(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def shared_syncs(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Writes that are in flight together must share their syncs."""
     image = filled_image(subject.home / "synced.img", UNCACHED_BYTES)
-    load = terms.load(4 * KIB, DEPTH)
+    load = options.load(4 * KIB, DEPTH)
     rounds = []
-    for _ in range(terms.rounds):
-        alone = _synced_writes_per_s(image, terms.duration_s)
+    for _ in range(options.rounds):
+        alone = _synced_writes_per_s(image, options.duration_s)
         rounds.append((measure(subject, qemu_write, load, UNCACHED).operations_per_s, alone))
     image.unlink()
     ratio = statistics.median(ours / alone for ours, alone in rounds)
     ours, alone = (statistics.median(side) for side in zip(*rounds, strict=True))
     yield Figure(
-        f"4 KiB write without a write cache, {DEPTH} in flight,"
+        f"4 KiB write without a write cache, QD {DEPTH},"
         " to a program that writes and syncs one after the other",
         f"{ratio:.2f}x ({ours:.0f} to {alone:.0f} a second)",
         f">= {MIN_RATIO:.0f}x",
@@ -47,6 +47,6 @@ def shared_syncs(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     )
 
 
-UNCACHED_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {
+UNCACHED_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
     "shared-syncs": shared_syncs
 }

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from urllib.request import urlopen
 
 from bench.generator import RUNNING, Connection
-from bench.scenarios import Figure, LoginOptions
+from bench.scenarios import Figure, RunOptions
 from bench.subjects import Subject
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import read_16, test_unit_ready
@@ -52,15 +52,15 @@ def _p99_s(server: Server, duration_s: float) -> float:
     return statistics.quantiles(took_s, n=100)[-1]
 
 
-def _reads(serve: _Serving, terms: LoginOptions) -> Iterator[tuple[float, float]]:
+def _reads(serve: _Serving, options: RunOptions) -> Iterator[tuple[float, float]]:
     """The percentile without and with browsers, in turn."""
     with serve() as server:
         address = _page(server)
-        for _ in range(terms.rounds):
-            alone_s = _p99_s(server, terms.duration_s)
+        for _ in range(options.rounds):
+            alone_s = _p99_s(server, options.duration_s)
             with _browsers(address) as browsers:
                 browsers.wait_for_line(RUNNING)
-                yield alone_s, _p99_s(server, terms.duration_s)
+                yield alone_s, _p99_s(server, options.duration_s)
 
 
 def _stop_s(serve: _Serving, *, browsers: bool) -> float:
@@ -74,18 +74,18 @@ def _stop_s(serve: _Serving, *, browsers: bool) -> float:
             return time.monotonic() - began_s
 
 
-def web_page(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
+def web_page(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Measure a server of its own, with one disk in memory."""
     with TemporaryDirectory(dir=subject.home) as home:
         serve = partial(serving, SETUP, Path(home), source=subject.source)
-        alone, visited = zip(*_reads(serve, terms), strict=True)
+        alone, visited = zip(*_reads(serve, options), strict=True)
         stops = [
             [_stop_s(serve, browsers=browsers) for browsers in (False, True)]
-            for _ in range(terms.rounds)
+            for _ in range(options.rounds)
         ]
     p99_s, highest_s = statistics.median(visited), max(alone)
     yield Figure(
-        "99th percentile of 4 KiB reads, 1 in flight, with ten open pages, 1,000 scrapes a minute"
+        "99th percentile of 4 KiB reads, QD 1, with ten open pages, 1,000 scrapes a minute"
         " and hostile HTTP clients",
         f"{p99_s * 1e6:.0f} us",
         f"<= {highest_s * 1e6:.0f} us, the highest without them",
@@ -100,4 +100,4 @@ def web_page(subject: Subject, terms: LoginOptions) -> Iterator[Figure]:
     )
 
 
-WEB_FIGURES: dict[str, Callable[[Subject, LoginOptions], Iterator[Figure]]] = {"web-page": web_page}
+WEB_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"web-page": web_page}

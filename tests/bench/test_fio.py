@@ -15,7 +15,6 @@ def test_the_loads_are_those_of_the_job_file():
     jobs = re.findall(r"^\[(\w+-\w+)\]\nbs=(\d+)(k|m)\niodepth=(\d+)$", JOBS, re.MULTILINE)
     unit = {"k": "KiB", "m": "MiB"}
     in_file = {
-        name: f"{size} {unit[letter]} random read, {depth} in flight"
-        for name, size, letter, depth in jobs
+        name: f"{size} {unit[letter]} random read, QD {depth}" for name, size, letter, depth in jobs
     }
     assert in_file == LOADS

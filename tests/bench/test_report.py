@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench.machine import is_optimized, processor
+from bench.machine import is_optimized
 from bench.report import Paired, paired_table, table
 from bench.scenarios import SCENARIOS, Sample
 
@@ -36,7 +36,7 @@ def test_a_missed_goal_stands_out():
     row = paired_table(("this", "tgtd"), [paired("read-4k-q32", (50_000, 25_000))]).splitlines()[2]
     cells = [cell.strip() for cell in row.strip("|").split("|")]
     assert cells[1:7] == ["50.0 k/s", "25.0 k/s", "2.00x", "2.00", "3.0x", "**no**"]
-    assert cells[7:] == ["15", "15", "3", "3", processor()]
+    assert cells[7:] == ["15", "15", "3", "3"]
 
 
 def test_columns_line_up():

@@ -1,0 +1,240 @@
+/* A load generator that behaves like Windows cluster nodes, and needs little CPU itself.
+ *
+ *   cc -O2 -o cluster_load cluster_load.c
+ *   cluster_load PORT TARGET_IQN LUN [options]          # connects to 127.0.0.1; overwrites the disk
+ *
+ *   -b BYTES  transfer size (4096)      -d N  queue depth of each node (1)      -t SECONDS (2)
+ *   -w N      percentage of writes (0)  -f    writes have FUA                   -s  sequential, not random
+ *   -n N      nodes, one session each   -p    all nodes register, the first reserves (type 5)
+ *   -r BYTES  use only the start of the disk
+ *
+ * It offers the login keys of Microsoft's initiator, so writes above 64 KiB need R2Ts.
+ * Prints: IOPS, the number of commands, and the median and 99th percentile latency in microseconds.
+ */
+#include <arpa/inet.h>
+#include <endian.h>
+#include <errno.h>
+#include <netinet/tcp.h>
+#include <poll.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/uio.h>
+#include <time.h>
+#include <unistd.h>
+
+enum { BHS = 48, MAX_NODES = 16, MAX_DEPTH = 256, QUEUE = 8192, MAX_SAMPLES = 1 << 22 };
+
+struct node {
+    int fd, in_flight, header_length, sent, queued;
+    uint32_t cmd_sn, max_cmd_sn, exp_stat_sn, first_burst, segment, skip;
+    int immediate_data;
+    uint64_t next_lba;
+    double started[MAX_DEPTH];
+    uint8_t header[BHS], headers[QUEUE][BHS];
+    struct iovec out[QUEUE];
+};
+
+static struct node nodes[MAX_NODES];
+static uint8_t payload[4 << 20], input[1 << 20];
+static float samples[MAX_SAMPLES];
+static int lun, size = 4096, depth = 1, write_percent, fua, sequential, node_count = 1, reserve;
+static uint64_t blocks, block_size, completed, seed, range;
+
+static void die(const char *why) { fprintf(stderr, "cluster_load: %s\n", why); exit(1); }
+static void put32(uint8_t *p, uint32_t v) { v = htobe32(v); memcpy(p, &v, 4); }
+static void put64(uint8_t *p, uint64_t v) { v = htobe64(v); memcpy(p, &v, 8); }
+static uint32_t get32(const uint8_t *p) { uint32_t v; memcpy(&v, p, 4); return be32toh(v); }
+static uint32_t data_length(const uint8_t *h) { return get32(h + 4) & 0xFFFFFF; }
+static uint32_t padded(uint32_t n) { return (n + 3) & ~3u; }
+static uint32_t smaller(uint32_t a, uint32_t b) { return a < b ? a : b; }
+static uint64_t draw(void) { seed ^= seed << 13; seed ^= seed >> 7; return seed ^= seed << 17; }
+static double now(void) { struct timespec t; clock_gettime(CLOCK_MONOTONIC, &t); return t.tv_sec + t.tv_nsec / 1e9; }
+
+static void note_numbers(struct node *n, const uint8_t *h, int has_status) {
+    if (has_status) n->exp_stat_sn = get32(h + 24) + 1;
+    n->max_cmd_sn = get32(h + 32);
+}
+
+/* Setup: one request at a time, blocking. Returns the length of the data in `input`. */
+
+static uint32_t exchange(struct node *n, uint8_t *h, const void *data, uint32_t length) {
+    static uint8_t pdu[BHS + 2048];
+    if (data) {
+        memset(pdu, 0, sizeof pdu);
+        put32(h + 4, length), put32(h + 24, n->cmd_sn), put32(h + 28, n->exp_stat_sn);
+        memcpy(pdu, h, BHS), memcpy(pdu + BHS, data, length);
+        if (write(n->fd, pdu, BHS + padded(length)) < 0) die("cannot send");
+    }
+    if (recv(n->fd, h, BHS, MSG_WAITALL) != BHS) die("connection closed");
+    length = data_length(h);
+    if (length && recv(n->fd, input, padded(length), MSG_WAITALL) <= 0) die("connection closed");
+    note_numbers(n, h, h[0] != 0x31 && (h[0] != 0x25 || h[1] & 1));
+    return length;
+}
+
+static void log_in(struct node *n, int port, const char *target) {
+    struct sockaddr_in address = {AF_INET, htons(port), {htonl(INADDR_LOOPBACK)}};
+    char text[2][1024];
+    int one = 1;
+    n->fd = socket(AF_INET, SOCK_STREAM, 0);
+    if (connect(n->fd, (void *)&address, sizeof address)) die("cannot connect");
+    setsockopt(n->fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
+    sprintf(text[0], "InitiatorName=iqn.1991-05.com.microsoft:node%d SessionType=Normal TargetName=%.230s "
+            "AuthMethod=None ", (int)(n - nodes) + 1, target);
+    strcpy(text[1], "HeaderDigest=None DataDigest=None ErrorRecoveryLevel=0 InitialR2T=No ImmediateData=Yes "
+           "MaxRecvDataSegmentLength=65536 MaxBurstLength=262144 FirstBurstLength=65536 MaxConnections=1 "
+           "DataPDUInOrder=Yes DataSequenceInOrder=Yes MaxOutstandingR2T=16 ");
+    n->first_burst = 65536, n->segment = 8192, n->immediate_data = 1;
+    for (int stage = 0; stage < 2; stage++) {
+        uint8_t h[BHS] = {0x43, stage ? 0x87 : 0x81, [8] = 0x40, 0, 1, 0x37};
+        uint32_t length = strlen(text[stage]);
+        for (char *c = text[stage]; (c = strchr(c, ' '));) *c++ = 0;
+        length = exchange(n, h, text[stage], length);
+        if (h[36] || !(h[1] & 0x80)) die("login refused");
+        for (char *key = (char *)input; key < (char *)input + length; key += strlen(key) + 1) {
+            sscanf(key, "FirstBurstLength=%u", &n->first_burst);
+            sscanf(key, "MaxRecvDataSegmentLength=%u", &n->segment);
+            if (!strcmp(key, "ImmediateData=No")) n->immediate_data = 0;
+        }
+    }
+}
+
+/* Runs a command with at most 32 bytes of data, again after unit attentions. */
+static void run(struct node *n, const uint8_t cdb[16], uint8_t *data, uint32_t length, int writes) {
+    for (int attempt = 0; attempt < 8; attempt++) {
+        uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : 0x40), [9] = lun};
+        put32(h + 20, length), memcpy(h + 32, cdb, 16);
+        uint32_t got = exchange(n, h, data, writes ? length : 0);
+        n->cmd_sn++;
+        if (h[0] == 0x25) memcpy(data, input, smaller(got, length));
+        if (h[0] == 0x25 && !(h[1] & 1)) exchange(n, h, NULL, 0);
+        if (!h[3]) return;
+    }
+    die("a command of the setup keeps failing");
+}
+
+static void prepare(struct node *n) {
+    uint8_t data[32] = {0}, key = 1 + (n - nodes);
+    run(n, (uint8_t[16]){0x9E, 0x10, [13] = 32}, data, 32, 0);
+    blocks = ((uint64_t)get32(data) << 32 | get32(data + 4)) + 1, block_size = get32(data + 8);
+    if (range && range / block_size < blocks) blocks = range / block_size;
+    n->next_lba = blocks / node_count * (n - nodes) / 2048 * 2048;
+    if (reserve) run(n, (uint8_t[16]){0x5F, 6, [8] = 24}, (uint8_t[24]){[15] = key}, 24, 1);
+    if (reserve && n == nodes) run(n, (uint8_t[16]){0x5F, 1, 5, [8] = 24}, (uint8_t[24]){[7] = key}, 24, 1);
+}
+
+/* The load: non-blocking. */
+
+static uint8_t *queue_pdu(struct node *n, uint8_t opcode, uint8_t flags, uint32_t tag, uint32_t offset, uint32_t length) {
+    if (n->queued > QUEUE - 2) die("send queue full");
+    uint8_t *h = memset(n->headers[n->queued], 0, BHS);
+    h[0] = opcode, h[1] = flags, h[9] = lun;
+    put32(h + 4, length), put32(h + 16, tag), put32(h + 28, n->exp_stat_sn);
+    n->out[n->queued++] = (struct iovec){h, BHS};
+    if (length) n->out[n->queued++] = (struct iovec){payload + offset, length};
+    return h;
+}
+
+static void queue_command(struct node *n, int tag) {
+    int writes = (int)(draw() % 100) < write_percent;
+    uint32_t count = size / block_size;
+    uint64_t lba = draw() % (blocks / count) * count;
+    if (sequential) lba = n->next_lba + count > blocks ? 0 : n->next_lba, n->next_lba = lba + count;
+    uint32_t immediate = writes && n->immediate_data ? smaller(size, smaller(n->first_burst, n->segment)) : 0;
+    uint8_t *h = queue_pdu(n, 0x01, writes ? 0xA1 : 0xC1, tag, 0, immediate);
+    put32(h + 20, size), put32(h + 24, n->cmd_sn++);
+    h[32] = writes ? 0x8A : 0x88, h[33] = writes && fua ? 8 : 0;
+    put64(h + 34, lba), put32(h + 42, count);
+    n->started[tag] = now(), n->in_flight++;
+}
+
+static void handle(struct node *n, const uint8_t *h) {
+    uint32_t tag = get32(h + 16);
+    int has_status = h[0] == 0x21 || (h[0] == 0x25 && h[1] & 1);
+    note_numbers(n, h, has_status);
+    if (has_status) {
+        if (h[2] || h[3] || tag >= MAX_DEPTH) die("a command failed");
+        samples[completed++ % MAX_SAMPLES] = now() - n->started[tag];
+        n->started[tag] = 0, n->in_flight--;
+    } else if (h[0] == 0x31) {  /* R2T */
+        for (uint32_t at = get32(h + 40), end = at + get32(h + 44), sn = 0, part; at < end; at += part) {
+            part = smaller(end - at, n->segment);
+            uint8_t *out = queue_pdu(n, 0x05, at + part == end ? 0x80 : 0, tag, at, part);
+            memcpy(out + 20, h + 20, 4), put32(out + 36, sn++), put32(out + 40, at);
+        }
+    } else if (h[0] == 0x20 && get32(h + 20) != UINT32_MAX) {  /* a ping */
+        uint8_t *out = queue_pdu(n, 0x40, 0x80, UINT32_MAX, 0, 0);
+        memcpy(out + 8, h + 8, 8), memcpy(out + 20, h + 20, 4), put32(out + 24, n->cmd_sn);
+    } else if (h[0] != 0x25 && h[0] != 0x20) die("unexpected PDU");
+}
+
+static void receive(struct node *n) {
+    ssize_t left = recv(n->fd, input, sizeof input, MSG_DONTWAIT);
+    if (!left || (left < 0 && errno != EAGAIN)) die("connection closed");
+    for (uint8_t *at = input; left > 0;) {
+        uint32_t part = smaller(left, n->skip ? n->skip : (uint32_t)(BHS - n->header_length));
+        if (n->skip) n->skip -= part;
+        else {
+            memcpy(n->header + n->header_length, at, part);
+            if ((n->header_length += part) == BHS) n->skip = padded(data_length(n->header));
+        }
+        if (n->header_length == BHS && !n->skip) n->header_length = 0, handle(n, n->header);
+        at += part, left -= part;
+    }
+}
+
+static void transmit(struct node *n) {
+    struct msghdr message = {.msg_iov = n->out + n->sent, .msg_iovlen = smaller(n->queued - n->sent, 1024)};
+    ssize_t left = message.msg_iovlen ? sendmsg(n->fd, &message, MSG_DONTWAIT | MSG_NOSIGNAL) : 0;
+    for (; left > 0 && (size_t)left >= n->out[n->sent].iov_len; n->sent++) left -= n->out[n->sent].iov_len;
+    if (left > 0) n->out[n->sent].iov_base = (char *)n->out[n->sent].iov_base + left, n->out[n->sent].iov_len -= left;
+    if (n->sent == n->queued) n->sent = n->queued = 0;
+}
+
+static int by_value(const void *a, const void *b) { return (*(float *)a > *(float *)b) - (*(float *)a < *(float *)b); }
+
+int main(int argc, char **argv) {
+    double seconds = 2;
+    for (int option; (option = getopt(argc, argv, "b:d:t:w:n:r:fsp")) != -1;) switch (option) {
+        case 'b': size = atoi(optarg); break;
+        case 'd': depth = atoi(optarg); break;
+        case 't': seconds = atof(optarg); break;
+        case 'w': write_percent = atoi(optarg); break;
+        case 'n': node_count = atoi(optarg); break;
+        case 'r': range = atoll(optarg); break;
+        case 'f': fua = 1; break;
+        case 's': sequential = 1; break;
+        case 'p': reserve = 1; break;
+        default: die("see the top of cluster_load.c");
+    }
+    if (argc - optind != 3 || depth < 1 || depth > MAX_DEPTH || node_count < 1 || node_count > MAX_NODES
+        || size < 512 || size > (int)sizeof payload) die("see the top of cluster_load.c");
+    lun = atoi(argv[optind + 2]), seed = (uint64_t)(now() * 1e9) | 1;
+    for (size_t i = 0; i < sizeof payload; i++) payload[i] = draw();
+    for (struct node *n = nodes; n < nodes + node_count; n++) log_in(n, atoi(argv[optind]), argv[optind + 1]), prepare(n);
+
+    double began = now();
+    for (int busy = 1; busy;) {
+        struct pollfd waits[MAX_NODES];
+        int running = now() - began < seconds;
+        busy = 0;
+        for (struct node *n = nodes; n < nodes + node_count; n++) {
+            for (int tag = 0; running && tag < depth && n->queued < QUEUE / 4; tag++)
+                if (!n->started[tag] && (int32_t)(n->max_cmd_sn - n->cmd_sn) >= 0) queue_command(n, tag);
+            transmit(n);
+            waits[n - nodes] = (struct pollfd){n->fd, POLLIN | (n->queued ? POLLOUT : 0), 0};
+            busy |= n->in_flight || running;
+        }
+        if (busy && poll(waits, node_count, 30000) <= 0) die("no answer for 30 s");
+        for (int i = 0; busy && i < node_count; i++)
+            if (waits[i].revents & ~POLLOUT) receive(nodes + i);
+    }
+    double rate = completed / (now() - began);
+    size_t kept = smaller(completed, MAX_SAMPLES);
+    qsort(samples, kept, sizeof *samples, by_value);
+    if (reserve) run(nodes, (uint8_t[16]){0x5F, 3, [8] = 24}, (uint8_t[24]){[7] = 1}, 24, 1);  /* CLEAR */
+    printf("%.0f %.0f %.0f %.0f\n", rate, (double)completed, samples[kept / 2] * 1e6, samples[kept * 99 / 100] * 1e6);
+    return 0;
+}
