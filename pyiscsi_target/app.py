@@ -5,13 +5,12 @@ import gc
 import logging
 import os
 import signal
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from socket import gethostname
-from typing import Any
 
 from . import __version__
 from .admin.connect_commands import answer_connect
@@ -49,6 +48,7 @@ from .server.running_config import RunningConfig
 from .state.owned_object import OwnedByOther, Owner, Server
 from .state.pools import OwnedObjects
 from .state.store import DamagedState, StateError, StateStore, require_state_dir
+from .util.tasks import BackgroundTasks, periodically
 from .util.threads import run_in_thread
 
 LOGOUT_GRACE_S = 1.0  # for initiators to read that the server closes their connection
@@ -113,6 +113,7 @@ class Application:
             ),
             "connect": partial(answer_connect, self.service),
             "corrupt": self._corrupt,
+            "dismiss_denied_login": self._dismiss_denied_login,
             "drop": self._drop,
             "move": self._move,
             "stop": self._answer_stop,
@@ -130,7 +131,7 @@ class Application:
             reload = partial(self._reload, file)
             self.handlers["reload"] = one_at_a_time(self._disks.changing, reload)
         self._control = ControlServer(config.server.state_dir, self.handlers)
-        self._background: list[asyncio.Task[None]] = []
+        self._background = BackgroundTasks()
 
     # Start
 
@@ -165,7 +166,7 @@ class Application:
         self.status.problems.portals = self._portals
         self.status.problems.backups = self._backups
         self.status.problems.of_hosts.lost_writes = self._lost_writes
-        self._run_in_background(self._lost_writes.run())
+        self._background.start(self._lost_writes.run())
         if self._member is not None:
             self.status.problems.gateway = self._member.gateway
         self._metric_sources = Sources(
@@ -176,17 +177,18 @@ class Application:
             self.status.problems,
             self.status.loop_lag,
         )
-        self._run_in_background(sample_loop_lag(self.status.measure))
-        self._run_in_background(self.status.messages.run())
+        self._background.start(sample_loop_lag(self.status.measure))
+        self._background.start(self.status.messages.run())
         await self._start_control()
-        self._run_in_background(self.connections.watch())
-        self._run_in_background(self._portals.watch())
-        self._run_in_background(warn_of_copy(state.local, self.service.config))
-        self._run_in_background(DiskWatch(self._disks).run())
+        self._background.start(self.connections.watch())
+        self._background.start(self._portals.watch())
+        self._background.start(warn_of_copy(state.local, self.service.config))
+        self._background.start(DiskWatch(self._disks).run())
         if self._member is not None:
-            self._run_in_background(self._member.run())
+            self._background.start(self._member.run())
         self._serve_rest_later(config, why_late)
-        self._run_in_background(self._keep_pools())
+        check_s = CHECK_S if self._member is None else QUESTION_S
+        self._background.start(periodically(self._check_pools, check_s))
         self.connections.warn_of_few_descriptors()
         log_event(
             _log,
@@ -221,7 +223,7 @@ class Application:
         """Serve the whole config when nothing keeps the server from it any more."""
         if reason is not None:
             self.status.problems.late = LateTargets(config, reason, self._reloader)
-            self._run_in_background(self.status.problems.late.run())
+            self._background.start(self.status.problems.late.run())
 
     def _open_state(self) -> StateRouter:
         config = self.service.config
@@ -327,20 +329,17 @@ class Application:
                 reached[name] = answers or reached.get(name, False)
         return reached
 
-    async def _keep_pools(self) -> None:
-        """Make sure that others hear that this server has its disks in Ceph."""
-        gateway = None if self._member is None else self._member.gateway
-        while True:
-            await asyncio.sleep(CHECK_S if gateway is None else QUESTION_S)
-            if self._state is None or not self._state.is_shared:
-                continue
-            try:
-                await run_in_thread(self._state.check_pools)
-                if gateway is not None:
-                    gateway.cluster_answers()
-                    await run_in_thread(self._remember_config)  # in pools that were away, too
-            except StateError as error:
-                log_event(_log, logging.WARNING, "ceph_not_checked", reason=error)
+    async def _check_pools(self) -> None:
+        """Verify that other servers can still see that this one owns its Ceph disks."""
+        if self._state is None or not self._state.is_shared:
+            return
+        try:
+            await run_in_thread(self._state.check_pools)
+            if self._member is not None:
+                self._member.gateway.cluster_answers()
+                await run_in_thread(self._remember_config)  # a pool may have come back
+        except StateError as error:
+            log_event(_log, logging.WARNING, "ceph_not_checked", reason=error)
 
     def _remember_config(self) -> None:
         """Let the other gateway know later what hosts find here. Blocking. Raises StateError."""
@@ -357,9 +356,6 @@ class Application:
             return await handler(request)
 
         return answer
-
-    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        self._background.append(asyncio.create_task(work))
 
     def disks_not_ready(self) -> dict[str, str]:
         """The disks that cannot be used now, with the reasons."""
@@ -378,6 +374,11 @@ class Application:
     def reservations(self) -> list[ReservationReport]:
         """The registrations and the reservation of each disk, as plain values."""
         return [report_of(unit) for unit in self._units.values()]
+
+    async def _dismiss_denied_login(self, request: Json) -> Json:
+        """Clear the denied logins of an `initiator`, and with them its alert."""
+        initiator, dry_run = str(request.get("initiator")), bool(request.get("dry_run"))
+        return {"dismissed": self.service.refusals.dismiss(initiator, dry_run=dry_run)}
 
     async def _drop(self, request: Json) -> Json:
         """Close the connections of an `initiator`, or of all."""
@@ -411,7 +412,7 @@ class Application:
         answer = await answer_reload(request, file, self._reloader())
         if self._member is not None:
             self._member.gateway.use(self.service.config)
-            with suppress(StateError):  # `_keep_pools` tries again
+            with suppress(StateError):  # `_check_pools` retries
                 await run_in_thread(self._remember_config)
         if gc.get_freeze_count():  # as after the start: later collections need not look at all this
             gc.freeze()
@@ -500,9 +501,7 @@ class Application:
             self.drop_hosts("the server stops")
         self.connections.close("server stops")
         await self.connections.wait_until_ended(LOGOUT_GRACE_S)
-        for task in self._background:
-            task.cancel()
-        await asyncio.gather(*self._background, return_exceptions=True)
+        await self._background.close()
         await self._disks.close()
         await self._lost_writes.end()
         if self._control.busy:

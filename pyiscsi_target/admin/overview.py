@@ -55,7 +55,7 @@ def _urls(config: Config, portal: str) -> Iterable[str]:
     host, _, port = portal.rpartition(":")
     host = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)
     for name, target in config.targets.items():
-        for lun in sorted(target.luns):
+        for lun in sorted(target.luns) if target.enabled else ():
             yield f"iscsi://{host}:{port}/{name}/{lun}"
 
 
@@ -94,6 +94,8 @@ def _rule(rule: InitiatorRule) -> str:
 
 
 def _terms(target: TargetConfig) -> Iterable[str]:
+    if not target.enabled:
+        yield "DISABLED"
     if target.mutual_chap:
         yield "mutual CHAP"
     elif target.chap:

@@ -50,6 +50,7 @@ class TargetReport(TypedDict):
     """What initiators log in to."""
 
     name: str
+    enabled: bool
     luns: list[LunReport]
 
 

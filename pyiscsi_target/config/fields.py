@@ -174,8 +174,17 @@ def _read_disk_size(value: object, info: ValidationInfo) -> int:
     return parse_disk_size(value, info.data.get("block_size", 512))
 
 
-def _normalise_naa(value: str) -> str:
+def normalise_naa(value: str) -> str:
     return f"naa.{parse_naa(value).hex()}"
+
+
+def normalise_eui64(value: str) -> str:
+    """Return an EUI-64 as `eui.` and 16 lower-case digits. Accepts the spellings of common tools."""
+    # udev and multipath put the designator type, 2, in front of the digits.
+    match = re.fullmatch(r"(?:eui\.|0x|(?:scsi-)?2)?([0-9a-f]{16})", value.strip().lower())
+    if match is None:
+        raise ValueError("is not an EUI-64; write 16 hexadecimal digits, as 'eui.3766663562363837'")
+    return f"eui.{match[1]}"
 
 
 class Effect(Enum):
@@ -215,7 +224,8 @@ AddressRule = Annotated[
     InstanceOf[ipaddress.IPv4Network] | InstanceOf[ipaddress.IPv6Network],
     BeforeValidator(lambda v: parse_network(_as_text(v))),
 ]
-NaaName = Annotated[str, AfterValidator(_normalise_naa)]
+NaaName = Annotated[str, AfterValidator(normalise_naa)]
+Eui64 = Annotated[str, AfterValidator(normalise_eui64)]
 PrintableAscii = Annotated[str, AfterValidator(_printable_ascii)]
 SectionName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")]
 TargetName = Annotated[str, AfterValidator(iscsi_names.check_name)]

@@ -7,6 +7,8 @@ import unicodedata
 MAX_NAME_BYTES = 223  # RFC 7143 section 4.2.7.2, in UTF-8
 
 EXAMPLE_IQN = "iqn.2026-11.lab.example:host"
+# The initiators that `init` writes for the user to replace.
+PLACEHOLDERS = frozenset(f"iqn.1991-05.com.microsoft:node{n}.lab.example" for n in (1, 2))
 PREFIXES = ("iqn.", "eui.", "naa.")
 
 # Names have no wildcards, so that a name is never taken for a pattern.

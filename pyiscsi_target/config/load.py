@@ -15,15 +15,15 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from ..scsi.identifiers import parse_naa
 from ..storage import schemes
 from ..storage.text_file import MAX_TEXT_BYTES
 from ..util.errors import ExpectedError
 from ..util.os_errors import reason
 from ..util.regular_file import open_regular
+from ..util.user_text import TextFileError, decode_text
 from . import iscsi_names
 from .advice import advise, advise_values
-from .fields import BACKSLASH_HINT, LoadContext
+from .fields import BACKSLASH_HINT, LoadContext, normalise_eui64, normalise_naa
 from .gateways import as_gateway, wrong_gateways
 from .messages import KeyLines, KeyPath, Message, explain, invisible_hint, shorten, spell, toml_hint
 from .model import Config
@@ -32,6 +32,14 @@ from .values import format_size
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES
 MAX_MESSAGE_LENGTH = 1000  # a message may list the names of many disks
+
+# The keys that must be unique among disks: their name in messages, and their canonical form.
+_IDENTIFIERS: Mapping[str, tuple[str, Callable[[str], str]]] = {
+    "serial": ("serial number", str),
+    "naa": ("WWN", normalise_naa),
+    "eui64": ("EUI-64", normalise_eui64),
+    "t10_id": ("T10 ID", str),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,13 +168,11 @@ def _read_text(path: Path) -> str:
         content = read_content(path)
         if len(content) > MAX_CONFIG_BYTES:
             raise config_error(path, (), f"is larger than {format_size(MAX_CONFIG_BYTES)}")
-        return content.decode("utf-8-sig").replace("\r\n", "\n")
+        return decode_text(content)
     except OSError as error:
         raise config_error(path, (), f"cannot be read: {reason(error)}") from None
-    except UnicodeDecodeError as error:
-        raise config_error(
-            path, (), f"is not UTF-8 text (byte {error.start}); save it as UTF-8"
-        ) from None
+    except TextFileError as error:
+        raise config_error(path, (), str(error)) from None
 
 
 def _parse(path: Path, text: str) -> dict[str, Any]:
@@ -217,18 +223,13 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
             ("disks", name, "path"),
             f"is also the file of disk {first!r}; give each disk its own file",
         )
-    for name, first in _repeated([(name, disk.get("serial")) for name, disk in disks]):
-        yield (
-            ("disks", name, "serial"),
-            f"is also the serial number of disk {first!r}; use another one, or hosts treat them as"
-            " the same disk",
-        )
-    for name, first in _repeated([(name, _naa_of(disk.get("naa"))) for name, disk in disks]):
-        yield (
-            ("disks", name, "naa"),
-            f"is also the NAA name of disk {first!r}; use another one, or hosts treat them as the"
-            " same disk",
-        )
+    for key, (noun, parse) in _IDENTIFIERS.items():
+        for name, first in _repeated((name, _parsed(parse, disk.get(key))) for name, disk in disks):
+            yield (
+                ("disks", name, key),
+                f'is also the {noun} of disk "{first}"; use a different one, or initiators will'
+                " treat the two as the same disk",
+            )
     for name, first in _repeated([(name, iscsi_names.normalise(name)) for name, _ in targets]):
         yield ("targets", name), f"is the same name as {first!r}; rename one of them"
 
@@ -242,10 +243,10 @@ def _file_of(path: object, base_dir: Path) -> str | None:
         return None
 
 
-def _naa_of(naa: object) -> str | None:
+def _parsed(parse: Callable[[str], str], value: object) -> str | None:
     try:
-        return parse_naa(str(naa)).hex()
-    except ValueError:  # not set, or DiskConfig reports that
+        return parse(value) if isinstance(value, str) else None
+    except ValueError:  # DiskConfig reports the invalid value
         return None
 
 

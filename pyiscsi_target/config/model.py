@@ -39,6 +39,7 @@ from .fields import (
     Digest,
     DiskPath,
     DiskSize,
+    Eui64,
     LunMap,
     MaxIops,
     MaxThroughput,
@@ -352,6 +353,21 @@ class DiskConfig(Section):
         description="The NAA name that the disk had on another target, so that hosts keep its"
         " device path (`/dev/disk/by-id/wwn-0x...`). Not set: a random one, stored in `state_dir`.",
     )
+    eui64: Reopens[Eui64 | None] = Field(
+        default=None,
+        examples=["eui.3766663562363837"],
+        description="The EUI-64 that the disk had on another target, such as SCST. Unless `naa` is"
+        " also set, the disk reports no WWN, because initiators would prefer it to the EUI-64.",
+    )
+    t10_id: Reopens[PrintableAscii | None] = Field(
+        default=None,
+        min_length=VENDOR_LENGTH + 1,
+        max_length=VENDOR_LENGTH + PRODUCT_LENGTH + SERIAL_MAXIMUM_LENGTH,
+        examples=["FREEBSD MYDEVID   0"],
+        description="The T10 vendor ID designator that the disk had on another target, such as"
+        " FreeBSD's: the vendor padded to 8 characters, then the device ID, including all spaces."
+        " The disk then reports a WWN or an EUI-64 only if `naa` or `eui64` is also set.",
+    )
 
     def parent_folders(self, allowed: Iterable[Path]) -> tuple[Path, ...]:
         """Folders for the parents of its image: those `allowed` to all, and the golden image's."""
@@ -571,6 +587,11 @@ def _check_pattern(pattern: str) -> str:
 class TargetConfig(Authentication):
     """[targets."NAME"]: its disks, and which initiators may use them."""
 
+    enabled: bool = Field(
+        default=True,
+        description="`false` takes the target offline: its sessions are closed, logins are denied"
+        " and discovery omits it. Its settings, disks and reservations are kept.",
+    )
     luns: LunMap = Field(
         default={},
         description="The disks: LUN number (0 to 16383) = name of the disk. Windows needs a"
@@ -647,6 +668,13 @@ class Config(Section):
     disks: dict[SectionName, DiskConfig] = Field(default={})
     targets: dict[TargetName, TargetConfig] = Field(default={})
     gateways: dict[SectionName, GatewayConfig] = Field(default={})
+
+    @property
+    def offline_disks(self) -> set[str]:
+        """The disks that are mapped only to disabled targets."""
+        targets = self.targets.values()
+        disabled = {disk for target in targets if not target.enabled for disk in target.disks}
+        return disabled.difference(*(one.disks for one in targets if disabled and one.enabled))
 
     @field_validator("disks")
     @classmethod

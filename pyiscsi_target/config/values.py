@@ -4,19 +4,17 @@ The functions raise ValueError with a message of the form "what is wrong; what t
 adds file, line and key.
 """
 
-import codecs
 import ipaddress
 import math
 import re
 import unicodedata
-from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 
 from ..iscsi.constants import ISCSI_PORT
 from ..util.os_errors import reason
-from ..util.regular_file import open_regular
+from ..util.user_text import TextFileError, nonblank_lines, read_text
 
 _ROUND_BYTES = 4096  # whole blocks for every disk
 _FEW_BYTES = 1 << 20  # a disk that is smaller was probably meant to be another one
@@ -283,20 +281,16 @@ _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 def read_secret(path: Path) -> bytes:
     """The content of a file without its last line end. Error messages never quote it."""
     try:
-        with open_regular(path) as file:
-            content = file.read(MAX_SECRET_FILE_BYTES + 1)
+        lines = nonblank_lines(read_text(path, MAX_SECRET_FILE_BYTES, errors="surrogateescape"))
     except OSError as error:
         raise ValueError(
             f"{path}: {reason(error)}; create it with the secret as its only line and mode 0600"
         ) from None
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        with suppress(UnicodeDecodeError):  # Windows PowerShell writes this with `>`
-            content = content.decode("utf-16").encode()
-    if b"\x00" in content:
-        raise ValueError(f"{path} contains UTF-16 or binary data; save it as plain ASCII text")
-    secret = content.removeprefix(codecs.BOM_UTF8).removesuffix(b"\n").removesuffix(b"\r")
-    if b"\n" in secret or len(content) > MAX_SECRET_FILE_BYTES:
+    except TextFileError as error:
+        raise ValueError(f"{path} {error}") from None
+    if len(lines) > 1:
         raise ValueError(f"{path} contains more than one line; write the secret as its only line")
+    secret = "".join(lines).encode("utf-8", "surrogateescape")
     if len(secret) < MIN_SECRET_BYTES:
         raise ValueError(
             f"{path} contains a secret of {len(secret)} bytes; "

@@ -13,6 +13,7 @@ from types import MappingProxyType
 from ..config.own_addresses import has_address, is_missing, is_tentative, is_usable, resolve
 from ..config.values import Endpoint
 from ..log import log_event
+from ..util.tasks import periodically
 from .access.acl import parse_address
 from .identity.port_numbers import distinct_keys
 
@@ -207,9 +208,7 @@ class Portals:
 
     async def watch(self) -> None:
         """Look at the addresses of this host, until cancelled."""
-        while True:
-            await asyncio.sleep(LOOK_S)
-            self.look()
+        await periodically(self.look, LOOK_S)
 
     def look(self) -> None:
         """Listen at addresses that have come, and no more at those that have gone."""

@@ -30,6 +30,7 @@ class RunningConfig:
         self.config = config
         self.targets = ConfiguredTargets(config)
         self.units = units
+        self.offline = config.offline_disks  # the disks whose targets are all disabled
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
         self.refusals = Refusals()
@@ -53,6 +54,7 @@ class RunningConfig:
         """
         self.config = config
         self.targets = ConfiguredTargets(config)
+        self.offline = config.offline_disks
         self.portals = portals
         self.ports = ports
         devices = {name: self.devices.get(name) or TargetDevice(name) for name in config.targets}

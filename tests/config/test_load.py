@@ -206,7 +206,7 @@ def test_sections_of_the_wrong_kind(tmp_path):
     ]
 
 
-@pytest.mark.parametrize("content", [None, b"\xff\xfe", b"#" * (4 * 2**20 + 1)])
+@pytest.mark.parametrize("content", [None, b"\xff", b"#" * (4 * 2**20 + 1)])
 def test_a_file_that_cannot_be_read(tmp_path, content):
     path = tmp_path / "config.toml"
     if content is not None:

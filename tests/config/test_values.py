@@ -230,7 +230,7 @@ def test_the_line_end_is_not_part_of_a_secret(tmp_path, content):
         (b"", "0 bytes"),
         ("twelve-bytes".encode("utf-16-le"), "UTF-16"),
         (b"twelve-bytes\nmore", "one line"),
-        (b"x" * 5000, "one line"),
+        pytest.param(b"x" * 5000, "larger than 4096 bytes", id="large"),
     ],
 )
 def test_invalid_secrets_are_not_shown(tmp_path, content, why):

@@ -174,7 +174,7 @@ class DiskProblems:
         present = {nexus.initiator_name for nexus in disk.unit.attentions.nexuses}
         if removed is not None:
             yield removed
-        elif holders and holders.isdisjoint(present):
+        elif holders and holders.isdisjoint(present) and disk.name not in self._service.offline:
             holder = min(holders)
             yield Problem(
                 "holder_gone",

@@ -142,7 +142,7 @@ class HostProblems:
             return _password_remedy(refusal, self._service.targets), None
         if refusal.status == LoginStatus.NOT_FOUND.name.lower():
             return f"Enter a name of a target on that host: {', '.join(config.targets)}.", None
-        seen = self._service.targets.visible_targets(refusal.initiator, refusal.address)
+        seen = self._service.targets.allowing_targets(refusal.initiator, refusal.address)
         if refusal.target in seen or (seen and refusal.target not in config.targets):
             return None, None
         try:

@@ -18,6 +18,7 @@ from ...disks.served import ServedDisks
 from ...log import log_event
 from ...server.sessions import Session
 from ...state.store import Document, StateError, StateStore
+from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import Json
 
@@ -78,10 +79,7 @@ class LostWrites:
 
     async def run(self) -> None:
         """Store who is connected when that has changed, until cancelled."""
-        while True:
-            await self._changed.wait()
-            self._changed.clear()
-            await self._save()
+        await periodically(self._save, None, wake=self._changed)
 
     async def end(self) -> None:
         """The disks are closed, so all writes are on them."""

@@ -9,6 +9,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from ... import __version__
+from ...config.iscsi_names import PLACEHOLDERS
 from ...config.model import is_pattern
 from ...config.pipe import is_pipe
 from ...disks.disk import ServedDisk
@@ -76,6 +77,7 @@ class ServerStatus:
         connections.on_lost = self.problems.of_hosts.unsteady.closed
         self._problem_log = ProblemLog()
         self._aliases: dict[str, str] = {}  # also of hosts that are gone
+        self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
         self.messages = Messages(lambda: service.config.server.on_problem)
         self._last_event = 0  # that `messages` got
         self.web: str | None = None  # the address of the page
@@ -109,6 +111,8 @@ class ServerStatus:
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
             agreement = session.agreement
+            if agreement.initiator_name in self._unused_placeholders:
+                self._unused_placeholders -= {agreement.initiator_name}
             if agreement.initiator_alias:
                 alias = one_line(agreement.initiator_alias)[:ALIAS_LENGTH]
                 self._aliases[agreement.initiator_name] = alias
@@ -179,6 +183,7 @@ class ServerStatus:
             "targets": [
                 {
                     "name": name,
+                    "enabled": target.enabled,
                     "luns": [{"lun": lun, "disk": disk} for lun, disk in target.all_luns],
                 }
                 for name, target in self._service.config.targets.items()
@@ -251,15 +256,20 @@ class ServerStatus:
     def _missing(self, connected: set[str]) -> list[str]:
         if self.problems.gateway is not None and not self.problems.gateway.is_active:
             return []  # they are at the other gateway
+        config, offline = self._service.config, self._service.offline
         named = {
             rule.name
-            for target in self._service.config.targets.values()
+            for target in config.targets.values()
+            if target.enabled
             for rule in target.initiators
             if rule.name is not None and not is_pattern(rule.name)
         }
+        if connected - PLACEHOLDERS or named - PLACEHOLDERS:  # the real nodes have other names
+            named -= self._unused_placeholders
         registered = {
             device_name(port)
             for unit in self._disks.units.values()
+            if unit.name not in offline
             for port, _ in unit.reservations.registrations
         }
         return sorted((named | registered) - connected)

@@ -66,11 +66,12 @@ class ConfiguredTargets:
         return self._targets.get(iscsi_names.normalise(target_name))
 
     def admit(self, target_name: str, initiator_name: str, address: str) -> LunMap | None:
-        """The LUN map of an initiator. None: no such target, or the initiator is not admitted."""
-        rule = self.rule_for(target_name, initiator_name, address)
-        return (
-            None if rule is None else self._acls[iscsi_names.normalise(target_name)].luns_of(rule)
-        )
+        """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
+        name = iscsi_names.normalise(target_name)
+        rule = self.rule_for(name, initiator_name, address)
+        if rule is None or not self._targets[name].enabled:
+            return None
+        return self._acls[name].luns_of(rule)
 
     def rule_for(self, target_name: str, initiator_name: str, address: str) -> InitiatorRule | None:
         """The rule that admits an initiator. None: as for `admit`."""
@@ -95,7 +96,12 @@ class ConfiguredTargets:
         return any(acl.may_use(name, disk) for acl in self._acls.values())
 
     def visible_targets(self, initiator_name: str, address: str) -> list[str]:
-        """The names of the targets that admit an initiator, for discovery."""
+        """Return the enabled targets that allow the initiator, for discovery."""
+        allowing = self.allowing_targets(initiator_name, address)
+        return [name for name in allowing if self._targets[name].enabled]
+
+    def allowing_targets(self, initiator_name: str, address: str) -> list[str]:
+        """Return the targets that allow the initiator, including disabled ones."""
         initiator, source = iscsi_names.normalise(initiator_name), parse_address(address)
         return [
             name for name, acl in self._acls.items() if acl.rule_for(initiator, source) is not None

@@ -1,7 +1,7 @@
-"""The initiators that were refused lately, so that the operator can admit one of them.
+"""Recently denied logins, kept so that the operator can allow an initiator or dismiss it.
 
-Anybody can be refused, under any name and as often as they like. So the list has one entry for each
-name, address and target. When it is full, the address with the most entries loses its oldest one.
+Anyone can attempt a login, under any name and at any rate, so the list is bounded and has one entry
+per name, address and target. When it is full, the address with the most entries loses its oldest.
 """
 
 import time
@@ -16,8 +16,9 @@ from ...log import iso_time
 from ...util.printable import one_line
 
 REFUSALS_MAX = 64
-ADMIT_HINT = "to admit it, run: pyiscsi-target allow CONFIG --last"
-# Other failures are violations of the protocol, or pass by themselves.
+DISMISSED_S = 24 * 3600.0  # initiators retry every few seconds, which would undo a dismissal
+ADMIT_HINT = "to allow it, run: pyiscsi-target allow CONFIG --last"
+# The statuses that are recorded. The others are protocol violations or transient failures.
 STATUSES = frozenset(
     {
         LoginStatus.AUTHENTICATION_FAILURE,
@@ -28,10 +29,12 @@ STATUSES = frozenset(
 )
 _NOT_FOUND = LoginStatus.NOT_FOUND.name.lower()
 
+_Key = tuple[str, str, str]  # initiator, address, target
+
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """An initiator that was refused, or that found no target in a discovery."""
+    """A denied login, or a discovery that returned no targets."""
 
     initiator: str
     address: str
@@ -42,10 +45,11 @@ class Refusal:
 
 
 class Refusals:
-    """The last refusal of each initiator at each target, newest last."""
+    """The latest denied login of each initiator at each target, newest last."""
 
     def __init__(self) -> None:
-        self._refusals: dict[tuple[str, str, str], Refusal] = {}
+        self._refusals: dict[_Key, Refusal] = {}
+        self._dismissed: dict[_Key, tuple[str, float]] = {}  # the status, and the expiry time
 
     def __iter__(self) -> Iterator[Refusal]:
         return iter(self._refusals.values())
@@ -58,26 +62,35 @@ class Refusals:
         reason: str,
         status: LoginStatus = LoginStatus.AUTHORIZATION_FAILURE,
     ) -> None:
-        """The login has checked the names, so they are short and printable."""
-        key = initiator, address, target
+        """Record a denied login. The login has verified that the names are short and printable."""
+        key, name = (initiator, address, target), status.name.lower()
+        dismissed_status, until_s = self._dismissed.get(key, ("", 0.0))
+        if name == dismissed_status and time.monotonic() < until_s:
+            return
         self._refusals.pop(key, None)
         if len(self._refusals) >= REFUSALS_MAX:
             ((busiest, _),) = Counter(one.address for one in self).most_common(1)
             del self._refusals[next(key for key in self._refusals if key[1] == busiest)]
         self._refusals[key] = Refusal(
-            initiator,
-            address,
-            target,
-            one_line(reason),
-            iso_time(time.time()),
-            status.name.lower(),
+            initiator, address, target, one_line(reason), iso_time(time.time()), name
         )
 
-    def forget(self, initiator: str, address: str, target: str) -> None:
-        """The initiator has logged in to a target, so it has also found the right name.
+    def dismiss(self, initiator: str, *, dry_run: bool = False) -> int:
+        """Remove an initiator's entries and ignore identical retries. Returns their number."""
+        keys = [key for key in self._refusals if normalise(key[0]) == normalise(initiator)]
+        if not dry_run:
+            until_s = time.monotonic() + DISMISSED_S
+            new = {key: (self._refusals.pop(key).status, until_s) for key in keys}
+            kept = [item for item in self._dismissed.items() if item[0] not in new]
+            self._dismissed = dict(kept[-REFUSALS_MAX:]) | new
+        return len(keys)
 
-        Other targets may still refuse it.
+    def forget(self, initiator: str, address: str, target: str) -> None:
+        """Remove the entries that a successful login to `target` resolves.
+
+        These include attempts with a wrong target name. Other targets may still deny access.
         """
+        self._dismissed.pop((initiator, address, target), None)
         for key, refusal in list(self._refusals.items()):
             is_solved = (
                 normalise(refusal.target) in (target, NO_TARGET, "") or refusal.status == _NOT_FOUND

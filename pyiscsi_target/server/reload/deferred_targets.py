@@ -19,6 +19,7 @@ from ...state.store import StateError
 from ...storage.base import StorageError
 from ...storage.images.in_ceph import name_in_ceph
 from ...storage.schemes import without_filters
+from ...util.tasks import STOP, periodically
 from ..access.acl import ConfiguredTargets
 from ..portal import Peer, PortalError
 from .reloader import HarmfulReload, Reloader
@@ -88,17 +89,19 @@ class LateTargets:
 
     async def run(self) -> None:
         """Try again until the config is served, or another one after a reload."""
-        while self.reason is not None:
-            await asyncio.sleep(RETRY_S)
-            reloader = self._make_reloader()
-            async with reloader.disks.changing:
-                if self._service.config is self._served:
-                    await self._try(reloader)
-                else:
-                    self.reason = None
+        await periodically(self._retry, RETRY_S)
         self._service.find_target = None
         self._changed.set()
         log_event(_log, logging.WARNING, "ceph_answers", disks=len(self._service.config.disks))
+
+    async def _retry(self) -> object:
+        reloader = self._make_reloader()
+        async with reloader.disks.changing:
+            if self._service.config is self._served:
+                await self._try(reloader)
+            else:
+                self.reason = None
+        return STOP if self.reason is None else None
 
     async def _try(self, reloader: Reloader) -> None:
         async def apply(config: Config) -> None:
