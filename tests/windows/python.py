@@ -25,7 +25,8 @@ _LIBRARIES = (
     ],
     *("colorama", "pytest", "pytest-asyncio", "pytest-timeout"),
 )
-_WITHOUT_WINDOW = "mscoree,mshtml="  # parts of Wine that would ask for a download
+# Parts of Wine that would ask for a download, or write menu entries into the home directory.
+_WITHOUT_WINDOW = "mscoree,mshtml,winemenubuilder.exe="
 
 # Rust's libraries take random numbers from this library of Windows 10, which Wine 8 lacks.
 _RANDOM_NUMBERS = """\
@@ -114,6 +115,8 @@ def _build(folder):
     run_tool([_LINKER, "-shared", "-o", python / "bcryptprimitives.dll", exports])
     (python / "DLLs" / "_wmi.pyd").unlink()
     (packages / "sitecustomize.py").write_text(_AT_START, encoding="ascii")
+    home = folder / "home"
+    home.mkdir()
     subprocess.run(
         ["wine", "wineboot", "--init"],
         env={
@@ -121,6 +124,7 @@ def _build(folder):
             "WINEPREFIX": str(folder / "wine"),
             "WINEDEBUG": "-all",
             "WINEDLLOVERRIDES": _WITHOUT_WINDOW,
+            "HOME": str(home),
         },
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,  # Wine's services keep it open
@@ -128,3 +132,7 @@ def _build(folder):
         check=True,
         timeout=600,
     )
+    # Wine links Desktop, Documents and other user folders to the home directory.
+    for link in [path for path in (folder / "wine/drive_c/users").rglob("*") if path.is_symlink()]:
+        link.unlink()
+        link.mkdir()
