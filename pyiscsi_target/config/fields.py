@@ -183,7 +183,7 @@ def normalise_eui64(value: str) -> str:
     # udev and multipath put the designator type, 2, in front of the digits.
     match = re.fullmatch(r"(?:eui\.|0x|(?:scsi-)?2)?([0-9a-f]{16})", value.strip().lower())
     if match is None:
-        raise ValueError("is not an EUI-64; write 16 hexadecimal digits, as 'eui.3766663562363837'")
+        raise ValueError("is not an EUI-64; write 16 hex digits, such as 'eui.3766663562363837'")
     return f"eui.{match[1]}"
 
 
