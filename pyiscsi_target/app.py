@@ -147,11 +147,12 @@ class Application:
                 config, state = self.service.config, self._open_state()
                 why_late = None if self._member is not None else await self._open_disks(state)
                 await self._portals.wait_for_tentative(config.server.portals)
-                self._listen(portal_tags(self.service.config, state))
                 self._backups = await run_in_thread(partial(LastBackups, state.local))
                 self._lost_writes = await run_in_thread(
                     partial(LostWrites, state.local, self._disks)
                 )
+                # Do not await from here on: once the port is open, a login must succeed.
+                self._listen(portal_tags(self.service.config, state))
                 if self._member is None:
                     self._serve(PortAndLunIds.of(self.service.config, state))
         except (StateError, PortalError) as error:

@@ -106,6 +106,18 @@ def doubt_disk_size(value: object) -> str | None:
     )
 
 
+def decimal_size_note(text: str) -> str | None:
+    """Return a note if a size has a decimal unit, such as "50GB", which Windows reads as binary."""
+    match = _SIZE.fullmatch(text.strip())
+    if match is None or not re.fullmatch(f"[{_LETTERS}]B", match[2].upper()):
+        return None
+    binary = f"{match[1]}{match[2][0].upper()}iB"
+    return (
+        f"{match[0]} is {format_size(parse_size(text))}."
+        f" For the size that Windows shows as {match[1]} {match[2].upper()}, use {binary}."
+    )
+
+
 def _has_unit(value: object) -> bool:
     return isinstance(value, str) and not value.strip().isdecimal()
 
