@@ -74,7 +74,7 @@ class Application:
 
 @pytest.fixture(autouse=True)
 def application(monkeypatch):
-    command = importlib.import_module("pyiscsi_target.cli.serve")
+    command = importlib.import_module("pyiscsi_target.cli.serve.server")
     monkeypatch.setattr(command, "Application", Application)
     monkeypatch.setattr(Application, "fault", None)
     root = logging.getLogger()
@@ -253,7 +253,7 @@ def test_a_config_beside_an_image(tmp_path):
     (tmp_path / "a.img").write_bytes(bytes(512))
     names = [str(tmp_path / name) for name in ("a.img", "lab.conf")]
     refused = CliRunner().invoke(main, ["serve", *names])
-    assert "a config is served alone" in refused.stderr
+    assert "either one config file or disk images" in refused.stderr
 
 
 def test_missing_disks_can_keep_the_server_from_starting(tmp_path):
@@ -265,7 +265,7 @@ def test_missing_disks_can_keep_the_server_from_starting(tmp_path):
     command = [sys.executable, "-m", "pyiscsi_target", "serve", config, "--require-disks"]
     done = run_tool(command, check=False)
     assert done.returncode == 1
-    assert re.search("event=start_failed error=.*disk a: .*no such file", done.stderr)
+    assert re.search("event=start_failed error=.*disk ..a..: .*no such file", done.stderr)
 
 
 def test_a_disk_whose_image_was_deleted_begins_empty(tmp_path):

@@ -15,6 +15,7 @@ from pyiscsi_target.app import Application
 from pyiscsi_target.client import Portal
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import served as served_disks
+from pyiscsi_target.disks import state_router
 from pyiscsi_target.scsi.logical_unit import LogicalUnit
 from pyiscsi_target.state import state_file
 from pyiscsi_target.state.store import StateStore

@@ -1,0 +1,222 @@
+"""Runs the server process from start to shutdown, for `serve` and for the Windows service."""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import shlex
+import sys
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NoReturn
+from urllib.parse import urlsplit
+
+from ... import log
+from ...admin.connect_commands import connect_lines
+from ...admin.overview import Overview
+from ...admin.systemd import notify_ready
+from ...admin.web_process import WebProcess
+from ...app import Application, StartError
+from ...config.fields import WEB_PORT
+from ...config.load import load_config, warnings_of
+from ...config.model import Config
+from ...config.pipe import folder_of, is_pipe
+from ...config.values import Endpoint, parse_endpoint
+from ...server.limits.descriptors import raise_limit
+from ...util.event_loop import PollingEventLoop
+from ...util.os_errors import reason
+from ..output import print_table, say, say_json
+from .create_missing import create_missing_images
+from .ready_file import ready_file
+
+EXIT_START = 1
+WEB_RETRY_S = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerOptions:
+    """The options of `serve` that apply to any config."""
+
+    log_format: log.LogFormat = "kv"
+    ready_file: Path | None = None
+    allow_faults: bool = False
+    create_missing: bool = False
+    require_disks: bool = False
+
+
+class Supervisor:
+    """Connects the server to whatever started it. The default is a terminal or systemd."""
+
+    def attach(self, app: Application) -> None:
+        """Arrange for stop requests to reach `app`. Runs on the event loop, before the start."""
+        app.handle_signals()
+
+    def start_failed(self, reason: str) -> None:
+        log.log_event(_log, logging.ERROR, "start_failed", error=reason)
+
+    def ready(self) -> None:
+        """Called once logins work."""
+        notify_ready()
+
+    def stopping(self) -> None:
+        """Called before the sessions are drained."""
+
+
+def run_server(file: Path, options: ServerOptions, supervisor: Supervisor) -> int:
+    """Serve the config until the server is stopped. Return the exit status. Raises ConfigError."""
+    config = load_config(file)
+    for warning in warnings_of(config, file):
+        log.log_event(_log, logging.WARNING, "config_warning", file=file, **asdict(warning))
+    _warn_of_closed_targets(config)
+    if options.create_missing:
+        create_missing_images(config, folder_of(file))
+    raise_limit()
+    with contextlib.ExitStack() as logged, asyncio.Runner(loop_factory=PollingEventLoop) as runner:
+        logged.enter_context(log.written_in_thread())
+        logged.enter_context(log.python_logged())
+        return runner.run(_serve(config, file.absolute(), options, supervisor, logged.close))
+
+
+async def _serve(
+    config: Config,
+    file: Path,
+    options: ServerOptions,
+    supervisor: Supervisor,
+    close_log: Callable[[], None],
+) -> int:
+    app = Application(config, folder_of(file), file)
+    supervisor.attach(app)
+    try:
+        await app.start()
+    except StartError as error:
+        supervisor.start_failed(str(error))
+        return EXIT_START
+    if options.require_disks and (missing := app.disks_not_ready()):
+        supervisor.start_failed("; ".join(f'disk "{name}": {why}' for name, why in missing.items()))
+        await app.drain()
+        return EXIT_START
+    web = await _start_web(config, file, options.log_format, options.allow_faults)
+    if web is not None:
+        app.status.web, app.status.allows_faults = web.url, options.allow_faults
+    gc.collect()
+    gc.freeze()  # a collection that scans all of these objects would stall all disks for 50 ms
+    supervisor.ready()
+    # A closed pipe or a full disk must not stop the server; rich turns the first into SystemExit.
+    with contextlib.suppress(OSError, SystemExit):
+        if options.log_format == "json":
+            say_json(app.status.report(), indent=None)
+        else:
+            _print_overview(config, file, app.overview(), app.status.web)
+    try:
+        with ready_file(options.ready_file, app.overview(), app.status.web):
+            must_restart = await app.run_until_stopped()
+            if must_restart and not is_pipe(file):
+                if web is not None:
+                    web.stop()
+                _restart(close_log)
+    except OSError as error:
+        supervisor.start_failed(f"--ready-file {options.ready_file}: {error.strerror}")
+        return EXIT_START
+    finally:
+        supervisor.stopping()
+        if web is not None:
+            web.stop()
+        await app.drain()
+    return 0
+
+
+def _restart(close_log: Callable[[], None]) -> NoReturn:
+    """Replace the process image, so that nothing of the old server can respond to an initiator.
+
+    The disks need not be closed, because Ceph rejects any further writes from the old client.
+    """
+    close_log()
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+
+
+async def _start_web(
+    config: Config, file: Path, log_format: log.LogFormat, allow_faults: bool
+) -> WebProcess | None:
+    """Start the web UI. If that fails, the disks are served anyway."""
+    endpoint, metrics = config.server.web, config.server.metrics
+    if endpoint is None and metrics is None:
+        return None
+    if (
+        metrics is not None
+        and metrics.port == WEB_PORT
+        and ip_address(metrics.host).is_unspecified
+        and "web" not in config.server.model_fields_set
+    ):  # the metrics use the default port on all addresses, so the web UI needs another
+        endpoint = Endpoint("127.0.0.1", 0)
+    start = partial(
+        WebProcess,
+        endpoint,
+        config.server.state_dir,
+        metrics=metrics,
+        allows_faults=allow_faults,
+        log_format=log_format,
+        config=None if is_pipe(file) else file,
+    )
+    try:
+        try:
+            web = start()
+        except OSError:  # the web process of a killed server needs a moment to exit
+            await asyncio.sleep(WEB_RETRY_S)
+            web = start()
+    except OSError as error:  # from the address or from the token file
+        hint = "set `web` in the config to another address, or to `false`"
+        log.log_event(
+            _log,
+            logging.WARNING,
+            "no_web",
+            address=", ".join(dict.fromkeys(str(it) for it in (endpoint, metrics) if it)),
+            file=error.filename,
+            reason=reason(error),
+            hint=None if error.filename else hint,
+        )
+        return None
+    web.start()
+    if web.url is not None:
+        log.log_event(_log, logging.INFO, "web", url=web.url)
+    if web.metrics_url is not None:
+        address = urlsplit(web.metrics_url).netloc
+        log.log_event(_log, logging.INFO, "metrics", address=address, url=web.metrics_url)
+    return web
+
+
+def _warn_of_closed_targets(config: Config) -> None:
+    """Log the event that monitoring may match. `config_warning` reports the config line."""
+    for name, target in config.targets.items():
+        if not target.initiators:
+            hint = 'add initiators = ["iqn..."] to the target'
+            log.log_event(_log, logging.WARNING, "target_admits_nobody", target=name, hint=hint)
+
+
+def _print_overview(config: Config, file: Path, overview: Overview, web: str | None) -> None:
+    """Print what is served, and the commands to connect and to check the status."""
+    rows = [
+        (row.name, row.luns or "none", row.admitted, row.terms or "-") for row in overview.targets
+    ]
+    print_table(("Target", "LUNs", "Initiators", "Login"), rows)
+    portals_text = ", ".join(overview.portals)
+    say(f"Portals: {portals_text}")
+    if not sys.stdout.isatty():
+        say(f"portals: {portals_text}")  # scripts match this spelling
+    if web is not None:
+        say(f"Web UI: {web}")
+    say("")
+    if len(config.targets) == 1:  # with several targets, the commands would be too long
+        ((name, target),) = config.targets.items()
+        portals = config.server.advertise or [*map(parse_endpoint, overview.portals)]
+        is_pair = bool(config.gateways)
+        for line in connect_lines(name, target, portals, has_two_gateways=is_pair):
+            say(line)
+    say("# On the server, in another terminal: list the connected and the denied initiators")
+    for command in ("status", "allow"):
+        say(shlex.join(["pyiscsi-target", command, str(file)]))
