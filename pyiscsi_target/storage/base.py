@@ -44,10 +44,18 @@ class StorageError(ExpectedError):
     the file.
     """
 
+    is_permanent = False  # the operation keeps failing until the store is reopened
+
     def __init__(self, fault: StorageFault, message: str, offset_bytes: int | None = None) -> None:
         super().__init__(message)
         self.fault = fault
         self.offset_bytes = offset_bytes
+
+
+class FlushFailed(StorageError):
+    """A flush has failed, so cached writes may be lost and every later flush fails too."""
+
+    is_permanent = True
 
 
 @dataclass(frozen=True, slots=True)

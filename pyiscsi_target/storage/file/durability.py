@@ -13,7 +13,7 @@ import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from ..base import StorageError
+from ..base import FlushFailed, StorageError
 from .batcher import Batcher
 from .faults import storage_error
 
@@ -99,7 +99,7 @@ class Durability:
         if self._failure is None:
             await self._syncs.join(None)
         if self._failure is not None:
-            raise StorageError(self._failure.fault, str(self._failure))
+            raise FlushFailed(self._failure.fault, str(self._failure))
 
     async def _sync_once(self, waiting: list[None]) -> None:
         if self._failure is not None:
@@ -116,7 +116,7 @@ class Durability:
     def fail_from_now_on(self, error: OSError) -> StorageError:
         """Let every flush fail from now on, because a sync has failed. Returns their error."""
         failure = storage_error(error, "flush", self._name)
-        self._failure = StorageError(
+        self._failure = FlushFailed(
             failure.fault,
             f"{failure} (cached writes may be lost; flushes fail until the disk is opened again)",
         )
