@@ -6,8 +6,9 @@ Finds out whether this Windows machine works with disks of pyiscsi-target.
 Installs the program into a temporary folder, serves three disks on this machine, and uses them as a
 host does: with Microsoft's initiator, NTFS and ReFS, under load, and after a killed server. On
 Windows Server, one of them also becomes the witness of a failover cluster, and one is used over two
-paths. Each step ends in "pass", "fail" or "not possible here". The results are in one folder, which
-you can send with a report. It has no secrets.
+paths. Finally, it installs and tests the Windows service. Each step ends in "pass", "fail" or "not
+possible here". The results are written to one folder, without secrets, which you can attach to a
+bug report.
 
 The script uses only disks, sessions and portals of its own. Before it installs a Windows feature or
 changes a setting, it asks. At the end it undoes all that it has changed, and says so if something
@@ -43,13 +44,14 @@ $parts = Join-Path $PSScriptRoot 'windows'
 . (Join-Path $parts 'cluster.ps1')
 . (Join-Path $parts 'paths.ps1')
 . (Join-Path $parts 'end.ps1')
+. (Join-Path $parts 'service.ps1')
 
 if (Test-Path $Folder) { throw "$Folder exists already; name another -Folder" }
 $null = New-Item -ItemType Directory $Folder
 $lab = New-Lab -Folder (Resolve-Path $Folder).Path -Yes:$Yes -DiskSpd $DiskSpd
 $steps = @($serverSteps) + $loginSteps + $diskSteps
 if (-not $NoCluster) { $steps += $clusterSteps }
-$steps += $pathSteps + $lastSteps
+$steps += $pathSteps + $lastSteps + $serviceSteps
 try {
     foreach ($step in $steps) { Invoke-Step $lab $step }
 }

@@ -45,6 +45,7 @@ _COMMANDS = {
     "demo": "Watch a failover, without any other machine.",
     "report": "Collect what a report of a fault needs, without passwords.",
     "systemd": "Print a systemd unit that runs the server.",
+    "service": "Install or remove the Windows service.",
 }
 
 

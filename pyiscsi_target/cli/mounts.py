@@ -1,4 +1,4 @@
-"""On which file systems folders are, as systemd will mount them when the host starts."""
+"""Finds the file system that holds a path, as systemd will mount it at boot."""
 
 import os
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 
 FSTAB, MOUNTED = Path("/etc/fstab"), Path("/proc/self/mountinfo")
 
-# systemd mounts these, and what has the option `_netdev`, after the network (systemd.mount(5)).
+# systemd mounts these types, and anything with `_netdev`, after the network (systemd.mount(5)).
 # fmt: off
 _NETWORK = frozenset((
     "afs", "ceph", "cifs", "davfs", "gfs", "gfs2", "glusterfs", "lustre", "ncp", "ncpfs", "nfs",
@@ -19,14 +19,14 @@ _NETWORK = frozenset((
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """A file system, and the folder at which it is mounted."""
+    """A file system and its mount point."""
 
     point: Path
     needs_network: bool
 
     @property
     def unit(self) -> str:
-        """The name of its unit (systemd-escape(1), `--path`)."""
+        """The name of the mount unit (systemd-escape(1), `--path`)."""
         escaped = "".join(map(_escape, str(self.point).strip("/")))
         if escaped.startswith("."):
             escaped = f"\\x2e{escaped[1:]}"
@@ -42,7 +42,7 @@ def _escape(character: str) -> str:
 
 
 def mounts() -> list[Mount]:
-    """Those of fstab, mounted or not, and those that are mounted now, without the root."""
+    """Return the file systems that are in fstab or currently mounted, except the root."""
     found: dict[Path, Mount] = {}
     for point, kind, options in (*mounted(), *_in_fstab()):
         network = "_netdev" in options.split(",") or kind.removeprefix("fuse.") in _NETWORK
@@ -53,7 +53,7 @@ def mounts() -> list[Mount]:
 
 
 def mount_of(path: Path, known: list[Mount]) -> Mount | None:
-    """The file system with the path. None: that of the root."""
+    """Return the mount that holds `path`, or None for the root file system."""
     real = path.resolve()
     around = [mount for mount in known if real.is_relative_to(mount.point)]
     return max(around, key=lambda mount: len(mount.point.parts), default=None)
@@ -67,7 +67,7 @@ def _in_fstab() -> Iterator[tuple[Path, str, str]]:
 
 
 def mounted() -> Iterator[tuple[Path, str, str]]:
-    """What is mounted now: the folder, the type of the file system and its options."""
+    """Yield the mount point, type and options of each mounted file system."""
     for line in _lines(MOUNTED):
         place, _, source = line.partition(" - ")
         yield _path(place.split()[4]), source.split()[0], place.split()[5]
@@ -76,10 +76,10 @@ def mounted() -> Iterator[tuple[Path, str, str]]:
 def _lines(file: Path) -> list[str]:
     try:
         return file.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
-    except OSError:  # there is none, for example on macOS
+    except OSError:  # the file does not exist on macOS, for example
         return []
 
 
 def _path(text: str) -> Path:
-    r"""Blanks are `\040` in both files."""
+    r"""Decode a mount point. Both files escape a space as `\040`."""
     return Path(re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), text))

@@ -1,5 +1,6 @@
-"""`pyiscsi-target systemd`: print a unit with which systemd runs the server."""
+"""`pyiscsi-target systemd`: print a systemd unit for the server."""
 
+import os
 import re
 import sysconfig
 from pathlib import Path
@@ -8,21 +9,20 @@ import click
 
 from ..config.load import load_config
 from ..config.model import Config
-from ..storage.schemes import image_path
+from ..service import requirements
 from .config_file import config_argument
 from .mounts import mount_of, mounts
 from .output import say
 
-_USERS = ("libvirtd.service", "virtqemud.service")
-FLUSH_S = 60  # for the disks, after the initiators had their `drain_timeout_s`
+_CONSUMERS = ("libvirtd.service", "virtqemud.service")
 
 _UNIT = """\
 [Unit]
 Description=iSCSI target
 Wants=network-online.target
 After=network-online.target
-# They may use its disks, so they start later and stop earlier.
-Before={users}
+# These services may use the disks, so they start later and stop earlier.
+Before={consumers}
 # The config and the state
 RequiresMountsFor={needed}
 {images}
@@ -35,17 +35,19 @@ ExecReload=:{program} reload {config}
 TimeoutStopSec={stop_s:.0f}
 Restart=on-failure
 RestartSec=5
-# The config has mistakes: another try would not help.
+# Exit status 2 means an invalid config, which a restart does not fix.
 RestartPreventExitStatus=2
 LimitNOFILE=65536
 
-# For the control socket, if the file system of the state keeps no permissions
+# Holds the control socket if the state directory has no Unix permissions
 StateDirectory=pyiscsi-target/{user}
 StateDirectoryMode=0700
-# The server can write to these folders only. "-": they may be missing.
+# The server can write only to these directories ("-" allows a missing one).
 ProtectSystem=strict
 ProtectHome=read-only
 ReadWritePaths={writable}
+# Temporary files of the on_problem program
+ReadWritePaths=/tmp /var/tmp
 CapabilityBoundingSet=
 NoNewPrivileges=yes
 ProtectKernelTunables=yes
@@ -72,65 +74,64 @@ WantedBy=multi-user.target
 def systemd(config: Path) -> None:
     """Print a systemd unit that serves CONFIG.
 
-    The server runs as the owner of CONFIG. It can write only to the folders of CONFIG, of its
-    state and of its disks. Print the unit again when a disk is in another folder.
+    The server runs as the owner of CONFIG. It can write only to the directories of CONFIG, its
+    state, its disks and its backups. Regenerate the unit after you add a directory to CONFIG.
 
-    If a file system with disks cannot be mounted, the server starts without these disks.
+    If a file system with disks cannot be mounted, the server starts without those disks.
     """
     loaded = load_config(config)
-    path = config.absolute()
+    path = config.parent.resolve() / config.name  # systemd rejects paths with ".."
     for line in unit_of(loaded, path).splitlines():
         say(line)
 
 
 def unit_of(config: Config, path: Path) -> str:
-    """The unit that serves `config`, which was read from `path`."""
-    needed = [path.parent, config.server.state_dir]
+    """Return the unit that serves `config`, which was read from `path`."""
+    needed = [path.parent.resolve(), config.server.state_dir.resolve()]
     known = mounts()
-    required = {mount_of(folder, known) for folder in needed}
-    wanted = {mount_of(folder, known) for folder in _image_folders(config, path.parent)} - required
+    required = {mount_of(directory, known) for directory in needed}
+    images = requirements.image_directories(config, path.parent)
+    images |= requirements.parent_directories(config)
+    wanted = {mount_of(directory, known) for directory in images} - required
     # iscsid starts before file systems that need the network, so it cannot wait for a server that
     # needs one itself: systemd would drop the mount.
     needs_network = any(mount is not None and mount.needs_network for mount in required | wanted)
     return _UNIT.format(
-        users=" ".join(_USERS if needs_network else ("iscsid.service", *_USERS)),
+        consumers=" ".join(_CONSUMERS if needs_network else ("iscsid.service", *_CONSUMERS)),
         needed=" ".join(map(_quote, dict.fromkeys(needed))),
         images=_mount_lines(sorted(mount.unit for mount in wanted if mount is not None)),
         program=_quote(Path(sysconfig.get_path("scripts"), "pyiscsi-target")),
         config=_quote(path),
-        writable=" ".join(_quote(folder, "-") for folder in _folders(config, path.parent)),
+        writable=" ".join(_quote(directory, "-") for directory in _writable(config, path.parent)),
         user=path.stat().st_uid,
-        stop_s=config.server.drain_timeout_s + FLUSH_S,
+        stop_s=config.server.drain_timeout_s + requirements.FLUSH_S,
     )
 
 
 def _mount_lines(units: list[str]) -> str:
     """Wait for the file systems of images, but start without those that are missing."""
     if not units:
-        return "# All disks are on the same file systems, or on that of the root."
+        return "# The disks need no other mounts."
     names = " ".join(units)
-    return f"# The disks: a missing file system costs only its own\nWants={names}\nAfter={names}"
+    return (
+        f"# The disks. A failed mount affects only the disks on it.\nWants={names}\nAfter={names}"
+    )
 
 
-def _image_folders(config: Config, base_dir: Path) -> set[Path]:
-    """Where images and their parents are. Devices need no mount."""
-    images = [image_path(disk.path, base_dir) for disk in config.disks.values()]
-    images += [disk.differencing_of for disk in config.disks.values()]
-    folders = {image.resolve().parent for image in images if image is not None}
-    folders |= set(config.server.parent_folders)
-    return {folder for folder in folders if not folder.is_relative_to("/dev")}
-
-
-def _folders(config: Config, base_dir: Path) -> list[Path]:
-    """Where the server writes; without folders that are in another one."""
-    images = (image_path(disk.path, base_dir) for disk in config.disks.values())
-    folders = {base_dir, config.server.state_dir, *(image.parent for image in images if image)}
-    if config.server.backup_folder is not None:
-        folders.add(config.server.backup_folder)
-    return sorted(folder for folder in folders if folders.isdisjoint(folder.parents))
+def _writable(config: Config, base_dir: Path) -> list[Path]:
+    directories = requirements.writable_directories(config, base_dir)
+    backups = config.server.backup_folder
+    if backups is not None and not os.path.exists(backups):
+        # systemd skips a missing directory, so the server needs the parent to create it.
+        parent = backups.resolve().parent
+        if parent == parent.parent:
+            say(f"Warning: create {backups} before you start the service", err=True)
+        else:
+            directories.add(parent)
+    return requirements.outermost(directories)
 
 
 def _quote(path: Path, prefix: str = "") -> str:
-    """A path as a word of a unit file (systemd.syntax(7)); `%` would begin a specifier there."""
+    """Quote a path for a unit file (systemd.syntax(7)), where `%` starts a specifier."""
     text = f"{prefix}{path}".replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     return text if re.fullmatch(r"[\w%./-]+", text) else f'"{text}"'

@@ -1,7 +1,5 @@
 # The last steps: logs, logout, and what the server does without Microsoft's initiator.
 
-$taskName = 'pyiscsi-target proof'
-
 function Stop-Server($Lab) {
     $process = (Get-Server $Lab).pid
     $null = Invoke-Target $Lab @('stop', 'proof.toml')
@@ -79,21 +77,6 @@ $lastSteps = @(
         Do = {
             param($lab)
             $null = Invoke-Program $lab $lab.Python @((Join-Path $PSScriptRoot 'ctrl_break.py'), 'proof.toml')
-        }
-    }
-    @{
-        Name = 'Serve from a scheduled task'
-        Needs = 'Stop the server cleanly'
-        Do = {
-            param($lab)
-            Confirm-Change $lab "Register the scheduled task '$taskName', and remove it at the end?"
-            Remove-Item (Join-Path $lab.Work 'ready.json') -ErrorAction SilentlyContinue
-            $action = @{ Execute = $lab.Program; Argument = 'serve proof.toml --ready-file ready.json'; WorkingDirectory = $lab.Work }
-            $null = Register-ScheduledTask $taskName -Action (New-ScheduledTaskAction @action) -User SYSTEM
-            Add-Undo $lab 'the scheduled task' { Unregister-ScheduledTask $taskName -Confirm:$false }
-            $lab.Server = $null  # nobody sees the log of this one
-            Start-ScheduledTask $taskName
-            Stop-Server $lab
         }
     }
 )

@@ -13,6 +13,7 @@ from tests.support.system.process import run_tool
 def test_systemd_accepts_the_unit_whatever_the_name_of_the_folder(tmp_path):
     folder, other, saved = (tmp_path / name for name in ('my 100% "lab"', "other", "saved"))
     folder.mkdir()
+    saved.mkdir()
     disks = {"near": "disks/a.img", "far": str(other / "b.img")}
     setup = Setup(
         {name: {"path": path} for name, path in disks.items()},
@@ -97,3 +98,22 @@ def test_images_on_a_local_file_system(host, tmp_path):
     assert "\nBefore=iscsid.service " in unit
     assert "\nWants=network-online.target\n" in unit
     assert unit.count("Wants=") == 1
+
+
+def writable_paths(config):
+    lines = CliRunner().invoke(main, ["systemd", str(config)]).stdout.splitlines()
+    lists = [line.partition("=")[2] for line in lines if line.startswith("ReadWritePaths=")]
+    return {path.removeprefix("-") for paths in lists for path in paths.split()}
+
+
+def test_the_unit_lets_the_server_write_wherever_it_needs_to(tmp_path):
+    for name in ("lab", "up", "linked", "volume"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "lab/link.img").symlink_to("../linked/real.img")
+    disks = {"up": {"path": "../up/a.img"}, "link": {"path": "link.img"}}
+    setup = Setup(disks, server={"backup_folder": "../volume/not-created-yet"})
+    setup.write(tmp_path / "lab")
+    assert writable_paths(tmp_path / "up/../lab/config.toml") == {
+        *(str(tmp_path / name) for name in ("lab", "up", "linked", "volume")),
+        *("/tmp", "/var/tmp"),
+    }

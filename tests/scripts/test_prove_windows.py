@@ -70,7 +70,14 @@ FAULTS = [
     ("pyiscsi-target stop", "Stop the server cleanly", "Windows reads the image itself"),
     ("Test-VHD", "Windows reads the image itself", None),
     ("ctrl_break", "Stop the server with Ctrl-Break", None),
-    ("Register-ScheduledTask", "Serve from a scheduled task", None),
+    ("Get-NetFirewallRule", "Install the service", "Manage the running service"),
+    (
+        "Start-Service pyiscsi-target-proof",
+        "Manage the running service",
+        "Restart the service after a crash",
+    ),
+    ("the recovery", "Restart the service after a crash", None),
+    ("the event", "Report a failed start in the Event Log", None),
 ]
 
 # What the report says where not just a command fails.
@@ -81,6 +88,8 @@ WORDS = {
     "diskspd -c256M": "DISKSPD saw errors (exit status 1); see killed.txt",
     "the witness": "Waited 60 s for the witness to go online, in vain",
     "the lock": "Windows mounted it, so a virtual machine could damage it",
+    "the recovery": "Waited 90 s for the service to restart, in vain",
+    "the event": "The event does not give the reason",
     "Test-VHD": "Test-VHD calls the image invalid",
 }
 

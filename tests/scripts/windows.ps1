@@ -6,7 +6,7 @@
 
 $global:sessions = @()
 $global:claims = $false
-$global:tasks = @{}
+$global:service = $null
 $global:disks = @{}
 $global:portals = @()
 $global:services = @{ MSiSCSI = 'Stopped' }
@@ -22,7 +22,7 @@ function Fail-If([string] $Name) {
 
 # The machine
 
-function Get-CimInstance { Fail-If Get-CimInstance; @{ Caption = 'Windows of the tests'; BuildNumber = 1; ProductType = if ($global:broken -eq 'Windows Server') { 1 } else { 3 } } }
+function Get-CimInstance { Fail-If Get-CimInstance; if ($args[0] -eq 'Win32_Service') { return $global:service }; @{ Caption = 'Windows of the tests'; BuildNumber = 1; ProductType = if ($global:broken -eq 'Windows Server') { 1 } else { 3 } } }
 function Get-StorageSetting { @{ NewDiskPolicy = 'OfflineShared' } }
 function Get-Service {
     param($Name, $ErrorAction)
@@ -30,7 +30,7 @@ function Get-Service {
     if ($global:services.ContainsKey($Name)) { [pscustomobject] @{ Status = $global:services[$Name]; StartType = 'Manual' } }
 }
 function Set-Service { param($Name, $StartupType) }
-function Start-Service { param($Name) $global:services[$Name] = 'Running' }
+function Start-Service { param($Name) Fail-If "Start-Service $Name"; $global:services[$Name] = 'Running' }
 function Stop-Service { param($Name, [switch] $Force) $global:services[$Name] = 'Stopped' }
 function Start-Sleep {
     param($Seconds)
@@ -50,7 +50,7 @@ function Get-NetIPAddress {
     '127.0.0.1', '169.254.7.7' | ForEach-Object { @{ IPAddress = $_; AddressState = 'Preferred' } }
     if ($global:broken -ne 'the network') { @{ IPAddress = '127.0.0.2'; AddressState = 'Preferred' } }
 }
-function Get-WinEvent { param($FilterHashtable) if ($FilterHashtable.ProviderName -eq 'mpio') { throw 'No events were found' }; @{ TimeCreated = 1; ProviderName = 'iScsiPrt'; Id = 20; Message = 'lost' } }
+function Get-WinEvent { param($FilterHashtable) if ($FilterHashtable.ProviderName -eq 'mpio') { throw 'No events were found' }; @{ TimeCreated = 1; ProviderName = 'iScsiPrt'; Id = 20; Message = if ($global:broken -eq 'the event') { 'lost' } else { 'misspelled_key' } } }
 
 # The program
 
@@ -65,6 +65,12 @@ function Start-Process {
         "first line`n$global:broken is broken`n" | Set-Content $RedirectStandardError
         '' | Set-Content $RedirectStandardOutput
         $ended.ExitCode = 1
+        return $ended
+    }
+    if ($FilePath -match 'pyiscsi-target-proof') {  # the service exists only on Windows
+        $running = @{ StartName = 'NT SERVICE\pyiscsi-target-proof'; StartMode = 'Auto'; State = 'Running'; ProcessId = -1 }
+        if ($words[0] -eq 'service') { $global:service = if ($words[1] -eq 'install') { $running } }
+        '' | Set-Content $RedirectStandardOutput
         return $ended
     }
     $real = $null
@@ -100,6 +106,10 @@ function Start-Process {
 function Stop-Process {
     param($Id, [switch] $Force, $ErrorAction)
     Fail-If Stop-Process
+    if ($Id -eq -1) {
+        if ($global:broken -ne 'the recovery') { $global:service.ProcessId = -2 }
+        return
+    }
     if ($env:PYTHON) { Microsoft.PowerShell.Management\Stop-Process -Id $Id -Force -ErrorAction SilentlyContinue }
 }
 function Wait-Process {
@@ -264,7 +274,11 @@ function Uninstall-WindowsFeature {
     $global:features.Remove($Name)
     @{ RestartNeeded = 'Yes' }
 }
-function Get-ItemProperty { param($Path, $Name, $ErrorAction) if ($null -ne $global:policy) { @{ $Name = $global:policy } } }
+function Get-ItemProperty {
+    param($Path, $Name, $ErrorAction)
+    if (-not $Name) { return @{ PreshutdownTimeout = 70000; RequiredPrivileges = @('SeChangeNotifyPrivilege') } }
+    if ($null -ne $global:policy) { @{ $Name = $global:policy } }
+}
 function New-ItemProperty { param($Path, $Name, $Value, $PropertyType, [switch] $Force) Fail-If New-ItemProperty; $global:policy = $Value }
 function Set-ItemProperty { param($Path, $Name, $Value) $global:policy = $Value }
 function Remove-ItemProperty { param($Path, $Name) $global:policy = $null }
@@ -293,13 +307,10 @@ function Reserve-Witness {
 function Get-ClusterResource { param($Name) @{ State = if ($global:broken -eq 'the witness') { 'Failed' } else { 'Online' } } }
 function Get-ClusterLog { param($Destination, [switch] $UseLocalTime) Fail-If Get-ClusterLog; 'log' | Set-Content (Join-Path $Destination 'Cluster.log') }
 
-# Scheduled tasks
+# The service
 
-function New-ScheduledTaskAction { param($Execute, $Argument, $WorkingDirectory) $PSBoundParameters }
-function Register-ScheduledTask { param($TaskName, $Action, $User) Fail-If Register-ScheduledTask; $global:tasks[$TaskName] = $Action }
-function Start-ScheduledTask {
-    param($TaskName)
-    $action, $log = $global:tasks[$TaskName], (Join-Path ([IO.Path]::GetTempPath()) 'task.txt')
-    $null = Start-Process $action.Execute ($action.Argument -split ' ') $action.WorkingDirectory $log "$log.err" -PassThru
+function Get-NetFirewallRule { param($DisplayName) Fail-If Get-NetFirewallRule }
+function Get-Item {
+    if ("$args" -match 'thin.img') { return @{ Attributes = 'Archive, SparseFile' } }
+    Microsoft.PowerShell.Management\Get-Item @args
 }
-function Unregister-ScheduledTask { param($TaskName, [switch] $Confirm) $global:tasks.Remove($TaskName) }

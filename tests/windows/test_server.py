@@ -1,18 +1,15 @@
 """The server on Windows' own Python: on Windows, or under Wine."""
 
 import asyncio
-import json
 import os
-import subprocess
-from collections.abc import Callable
 from contextlib import contextmanager
 
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
-from tests.support.servers.server import ROOT, portals_of
+from tests.support.servers.server import portals_of
 from tests.support.system.process import child
-from tests.windows.python import missing_tools, windows_python
+from tests.windows.shell import run_inside
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -32,43 +29,6 @@ luns = {{ 0 = "data" }}
 initiators = ["*"]
 """
 
-Run = Callable[..., str]
-
-
-@pytest.fixture(scope="module")
-def windows():
-    if missing := missing_tools():
-        pytest.skip(f"not installed: {', '.join(missing)}; see scripts/install-test-tools")
-    return windows_python()
-
-
-@pytest.fixture
-def run(windows):
-    """Runs commands of the program, all in one process."""
-    with subprocess.Popen(
-        [*windows.command, "-m", "tests.windows.commands"],
-        env={**os.environ, **windows.environment},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,  # under Wine, Python starts with pipes only
-        encoding="utf-8",
-    ) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
-
-        def run_one(*arguments, status=0):
-            print(json.dumps(arguments), file=process.stdin, flush=True)
-            answer = process.stdout.readline()
-            assert answer.startswith("["), answer + process.stdout.read()
-            done, output = json.loads(answer)
-            assert done == status, f"{arguments}: exit {done}\n{output}"
-            return str(output)
-
-        try:
-            yield run_one
-        finally:
-            process.kill()
-
 
 @contextmanager
 def serving(windows, config):
@@ -77,20 +37,6 @@ def serving(windows, config):
         process.wait_for_line(r"event=ready\b", timeout_s=START_S)
         host, _, port = portals_of(process)[0].rpartition(":")
         yield process, Portal(host, int(port))
-
-
-def run_inside(windows, *arguments):
-    """Run Windows' Python until it ends."""
-    return subprocess.run(
-        [*windows.command, *arguments],
-        cwd=ROOT,
-        env={**os.environ, **windows.environment},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        encoding="utf-8",
-        check=False,
-    )
 
 
 def test_disks_outlive_all_that_happens_to_their_server(windows, run, tmp_path):

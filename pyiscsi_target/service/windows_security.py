@@ -1,0 +1,101 @@
+"""Evaluates Windows security descriptors in SDDL form (MS-DTYP 2.5.1). Does no I/O."""
+
+import hashlib
+import re
+import struct
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import IntFlag
+from typing import Self
+
+
+class Access(IntFlag):
+    """File access rights (winnt.h)."""
+
+    READ_DATA = 0x1
+    WRITE_DATA = 0x2  # on a directory: create a file
+    APPEND_DATA = 0x4  # on a directory: create a subdirectory
+    DELETE_CHILD = 0x40
+    DELETE = 0x10000
+    WRITE_DAC = 0x40000
+    WRITE_OWNER = 0x80000
+    READ_AND_EXECUTE = 0x1200A9
+    MODIFY = 0x1301BF
+    ALL = 0x1F01FF
+
+
+# With one of these on a directory, an account can replace whatever is below it.
+REPLACE = Access.DELETE_CHILD | Access.DELETE | Access.WRITE_DAC | Access.WRITE_OWNER
+WRITE = REPLACE | Access.WRITE_DATA | Access.APPEND_DATA
+
+_GENERIC = {0x10000000: Access.ALL, 0x40000000: 0x120116, 0x80000000: 0x120089}
+# fmt: off
+_RIGHTS = {
+    "GA": 0x10000000, "GX": 0x20000000, "GW": 0x40000000, "GR": 0x80000000,
+    "FA": 0x1F01FF, "FR": 0x120089, "FW": 0x120116, "FX": 0x1200A0,
+    "SD": 0x10000, "RC": 0x20000, "WD": 0x40000, "WO": 0x80000,
+    "CC": 0x1, "DC": 0x2, "LC": 0x4, "SW": 0x8, "RP": 0x10, "WP": 0x20, "DT": 0x40, "LO": 0x80,
+    "CR": 0x100,
+}
+# fmt: on
+_NAMES = {"AU": "Authenticated Users", "BU": "Users", "IU": "INTERACTIVE", "WD": "Everyone"}
+_GROUPS_OF_A_SERVICE = ("AU", "BU", "SU", "WD")
+
+
+def service_sid(name: str) -> str:
+    r"""Return the SID of `NT SERVICE\name`, which Windows derives from the name alone."""
+    digest = hashlib.sha1(name.upper().encode("utf-16-le"), usedforsecurity=False).digest()
+    return "S-1-5-80-" + "-".join(map(str, struct.unpack("<5I", digest)))
+
+
+# SYSTEM; the built-in, domain and enterprise administrators; and the placeholders for the owner.
+_PRIVILEGED = {"SY", "BA", "LA", "DA", "EA", "CO", "OW", service_sid("TrustedInstaller")}
+
+
+@dataclass(frozen=True, slots=True)
+class Descriptor:
+    """The owner of a file, and the rights that its DACL grants on the file itself.
+
+    Deny entries are ignored, so `writers` may list too many accounts but never too few.
+    """
+
+    owner: str
+    rights: dict[str, int]  # by SID, or by its two-letter SDDL alias
+
+    @classmethod
+    def parse(cls, sddl: str) -> Self:
+        owner = re.match(r"O:(S-[\d-]+|\w\w)", sddl)
+        rights: dict[str, int] = {}
+        if "D:" not in sddl or "NO_ACCESS_CONTROL" in sddl:  # such as on FAT
+            rights["WD"] = Access.ALL
+        for flags, mask, sid in re.findall(r"\(X?A;(\w*);(\w*);[^;]*;[^;]*;([\w-]+)", sddl):
+            if "IO" not in _pairs(flags):  # inherit-only entries apply to children
+                rights[sid] = rights.get(sid, 0) | _mask(mask)
+        return cls(owner[1] if owner else "WD", rights)
+
+    def writers(self, access: Access, trusted: Collection[str]) -> list[str]:
+        """Return the unprivileged accounts that have any of `access`. An owner always has it."""
+        sids = {self.owner, *(sid for sid, mask in self.rights.items() if mask & access)}
+        return sorted(_NAMES.get(sid, sid) for sid in sids - _PRIVILEGED - {*trusted})
+
+    @property
+    def is_readable_by_services(self) -> bool:
+        return any(self.rights.get(sid, 0) & Access.READ_DATA for sid in _GROUPS_OF_A_SERVICE)
+
+
+def _pairs(text: str) -> list[str]:
+    return re.findall("..", text)
+
+
+def _mask(text: str) -> int:
+    mask = 0
+    for part in [int(text, 16)] if text.startswith("0x") else map(_right, _pairs(text)):
+        mask |= part
+    for generic, specific in _GENERIC.items():
+        if mask & generic:
+            mask |= specific
+    return mask
+
+
+def _right(code: str) -> int:
+    return _RIGHTS.get(code, Access.ALL)  # assume the worst of an unknown right
