@@ -1,176 +1,220 @@
-"""A store whose content of one instant can still be read while hosts write to it, for backups.
+"""Copy-before-write: read a disk as it was at one point in time while hosts keep writing.
 
-It is read from front to back. Before anything changes a block that was not read yet, its old
-content is kept in `OldBlocks`. That never fails a write, nor delays it for long: the old content is
-given up instead.
-
-While a block is kept or read, no write to it begins. Writes that had begun before must have ended
-when this store takes its place.
+The disk is read from front to back. Before a write changes a chunk that has not been read yet, the
+old content goes to a `ScratchFile`. This never fails a write or delays it for long: the point in
+time is abandoned instead. Writes that began earlier must have ended before the copy is created.
 """
 
 import asyncio
 from array import array
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from itertools import groupby
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
-from .base import BackingStore, Buffer, Provisioning, StorageError, end_of
+from .base import BackingStore, Buffer, Provisioning, StorageError, StorageFault, end_of
+from .before_writes import BeforeWrites as BeforeWrites
 from .blocks.buffers import all_zero, fill_zeroes
-from .filters import FilterStore
-from .scratch_file import BLOCK_BYTES, HOLE, NOT_KEPT, OldBlocks
+from .dirty_bitmap import (
+    ALL_CHUNKS,
+    BLOCK_BYTES,
+    BLOCK_CHUNKS,
+    CHUNK_BYTES,
+    DirtyBitmap,
+    block_masks,
+    chunks,
+    runs,
+)
+from .scratch_file import ScratchFile
 
-PATIENCE_S = 5.0  # for a write; hosts give up a command after 30 s (Linux) or 60 s (Windows)
-PIECE_BLOCKS = 16  # that are read or kept by one call
-_GROUP = 1024  # blocks with places in one array
-_HOLE_BLOCKS = 1 << 22  # that are read by one call: 256 GiB
+# How long a command may be delayed. Hosts time out after 30 s (Linux) or 60 s (Windows).
+WRITE_TIMEOUT_S = 5.0
+UNMAP_TIMEOUT_S = 20.0  # a single UNMAP can cover 512 MiB
 
-Piece = tuple[int, memoryview | None]
-"""Its length, and its data; None: a hole."""
+_SAVE_BLOCKS = 8  # saved with one read
+_PARALLEL_READS = 4  # half of a disk's threads
+_HOLE_BLOCKS = 1 << 18  # skipped in one step: 256 GiB
+_ZERO, _UNREADABLE = 0, 1  # markers in place of a scratch slot
+
+_Read = tuple[int, memoryview]  # offset in bytes, buffer
 
 
-class BeforeWrites(FilterStore):
-    """`inner`, with the content that it has now for `next_pieces`."""
+@dataclass(slots=True)
+class Piece:
+    """A part of a disk: some chunks of one block, or a run of whole blocks that hold only zeroes.
 
-    def __init__(self, inner: BackingStore, old: OldBlocks, name: str) -> None:
-        super().__init__(inner)
-        self.read_bytes = inner.size_bytes  # of the content, also if the disk grows meanwhile
-        self._old = old
-        self._name = name
-        self._next = 0  # the first block that was not read yet
-        self._end = -(-inner.size_bytes // BLOCK_BYTES)
-        self._data_end = 0  # up to here there is no hole, as far as is known
-        self._places: dict[int, array[int]] = {}  # of kept blocks, by groups
-        self._busy: dict[int, asyncio.Future[None]] = {}  # blocks that are being kept or read
+    A full read selects every chunk, so `data` is then simply the content of the range.
+    """
 
-    # What hosts do
+    offset_bytes: int  # a multiple of BLOCK_BYTES
+    length_bytes: int
+    data: Buffer | None  # the selected chunks, back to back; None if they are all zero
+    mask: int = ALL_CHUNKS  # the selected chunks
+    unreadable: int = 0  # the chunks that the disk failed to read; they are zero in `data`
 
-    def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        blocks = self._blocks(offset_bytes, sum(map(len, data)))
-        may_change = self._may_change(*blocks) or self._keep_now(*blocks)
-        return may_change and self.inner.write_now(offset_bytes, data)
 
-    async def write(
-        self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
+@dataclass(slots=True)
+class _Saved:
+    """The chunks of one block whose old content has been saved, and their slots."""
+
+    mask: int = 0
+    slots: "array[int]" = field(default_factory=lambda: array("I", bytes(4 * BLOCK_CHUNKS)))
+
+
+class CopyBeforeWrite:
+    """The current content of `store`, or only the chunks in `wanted`.
+
+    `ended` completes with the reason why the content was abandoned, or with "" after it was read.
+    """
+
+    def __init__(
+        self, store: BackingStore, scratch: ScratchFile, wanted: DirtyBitmap | None = None
     ) -> None:
-        await self._before(offset_bytes, sum(map(len, data)))
-        if durable or not self.inner.write_now(offset_bytes, data):
-            await self.inner.write(offset_bytes, data, durable=durable)
+        self.size_bytes = store.size_bytes  # at the point in time
+        self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._store = store
+        self._scratch = scratch
+        self._wanted = wanted
+        self._end = -(-store.size_bytes // BLOCK_BYTES)
+        self._next = 0  # all earlier blocks have been read
+        self._data_end = 0  # no need to look for holes before this block
+        self._saved: dict[int, _Saved] = {}
+        self._busy: dict[int, asyncio.Future[None]] = {}  # blocks that are being saved or read
+        self._is_open = asyncio.Event()
+        self._is_open.set()
+        self._calls: set[asyncio.Future[None]] = set()  # running calls to the store
 
-    async def deallocate(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._before(offset_bytes, length_bytes, becomes_zero=True)
-        await self.inner.deallocate(offset_bytes, length_bytes)
+    def end(self, reason: str) -> None:
+        """Abandon the content. Only the first reason counts."""
+        if not self.ended.done():
+            self.ended.set_result(reason)
+            self._is_open.set()
 
-    async def write_zeroes(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._before(offset_bytes, length_bytes, becomes_zero=True)
-        await self.inner.write_zeroes(offset_bytes, length_bytes)
+    async def suspend(self) -> None:
+        """Stop using the store, which is about to be closed and reopened with the same content."""
+        self._is_open.clear()
+        if self._calls and (await asyncio.wait(self._calls, timeout=WRITE_TIMEOUT_S))[1]:
+            self.end("it was reopened while a read was stalled")
 
-    async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._before(offset_bytes, length_bytes, becomes_zero=True)
-        await self.inner.anchor(offset_bytes, length_bytes)
+    def resume(self, store: BackingStore) -> None:
+        """Continue after `suspend`, with the reopened store."""
+        self._store = store
+        self._is_open.set()
 
-    async def share(
-        self, offset_bytes: int, length_bytes: int, destination: BackingStore, at_bytes: int
-    ) -> int:
-        return await self.inner.share(offset_bytes, length_bytes, destination, at_bytes)
+    # Saving old content
 
-    async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
-        await self._before(offset_bytes, length_bytes)
-        return await self.inner.receive(fd, from_bytes, offset_bytes, length_bytes)
-
-    async def resize(self, size_bytes: int) -> None:
-        if size_bytes < self.read_bytes:
-            self.lose("it became smaller")
-        await super().resize(size_bytes)
-
-    def lose(self, reason: str) -> None:
-        """The content cannot be read any more."""
-        self._old.end(f"disk {self._name!r}: {reason}")
-
-    # Keeping what they change
-
-    async def _before(
-        self, offset_bytes: int, length_bytes: int, *, becomes_zero: bool = False
-    ) -> None:
-        """Return when the range may change."""
-        blocks = self._blocks(offset_bytes, length_bytes)
-        if self._may_change(*blocks):
-            return
-        keeping = asyncio.create_task(self._keep(*blocks, becomes_zero=becomes_zero))
-        ends: list[asyncio.Future[Any]] = [keeping, self._old.ended]
-        await asyncio.wait(ends, timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
-        if not keeping.done():
-            self.lose(
-                f"a write has waited {PATIENCE_S:g} s, because its old content was kept first; try"
-                " again when this disk and that of the state folder have less to do"
-            )
-
-    def _blocks(self, offset_bytes: int, length_bytes: int) -> tuple[int, int]:
-        """The blocks of a range, as far as they have content to be read."""
-        end = -(-(offset_bytes + length_bytes) // BLOCK_BYTES)
-        return max(self._next, offset_bytes // BLOCK_BYTES), min(end, self._end)
-
-    def _may_change(self, first: int, end: int) -> bool:
-        return self._first_needed(first, end) >= end or self._old.ended.done()
-
-    def _first_needed(self, first: int, end: int) -> int:
-        """The first of these blocks whose content is nowhere else. `end`: there is none."""
-        blocks = range(max(first, self._next), end)
-        return next((block for block in blocks if self._place(block) == NOT_KEPT), end)
-
-    def _keep_now(self, block: int, end: int) -> bool:
-        """Keep a single block if that cannot block. Most writes need no more."""
-        if end - block != 1 or block in self._busy:
+    def save_now(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether a range may change now. Saves a single chunk if that cannot block."""
+        needed = self._first_needed(offset_bytes, offset_bytes + length_bytes)
+        if needed is None:
+            return True
+        block, chunk = divmod(offset_bytes // CHUNK_BYTES, BLOCK_CHUNKS)
+        start = offset_bytes - offset_bytes % CHUNK_BYTES
+        end = start + CHUNK_BYTES
+        if block in self._busy or not offset_bytes + length_bytes <= end <= self._readable_bytes:
             return False
-        data = self._room_for(range(block, end), memoryview(bytearray(BLOCK_BYTES)))
+        data = memoryview(bytearray(CHUNK_BYTES))
         try:
-            if not self.inner.read_now(block * BLOCK_BYTES, data):
+            if not self._store.read_now(start, data):
                 return False
-            self._note(block, HOLE if all_zero((data,)) else self._old.keep_now(data))
-        except StorageError:  # `_keep` finds it again
+            slot = _ZERO if all_zero((data,)) else self._scratch.save_now(data)
+        except StorageError:  # `save` meets the error again and handles it
             return False
-        return self._place(block) != NOT_KEPT
+        if slot is not None:
+            self._record(block, chunk, slot)
+        return slot is not None
 
-    async def _keep(self, first: int, end: int, *, becomes_zero: bool) -> None:
-        """Keep the blocks that need it. Holes that stay holes do not: they may be very large."""
-        data_end = first if becomes_zero else end  # as far as is known
-        try:
-            while (first := self._first_needed(first, end)) < end and not self._old.ended.done():
-                if (busy := self._busy.get(first)) is not None:
-                    await asyncio.wait({busy})
-                elif first < data_end:
-                    await self._keep_piece(first, min(end, first + PIECE_BLOCKS))
+    async def save(self, offset_bytes: int, length_bytes: int, *, zeroing: bool = False) -> None:
+        """Return when a range may change. With `zeroing`, holes in it need not be saved."""
+        if self.save_now(offset_bytes, length_bytes):
+            return
+        saving = asyncio.create_task(self._save(offset_bytes, offset_bytes + length_bytes, zeroing))
+        timeout_s = UNMAP_TIMEOUT_S if zeroing else WRITE_TIMEOUT_S
+        ends: list[asyncio.Future[Any]] = [saving, self.ended]
+        await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        if not saving.done():
+            self.end(
+                f"a host's command waited {timeout_s:g} s for the old content to be saved; try"
+                " again when the disk and the state directory are less busy"
+            )
+        elif (error := saving.exception()) is not None:
+            self.end(str(error))
+
+    def _needed(self, block: int, mask: int = ALL_CHUNKS) -> int:
+        """Return those of the chunks whose old content is wanted and exists only on the disk."""
+        if self._wanted is not None:
+            mask &= self._wanted.mask(block)
+        saved = self._saved.get(block)
+        return mask if saved is None else mask & ~saved.mask
+
+    def _first_needed(self, start: int, end: int) -> int | None:
+        """Return the first block in a byte range that has needed chunks."""
+        start, end = max(start, self._next * BLOCK_BYTES), min(end, self.size_bytes)
+        if start < end and not self.ended.done():
+            for block, mask in block_masks(start, end - start):
+                if self._needed(block, mask):
+                    return block
+        return None
+
+    async def _save(self, start: int, end: int, zeroing: bool) -> None:
+        end = min(end, self.size_bytes)
+        data_end = 0 if zeroing else self._end
+        while (block := self._first_needed(start, end)) is not None:
+            start = max(start, block * BLOCK_BYTES)
+            if block >= data_end:
+                is_hole, stop = await self._extent(block, -(-end // BLOCK_BYTES))
+                start, data_end = (stop * BLOCK_BYTES, 0) if is_hole else (start, stop)
+                continue
+            length = min(end - start, _PARALLEL_READS * _SAVE_BLOCKS * BLOCK_BYTES)
+            masks = {
+                block: needed
+                for block, mask in block_masks(start, length)
+                if (needed := self._needed(block, mask))
+            }
+            if not await self._wait_if_busy([*masks]):
+                with self._locked([*masks]):
+                    await self._save_blocks(masks)
+
+    async def _save_blocks(self, masks: dict[int, int]) -> None:
+        ranges = [
+            (block * BLOCK_BYTES + start, end - start)
+            for block, mask in masks.items()
+            for start, end in runs(mask, self._length(block))
+        ]
+        reads = [(at, memoryview(bytearray(length))) for at, length in _merged(ranges)]
+        unreadable = await self._read(reads)
+        for offset, buffer in reads:
+            with_data: dict[int, memoryview] = {}
+            for at in range(0, len(buffer), CHUNK_BYTES):
+                number, data = (offset + at) // CHUNK_BYTES, buffer[at : at + CHUNK_BYTES]
+                if all_zero((data,)):
+                    marker = _UNREADABLE if number in unreadable else _ZERO
+                    self._record(*divmod(number, BLOCK_CHUNKS), marker)
                 else:
-                    is_hole, stop = await self._extent(first, end)
-                    first, data_end = (stop, stop) if is_hole else (first, stop)
-        except StorageError as error:
-            self.lose(str(error))
+                    with_data[number] = data
+            slots = await self._scratch.save([*with_data.values()])
+            for number, slot in zip(with_data, slots, strict=True):
+                self._record(*divmod(number, BLOCK_CHUNKS), slot)
 
-    async def _keep_piece(self, first: int, end: int) -> None:
-        others = (block for block in range(first, end) if block in self._busy or self._place(block))
-        with self._alone(range(first, next(others, end))) as blocks:
-            data = self._room_for(blocks, memoryview(bytearray(len(blocks) * BLOCK_BYTES)))
-            if not self.inner.read_now(first * BLOCK_BYTES, data):
-                await self.inner.read(first * BLOCK_BYTES, data)
-            for block, content in zip(blocks, _in_blocks(data), strict=True):
-                self._note(block, HOLE if all_zero((content,)) else await self._old.keep(content))
+    def _record(self, block: int, chunk: int, slot: int) -> None:
+        if (saved := self._saved.get(block)) is None:
+            saved = self._saved[block] = _Saved()
+        saved.mask |= 1 << chunk
+        saved.slots[chunk] = slot
 
-    def _note(self, block: int, place: int) -> None:
-        if block // _GROUP not in self._places:
-            self._places[block // _GROUP] = array("I", bytes(4 * _GROUP))
-        self._places[block // _GROUP][block % _GROUP] = place
-
-    def _place(self, block: int) -> int:
-        group = self._places.get(block // _GROUP)
-        return NOT_KEPT if group is None else group[block % _GROUP]
+    async def _wait_if_busy(self, blocks: Sequence[int]) -> bool:
+        """Wait for whoever is saving or reading these blocks. Returns whether anyone was."""
+        if busy := {self._busy[block] for block in blocks if block in self._busy}:
+            await asyncio.wait(busy)
+        return bool(busy)
 
     @contextmanager
-    def _alone(self, blocks: range) -> Iterator[range]:
-        """Let nobody else keep or read these blocks, none of which is busy."""
+    def _locked(self, blocks: Sequence[int]) -> Iterator[None]:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._busy.update(dict.fromkeys(blocks, done))
         try:
-            yield blocks
+            yield
         finally:
             for block in blocks:
                 del self._busy[block]
@@ -178,41 +222,154 @@ class BeforeWrites(FilterStore):
 
     # Reading
 
-    async def next_pieces(self, buffer: memoryview) -> list[Piece]:
-        """What comes next of the content, in order. Nothing: it was read to the end.
+    async def pieces(self) -> AsyncIterator[list[Piece]]:
+        """Yield the content in order, in batches of about 1 MiB. Raises StorageError.
 
-        `buffer`: room for PIECE_BLOCKS; the pieces are parts of it. Raises StorageError. If `old`
-        has ended, the pieces may be wrong.
+        A batch is valid only if `ended` has not completed by the time that it is yielded.
         """
-        first = self._next
-        if first == self._end:
-            return []
-        if self._place(first) == NOT_KEPT and first >= self._data_end:
-            is_hole, stop = await self._extent(first, min(first + _HOLE_BLOCKS, self._end))
-            if not is_hole:
-                self._data_end = stop
-            elif (stop := self._first_kept(first, stop)) > first:
-                self._forget_until(stop)
-                return [(self._length(range(first, stop)), None)]
-        blocks = range(first, min(first + PIECE_BLOCKS, self._end))
-        while busy := {self._busy[block] for block in blocks if block in self._busy}:
-            await asyncio.wait(busy)
-        with self._alone(blocks):
-            data = self._room_for(blocks, buffer)
-            if self._first_needed(first, blocks.stop) < blocks.stop:
-                await self.inner.read(first * BLOCK_BYTES, data)
-            for block, content in zip(blocks, _in_blocks(data), strict=True):
-                if (place := self._place(block)) == HOLE:
-                    fill_zeroes(content)
-                elif place != NOT_KEPT:
-                    await self._old.take(place, content)
-            self._forget_until(blocks.stop)
-        return list(_pieces(data))
+        dirty = iter(()) if self._wanted is None else self._wanted.blocks()
+        while not self.ended.done():
+            later = (block for block in dirty if self._next <= block < self._end)
+            first = self._next if self._wanted is None else next(later, self._end)
+            if first >= self._end:
+                return
+            if (stop := await self._hole_end(first)) > first:
+                self._next = stop
+                end_bytes = min(stop * BLOCK_BYTES, self.size_bytes)
+                yield [Piece(first * BLOCK_BYTES, end_bytes - first * BLOCK_BYTES, None)]
+                continue
+            masks, count = {}, 0
+            for block in chain([first], later):
+                masks[block] = ALL_CHUNKS if self._wanted is None else self._wanted.mask(block)
+                count += masks[block].bit_count()
+                if count >= BLOCK_CHUNKS:
+                    break
+            while await self._wait_if_busy([*masks]):
+                pass
+            with self._locked([*masks]):
+                batch = await self._read_blocks(masks)
+                self._next = block + 1
+            yield batch
+
+    async def _hole_end(self, first: int) -> int:
+        """Return the end of the run of wanted blocks from `first` on that were a hole."""
+        if first < self._data_end or self._needed(first) != ALL_CHUNKS:
+            return first
+        is_hole, stop = await self._extent(first, min(first + _HOLE_BLOCKS, self._end))
+        if not is_hole:
+            self._data_end = stop
+            return first
+        # Saved blocks, and blocks that are not wanted, may have become a hole only since.
+        blocks = range(first, stop)
+        if self._wanted is None:
+            return next(filter(self._saved.__contains__, blocks), stop)
+        return next((block for block in blocks if self._needed(block) != ALL_CHUNKS), stop)
+
+    async def _read_blocks(self, masks: dict[int, int]) -> list[Piece]:
+        batch: list[Piece] = []
+        reads: list[_Read] = []
+        for block, mask in masks.items():
+            offset, length = block * BLOCK_BYTES, self._length(block)
+            selected = runs(mask, length)
+            data = rest = memoryview(bytearray(sum(end - start for start, end in selected)))
+            batch.append(Piece(offset, length, data, mask))
+            for start, end in selected:
+                if self._needed(block, mask):
+                    reads.append((offset + start, rest[: end - start]))
+                rest = rest[end - start :]
+        unreadable = await self._read(reads)
+        for piece in batch:
+            block = piece.offset_bytes // BLOCK_BYTES
+            piece.unreadable = sum(
+                1 << number % BLOCK_CHUNKS
+                for number in unreadable
+                if number // BLOCK_CHUNKS == block
+            )
+            if (saved := self._saved.get(block)) is not None:
+                await self._fill_in(piece, saved)
+                del self._saved[block]
+            if piece.data is not None and all_zero((piece.data,)):
+                piece.data = None
+        return batch
+
+    async def _fill_in(self, piece: Piece, saved: _Saved) -> None:
+        """Replace chunks that hosts have overwritten with their old content."""
+        assert isinstance(piece.data, memoryview)
+        piece.unreadable &= ~saved.mask
+        for chunk in chunks(saved.mask):
+            at = (piece.mask & ((1 << chunk) - 1)).bit_count() * CHUNK_BYTES
+            into, slot = piece.data[at : at + CHUNK_BYTES], saved.slots[chunk]
+            if slot in (_ZERO, _UNREADABLE):
+                fill_zeroes(into)
+                piece.unreadable |= (slot == _UNREADABLE) << chunk
+            else:
+                await self._scratch.take(slot, into)
+
+    def _length(self, block: int) -> int:
+        return min(BLOCK_BYTES, self.size_bytes - block * BLOCK_BYTES)
+
+    # The store
+
+    @property
+    def _readable_bytes(self) -> int:
+        """A disk shrinks only across zeroes, so whatever was cut off and not saved is zero."""
+        return min(self.size_bytes, self._store.size_bytes)
+
+    @asynccontextmanager
+    async def _using_store(self) -> AsyncIterator[None]:
+        await self._is_open.wait()
+        if self.ended.done():
+            raise StorageError(StorageFault.GONE, self.ended.result())
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._calls.add(done)
+        try:
+            yield
+        finally:
+            self._calls.remove(done)
+            done.set_result(None)
+
+    async def _read(self, reads: Sequence[_Read]) -> set[int]:
+        """Fill buffers that hold zeroes. Returns the numbers of the chunks with medium errors."""
+        unreadable: set[int] = set()
+
+        async def work() -> None:
+            while waiting and not self.ended.done():
+                offset, into = waiting.pop()
+                try:
+                    await self._store.read(offset, into)
+                except StorageError as error:
+                    if error.fault is not StorageFault.MEDIUM:
+                        self.end(str(error))
+                    elif len(into) > CHUNK_BYTES:
+                        parts = reversed(range(0, len(into), CHUNK_BYTES))
+                        waiting.extend((offset + at, into[at : at + CHUNK_BYTES]) for at in parts)
+                    else:
+                        fill_zeroes(into)
+                        unreadable.add(offset // CHUNK_BYTES)
+
+        async with self._using_store():
+            end = self._readable_bytes
+            clipped = [(offset, into[: end - offset]) for offset, into in reads if offset < end]
+            waiting = [read for read in clipped if not self._read_now(*read)][::-1]
+            await asyncio.gather(*(work() for _ in range(min(len(waiting), _PARALLEL_READS))))
+        return unreadable
+
+    def _read_now(self, offset_bytes: int, into: memoryview) -> bool:
+        try:
+            return len(into) <= BLOCK_BYTES and self._store.read_now(offset_bytes, into)
+        except StorageError:  # the caller's `read` meets it again
+            return False
 
     async def _extent(self, first: int, end: int) -> tuple[bool, int]:
-        """Whether the blocks from `first` on are a hole, and where that ends, at `end` at most."""
-        start_bytes, end_bytes = first * BLOCK_BYTES, min(end * BLOCK_BYTES, self.read_bytes)
-        extent = (await self.inner.extents(start_bytes, end_bytes - start_bytes, 1))[0]
+        """Return whether a hole begins at block `first`, and where the hole or the data ends."""
+        async with self._using_store():
+            start_bytes, end_bytes = (
+                first * BLOCK_BYTES,
+                min(end * BLOCK_BYTES, self._readable_bytes),
+            )
+            if start_bytes >= end_bytes:
+                return True, end
+            (extent,) = await self._store.extents(start_bytes, end_bytes - start_bytes, 1)
         stop_bytes = end_of(extent)
         if extent.state is not Provisioning.MAPPED:
             stop = end if stop_bytes == end_bytes else stop_bytes // BLOCK_BYTES
@@ -220,38 +377,13 @@ class BeforeWrites(FilterStore):
                 return True, stop
         return False, -(-stop_bytes // BLOCK_BYTES)
 
-    def _first_kept(self, first: int, end: int) -> int:
-        while first < end:
-            if first // _GROUP not in self._places:
-                first = (first // _GROUP + 1) * _GROUP
-            elif self._place(first) != NOT_KEPT:
-                return first
-            else:
-                first += 1
-        return end
 
-    def _forget_until(self, block: int) -> None:
-        """All before this block was read."""
-        if block // _GROUP > self._next // _GROUP:
-            self._places.pop(self._next // _GROUP, None)
-        self._next = block
-
-    def _length(self, blocks: range) -> int:
-        return min(blocks.stop * BLOCK_BYTES, self.read_bytes) - blocks.start * BLOCK_BYTES
-
-    def _room_for(self, blocks: range, buffer: memoryview) -> memoryview:
-        """The disk may end within its last block."""
-        return buffer[: self._length(blocks)]
-
-
-def _in_blocks(data: memoryview) -> Iterator[memoryview]:
-    return (data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES))
-
-
-def _pieces(data: memoryview) -> Iterator[Piece]:
-    """The data, with a hole for each run of blocks that are all zeroes."""
-    at = 0
-    for is_zero, blocks in groupby(_in_blocks(data), lambda block: all_zero((block,))):
-        length = sum(map(len, blocks))
-        yield length, None if is_zero else data[at : at + length]
-        at += length
+def _merged(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Join adjacent (offset, length) ranges, because a slow disk needs few large reads."""
+    merged: list[tuple[int, int]] = []
+    for offset, length in ranges:
+        if merged and sum(merged[-1]) == offset and merged[-1][1] < _SAVE_BLOCKS * BLOCK_BYTES:
+            merged[-1] = merged[-1][0], merged[-1][1] + length
+        else:
+            merged.append((offset, length))
+    return merged

@@ -1,112 +1,124 @@
-"""The old content of blocks that hosts have changed during a backup.
+"""The scratch file of a backup: the old content of chunks that hosts have overwritten.
 
-All disks of a backup share a temporary file in the state folder. It only has the blocks that are
-not copied yet, one after the other, so it needs no holes and stays as small as possible.
+All disks of a backup share one temporary file in the state directory. It holds only chunks that the
+backup has not read yet, in slots that are reused, so it needs no holes and stays small.
 """
 
 import asyncio
 import os
 import shutil
 import tempfile
+from array import array
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from ..util.threads import run_in_thread
 from .base import Buffer, StorageError, StorageFault
+from .dirty_bitmap import CHUNK_BYTES
 from .file.faults import open_error
 from .file.io import FileIo
 
-BLOCK_BYTES = 64 << 10
-STEP_BLOCKS = 256  # by which the file grows before its file system is asked for space again
-RESERVE_BYTES = 1 << 30  # that stay free for others, or a tenth of a small file system
-
-NOT_KEPT, HOLE = 0, 1  # instead of a place
-_FIRST_PLACE = 2
+STEP_SLOTS = 1024  # the file grows by this much between two checks of the free space
+FIRST_SLOT = 2  # lower numbers are left to the caller, as markers
 
 
-class OldBlocks:
-    """Keeps blocks until somebody reads them, or until it has `ended`.
+class ScratchFile:
+    """Stores chunks until they are read back. `reserve_bytes` of the file system stay free."""
 
-    That is a future: its result is the reason. From then on nobody wants old blocks any more.
-    """
+    def __init__(self, directory: Path, reserve_bytes: int) -> None:
+        self._directory = directory
+        self._reserve_bytes = reserve_bytes
+        self._growing = asyncio.Lock()
+        self._file: FileIo | None = None  # created for the first chunk
+        self._closed = False
+        self._free = array("I")
+        self._next = self._limit = FIRST_SLOT
 
-    def __init__(self, folder: Path) -> None:
-        self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._folder = folder
-        self._opening = asyncio.Lock()
-        self._file: FileIo | None = None  # until the first block comes
-        self._free: list[int] = []
-        self._next = self._limit = _FIRST_PLACE
+    def save_now(self, chunk: Buffer) -> int | None:
+        """Store one chunk and return its slot, or None if that might block. Raises StorageError."""
+        if self._file is None or not self._room:
+            return None
+        slot = self._allocate()
+        if self._file.write_now(slot * CHUNK_BYTES, (chunk,)):
+            return slot
+        self._free.append(slot)
+        return None
 
-    def end(self, reason: str) -> None:
-        """Only the first reason counts."""
-        if not self.ended.done():
-            self.ended.set_result(reason)
-
-    def keep_now(self, data: Buffer) -> int:
-        """As `keep`, if that cannot block. Otherwise NOT_KEPT."""
-        if not self._has_room:
-            return NOT_KEPT
-        place = self._next_place()
-        assert self._file is not None
-        if self._file.write_now(place * BLOCK_BYTES, (data,)):
-            return place
-        self._free.append(place)
-        return NOT_KEPT
-
-    async def keep(self, data: Buffer) -> int:
-        """Returns the place of the block. Raises StorageError, also after the end."""
-        while not self._has_room:
-            async with self._opening:
-                if self.ended.done():
-                    raise StorageError(StorageFault.GONE, self.ended.result())
-                if not self._has_room:
+    async def save(self, chunks: Sequence[Buffer]) -> list[int]:
+        """Store chunks and return their slots. Only the last may be short. Raises StorageError."""
+        while self._room < len(chunks):
+            async with self._growing:
+                if self._closed:
+                    raise StorageError(StorageFault.GONE, "the backup has ended")
+                if self._room < len(chunks):
                     await run_in_thread(self._grow)
-        if (place := self.keep_now(data)) == NOT_KEPT:
-            place = self._next_place()
+        slots = [self._allocate() for _ in chunks]
+        for first, end in _consecutive(slots):
             assert self._file is not None
-            await self._file.write(place * BLOCK_BYTES, (data,))
-        return place
+            offset_bytes, data = slots[first] * CHUNK_BYTES, chunks[first:end]
+            if not self._file.write_now(offset_bytes, data):
+                await self._file.write(offset_bytes, data)
+        return slots
+
+    async def take(self, slot: int, into: memoryview) -> None:
+        """Read a chunk back and free its slot. Raises StorageError."""
+        assert self._file is not None
+        if not self._file.read_now(slot * CHUNK_BYTES, into):
+            await self._file.read(slot * CHUNK_BYTES, into)
+        self._free.append(slot)
 
     @property
-    def _has_room(self) -> bool:
-        return bool(self._free) or self._next < self._limit
+    def _room(self) -> int:
+        return 0 if self._closed else len(self._free) + self._limit - self._next
 
-    def _next_place(self) -> int:
+    def _allocate(self) -> int:
         if self._free:
             return self._free.pop()
         self._next += 1
         return self._next - 1
 
     def _grow(self) -> None:
-        """Raise StorageError if the file system has no room for more blocks."""
         try:
             if self._file is None:
-                with tempfile.TemporaryFile(prefix="old-blocks-", dir=self._folder) as file:
-                    self._file = FileIo(os.dup(file.fileno()), f"old blocks in {self._folder}")
-            space = shutil.disk_usage(self._folder)
+                with tempfile.TemporaryFile(prefix="backup-scratch-", dir=self._directory) as file:
+                    name = f"the backup's scratch file in {self._directory}"
+                    self._file = FileIo(os.dup(file.fileno()), name)
         except OSError as error:
-            raise open_error(error, str(self._folder)) from error
-        reserve_bytes = min(space.total // 10, RESERVE_BYTES)
-        if space.free < reserve_bytes + STEP_BLOCKS * BLOCK_BYTES:
-            what = "no space left for what hosts change during the backup"
-            raise StorageError(
-                StorageFault.OUT_OF_SPACE, f"{self._folder}: {what}; free some, and try again"
-            )
-        self._limit += STEP_BLOCKS
+            raise open_error(error, str(self._directory)) from error
+        self.require_space(STEP_SLOTS * CHUNK_BYTES)
+        self._limit += STEP_SLOTS
 
-    async def take(self, place: int, into: memoryview) -> None:
-        """Fill `into` with the block at this place, and forget it. Raises StorageError."""
-        assert self._file is not None
-        if not self._file.read_now(place * BLOCK_BYTES, into):
-            await self._file.read(place * BLOCK_BYTES, into)
-        self._free.append(place)
+    def require_space(self, more_bytes: int = 0) -> None:
+        """Raise StorageError if the file exists and the reserve is no longer free. Blocking."""
+        if self._file is None:
+            return
+        try:
+            free_bytes = shutil.disk_usage(self._directory).free
+        except OSError as error:
+            raise open_error(error, str(self._directory)) from error
+        if free_bytes < self._reserve_bytes + more_bytes:
+            raise StorageError(
+                StorageFault.OUT_OF_SPACE,
+                f"{self._directory}: not enough space for the data that hosts overwrite during the"
+                " backup; free some space and try again",
+            )
 
     async def close(self) -> None:
-        """Delete the file after the end. It may wait for calls that hang."""
-        async with self._opening:
+        """Delete the file. May wait for calls that hang."""
+        self._closed = True
+        async with self._growing:
             if self._file is not None:
                 with suppress(StorageError):
-                    await self._file.set_size(0)  # or closing it would write it all to the medium
+                    await self._file.set_size(0)  # otherwise closing would flush all its data
                 with suppress(StorageError):
                     await self._file.close()
+
+
+def _consecutive(slots: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield the index ranges of the runs of consecutive slots."""
+    first = 0
+    for end in range(1, len(slots) + 1):
+        if end == len(slots) or slots[end] != slots[end - 1] + 1:
+            yield first, end
+            first = end

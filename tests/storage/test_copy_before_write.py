@@ -10,8 +10,8 @@ import pytest
 
 from pyiscsi_target.storage import copy_before_write, scratch_file
 from pyiscsi_target.storage.base import Extent, Provisioning
-from pyiscsi_target.storage.copy_before_write import PIECE_BLOCKS, BeforeWrites
-from pyiscsi_target.storage.scratch_file import BLOCK_BYTES, OldBlocks
+from pyiscsi_target.storage.before_writes import PIECE_BLOCKS, BeforeWrites
+from pyiscsi_target.storage.old_blocks import BLOCK_BYTES, OldBlocks
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.store import MemoryStore
 

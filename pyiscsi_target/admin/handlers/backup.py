@@ -19,10 +19,10 @@ from ...disks.reservations import document_name, is_of_one_disk
 from ...disks.served import ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import BackingStore, Buffer, StorageError
-from ...storage.copy_before_write import PIECE_BLOCKS, BeforeWrites, Piece
+from ...storage.before_writes import PIECE_BLOCKS, BeforeWrites, Piece
 from ...storage.filters import FilterStore
+from ...storage.old_blocks import BLOCK_BYTES, OldBlocks
 from ...storage.overlay import OverlayStore
-from ...storage.scratch_file import BLOCK_BYTES, OldBlocks
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json, LongAnswer, one_at_a_time
 from .snapshots import held, unknown_disk

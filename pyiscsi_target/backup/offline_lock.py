@@ -1,0 +1,72 @@
+"""Lets a server that is starting take over from an offline backup.
+
+Without a server, `backup` opens the disks itself and locks the state directory. A server that
+starts meanwhile, as it may at boot, asks for the directory with a second lock. The backup then
+stops, waits for the server, and starts again through it.
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from ..state.state_file import give_to_owner_of
+from ..storage.file.lock import try_lock
+
+HANDOVER_TIMEOUT_S = 30.0
+_POLL_S = 0.05
+_BACKUP_LOCK, _SERVER_LOCK = "backup.lock", "starting.lock"
+
+
+@contextmanager
+def offline_backup(state_dir: Path) -> Iterator[None]:
+    """Announce that a backup may lock the state directory, after any waiting server has it."""
+    end_s = time.monotonic() + HANDOVER_TIMEOUT_S
+    while is_server_waiting(state_dir) and time.monotonic() < end_s:
+        time.sleep(_POLL_S)
+    with _holding(state_dir / _BACKUP_LOCK):
+        yield
+
+
+@asynccontextmanager
+async def preempting_offline_backup(state_dir: Path) -> AsyncIterator[None]:
+    """Make an offline backup release the state directory, which the block then locks."""
+    if not is_locked(state_dir / _BACKUP_LOCK):
+        yield
+        return
+    with _holding(state_dir / _SERVER_LOCK):
+        end_s = time.monotonic() + HANDOVER_TIMEOUT_S
+        while is_locked(state_dir / _BACKUP_LOCK) and time.monotonic() < end_s:
+            await asyncio.sleep(_POLL_S)
+        yield
+
+
+def is_server_waiting(state_dir: Path) -> bool:
+    """Return whether a server is waiting for an offline backup to stop."""
+    return is_locked(state_dir / _SERVER_LOCK)
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether another open file holds the exclusive lock on `path`."""
+    try:
+        with open(path, "rb") as file:
+            return not try_lock(file.fileno(), shared=True)
+    except OSError:
+        return False
+
+
+@contextmanager
+def _holding(path: Path) -> Iterator[None]:
+    """Hold the lock if possible. Without it, the server reports that the directory is in use."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            file = stack.enter_context(open(path, "ab", opener=partial(os.open, mode=0o600)))
+            give_to_owner_of(path.parent, file.fileno())
+            for _ in range(5):  # `is_locked` may hold it for a moment
+                if try_lock(file.fileno(), shared=False):
+                    break
+                time.sleep(_POLL_S)
+        yield
