@@ -39,7 +39,7 @@ async def preempting_offline_backup(state_dir: Path) -> AsyncIterator[None]:
         return
     with _holding(state_dir / _SERVER_LOCK):
         end_s = time.monotonic() + HANDOVER_TIMEOUT_S
-        while is_locked(state_dir / _BACKUP_LOCK) and time.monotonic() < end_s:
+        while is_locked(state_dir / _BACKUP_LOCK) and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         yield
 

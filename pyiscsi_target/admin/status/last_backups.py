@@ -46,6 +46,10 @@ class LastBackups:
             raise ControlError(str(failure)) from failure
         return {}
 
+    async def answer_began(self, request: Json) -> Json:
+        """Acknowledge that a backup has begun."""
+        return {}
+
     def problems(self, config_file: str, now_s: float) -> Iterator[Problem]:
         """A backup is late after twice the longest pause between the last ones, at least a day."""
         times_s, folder = self._known["times_s"], self._known.get("folder", "FOLDER")
