@@ -1,4 +1,4 @@
-"""`pyiscsi-target move`: make the other one of two gateways active."""
+"""`pyiscsi-target move`: fail over to the standby gateway."""
 
 import time
 from pathlib import Path
@@ -19,30 +19,30 @@ TIMEOUT_S = 60.0
 @click.option(
     "--force",
     is_flag=True,
-    help="Move them also if the configs of the two differ, so that hosts could find other disks at"
-    " their LUNs. A standby then takes over from a gateway that does not answer, too.",
+    help="Move the disks even if the two configs differ so that a LUN could map to a different"
+    " disk. This also lets such a standby take over from a gateway that is not responding.",
 )
 def move(config: Path, force: bool) -> None:
-    """Let the disks of CONFIG move to the gateway that is the standby now.
+    """Move the disks of CONFIG to the standby gateway.
 
-    Run it on either of the two machines. Hosts go on at the other gateway after some seconds, and
-    no write is lost.
+    Run this on either gateway. Initiators reconnect to the other gateway within seconds, and no
+    writes are lost.
 
-    Exit status: 0 if the disks have moved, 1 if they cannot, 2 if CONFIG has errors.
+    Exit status: 0 if the disks were moved, 1 if they could not be moved, 2 if CONFIG is invalid.
     """
     directory = load_config(config).server.state_dir
     to = ask(directory, "move", force=force)["to"]
     ends_s = time.monotonic() + TIMEOUT_S
     while not _is_active(to, directory):
         if time.monotonic() > ends_s:
-            raise ControlError(f"gateway {to} is not active yet; look at the logs of both")
+            raise ControlError(f'gateway "{to}" is not active yet; check the logs of both gateways')
         time.sleep(INTERVAL_S)
-    say(f"{config}: gateway {to} is active")
+    say(f'{config}: gateway "{to}" is active')
 
 
 def _is_active(name: str, directory: Path) -> bool:
     try:
         report: Json = ask(directory, "status")
-    except ControlError:  # this gateway begins anew
+    except ControlError:  # this gateway is restarting
         return False
     return any(one["name"] == name and one["state"] == "active" for one in report["gateways"])

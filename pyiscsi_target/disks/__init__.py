@@ -1,1 +1,1 @@
-"""Disks that are served, whatever they live on."""
+"""The disks that a server serves, independent of their storage backend."""

@@ -1,7 +1,7 @@
-"""Where the content of a disk is: the contract of all kinds of disks.
+"""The interface between a served disk and its storage: a file, memory or Ceph.
 
-A kind is one file in this folder, and one row in `storage.schemes.KINDS`. `disk.py` does the rest:
-it opens a disk until that succeeds, shows it to hosts, and follows what `look` finds.
+A backend is one module in this package and one row in `storage.schemes.KINDS`. `disk.py` does the
+rest: it retries opening the disk, presents it to initiators, and acts on the results of `probe`.
 """
 
 from abc import ABC, abstractmethod
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from ..config.model import Config, DiskConfig
 from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.blocks.content import require_no_data
 from ..storage.devices.uses import Use
 from ..storage.file.locks import Locks
 from ..storage.schemes import kind_of
@@ -20,52 +21,50 @@ from .records import DiskRecords
 
 @dataclass(frozen=True, slots=True)
 class OpenOptions:
-    """Why the content is opened.
+    """The circumstances in which a disk is opened."""
 
-    `is_first`: it was not open before. `is_exchanged`: this server itself has changed it.
-    `accepted_bytes`: the operator says that the disk may have been cut to this size. `locks`: of
-    content that was closed for a moment (see `Backend.keep_locked`).
-    """
-
-    is_first: bool = True
-    is_exchanged: bool = False
-    accepted_bytes: int | None = None
-    locks: Locks | None = None
+    is_first: bool = True  # it was not open before
+    is_exchanged: bool = False  # this server has just changed its files
+    accepted_bytes: int | None = None  # the operator accepts that it was truncated to this size
+    locks: Locks | None = None  # held while it was briefly closed: see `Backend.keep_locked`
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """What has become of the content while it was open.
+    """The current condition of an open disk's storage."""
 
-    `size_bytes`: what the disk could have now, larger if somebody has extended the medium.
-    `allocated_bytes`: the space that it takes. `available_bytes`: how much it can still grow; None:
-    it has all its space, or nobody knows. `device`: the number of the block device, if it is
-    one. `is_lost`: what is written from now on will be lost. `is_replaced`: something else is in
-    its place. `used_here`: how this machine itself may write to it.
-    """
+    size_bytes: int  # larger than the disk if the medium has been extended
+    allocated_bytes: int | None = None  # the space used by the writable image
+    parent_bytes: int = 0  # the space used by its chain of parents
+    available_bytes: int | None = None  # room to grow; None if fully allocated or unknown
+    device: int | None = None  # the device number, for a block device
+    is_lost: bool = False  # the open file is no longer at its path, so new writes will be lost
+    is_replaced: bool = False  # another file is at its path
+    used_here: Use | None = None  # a local writer, such as a loop device
 
-    size_bytes: int
-    allocated_bytes: int | None = None
-    available_bytes: int | None = None
-    device: int | None = None
-    is_lost: bool = False
-    is_replaced: bool = False
-    used_here: Use | None = None
+
+@dataclass(frozen=True, slots=True)
+class NewDevice:
+    """The block device that is now at a disk's path."""
+
+    description: str
+    owner: str | None  # another disk that the state directory records with this device
+    replaces_open: bool  # the disk is still being served from a different device
 
 
 class Backend(ABC):
-    """The content of one disk, and what is stored about it."""
+    """The storage of one disk, and the record that the state directory keeps of it."""
 
     config: DiskConfig
-    whole: Config
-    harm: str | None = None  # why the content could not be opened again, and what to do
+    whole: Config  # the config that contains this disk
+    harm: str | None = None  # why the open disk could not be reopened, and what to do about it
 
     def __init__(
         self, name: str, records: DiskRecords, base_dir: Path, changed: Callable[[], None]
     ) -> None:
-        """`changed`: to be called when a look would find something new, if the kind can tell.
+        """The backend calls `changed` to request a probe, if it can detect changes itself.
 
-        Missing folders are created only below `base_dir`.
+        Missing directories are created only below `base_dir`.
         """
         self.name = name
         self.records = records
@@ -73,53 +72,62 @@ class Backend(ABC):
         self.changed = changed
 
     def configure(self, config: DiskConfig, whole: Config) -> None:
-        """`whole`: the config that has this disk, with the settings for all disks."""
+        """Use new settings for this disk, and the server-wide settings in `whole`."""
         self.config = config
         self.whole = whole
 
     @property
     def path(self) -> Path | None:
-        """The file or block device. None: it is in no file."""
+        """The file or block device, if there is one."""
         return None
 
     @abstractmethod
     async def open(self, opening: OpenOptions) -> BackingStore:
-        """Open and lock the content, and store how it is served. Raises StorageError.
+        """Open and lock the storage, and record how it is served. Raises StorageError.
 
-        It may take long, and is tried again if it fails.
+        This may be slow, and is retried if it fails.
         """
 
     @abstractmethod
     def require_usable(self) -> None:
-        """Raise StorageError if the content could not be opened now. Blocking. Changes nothing."""
+        """Raise StorageError if the disk could not be opened now. Blocking. Changes nothing."""
 
-    def accept_device(self, *, dry_run: bool = False) -> str:
-        """Take the device that is there now for the disk's own, and say which one it is.
+    async def check_resize(self, store: BackingStore, size_bytes: int) -> None:
+        """Raise StorageError if `store`, which may be unavailable, could not be resized."""
+        if store.is_ready and size_bytes < store.size_bytes:
+            name = str(self.path or self.config.path)
+            await require_no_data(store, name, size_bytes, store.size_bytes)
 
-        `dry_run`: only say it. Blocking. Raises StorageError.
+    def check_device(self, *, is_open: bool, must_open: bool) -> NewDevice:
+        """Describe the device that `accept_device` would record. Blocking. Raises StorageError.
+
+        If `must_open`, or if it would replace an open device, verify that it can be served.
         """
-        raise StorageError(StorageFault.INVALID, f"{self.config.path}: is no block device")
+        raise StorageError(StorageFault.INVALID, f"{self.config.path}: is not a block device")
+
+    def accept_device(self) -> None:  # noqa: B027
+        """Record the device that is now at the path as the disk's own. Blocking."""
 
     async def remember_size(self, size_bytes: int) -> None:  # noqa: B027
-        """Store that the disk has this size from now on. Raises StorageError."""
+        """Record the disk's new size. Raises StorageError."""
 
-    def look(self, store: BackingStore) -> ProbeResult:
-        """Look at the content that is open as `store`. Blocking."""
+    def probe(self, store: BackingStore) -> ProbeResult:
+        """Examine the storage that is open as `store`. Blocking."""
         return ProbeResult(store.size_bytes)
 
     def image(self, *, is_open: bool) -> Path | None:
-        """The file that gets the snapshots. None: there is none. Blocking. Raises StorageError."""
+        """Return the file to take snapshots of, if any. Blocking. Raises StorageError."""
         return None
 
     def keep_locked(self, store: BackingStore, locks: Locks) -> None:  # noqa: B027
-        """Let `locks` keep others from the content while `store` is closed for a moment. Blocking.
+        """Add the store's lock to `locks`, so that it survives a brief close. Blocking.
 
-        The next `OpenOptions` has these locks. A kind without files needs nothing of this.
+        The next `OpenOptions` carries these locks. Backends without files ignore them.
         """
 
 
 def backend_of(path: str) -> type[Backend]:
-    """The kind of a disk with this `path`. Its file is loaded when the first disk needs it."""
+    """Return the backend class for a configured `path`, importing its module on first use."""
     module, _, name = kind_of(path).backend.partition(":")
     found: type[Backend] = getattr(import_module(f".{module}", __package__), name)
     return found

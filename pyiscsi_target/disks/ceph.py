@@ -1,4 +1,4 @@
-"""Disks that are images in Ceph."""
+"""The backend for Ceph RBD images."""
 
 import asyncio
 import logging
@@ -14,18 +14,17 @@ from ..storage.filters import filtered
 from ..storage.schemes import split, without_filters
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions, ProbeResult
-from .file_checks import require_configured_size, require_whole
+from .file_checks import require_configured_size, require_not_truncated
 from .records import DiskRecord, last_served, state_errors
 
 _log = logging.getLogger(__name__)
 
 
 class Ceph(Backend):
-    """One image, or a snapshot of one, which nobody can write."""
+    """An RBD image, or a read-only snapshot of one."""
 
     _opened: Image | None = None
     _is_renamed = False
-    harm: str | None = None  # why the image will not be opened again, and what to do
 
     async def open(self, opening: OpenOptions) -> BackingStore:
         self._loop = asyncio.get_running_loop()
@@ -73,8 +72,8 @@ class Ceph(Backend):
                     image.lock()
                 image.claim(self.whole.server.ceph_object)
             accepted_bytes = opening.accepted_bytes or config.size_bytes
-            require_whole(self.name, config, image.size_bytes, served, accepted_bytes)
-            # With two gateways, `disk resize` writes the new size to the config of one.
+            require_not_truncated(self.name, config, image.size_bytes, served, accepted_bytes)
+            # With two gateways, `disk resize` updates the config of only one of them.
             is_known = served is not None and served.size_bytes == image.size_bytes
             if opening.is_first and opening.accepted_bytes is None and not is_known:
                 require_configured_size(self.name, config, image.size_bytes)
@@ -86,12 +85,12 @@ class Ceph(Backend):
             raise
 
     def _require_safe(self, image: Image) -> None:
-        """Raise StorageError if writes could be lost, or another client could write, too."""
+        """Raise StorageError if writes could be lost, or if another client could also write."""
         if image.can_be_locked:
-            image.require_no_lock_by_hand()
+            image.require_no_manual_lock()
         elif self.whole.gateways:
             message = (
-                f"{image.name}: two gateways need images that can be locked; run:"
+                f"{image.name}: a gateway pair needs the exclusive-lock feature; to enable it, run:"
                 f" {image.command('feature', 'enable', arguments=['exclusive-lock'])}"
             )
             raise StorageError(StorageFault.INVALID, message)
@@ -99,13 +98,13 @@ class Ceph(Backend):
             raise StorageError(StorageFault.INVALID, why)
 
     def _on_change(self) -> None:
-        """Runs on a thread of librbd."""
-        with suppress(RuntimeError):  # the event loop has ended
+        """Request a probe. Called on a librbd thread."""
+        with suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self.changed)
 
-    def look(self, store: BackingStore) -> ProbeResult:
+    def probe(self, store: BackingStore) -> ProbeResult:
         size_bytes, available_bytes = store.size_bytes, None
-        with suppress(StorageError):  # commands will tell
+        with suppress(StorageError):  # I/O will report the error
             size_bytes = store.measure()
             if self._opened is not None:
                 self._warn_of_new_name(self._opened)
@@ -115,11 +114,11 @@ class Ceph(Backend):
         return ProbeResult(size_bytes, available_bytes=available_bytes)
 
     def _warn_of_harm(self, image: Image, store: BackingStore, size_bytes: int) -> None:
-        """Or nobody would know before the next takeover, which would find the disk unusable."""
+        """Log changes that would make the image unusable at the next takeover."""
         harm = None if store.capabilities.read_only else image.why_not_durable()
         served = DiskRecord(self.config.image_format, store.size_bytes)
         try:
-            require_whole(self.name, self.config, size_bytes, served, None)
+            require_not_truncated(self.name, self.config, size_bytes, served, None)
         except StorageError as error:
             harm = str(error)
         if harm not in (None, self.harm):
@@ -129,22 +128,22 @@ class Ceph(Backend):
     def _warn_of_new_name(self, image: Image) -> None:
         if image.is_renamed and not self._is_renamed:
             self._is_renamed = True
-            hint = "hosts can still use it, but the next start will not find it: correct the path"
+            hint = "it stays online, but will not be found after a restart: correct the path"
             log_event(_log, logging.WARNING, "image_renamed", disk=self.name, hint=hint)
 
     # Create
 
     def _require_new(self, error: NoImage, served: DiskRecord | None) -> None:
-        """Raise the error, with what to do, unless the missing image may be created."""
+        """Raise `error` with a remedy, unless the missing image may be created."""
         config, name = self.config, self._name
         if served is not None:
             command = self._login.command("create", str(name), "--size", f"{served.size_bytes}B")
             hint = (
-                "this disk was served before, so it is not created again: correct the path if the"
-                f" image was renamed; for a new, empty disk run: {command}"
+                "this disk has been served before, so it is not recreated: correct the path if the"
+                f" image was renamed; for a new, empty disk, run: {command}"
             )
         elif config.read_only or name.snapshot is not None:
-            hint = "a disk that cannot be written is not created"
+            hint = "a read-only disk is not created automatically"
         elif config.size_bytes is None:
             hint = "to create it, add the size of the disk to the config"
         else:
@@ -159,7 +158,7 @@ class Ceph(Backend):
             _log, logging.INFO, "image_created", path=f"rbd:{self._name}", size_bytes=size_bytes
         )
 
-    # What is stored about it
+    # The disk's record
 
     def _served(self) -> DiskRecord | None:
         with state_errors():

@@ -1,8 +1,8 @@
-"""The disks of another config: opened while the old ones are served, and closed again if anything
-fails.
+"""Applies the disk changes of a config reload, or rolls them back if any step fails.
 
-A disk that must be closed and opened again keeps its logical unit, and so its reservations. Its
-commands wait meanwhile. If it was ready before, its sessions then end.
+New disks are opened while the old ones are still served. A disk that must be reopened keeps its
+logical unit, and therefore its reservations. It is quiesced meanwhile, and if it was ready before,
+its sessions are closed afterwards.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ PREPARE_TIMEOUT_S = 30.0
 
 
 class DiskChanges:
-    """The steps from the disks that are served to those of `config`."""
+    """The transition from the disks that are being served to those in `config`."""
 
     def __init__(self, disks: ServedDisks, config: Config) -> None:
         self._disks = disks
@@ -41,16 +41,16 @@ class DiskChanges:
         self._reopened = [one for one in kept if one in reopened]
         self._changed = [one for one in changed if one not in reopened]
         self._added: list[ServedDisk] = []
-        self._in_use: list[ServedDisk] = []  # perhaps by a disk that is removed: it has a new name
-        self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to return to
+        self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
+        self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to roll back to
         self._identities: dict[str, Identity] = {}
-        self._locks = Locks()  # of the disks that are closed
-        self._at = ""  # the disk that is being prepared
-        self._opening: dict[str, None] = {}  # new disks, the first one that was begun first
+        self._locks = Locks()  # for the disks in `_closed`
+        self._current = ""  # the disk that is being prepared
+        self._opening: dict[str, None] = {}  # new disks that are being opened, oldest first
 
     @asynccontextmanager
     async def prepared(self) -> AsyncIterator[None]:
-        """Do all that can fail. `apply` in the block does the rest; without it, nothing changes.
+        """Perform every step that can fail. Call `apply` in the block to commit the changes.
 
         Raises StorageError and StateError.
         """
@@ -65,9 +65,9 @@ class DiskChanges:
                         await self._open_new(timeout)
                         await self._prepare(held)
                 except TimeoutError:
-                    disk = next(iter(self._opening), self._at)
-                    where = f"disk {disk}" if disk else "the state directory"
-                    message = f"{where}: takes too long to open or to flush"
+                    disk = next(iter(self._opening), self._current)
+                    where = f'disk "{disk}"' if disk else "the state directory"
+                    message = f"{where}: timed out while opening or flushing"
                     raise StorageError(StorageFault.GONE, message) from None
                 yield
             except BaseException:
@@ -75,7 +75,7 @@ class DiskChanges:
                 raise
 
     async def _open_new(self, limit: asyncio.Timeout) -> None:
-        """Open disks that were not served before. The time is for each, because nobody waits."""
+        """Open the added disks. The timeout applies to each, because no initiator is waiting."""
         config, loop = self._config, asyncio.get_running_loop()
         self._identities = await run_in_thread(partial(self._disks.identities, config))
         new = [name for name in config.disks if name not in self._disks.by_name]
@@ -96,35 +96,35 @@ class DiskChanges:
 
     async def _prepare(self, held: AsyncExitStack) -> None:
         config = self._config
-        for disk in self._replaced:  # before the old file is closed, which may have no name
-            self._at = disk.name
-            await run_in_thread(disk.place.require_usable)
-        through = [  # from now on hosts rely on every write
+        for disk in self._replaced:  # before closing the old file, which may have been deleted
+            self._current = disk.name
+            await run_in_thread(disk.backend.require_usable)
+        through = [  # switching to write-through
             disk
             for disk in self._changed
             if disk.config.write_cache and not config.disks[disk.name].write_cache
         ]
         closing = [*self._removed, *self._reopened] if self._reopened or self._in_use else []
-        for disk in (*through, *closing):  # before any waits, because one may hang
+        for disk in (*through, *closing):  # before quiescing any, because a flush may hang
             await self._flush(disk)
         for disk in (*through, *closing):
-            await self._hold(disk, held)
+            await self._quiesce(disk, held)
         for disk in closing:
             await self._close(disk)
         for disk in self._reopened:
             disk.configure(config.disks[disk.name], config)
         for disk in (*self._reopened, *self._in_use):
-            self._at = disk.name
+            self._current = disk.name
             await disk.open(self._locks)
 
-    async def _hold(self, disk: ServedDisk, held: AsyncExitStack) -> None:
-        """Let commands wait, with everything that was written on the medium."""
-        self._at = disk.name
+    async def _quiesce(self, disk: ServedDisk, held: AsyncExitStack) -> None:
+        """Pause the disk's commands until `held` is closed, and flush it."""
+        self._current = disk.name
         await held.enter_async_context(disk.unit.tasks.hold())
         await self._flush(disk)
 
     async def _flush(self, disk: ServedDisk) -> None:
-        self._at = disk.name
+        self._current = disk.name
         if disk.unit.store.is_ready:
             await shielded(disk.unit.store.flush())
 
@@ -132,7 +132,7 @@ class DiskChanges:
         self._closed.setdefault(disk, disk.config)
         await disk.stop_opening()
         if disk.store is not None:
-            await run_in_thread(partial(disk.place.keep_locked, disk.store, self._locks))
+            await run_in_thread(partial(disk.backend.keep_locked, disk.store, self._locks))
         await disk.close()
 
     async def _undo(self) -> None:
@@ -142,15 +142,15 @@ class DiskChanges:
             await self._close(disk)
         for disk, config in self._closed.items():
             disk.configure(config, disk.whole)
-            with suppress(Exception):  # it is logged
+            with suppress(Exception):  # already logged
                 await disk.open_or_retry(self._locks)
 
     def reopened(self) -> list[LogicalUnit]:
-        """The disks that were closed and opened again, perhaps with another file."""
+        """Return the disks that were reopened, possibly with a different file."""
         return [disk.unit for disk in self._reopened]
 
     def apply(self) -> None:
-        """Serve the disks of the config from now on."""
+        """Start serving the disks of the new config."""
         for disk in self._removed:
             self._disks.remove(disk)
             if disk in self._closed:
@@ -167,7 +167,7 @@ class DiskChanges:
             disk.configure(self._config.disks[disk.name], self._config)
 
     async def close_removed(self) -> None:
-        """Close removed disks when their commands have ended."""
+        """Close the removed disks once their outstanding commands have finished."""
         for disk in self._removed:
             await disk.unit.tasks.ended(list(disk.unit.tasks.unfinished))
             await disk.stop_opening()
@@ -175,18 +175,18 @@ class DiskChanges:
             self._disks.removed.remove(disk)
 
     async def grow(self) -> list[str]:
-        """Make disks larger if the config says so. Returns why some could not grow."""
+        """Expand disks to their configured size. Return an error message for each failure."""
         errors = []
         for disk in self._disks.by_name.values():
             try:
                 await disk.grow()
             except StorageError as error:
-                errors.append(f"disk {disk.name} keeps its size: {error}")
+                errors.append(f'disk "{disk.name}" cannot be expanded: {error}')
         return errors
 
 
 def reopens(before: DiskConfig, after: DiskConfig) -> bool:
-    """Whether the disk must be closed and opened again."""
+    """Return whether this config change requires reopening the disk."""
     return any(
         getattr(before, key) != getattr(after, key) for key in keys_with(Effect.REOPENS, DiskConfig)
     )

@@ -1,6 +1,6 @@
-"""Hears from the kernel when a block device changes, such as a volume that was extended (Linux).
+"""Receives Linux uevents for changed block devices, such as an extended volume.
 
-In containers and on other systems nothing arrives. There the disks are looked at from time to time.
+No events arrive in containers or on other systems; the periodic probe detects changes there.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 _KOBJECT_UEVENT = 15  # linux/netlink.h
-_FROM_THE_KERNEL = 1  # the other group has what udevd makes of the events
+_FROM_THE_KERNEL = 1  # multicast group; group 2 carries the events that udevd rebroadcasts
 _EVENT_LENGTH = 8192
 
 
@@ -26,7 +26,7 @@ def device_events(on_change: Callable[[int], object]) -> Iterator[None]:
     def read() -> None:
         try:
             number = changed_device(events.recv(_EVENT_LENGTH))
-        except OSError:  # there were too many; the next look will tell
+        except OSError:  # the socket buffer overflowed; the next probe will catch up
             return
         if number is not None:
             on_change(number)
@@ -47,7 +47,7 @@ def device_events(on_change: Callable[[int], object]) -> Iterator[None]:
 
 
 def changed_device(event: bytes) -> int | None:
-    """The number of the block device that has changed, if the event says that."""
+    """Return the device number if the uevent reports a changed block device."""
     fields = dict(part.partition(b"=")[::2] for part in event.split(b"\0"))
     if (fields.get(b"ACTION"), fields.get(b"SUBSYSTEM")) != (b"change", b"block"):
         return None

@@ -1,10 +1,9 @@
-"""One disk that is served, wherever its content is (`place`).
+"""The life cycle of one served disk, independent of its backend.
 
 A disk that cannot be opened does not stop the server or other disks. Its logical unit gets a store
-that fails every command (`storage.unavailable`): it still has its identity and its reservations,
-and answers NOT READY. The server tries to open it again until that succeeds, at the start as well
-as after a later failure. When the disk is back, hosts are told that its content may have changed
-(28/00).
+that fails every command (`storage.unavailable`), so it keeps its identity and reservations and
+responds with NOT READY. The server keeps trying to open it, both at startup and after a later
+failure. When it succeeds, a unit attention (28h/00h) reports that the medium may have changed.
 """
 
 import asyncio
@@ -20,69 +19,77 @@ from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.settings import DiskSettings
 from ..storage.base import BackingStore, StorageError, StorageFault
-from ..storage.copy_before_write import BeforeWrites
 from ..storage.file.locks import Locks
 from ..storage.unavailable import AbsentStore
+from ..util.tasks import STOP, periodically
 from ..util.threads import run_in_thread
-from .backend import Backend, OpenOptions, ProbeResult, backend_of
+from .backend import Backend, NewDevice, OpenOptions, ProbeResult, backend_of
+from .change_tracker import ChangeTracker
 from .free_space import FreeSpace, warning_bytes
 
 RETRY_INTERVAL_S = 2.0  # between attempts to open a disk
-START_TIMEOUT_S = 15.0  # for each disk; slower ones are not ready at first
-MAX_PHYSICAL_BLOCK_BYTES = 4096  # SQL Server and ESXi refuse disks with larger ones
+START_TIMEOUT_S = 15.0  # per disk; slower disks start as not ready
+MAX_PHYSICAL_BLOCK_BYTES = 4096  # SQL Server and ESXi reject disks with larger physical blocks
 
 _log = logging.getLogger(__name__)
 
 
 class ServedDisk:
-    """One disk: its config, its place, its store and its logical unit."""
+    """One disk: its config, backend, store and logical unit."""
 
     def __init__(
-        self, config: DiskConfig, unit: LogicalUnit, place: Backend, whole: Config
+        self, config: DiskConfig, unit: LogicalUnit, backend: Backend, whole: Config
     ) -> None:
         self.name = unit.name
         self.unit = unit
-        self.place = place
-        self.store: BackingStore | None = None  # None until it was opened once
-        self.why_not_ready: str | None = None  # None: it is ready, or is being opened
+        self.backend = backend
+        self.tracker = ChangeTracker(unit, backend.records.store.directory)
+        self.store: BackingStore | None = None  # None until it has been opened
+        self.why_not_ready: str | None = None  # None if it is ready or still being opened
         self.configure(config, whole)
-        self._take(ProbeResult(0))
-        self.hangs = False  # whether a command has waited for long
+        self._record_probe(ProbeResult(0))
+        self.hangs = False  # a command has been outstanding for too long
         self.free_space = FreeSpace(unit)
-        self._refused_bytes = 0  # a size to which the disk could not grow
-        self._accepted_bytes: int | None = None  # a size that the disk may have been cut to
+        self._refused_bytes = 0  # a size to which the disk could not be expanded
+        self._accepted_bytes: int | None = None  # see `OpenOptions`
         self._is_exchanging = False
         self._opening: asyncio.Task[None] | None = None
-        self._began_s = 0.0  # when `_opening` began
+        self._began_s = 0.0  # when `_opening` was started
         self._tried = asyncio.Event()  # set after its first attempt
 
     def configure(self, config: DiskConfig, whole: Config) -> None:
-        """Use this config from now on. To apply what concerns the store, open it again."""
+        """Use a new config. Settings of the store take effect only when it is reopened."""
         self.config = config
         self.whole = whole
-        kind, place = backend_of(config.path), self.place
-        if not isinstance(place, kind):  # such as a disk that was in a file, and is in memory now
-            self.place = kind(self.name, place.records, place.base_dir, place.changed)
-        self.place.configure(config, whole)
+        kind, old = backend_of(config.path), self.backend
+        if not isinstance(old, kind):  # for example, the disk moved from a file to memory
+            self.backend = kind(self.name, old.records, old.base_dir, old.changed)
+        self.backend.configure(config, whole)
         if self.store is not None:
             self.unit.take_store(self.unit.store, settings_of(config, self.store))
 
     @property
+    def place(self) -> Backend:
+        return self.backend
+
+    @property
     def path(self) -> Path | None:
-        """Its file or block device, if it has one."""
-        return self.place.path
+        """The disk's file or block device, if it has one."""
+        return self.backend.path
 
     # Open
 
     def start_opening(self, locks: Locks | None = None) -> None:
-        """Try to open the disk until that succeeds. `locks`: see `OpenOptions`."""
+        """Keep trying to open the disk in the background. For `locks`, see `OpenOptions`."""
         self._began_s, self._tried = asyncio.get_running_loop().time(), asyncio.Event()
-        self._opening = asyncio.create_task(self._keep_opening(self._tried, locks))
+        attempt = partial(self._try_opening, self._tried, locks)
+        retries = periodically(attempt, lambda: RETRY_INTERVAL_S, immediately=True)
+        self._opening = asyncio.create_task(retries)
 
     async def first_attempt(self, patience_s: float = inf) -> bool:
-        """Wait until the disk has been tried once, but at most START_TIMEOUT_S since the start.
+        """Wait for the first attempt to open the disk, and return whether it has finished.
 
-        Returns whether it has.
+        The wait ends after `patience_s`, or START_TIMEOUT_S after the attempt began.
         """
         now_s, timeout_s = asyncio.get_running_loop().time(), self._began_s + START_TIMEOUT_S
         with suppress(TimeoutError):
@@ -90,24 +97,22 @@ class ServedDisk:
                 await self._tried.wait()
         return self._tried.is_set()
 
-    async def _keep_opening(self, tried: asyncio.Event, locks: Locks | None) -> None:
-        while True:
-            try:
-                await self.open(locks)
-                await self.grow_or_log()
-                break
-            except StorageError as error:
-                self.mark_not_ready(error)
-            except Exception as error:  # no content of a file may stop the other disks
-                _log.exception("unexpected error while disk %s was opened", self.name)
-                self.mark_not_ready(error)
+    async def _try_opening(self, tried: asyncio.Event, locks: Locks | None) -> object:
+        try:
+            await self.open(locks)
+            await self.grow_or_log()
+        except Exception as error:  # a malformed image must not affect the other disks
+            if not isinstance(error, StorageError):
+                _log.exception("unexpected error while opening disk %s", self.name)
+            self.mark_not_ready(error)
             tried.set()
-            await asyncio.sleep(RETRY_INTERVAL_S)
+            return None
         self._opening = None
         tried.set()
+        return STOP
 
-    async def open_or_retry(self, locks: Locks) -> None:
-        """Open the disk. If that fails, continue to try, and raise the error."""
+    async def open_or_retry(self, locks: Locks | None = None) -> None:
+        """Open the disk. On failure, keep retrying in the background and raise the error."""
         try:
             await self.open(locks)
         except Exception as error:
@@ -116,23 +121,23 @@ class ServedDisk:
             raise
 
     async def open(self, locks: Locks | None = None) -> None:
-        """Open the store and let commands use it. Raises StorageError."""
+        """Open the store and attach it to the logical unit. Raises StorageError."""
         opening = OpenOptions(self.store is None, self._is_exchanging, self._accepted_bytes, locks)
-        store = await self.place.open(opening)
+        store = await self.tracker.open(self.backend, opening)
         self.store = store
-        self._take(ProbeResult(store.size_bytes))
-        self.unit.take_store(store, settings_of(self.config, store))
+        self._record_probe(ProbeResult(store.size_bytes))
+        self.unit.take_store(self.tracker.attach(store), settings_of(self.config, store))
         if self.why_not_ready is not None:
             self.why_not_ready = None
             log_event(_log, logging.WARNING, "disk_back", disk=self.name)
 
     def mark_not_ready(self, error: Exception) -> None:
-        """Let all commands fail. Logs each reason once."""
+        """Fail all commands from now on. Each distinct reason is logged once."""
         reason = str(error) or repr(error)
         if self.why_not_ready == reason:
             return
         self.why_not_ready = reason
-        self._end_backup(reason)
+        self.tracker.invalidate(reason)
         fault = error.fault if isinstance(error, StorageError) else StorageFault.INVALID
         store = AbsentStore(reason, like=self.unit.store, fault=fault)
         self.unit.take_store(store, self.unit.settings)
@@ -143,15 +148,15 @@ class ServedDisk:
             disk=self.name,
             path=self.path or self.config.path,
             reason=reason,
-            hint="the disk will be served when the other process ends"
+            hint="the disk will be served when the other process exits"
             if fault is StorageFault.BUSY
-            else "the disk will be served when it can be opened; after a change of the config,"
+            else "the disk will be served as soon as it can be opened; if you change the config,"
             " reload it",
         )
 
     @property
     def problem(self) -> str | None:
-        """Why the disk does not work, or why its data is in danger. None: all is well."""
+        """Why the disk is unavailable or its data is at risk, or None if it is healthy."""
         if self.why_not_ready is not None:
             return self.why_not_ready
         if self.unit.reservations.lost:
@@ -161,52 +166,70 @@ class ServedDisk:
     # Change
 
     def image(self) -> Path | None:
-        """The file that gets the snapshots. None: there is none. Blocking. Raises StorageError."""
-        return self.place.image(is_open=self.why_not_ready is None)
+        """Return the file to take snapshots of, if any. Blocking. Raises StorageError."""
+        return self.backend.image(is_open=self.why_not_ready is None)
+
+    async def check_resize(self, size_bytes: int) -> None:
+        """Raise StorageError if `resize` would be rejected. Changes nothing."""
+        await self.backend.check_resize(self.unit.store, size_bytes)
 
     async def resize(self, size_bytes: int) -> None:
         """Change the size of the disk. Raises StorageError.
 
-        If the disk is not ready because its file was cut to this size, it is served again.
+        A disk that is not ready because its file was truncated to this size comes back online.
         """
         if not self.unit.store.is_ready:
             await self._accept(size_bytes)
         before_bytes = self.unit.store.size_bytes
         if size_bytes != before_bytes:
-            # The smaller size is valid if the server is killed meanwhile.
-            await self.place.remember_size(min(size_bytes, before_bytes))
+            # Record the smaller size first, in case the server is killed during the resize.
+            await self.backend.remember_size(min(size_bytes, before_bytes))
             try:
                 await self.unit.resize(size_bytes)
             finally:
-                await self.place.remember_size(self.unit.store.size_bytes)
+                await self.backend.remember_size(self.unit.store.size_bytes)
         self._note_size()
 
     def _note_size(self) -> None:
-        """The size was changed by a command, which also writes it to the config file."""
+        """Update the configured size in memory. The resize command updates the config file."""
         config = self.config
         if config.size_bytes is not None:
             config = config.model_copy(update={"size_bytes": self.unit.store.size_bytes})
         self.configure(config, self.whole)
 
-    async def accept_device(self, *, dry_run: bool = False) -> str:
-        """Serve the device that is there now, although it was another one before. Says which one.
+    async def check_device(self, *, must_open: bool) -> NewDevice:
+        """Describe the device that is now at the disk's path. See `Backend.check_device`."""
+        is_open = self.unit.store.is_ready
+        check = partial(self.backend.check_device, is_open=is_open, must_open=must_open)
+        return await run_in_thread(check)
 
-        `dry_run`: only say it. Raises StorageError, also if it cannot be opened for another reason.
+    async def accept_device(self, device: NewDevice) -> None:
+        """Serve the disk from the device that `check_device` found. Raises StorageError.
+
+        If it `replaces_open`, the caller must have quiesced the disk.
         """
-        device = await run_in_thread(partial(self.place.accept_device, dry_run=dry_run))
-        if not self.unit.store.is_ready and not dry_run:
+        await run_in_thread(self.backend.accept_device)
+        if device.replaces_open:
+            await self.stop_opening()
+            self.tracker.invalidate("its device was replaced")
+            await self.close()
+            try:
+                await self.open_or_retry()
+            finally:
+                self.unit.content_replaced()
+            self.backend.changed()
+        elif not self.unit.store.is_ready:
             await self._open_now()
-        return device
 
     @property
     def was_extended(self) -> bool:
-        """Whether its medium has become larger, and no size in the config forbids to use that."""
+        """Whether the medium has grown, and the config does not fix the disk's size."""
         store, size_bytes = self.unit.store, self._medium_bytes
         wants_all = self.config.size_bytes is None and size_bytes != self._refused_bytes
         return wants_all and store.is_ready and size_bytes > store.size_bytes
 
     async def grow(self) -> None:
-        """Make the disk as large as the config says, or else as its medium. Raises StorageError."""
+        """Expand the disk to its configured size, or else to its medium. Raises StorageError."""
         wanted_bytes = self._accepted_bytes or self.config.size_bytes or self._medium_bytes
         if self.unit.store.is_ready and self.unit.store.size_bytes < wanted_bytes:
             self._refused_bytes = wanted_bytes
@@ -221,7 +244,7 @@ class ServedDisk:
             log_event(_log, logging.ERROR, "disk_not_grown", disk=self.name, reason=error)
 
     async def _accept(self, size_bytes: int) -> None:
-        """Try to open the disk now, also if its file was cut to this size. Raises StorageError."""
+        """Open the disk now, even if its file was truncated to this size. Raises StorageError."""
         self._accepted_bytes = size_bytes
         try:
             await self._open_now()
@@ -229,61 +252,64 @@ class ServedDisk:
             self._accepted_bytes = None
 
     async def _open_now(self) -> None:
-        """Try again at once. Raises StorageError."""
+        """Retry opening the disk immediately. Raises StorageError."""
         if self._opening is not None:
             self._opening.cancel()
         self.start_opening()
         await self.first_attempt()
         if not self.unit.store.is_ready:
-            raise StorageError(StorageFault.GONE, self.why_not_ready or "is being opened")
+            raise StorageError(StorageFault.GONE, self.why_not_ready or "is still being opened")
 
-    async def exchange(self, change: Callable[[Locks], object]) -> None:
-        """Close the file, let `change` work on it in a thread, and open it again.
+    async def exchange(
+        self, change: Callable[[Locks], object], *, keeps_content: bool = False
+    ) -> None:
+        """Close the file, run `change` on it in a thread, and reopen it.
 
-        The caller must hold the commands of the disk (`TaskSet.hold`). The file stays locked for
-        all but `change`, which gets the locks. If `change` fails, the disk is opened all the same.
-        If it cannot be opened, it is not ready. Raises what `change` raises, and StorageError.
+        The caller must have quiesced the disk. The file stays locked against everyone but `change`,
+        which receives the locks. The disk is reopened even if `change` fails, and is not ready if
+        reopening fails. With `keeps_content`, backups and change tracking continue afterwards.
+        Raises StorageError and any exception from `change`.
         """
         await run_in_thread(self.image)  # raises if the file was replaced
         self._is_exchanging = True
         try:
-            with Locks() as locks:  # or another server that waits for the lock would get it
-                await self._exchange(change, locks)
+            with Locks() as locks:  # otherwise a waiting server could take the lock
+                await self._exchange(change, locks, keeps_content)
         finally:
             self._is_exchanging = False
+            self.backend.changed()
 
-    async def _exchange(self, change: Callable[[Locks], object], locks: Locks) -> None:
+    async def _exchange(
+        self, change: Callable[[Locks], object], locks: Locks, keeps_content: bool
+    ) -> None:
         await self.stop_opening()
         try:
-            await run_in_thread(partial(self.place.keep_locked, self.unit.store, locks))
-            self._end_backup("a command has changed its file meanwhile")
+            await run_in_thread(partial(self.backend.keep_locked, self.unit.store, locks))
+            await self.tracker.suspend(keeps_content=keeps_content)
             await self.unit.store.close()
             await run_in_thread(partial(change, locks))
         finally:
             await self.open_or_retry(locks)
             self._note_size()
 
-    def _end_backup(self, reason: str) -> None:
-        """Its content of the instant of a backup will be lost."""
-        if isinstance(self.unit.store, BeforeWrites):
-            self.unit.store.lose(reason)
-
     # Watch
 
-    def _take(self, found: ProbeResult) -> None:
-        """Keep what a look has found (see there)."""
+    def _record_probe(self, found: ProbeResult) -> None:
+        """Record the result of a probe."""
         self._medium_bytes = found.size_bytes - found.size_bytes % self.config.block_size
-        self.allocated_bytes, self.available_bytes = found.allocated_bytes, found.available_bytes
+        self.own_bytes = own = found.allocated_bytes  # the writable image alone
+        self.allocated_bytes = None if own is None else own + found.parent_bytes  # the whole chain
+        self.available_bytes = found.available_bytes
         self.device = found.device
         self.is_file_lost, self.is_replaced = found.is_lost, found.is_replaced
         self.used_here = found.used_here
 
     def check_file(self) -> None:
-        """Find out what has become of the content meanwhile. Blocking. Logs if it is lost."""
+        """Probe the disk's storage, and log if its file has disappeared or returned. Blocking."""
         if self.store is None or self._is_exchanging or self.why_not_ready is not None:
             return
         was_lost = self.is_file_lost
-        self._take(self.place.look(self.store))
+        self._record_probe(self.backend.probe(self.store))
         if self.is_file_lost and not was_lost:
             log_event(
                 _log,
@@ -291,17 +317,17 @@ class ServedDisk:
                 "disk_file_lost",
                 disk=self.name,
                 path=self.path,
-                hint="the file was moved, replaced or deleted, and hosts still write to the old"
-                " one: move it back, or copy the data from a host before the server stops; to serve"
-                " another file that is there now, reload the config",
+                hint="the file was moved, replaced or deleted, and initiators are still writing to"
+                " the old one: move it back, or copy the data from an initiator before the server"
+                " stops; to serve the file that is at the path now, reload the config",
             )
         elif was_lost and not self.is_file_lost:
             log_event(_log, logging.WARNING, "disk_file_back", disk=self.name, path=self.path)
 
     def check_space(self) -> None:
-        """Warn hosts of a thin disk if `check_file` has found little space."""
+        """Warn the initiators of a thin disk if `check_file` found little free space."""
         if self.store is not None and not self._is_exchanging:
-            self.free_space.found(self.config, self.available_bytes, self.allocated_bytes)
+            self.free_space.found(self.config, self.available_bytes, self.own_bytes)
 
     # Close
 
@@ -311,24 +337,23 @@ class ServedDisk:
             await asyncio.gather(self._opening, return_exceptions=True)
 
     async def end(self) -> None:
-        """Close the disk when its last writes have ended."""
+        """Close the disk once its running writes have finished."""
         await self.stop_opening()
         await self.unit.tasks.ended([one for one in self.unit.tasks.begun() if one.row.writes])
         await self.close()
 
     async def close(self) -> None:
-        """Flush and close. An error is logged. Idempotent."""
-        self._end_backup("it was closed meanwhile")
+        """Flush and close the store, logging any error. Idempotent."""
         store, self.store = self.store, None
         if store is not None:
             try:
-                await store.close()
+                await self.tracker.close(self.backend, store)
             except (StorageError, OSError) as error:
                 log_event(_log, logging.ERROR, "disk_close_failed", disk=self.name, reason=error)
 
 
 def settings_of(config: DiskConfig, store: BackingStore) -> DiskSettings:
-    """What commands must know of the config of a disk."""
+    """Return the settings that SCSI commands need from a disk's config."""
     prefers_bytes = min(store.capabilities.physical_block_bytes, MAX_PHYSICAL_BLOCK_BYTES)
     return DiskSettings(
         block_size=config.block_size,

@@ -1,6 +1,6 @@
-"""Disks in files: raw files, images and block devices.
+"""The backend for raw files, VHD and VHDX images, and block devices.
 
-`file_checks` says which file is the right one.
+`file_checks` verifies that the file at the configured path is the right one.
 """
 
 import logging
@@ -27,16 +27,17 @@ from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread
-from .backend import Backend, OpenOptions, ProbeResult
+from .backend import Backend, NewDevice, OpenOptions, ProbeResult
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
+    require_not_truncated,
+    require_resizable,
     require_right_file,
     require_same_device,
-    require_whole,
 )
-from .images import Image, mark_image
-from .legacy import Kept, kept_of, to_keep
+from .images import Image, device_of, mark_image
+from .legacy import Kept, image_chain, kept_of, to_keep
 from .records import DiskRecord, DiskRecords, Entry, last_served, state_errors
 
 _log = logging.getLogger(__name__)
@@ -69,23 +70,22 @@ class File(Backend):
 
     async def open(self, opening: OpenOptions) -> BackingStore:
         try:
-            store = await run_in_thread(
+            return await run_in_thread(
                 partial(self._open_known, opening), lambda store: store.close_blocking()
             )
-        except OSError as error:  # of the checks: its file system does not answer
+        except OSError as error:  # from the checks: the file system is not responding
             raise open_error(error, str(self._path)) from error
-        self._file_id = file_id(self._path)
-        return store
 
     def _open_known(self, opening: OpenOptions) -> BackingStore:
         store = self._open(self._last_served(), opening)
-        try:  # before a host can write something that looks like another format
+        try:  # before an initiator can write data that looks like another format
             self._remember(store.size_bytes, store, must_save=opening.is_first)
         except BaseException:
             store.close_blocking()
             raise
         if opening.locks is not None:
             opening.locks.leave(store.locked_fd)
+        self._file_id = file_id(self._path)
         return store
 
     def require_usable(self) -> None:
@@ -94,10 +94,10 @@ class File(Backend):
     def _open(
         self, served: DiskRecord | None, opening: OpenOptions, *, dry_run: bool = False
     ) -> BackingStore:
-        """Check the file and open it (`dry_run`: see there). Blocking. Raises StorageError."""
+        """Check the file and open it. Blocking. Raises StorageError."""
         config, path = self.config, self._path
         require_right_file(path, config, served, self.records.names, opening.locks)
-        self._require_same_device(served)  # before that of somebody else is opened
+        self._require_same_device(served)  # so that another disk's device is never opened
         if config.differencing_of is not None:
             is_new = served is None and not path.exists()
             if is_new and dry_run:
@@ -122,11 +122,11 @@ class File(Backend):
             locks=opening.locks,
         )
         store = open_store(config.path, request)
-        try:  # now that the file is locked: another process may have changed it before
+        try:  # check again under the lock, because another process may have changed the file
             self._require_same_device(served)
             if not opening.is_exchanged:
                 accepted_bytes = opening.accepted_bytes or config.size_bytes
-                require_whole(self.name, config, store.size_bytes, served, accepted_bytes)
+                require_not_truncated(self.name, config, store.size_bytes, served, accepted_bytes)
                 if opening.is_first and opening.accepted_bytes is None:
                     require_configured_size(self.name, config, store.size_bytes)
             is_written = not (config.read_only or config.discard_on_exit or dry_run)
@@ -139,10 +139,10 @@ class File(Backend):
 
     def _require_same_device(self, served: DiskRecord | None) -> None:
         if served is not None and served.image is not None and served.image.get("device"):
-            require_same_device(self.name, self._path, served.image, self._image())
+            require_same_device(self.name, self._path, served.image)
 
     def _require_child(self, parent: Path, *, is_new: bool, locks: Locks | None) -> None:
-        """Create the image of a new disk with `differencing_of`, or check that of an old one."""
+        """Create the image for a new disk with `differencing_of`, or check an existing one."""
         path = self._path
         if is_new:
             require_place(path, self.base_dir)
@@ -156,17 +156,36 @@ class File(Backend):
             raise StorageError(StorageFault.INVALID, message)
 
     def _absent_child(self, parent: Path) -> BackingStore:
-        """What `_require_child` would create. Raises StorageError if it could not."""
+        """Stand in for a child that a dry run does not create. Raises StorageError as if it did."""
         require_place(self._path, self.base_dir)
         open_image(
             parent, read_only=True, parent_folders=self.whole.server.parent_folders
         ).close_blocking()
         return AbsentStore(f"{self._path}: does not exist yet")
 
-    # What is stored about it
+    async def check_resize(self, store: BackingStore, size_bytes: int) -> None:
+        if store.is_ready:
+            await self._check_resize(store, size_bytes)
+            return
+        opening = OpenOptions(accepted_bytes=size_bytes)
+        store = await run_in_thread(
+            lambda: self._open(self._last_served(), opening, dry_run=True),
+            lambda store: store.close_blocking(),
+        )
+        async with store:
+            await self._check_resize(store, size_bytes)
+
+    async def _check_resize(self, store: BackingStore, size_bytes: int) -> None:
+        if store.is_ready and size_bytes != store.size_bytes:
+            if self.config.discard_on_exit:
+                message = f"{self._path}: a disk with discard_on_exit cannot be resized"
+                raise StorageError(StorageFault.INVALID, message)
+            await require_resizable(self._path, store, size_bytes, self.config.space_limit)
+
+    # The disk's record
 
     def _kept(self) -> Kept:
-        """What the disk keeps from older versions. Blocking. Raises StorageError."""
+        """Return the settings inherited from older versions. Blocking. Raises StorageError."""
         return Kept() if self.config.image_format is ImageFormat.RAW else kept_of(self._entry())
 
     def _entry(self) -> Entry | None:
@@ -174,7 +193,7 @@ class File(Backend):
             return self.records.of(self.name)
 
     def _last_served(self) -> DiskRecord | None:
-        """How the disk was served last. None: never. Blocking. Raises StorageError."""
+        """Return how the disk was last served, if ever. Blocking. Raises StorageError."""
         if not self._knows_served:
             with state_errors():
                 self._served = last_served(self.name, self.config, self._entry())
@@ -187,14 +206,16 @@ class File(Backend):
     def _remember(
         self, size_bytes: int, opened: BackingStore | None = None, *, must_save: bool = False
     ) -> None:
-        """Store how the disk is served, and what it keeps if it was `opened` now. Blocking.
+        """Record how the disk is served. Pass `opened` if it has just been opened. Blocking.
 
-        Raises StorageError with `must_save`. Otherwise the disk stays open, and the log has a
-        warning.
+        If saving fails, this raises StorageError with `must_save`, and otherwise logs a warning.
         """
         image_format = self.config.image_format
         size = size_bytes if image_format is ImageFormat.RAW else None
-        served = DiskRecord(image_format, size, self._image())
+        image = self._served.image if self._served else None
+        if opened is not None or image is None:  # later, the path may lead to another file
+            image = _with_known_serials(self._image(), image)
+        served = DiskRecord(image_format, size, image)
         kept: Entry = {}
         if opened is not None and image_format is not ImageFormat.RAW:
             kept = to_keep(opened, self._kept())
@@ -206,33 +227,43 @@ class File(Backend):
         except StorageError as error:
             if must_save:
                 raise
-            hint = "if the disk has become smaller, the next start will refuse it as cut short"
+            hint = "if the disk has shrunk, it will be rejected as truncated at the next start"
             log_event(
                 _log, logging.WARNING, "size_not_stored", disk=self.name, reason=error, hint=hint
             )
         self._served = served
 
     def _image(self) -> Image:
-        """Which image the disk has. Disks that discard their changes may share one."""
+        """Describe the file at the path. Disks that discard their changes may share one file."""
         image = mark_image(str(self._path), self.records.store.directory)
         return {**image, "file": None} if self.config.discard_on_exit else image
 
-    def accept_device(self, *, dry_run: bool = False) -> str:
-        image = self._image()
+    def check_device(self, *, is_open: bool, must_open: bool) -> NewDevice:
+        image, served = self._image(), self._last_served()
         if "device" not in image:
-            return super().accept_device()
-        served = self._last_served()
-        if served is not None and not dry_run:
+            return super().check_device(is_open=is_open, must_open=must_open)
+        replaces_open = is_open and file_id(self._path) != self._file_id
+        if replaces_open or (must_open and not is_open):
+            accepted = served and replace(served, image=image)
+            self._open(accepted, OpenOptions(), dry_run=True).close_blocking()
+        device = device_of(image)
+        with state_errors():
+            owners = self.records.owners_of(device)
+        owner = None if self.name in owners else next(iter(owners), None)
+        return NewDevice(str(device), owner, replaces_open)
+
+    def accept_device(self) -> None:
+        if (served := self._last_served()) is not None:
+            image = self._image()
             with state_errors():
                 self.records.change(self.name, {"image": image})
             self._served = replace(served, image=image)
-        return image["device"] or "a device without a serial number"
 
     # While it is open
 
-    def look(self, store: BackingStore) -> ProbeResult:
+    def probe(self, store: BackingStore) -> ProbeResult:
         size_bytes = store.size_bytes
-        with suppress(StorageError):  # commands will tell
+        with suppress(StorageError):  # I/O will report the error
             size_bytes = store.measure()
         try:
             status = self._path.stat()
@@ -244,6 +275,7 @@ class File(Backend):
         return ProbeResult(
             size_bytes,
             allocated_bytes=None if blocks is None else blocks * 512,
+            parent_bytes=_parent_bytes(store),
             available_bytes=self._room_to_grow() if is_file else None,
             device=getattr(status, "st_rdev", 0) or None,
             is_lost=is_other,
@@ -257,7 +289,7 @@ class File(Backend):
         is_raw = self.config.image_format is ImageFormat.RAW
         try:
             return room_to_grow(self._path, None if is_raw else self.config.space_limit)
-        except FileNotFoundError:  # moved at this moment: the next look tells
+        except FileNotFoundError:  # it was just moved; the next probe will report that
             return None
         except OSError as error:
             log_event(_log, logging.ERROR, "no_space_known", disk=self.name, reason=error)
@@ -267,8 +299,8 @@ class File(Backend):
         """Raises StorageError: GONE if the file was replaced, INVALID for a wrong file name."""
         file = file_for_snapshots(self._path, self.config)
         if file is not None and is_open and file_id(self._path) != self._file_id:
-            message = f"{self._path}: is not the file that is served: it was replaced, or is gone"
-            hint = "move it back, or reload the config to serve what is there now"
+            message = f"{self._path}: is not the file that is served: it was replaced or deleted"
+            hint = "move it back, or reload the config to serve the file that is there now"
             raise StorageError(StorageFault.GONE, f"{message}; {hint}")
         return file
 
@@ -276,8 +308,24 @@ class File(Backend):
         locks.keep(self._path, store.locked_fd)
 
 
+def _parent_bytes(store: BackingStore) -> int:
+    """Return the space used by the parents of a differencing image. Blocking."""
+    total = 0
+    for parent in list(image_chain(store))[1:]:
+        with suppress(OSError):
+            total += getattr(os.stat(parent.file.name), "st_blocks", 0) * 512
+    return total
+
+
+def _with_known_serials(image: Image, before: Image | None) -> Image:
+    """Do not record additional serial numbers: they may be shared with an unplugged device."""
+    known = device_of(before or {}).serials
+    serials = [one for one in device_of(image).serials if one in known]
+    return {**image, "device_serials": serials} if serials else image
+
+
 def file_id(path: Path) -> tuple[int, int] | None:
-    """What tells the file from others at the same path. None: there is none."""
+    """Return the device and inode numbers of the file at `path`, or None if there is none."""
     try:
         return _id_of(path.stat())
     except OSError:

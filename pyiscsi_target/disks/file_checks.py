@@ -1,11 +1,11 @@
-"""Checks that the file of a disk is the right one, before the disk is served.
+"""Verifies that the file at a disk's path is the right one before the disk is served.
 
-`pyiscsi-target check` uses the same checks as the server.
+`pyiscsi-target check` runs the same checks as the server.
 
-The content of a file never decides its format, because initiators write the content. It is read
-only once, for a new disk, to refuse an image that would be served as a raw disk. After that the
-format is stored with the identity of the disk. So a disk that was served before is also known: only
-the file of a new disk is created.
+The format is never detected from the content, because initiators control the content. It is probed
+only once, for a new disk, to reject an image that would be served as raw data. From then on, the
+format is recorded with the disk's identity. That record also shows that the disk has been served
+before, in which case a missing file is not recreated.
 """
 
 import os
@@ -15,22 +15,38 @@ from pathlib import Path
 
 from ..config.messages import Message
 from ..config.model import Config, DiskConfig
-from ..storage.base import StorageError, StorageFault
+from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.block_sizes import partitioned_block_size
+from ..storage.blocks.content import require_no_data
 from ..storage.create import ImageFormat, format_of
 from ..storage.devices.device import device_at
-from ..storage.devices.identity import device_with, lasting_link
+from ..storage.devices.identity import (
+    DeviceIdentity,
+    device_with,
+    identity_of,
+    is_device,
+    lasting_link,
+    shared_id,
+)
 from ..storage.file.faults import open_error
 from ..storage.file.locks import Locks, open_locked
 from ..storage.probe import require_format
 from ..storage.schemes import image_path
+from ..storage.vhd import resize as vhd_resize
+from ..storage.vhd.disk import VhdDisk
+from ..storage.vhd.fixed import FixedVhd
+from ..storage.vhd.format import FIXED_MAX_BYTES, size_problem
+from ..storage.vhdx import resize as vhdx_resize
+from ..storage.vhdx.disk import VhdxDisk
 from ..util.similar_names import SimilarNames
-from .images import Image
+from ..util.threads import run_in_thread
+from .images import Image, device_of
+from .legacy import image_chain
 from .records import DiskRecord
 
 
 class SimilarFile(StorageError):
-    """The file of a disk is missing, but `found` has nearly its name, and nobody uses it."""
+    """A disk's file is missing, but the unused file `found` has almost the same name."""
 
     def __init__(self, message: str, found: Path) -> None:
         super().__init__(StorageFault.MISSING, message)
@@ -44,16 +60,16 @@ def require_right_file(
     names: SimilarNames | None = None,
     locks: Locks | None = None,
 ) -> None:
-    """Raise StorageError if `image` is missing or has another format than the disk should have.
+    """Raise StorageError if `image` is missing or has the wrong format. Blocking.
 
-    `served`: how the disk was served last, None for a new disk. `names`: may know its folder.
-    `locks`: of images that the caller keeps locked. Blocking.
+    `served` is the disk's record, or None for a new disk. `names` caches directory listings.
+    `locks` are those of the images that the caller keeps locked.
     """
     wanted = disk.image_format
     if not disk.format and served is not None and served.image_format is not wanted:
         was, named = served.image_format.name.lower(), wanted.name.lower()
         message = (
-            f"{image}: was served as {was}, but now its name says {named}; set format ="
+            f"{image}: was served as {was}, but its name now indicates {named}; set format ="
             f' "{named}" in the config if it was converted, otherwise format = "{was}"'
         )
         raise StorageError(StorageFault.INVALID, message)
@@ -66,14 +82,14 @@ def require_right_file(
         if similar is not None:
             message = (
                 f"{str(image)!r}: no such file, but there is {str(similar)!r}; correct the path"
-                f" or the name of the file; for a new, empty disk run:"
+                " or rename the file; for a new, empty disk, run:"
                 f" {_create_command(image, disk, served)}"
             )
             raise SimilarFile(message, similar)
         if served is not None:
             message = (
-                f"{image}: no such file; this disk was served before, so it is not created again:"
-                " mount its file system or restore the file; for a new, empty disk run:"
+                f"{image}: no such file; this disk has been served before, so it is not recreated:"
+                " mount its file system or restore the file; for a new, empty disk, run:"
                 f" {_create_command(image, disk, served)}"
             )
             raise StorageError(StorageFault.MISSING, message)
@@ -88,101 +104,138 @@ def require_right_file(
 
 
 def _require_block_size(image: Path, configured: int) -> None:
-    """Raise StorageError if hosts would not find the partitions of a new disk."""
+    """Raise StorageError if a new disk was partitioned with a different block size."""
     try:
         found = partitioned_block_size(image)
     except OSError as error:
         raise open_error(error, str(image)) from error
     if found not in (None, configured):
         message = (
-            f"{image}: was partitioned with blocks of {found} bytes, so with {configured} hosts"
-            f" would take it for an empty disk; set block_size = {found} in the config"
+            f"{image}: was partitioned with {found}-byte blocks, so it would appear empty with"
+            f" {configured}-byte blocks; set block_size = {found} in the config"
         )
         raise StorageError(StorageFault.INVALID, message)
 
 
-def require_same_device(name: str, path: Path, served: Image, now: Image) -> None:
-    """Raise StorageError if another device has got the name of the one that was `served` last.
+def require_same_device(name: str, path: Path, served: Image) -> None:
+    """Raise StorageError if `path` now refers to a different device than the one last `served`.
 
-    `now`: the entry for what is at the path. Another path in the config is the operator's choice.
+    If the path in the config has changed, the operator has chosen the new device. Blocking.
     """
-    own = served["device"]
-    if own is None or own == now.get("device") or served.get("path") != now.get("path"):
+    own, device = device_of(served), device_at(path)
+    if served.get("path") != str(path) or (device is not None and is_device(own, device)):
         return
-    new = now.get("device") or "one without a serial number"
-    message = f"{path}: is another device than before: {new} instead of {own}"
+    new = DeviceIdentity(None) if device is None else identity_of(device)
+    message = f"{path}: is not the same device as before: found {new} instead of {own}"
     if found := device_with(own):
-        message += f'; to serve {own} again, set path = "{lasting_link(found) or found.node}"'
+        message += f'; to serve the old device, set path = "{lasting_link(found) or found.node}"'
     command = shlex.join(["pyiscsi-target", "disk", "accept-device", name])
-    message += f"; if the device was replaced on purpose, run: {command} --config CONFIG"
+    message += f"; if you replaced the device, run: {command} --config CONFIG"
     raise StorageError(StorageFault.INVALID, message)
 
 
 def names_that_change(config: Config, base_dir: Path) -> Iterator[Message]:
-    """The devices with names that may belong to others after a restart of the host. Blocking."""
+    """Yield a warning for each path that may refer to another device after a reboot. Blocking."""
     for name, disk in config.disks.items():
         path = image_path(disk.path, base_dir)
         device = None if path is None else device_at(path)
-        if path is None or device is None or path != device.node or path.is_symlink():
+        if path is None or device is None:
             continue
-        if link := lasting_link(device):
-            message = f"may be another device after a restart of this machine; use {str(link)!r}"
-            yield ("disks", name, "path"), message
+        is_kernel_name = path == device.node and not path.is_symlink()
+        shared = shared_id(device) if is_kernel_name or path.parent.name == "by-id" else None
+        link = lasting_link(device) if is_kernel_name or shared else None
+        if link == path or not (link or shared):
+            continue
+        message = "may refer to another device after the server reboots"
+        if shared:
+            message += f", and its ID {shared} is not unique"
+        yield ("disks", name, "path"), message + (f"; use {str(link)!r}" if link else "")
 
 
-def require_whole(
+def require_not_truncated(
     name: str, disk: DiskConfig, size_bytes: int, served: DiskRecord | None, accepted: int | None
 ) -> None:
-    """Raise StorageError if the file of a raw disk has become shorter since it was `served` last.
+    """Raise StorageError if a raw disk has been truncated since it was last `served`.
 
-    `size_bytes`: its size now. `accepted`: a size that the operator has confirmed.
+    `size_bytes` is its current size, and `accepted` a size that the operator has confirmed.
     """
     if served is None or served.size_bytes is None or disk.image_format is not ImageFormat.RAW:
         return
     if size_bytes < served.size_bytes and size_bytes != accepted:
         command = shlex.join(["pyiscsi-target", "disk", "resize", name, str(size_bytes)])
         message = (
-            f"{disk.path}: has {size_bytes} bytes, but had {served.size_bytes} when it was served"
-            " last: it was cut short; restore the whole file, or if the disk should be smaller run:"
+            f"{disk.path}: has been truncated to {size_bytes} bytes from {served.size_bytes} since"
+            " it was last served; restore the complete file, or to accept the smaller size, run:"
             f" {command} --config CONFIG"
         )
         raise StorageError(StorageFault.INVALID, message)
 
 
 def require_configured_size(name: str, disk: DiskConfig, size_bytes: int) -> None:
-    """Raise StorageError if the disk is larger than the config says. A smaller one grows."""
+    """Raise StorageError if the disk is larger than configured. A smaller one is expanded."""
     if disk.size_bytes is not None and size_bytes > disk.size_bytes:
         command = shlex.join(["pyiscsi-target", "disk", "resize", name, str(disk.size_bytes)])
         message = (
             f"{disk.path}: has {size_bytes} bytes, but the configured size is {disk.size_bytes}"
-            f" bytes; correct the size, or to make the disk smaller run: {command} --config CONFIG"
+            f" bytes; correct the size, or to shrink the disk, run: {command} --config CONFIG"
         )
         raise StorageError(StorageFault.INVALID, message)
 
 
-def file_for_snapshots(image: Path, disk: DiskConfig) -> Path | None:
-    """The file that gets the snapshots of the disk. None: it has no file of its own. Blocking.
+async def require_resizable(
+    path: Path, store: BackingStore, size_bytes: int, limit_bytes: int | None = None
+) -> None:
+    """Raise StorageError if `store.resize` would reject this size. `store` may be read-only.
 
-    Raises StorageError (INVALID) if its name does not tell its format.
+    `limit_bytes` is the disk's `space_limit`.
+    """
+    await run_in_thread(lambda: _require_possible_size(path, store, size_bytes, limit_bytes))
+    if size_bytes < store.size_bytes:
+        await require_no_data(store, str(path), size_bytes, store.size_bytes)
+
+
+def _require_possible_size(
+    path: Path, store: BackingStore, size_bytes: int, limit_bytes: int | None
+) -> None:
+    image, problem = next(image_chain(store), None), ""
+    if isinstance(image, VhdxDisk):
+        vhdx_resize.require_size(str(path), size_bytes, image.metadata.logical_sector_bytes)
+    elif isinstance(image, VhdDisk):
+        vhd_resize.require_size(str(path), size_bytes, image.block_bytes)
+    elif isinstance(image, FixedVhd):
+        problem = size_problem(size_bytes, FIXED_MAX_BYTES)
+    elif path.is_block_device() and size_bytes != store.measure():
+        problem = f"the device has {store.measure()} bytes; resize the device itself first"
+    is_flat = not isinstance(image, VhdDisk | VhdxDisk)  # the file is as long as the disk
+    if is_flat and limit_bytes is not None and size_bytes > max(limit_bytes, store.size_bytes):
+        problem = f"may not grow beyond its limit of {limit_bytes} bytes"
+    if problem:
+        raise StorageError(StorageFault.INVALID, f"{path}: {problem}")
+
+
+def file_for_snapshots(image: Path, disk: DiskConfig) -> Path | None:
+    """Return the file to take snapshots of, or None if the disk cannot have any. Blocking.
+
+    Raises StorageError (INVALID) if the file name does not match the format.
     """
     if image.is_block_device() or disk.discard_on_exit:
         return None
     file = image.resolve()
     if format_of(file) is not disk.image_format:
         wanted = disk.image_format.name.lower()
-        message = f"{image}: snapshots need a file name that says {wanted}; rename the file"
+        message = f"{image}: snapshots need a file extension that indicates {wanted}; rename it"
         raise StorageError(StorageFault.INVALID, message)
     return file
 
 
 def has_no_images(config: Config, base_dir: Path) -> bool:
-    """Whether no file or device of any disk exists yet."""
+    """Return whether none of the disks' files or devices exist yet."""
     images = (image_path(disk.path, base_dir) for disk in config.disks.values())
     return not any(image is not None and os.path.lexists(image) for image in images)
 
 
 def _exists(image: Path) -> bool:
-    """Whether the file exists. Raises StorageError if nobody can tell, as without permission."""
+    """Return whether the file exists. Raises StorageError if that cannot be determined."""
     try:
         image.stat()
     except (FileNotFoundError, NotADirectoryError):
@@ -193,7 +246,7 @@ def _exists(image: Path) -> bool:
 
 
 def _is_in_use(image: Path, locks: Locks | None) -> bool:
-    """Whether another disk has the file open. If that one opens later, this disk tries again."""
+    """Return whether another disk has the file open. If it opens it later, this disk retries."""
     try:
         os.close(open_locked(image, os.O_RDWR, shared=False, locks=locks))
     except (StorageError, OSError) as error:
@@ -202,7 +255,7 @@ def _is_in_use(image: Path, locks: Locks | None) -> bool:
 
 
 def _is_device(image: Path) -> bool:
-    """Whether the path is for a device. A file there would be lost when the host restarts."""
+    """Return whether the path is in /dev, where a regular file would be lost at reboot."""
     return image.is_relative_to("/dev") and not image.is_relative_to("/dev/shm")
 
 

@@ -1,8 +1,8 @@
-"""Warns the hosts of a thin disk before no space is left for it.
+"""Warns the initiators of a thin disk before its storage runs out of space.
 
-A write that finds no space can cost a Windows cluster the whole disk: it is taken offline. So the
-default threshold grows with the disk, which leaves people time to act. It does not warn of a disk
-that the free space is enough for, even if hosts write all of it.
+A Windows cluster may take the whole disk offline when one write fails for lack of space, so the
+default threshold scales with the disk to leave time to react. By default there is no warning if the
+free space is enough for the disk to be filled completely.
 """
 
 from ..config.fields import MAX_SPACE_WARNING_BYTES
@@ -14,24 +14,24 @@ DEFAULT_MIN_BYTES = 1 << 30
 
 
 def warning_bytes(config: DiskConfig, size_bytes: int) -> int:
-    """Hosts are warned when less space than this is free. 0: never."""
+    """Return the amount of free space below which initiators are warned, or 0 for never."""
     if config.space_warning is not None:
         return config.space_warning
     return min(max(size_bytes // DEFAULT_SHARE, DEFAULT_MIN_BYTES), MAX_SPACE_WARNING_BYTES)
 
 
 class FreeSpace:
-    """The free space for one disk, as it was when somebody looked last."""
+    """Tracks the free space for one disk between probes."""
 
     def __init__(self, unit: LogicalUnit) -> None:
         self._unit = unit
-        self._written_bytes = 0  # by hosts until then
-        self.runs_low = False  # hosts write so fast that the next look must come sooner
+        self._written_bytes = 0  # total written at the time of the last probe
+        self.runs_low = False  # at the current write rate, the next probe must come sooner
 
     def found(
         self, config: DiskConfig, available_bytes: int | None, allocated_bytes: int | None
     ) -> None:
-        """Warn hosts if it is time. `allocated_bytes`: the space that the disk has already."""
+        """Handle a probe result. `allocated_bytes` is the space used by the writable image."""
         unit = self._unit
         threshold_bytes = unit.settings.space_warning_bytes if unit.thin else 0
         if available_bytes is not None and config.space_warning is None:

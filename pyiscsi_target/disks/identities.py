@@ -1,11 +1,10 @@
-"""The identities of disks: chosen once, stored, and never changed.
+"""Disk identities, which are generated once, stored, and never changed.
 
-The serial number and the designators of a disk are derived from a random seed. The seed is stored
-under the name of the disk in the config, so the file of the disk may move, grow or be converted.
-`vendor`, `product` and `serial` in the config replace the stored values.
+The serial number and designators of a disk are derived from a random seed. The seed is stored under
+the disk's name, so its file can be moved, resized or converted. `vendor`, `product` and `serial` in
+the config override the stored values.
 
-The same document stores how each disk was served last (see `records`), and which image it had (see
-`images`).
+The same document records how each disk was last served (`records`) and from which image (`images`).
 """
 
 import secrets
@@ -33,12 +32,12 @@ def identities_of(
     store: StateStore,
     random_bits: Callable[[int], int] = secrets.randbits,
 ) -> dict[str, Identity]:
-    """The identities of all disks, by name. Creates and stores those of new disks.
+    """Return the identities of all disks by name, generating and storing those of new disks.
 
-    Disks that are no longer in the config keep theirs, in case they come back. Raises StateError,
-    also if `naa` in the config gives a disk the name of another one.
+    A disk that is removed from the config keeps its identity, in case it returns. Raises
+    StateError, including when a configured `naa` equals the WWN of another disk.
     """
-    with store.alone(DOCUMENT):  # disks may be opened at the same time
+    with store.alone(DOCUMENT):  # several disks may be opened concurrently
         stored = dict((store.load(DOCUMENT) or {}).get("disks", {}))
         new = [name for name in disks if name not in stored]
         for name in new:
@@ -47,32 +46,34 @@ def identities_of(
         if new:
             store.save(DOCUMENT, {"disks": stored})
     identities = {name: _identity(name, stored[name], disk) for name, disk in disks.items()}
-    _require_own_names(disks, identities)
+    _require_unique_wwns(disks, identities)
     return identities
 
 
-def _require_own_names(disks: Mapping[str, DiskConfig], identities: Mapping[str, Identity]) -> None:
-    """Raise StateError if two disks have one name. The config alone cannot tell that."""
-    drawn = {identities[name].naa: name for name, disk in disks.items() if disk.naa is None}
+def _require_unique_wwns(
+    disks: Mapping[str, DiskConfig], identities: Mapping[str, Identity]
+) -> None:
+    """Raise StateError if two disks have the same WWN, which the config alone cannot reveal."""
+    generated = {identities[name].naa: name for name, disk in disks.items() if disk.naa is None}
     for name, disk in disks.items():
-        other = drawn.get(identities[name].naa, name)
-        if other != name and disk.naa is None:  # as after a change that was interrupted
+        other = generated.get(identities[name].naa, name)
+        if other != name and disk.naa is None:  # possible after an interrupted rename
             raise StateError(
-                f"disks {name!r} and {other!r} have one identity, so hosts would take them for one"
-                " disk; give the newer one another: pyiscsi-target disk new-identity DISK --config"
-                " CONFIG"
+                f'disks "{name}" and "{other}" have the same identity, so initiators would treat'
+                " them as one disk; for the newer one, run: pyiscsi-target disk new-identity DISK"
+                " --config CONFIG"
             )
         if other != name:
             raise StateError(
-                f"disks.{name}.naa: is the name of disk {other!r}; remove one of the two disks from"
-                " the config, or use another name, or hosts treat them as the same disk"
+                f'disks.{name}.naa: is the WWN of disk "{other}", so initiators would treat them as'
+                " one disk; remove one of them from the config, or use another value"
             )
 
 
 def note_image(name: str, disk: DiskConfig, directory: Path) -> None:
-    """Store which image the disk has, before it leaves the config.
+    """Record a disk's image before the disk is removed from the config.
 
-    A server that uses the directory has done that itself. Raises StateError.
+    Does nothing if a server is running, because it has already done this. Raises StateError.
     """
     if not directory.is_dir() or is_in_use(directory):
         return
@@ -80,8 +81,11 @@ def note_image(name: str, disk: DiskConfig, directory: Path) -> None:
     try:
         disks = (store.load(DOCUMENT) or {}).get("disks", {})
         image = mark_image(disk.path, directory)
-        if name in disks and disks[name].get("image") != image:
-            if "image" not in disks[name]:  # so an older version has served it: see `kept_of`
+        recorded = disks.get(name, {}).get("image") or {}
+        if recorded.get("device") and recorded.get("path") == image.get("path"):
+            return  # the path may lead to another device by now
+        if name in disks and recorded != image:
+            if "image" not in disks[name]:  # last served by an older version: see `kept_of`
                 disks[name].setdefault("served_bytes", 0)
             give_images(disks, {name: image})
             store.save(DOCUMENT, {"disks": disks})
@@ -90,7 +94,7 @@ def note_image(name: str, disk: DiskConfig, directory: Path) -> None:
 
 
 def forget_sizes(names: Iterable[str], directory: Path) -> None:
-    """Accept any size of these disks at the next start. Raises StateError."""
+    """Accept any size for these disks at the next start. Raises StateError."""
     if not directory.is_dir():
         return
     store = StateStore(directory)
@@ -106,7 +110,7 @@ def forget_sizes(names: Iterable[str], directory: Path) -> None:
 
 
 def seeds_of(store: StateReader) -> dict[str, str]:
-    """What the identities derive from, by the names of the disks. Raises StateError."""
+    """Return the identity seed of each disk, by name. Raises StateError."""
     disks = (store.load(DOCUMENT) or {}).get("disks", {})
     return {name: entry["seed"] for name, entry in disks.items() if "seed" in entry}
 
@@ -116,9 +120,9 @@ def draw_again(
     store: StateStore,
     random_bits: Callable[[int], int] = secrets.randbits,
 ) -> dict[str, tuple[Identity, Identity]]:
-    """Give the disks new identities. Returns the old and the new ones of those that had one.
+    """Generate new identities. Return (old, new) for each disk that already had one.
 
-    Keeps `vendor` and `product`, by which hosts choose their settings. Raises StateError.
+    `vendor` and `product` are kept, because initiators select settings by them. Raises StateError.
     """
     with store.alone(DOCUMENT):
         stored = (store.load(DOCUMENT) or {}).get("disks", {})
@@ -155,4 +159,4 @@ def _identity(name: str, stored: Mapping[str, str], disk: DiskConfig) -> Identit
             naa=parse_naa(disk.naa) if disk.naa else None,
         )
     except (KeyError, TypeError, ValueError) as error:
-        raise StateError(f"{DOCUMENT}: disk {name!r} has an invalid entry: {error}") from error
+        raise StateError(f'{DOCUMENT}: disk "{name}" has an invalid entry: {error}') from error

@@ -1,12 +1,13 @@
-"""Which image each disk had when it was served last.
+"""Records which image each disk was last served from.
 
-Identities and reservations are stored under the names of disks. So a new disk must not get the name
-of an old one by chance: hosts would take it for that one. Commands that choose a name ask here.
+Identities and reservations are stored under the disk's name. A new disk must therefore not get the
+name of a former one by accident, or initiators would mistake it for that disk. Commands that choose
+a name consult `KnownDisks`.
 
-The path of an image is stored absolute and relative to the state directory, because people move
-images, and whole folders with their state. The marks of both files (`storage.file.file_mark`) tell
-a new image from the old one at the same path. In a state directory that was copied, restored or
-moved to another file system, all files are new, so there the path alone decides.
+An image's path is stored both absolute and relative to the state directory, because users move
+images as well as whole directories together with their state. File marks (`storage.file.file_mark`)
+distinguish a new image from the old one at the same path. If the state directory itself was copied,
+restored or moved to another file system, all marks have changed, so only the path is compared.
 """
 
 import os
@@ -19,19 +20,29 @@ from ..config.edit import disk_name
 from ..state.store import StateReader
 from ..storage.create import format_of
 from ..storage.devices.device import device_at
-from ..storage.devices.identity import identity_of
+from ..storage.devices.identity import DeviceIdentity, identity_of
 from ..storage.file.file_mark import file_mark
 from ..storage.schemes import image_path, resolve_path
 
 DOCUMENT = "identities"
 
-Image = Mapping[str, str | None]
-"""As stored. `path`, `relative`; `file` and `state`: their marks; `device`: what tells a block
-device from others; `now`: which disk has it now."""
+Image = Mapping[str, Any]
+"""The stored description of an image.
+
+- `path`, `relative`: its absolute path, and its path relative to the state directory
+- `file`, `state`: the file marks of the image and of the state directory
+- `device`, `device_serials`: the identity of a block device
+- `now`: the disk that has since taken over the image
+"""
+
+
+def device_of(image: Image) -> DeviceIdentity:
+    """Return the device identity in an image description."""
+    return DeviceIdentity(image.get("device"), tuple(image.get("device_serials", ())))
 
 
 def describe_image(path: str, state_dir: Path) -> Image:
-    """The entry for a disk with this absolute `path` in the config. Reads no file."""
+    """Describe the image at an absolute configured `path`, without accessing it."""
     image = image_path(path, Path())
     if image is None:
         return {"path": path}
@@ -39,16 +50,21 @@ def describe_image(path: str, state_dir: Path) -> Image:
 
 
 def mark_image(path: str, state_dir: Path) -> Image:
-    """The entry for a disk whose image was opened. Blocking."""
+    """Describe an existing image, including its file marks or device identity. Blocking."""
     image = image_path(path, Path())
-    marks = {} if image is None else {"file": file_mark(image), "state": file_mark(state_dir)}
-    if image is not None and (device := device_at(image)) is not None:
-        marks["device"] = identity_of(device)
+    marks: dict[str, Any] = {}
+    if image is not None:
+        marks = {"file": file_mark(image), "state": file_mark(state_dir)}
+        if (device := device_at(image)) is not None:
+            identity = identity_of(device)
+            marks["device"] = identity.primary
+            if identity.serials:
+                marks["device_serials"] = list(identity.serials)
     return {**describe_image(path, state_dir), **marks}
 
 
 def give_images(disks: dict[str, dict[str, Any]], images: Mapping[str, Image]) -> None:
-    """Store which disk has which image. One that had it before, by another name, has it no more."""
+    """Assign images to disks, taking each away from any disk that had it before."""
     owners = {image["file"]: name for name, image in images.items() if image.get("file")}
     for other, entry in disks.items():
         its = entry.get("image") or {}
@@ -59,7 +75,7 @@ def give_images(disks: dict[str, dict[str, Any]], images: Mapping[str, Image]) -
 
 
 class KnownDisks:
-    """The disks that a state directory knows, also those that are in the config no longer."""
+    """The disks recorded in a state directory, including those no longer in the config."""
 
     def __init__(self, state_dir: Path) -> None:
         """Blocking. Raises StateError."""
@@ -71,11 +87,11 @@ class KnownDisks:
         return name in self._disks
 
     def image_of(self, name: str) -> str | None:
-        """The path of the image that a disk had. None: an older version did not store it."""
+        """Return the path of a disk's last image, or None if an older version did not record it."""
         return (self._disks[name].get("image") or {}).get("path")
 
     def names_of(self, image: Path) -> list[str]:
-        """The names of the disks that had this image. Blocking."""
+        """Return the names of the disks that were served from this image. Blocking."""
         now = mark_image(resolve_path(str(image), Path.cwd()), self._state_dir)
         names = [
             name for name, entry in self._disks.items() if _is_same(entry.get("image") or {}, now)
@@ -83,10 +99,10 @@ class KnownDisks:
         return names or self._name_without_image(image)
 
     def _name_without_image(self, image: Path) -> list[str]:
-        """The disk of an older version that had this image, if only one can be it.
+        """Guess which disk used this image under an older version, if there is only one candidate.
 
-        That version named disks after their files, with a number if the name was taken, and stored
-        the size of raw ones. The kernel's own name of a device, such as `sdb`, tells nothing.
+        That version named disks after their files, appending a number if the name was taken, and
+        recorded the size of raw disks. A kernel device name such as `sdb` proves nothing.
         """
         if image.is_block_device() and not image.is_symlink():
             return []
@@ -107,15 +123,15 @@ def _is_same(stored: Image, now: Image) -> bool:
         return False
     if not any(stored.get(key) and stored[key] == now.get(key) for key in ("relative", "path")):
         return False
-    if stored.get("device") and stored["device"] != now.get("device"):
+    if stored.get("device") and not device_of(stored).matches(device_of(now)):
         return False
     if not stored.get("file") or stored.get("state") != now.get("state"):
         return True
-    return stored["file"] == now["file"]
+    return bool(stored["file"] == now["file"])
 
 
 def _size_of(image: Path) -> int | None:
-    """The length of the file or device. None: it cannot be read."""
+    """Return the size of the file or device, or None if it cannot be read."""
     try:
         with image.open("rb") as file:
             return file.seek(0, os.SEEK_END)

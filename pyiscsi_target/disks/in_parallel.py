@@ -1,10 +1,10 @@
-"""Doing the same for many disks: some at a time, because each needs a thread."""
+"""Runs an operation on many disks with limited concurrency, because each needs a thread."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-AT_ONCE = 16
+MAX_CONCURRENT = 16
 
 T = TypeVar("T")
 
@@ -17,7 +17,7 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -
         for item in left:
             await work(item)
 
-    running = [asyncio.create_task(run()) for _ in range(AT_ONCE)]
+    running = [asyncio.create_task(run()) for _ in range(MAX_CONCURRENT)]
     try:
         await asyncio.gather(*running)
     finally:

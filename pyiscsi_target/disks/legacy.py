@@ -1,8 +1,8 @@
-"""What a disk keeps from the time when an older version served it.
+"""Settings that a disk inherits from having been served by an older version.
 
-The first version allowed parents of images in any folder, and took the size of some VHDs from their
-geometry. Its entries in the document of the identities have no `format`. Versions that do not know
-the keys below leave them as they are.
+The first version allowed parent images in any directory, and derived the size of some VHDs from
+their geometry. Its entries in the identities document have no `format`. Versions that do not know
+the keys below preserve them.
 """
 
 from collections.abc import Iterator
@@ -21,43 +21,40 @@ _Image = VhdDisk | FixedVhd | VhdxDisk
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """`parent_folders`: where the image may have parents besides; None: anywhere, for now.
+    """The inherited settings of one disk."""
 
-    `served_bytes`: see `storage.vhd.sizes`.
-    """
-
-    parent_folders: tuple[Path, ...] | None = ()
-    served_bytes: int | None = None
+    parent_folders: tuple[Path, ...] | None = ()  # additional ones; None allows any, for now
+    served_bytes: int | None = None  # see `storage.vhd.sizes`
 
 
 def kept_of(entry: Entry | None) -> Kept:
-    """What the disk with this entry keeps."""
+    """Return the inherited settings in a disk's entry."""
     if entry is None or entry.get("format", "") is None:  # never served
         return Kept()
     folders = entry.get("parent_folders", [] if "format" in entry else None)
-    # Versions that store the image store the size, too, if the file had two. So it is another file.
+    # Versions that record the image also record an ambiguous size, so this is a different file.
     served_bytes = entry.get("served_bytes", None if "image" in entry else 0)
     return Kept(None if folders is None else tuple(map(Path, folders)), served_bytes)
 
 
 def to_keep(disk: BackingStore, kept: Kept) -> Entry:
-    """What the entry of an open disk must say besides, as soon as it has a `format`.
+    """Return the keys to add to an open disk's entry when it gets a `format`.
 
-    Only the folders that its parents have now are allowed from then on.
+    From then on, parents are allowed only in the directories that they are in now.
     """
     more: dict[str, object] = {}
-    images = list(_images(disk))
+    images = list(image_chain(disk))
     if kept.parent_folders is None:
         folders = {str(Path(parent.file.name).resolve().parent) for parent in images[1:]}
         more["parent_folders"] = sorted(folders)
     if images and not isinstance(images[0], VhdxDisk):
-        # Also of a VHD with one size: an older version may merge it into a parent that has two.
+        # Even if it is unambiguous: an older version may merge it into a parent with two sizes.
         more["served_bytes"] = images[0].size_bytes
     return more
 
 
-def _images(disk: BackingStore | None) -> Iterator[_Image]:
-    """The image and its parents, without the file for changes that are discarded."""
+def image_chain(disk: BackingStore | None) -> Iterator[_Image]:
+    """Yield the VHD or VHDX behind a store and its parents, skipping filters and overlays."""
     while disk is not None:
         if isinstance(disk, _Image):
             yield disk

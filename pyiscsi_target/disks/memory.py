@@ -1,4 +1,4 @@
-"""Disks in memory. Each start begins with an empty one."""
+"""The backend for RAM disks, which are empty at each start."""
 
 from ..storage.base import BackingStore
 from ..storage.open import open_store

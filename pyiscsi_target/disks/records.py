@@ -1,7 +1,7 @@
-"""What is stored about each disk besides its identity: how it was served last.
+"""The record of how each disk was last served, stored with its identity.
 
-All disks share a document, so each save writes the entries of all. Disks that are opened together
-are therefore read and saved together, and their folders are listed once (`DiskRecords.together`).
+All disks share one document, so each save rewrites every entry. When many disks are opened,
+`DiskRecords.together` batches the reads and writes, and lists each directory only once.
 """
 
 from collections.abc import Iterator, Mapping
@@ -14,26 +14,24 @@ from ..config.model import DiskConfig
 from ..state.store import StateError, StateStore
 from ..storage.base import StorageError, StorageFault
 from ..storage.create import ImageFormat
+from ..storage.devices.identity import DeviceIdentity
 from ..util.similar_names import SimilarNames
-from .images import DOCUMENT, Image, give_images
+from .images import DOCUMENT, Image, device_of, give_images
 
 Entry = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class DiskRecord:
-    """How a disk was served last. `size_bytes`: the size of a raw disk; None: any size is right.
-
-    `image`: None if an older version has served it.
-    """
+    """How a disk was last served."""
 
     image_format: ImageFormat
-    size_bytes: int | None = None
-    image: Image | None = None
+    size_bytes: int | None = None  # of a raw disk; None accepts any size
+    image: Image | None = None  # None if it was served by an older version
 
     @property
     def entry(self) -> Entry:
-        """As it is stored."""
+        """The stored form of this record."""
         return {
             "format": self.image_format.name.lower(),
             "size_bytes": self.size_bytes,
@@ -42,23 +40,23 @@ class DiskRecord:
 
 
 def last_served(name: str, disk: DiskConfig, entry: Entry | None) -> DiskRecord | None:
-    """How the disk was served last, by its entry. None: never. Raises StateError."""
+    """Parse a disk's entry. Return None if it has never been served. Raises StateError."""
     if entry is None:
         return None
-    # Older versions stored no size, and the oldest no format: the file name decided.
+    # Older versions recorded no size. The oldest recorded no format and used the file name.
     served = entry.get("format", disk.image_format.name.lower())
     if served is None:
         return None
     try:
         return DiskRecord(ImageFormat[served.upper()], entry.get("size_bytes"), entry.get("image"))
     except (AttributeError, KeyError):
-        message = f"{DOCUMENT}: disk {name!r} is stored with the unknown format {served!r}"
+        message = f'{DOCUMENT}: disk "{name}" is recorded with the unknown format {served!r}'
         raise StateError(message) from None
 
 
 @contextmanager
 def state_errors() -> Iterator[None]:
-    """A disk cannot be opened if its state cannot be read or saved."""
+    """Turn a StateError into a StorageError, because a disk cannot be opened without its state."""
     try:
         yield
     except StateError as error:
@@ -66,21 +64,21 @@ def state_errors() -> Iterator[None]:
 
 
 class DiskRecords:
-    """The entries of disks, for a server that has locked the state directory. For any thread."""
+    """The entries of all disks, for a process that has locked the state directory. Thread-safe."""
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
         self._lock = Lock()
         self._is_together = False
-        self._read: Mapping[str, Entry] | None = None  # during `together`, from the first use on
+        self._read: Mapping[str, Entry] | None = None  # cached during `together`
         self._names: SimilarNames | None = None  # during `together`
-        self._changes: dict[str, dict[str, Any]] = {}  # that are not saved yet
+        self._changes: dict[str, dict[str, Any]] = {}  # not saved yet
 
     @contextmanager
     def together(self) -> Iterator[None]:
-        """Read all entries once, and save all changes of the block at its end.
+        """Read the entries only once during the block, and save all changes when it ends.
 
-        Blocking at the end. Raises StateError.
+        Leaving the block is blocking. Raises StateError.
         """
         with self._lock:
             self._is_together, self._names = True, SimilarNames()
@@ -93,7 +91,7 @@ class DiskRecords:
                 self._save(changes)
 
     def of(self, disk: str) -> Entry | None:
-        """The entry of a disk. None: it is unknown. Blocking. Raises StateError."""
+        """Return a disk's entry, or None if it is unknown. Blocking. Raises StateError."""
         with self._lock:
             entries = self._load() if self._read is None else self._read
             if self._is_together:
@@ -102,8 +100,14 @@ class DiskRecords:
                 return None
             return {**entries.get(disk, {}), **self._changes.get(disk, {})}
 
+    def owners_of(self, device: DeviceIdentity) -> list[str]:
+        """Return the disks that were last served from this device. Blocking. Raises StateError."""
+        with self._lock:
+            entries = self._load().items()
+        return [name for name, one in entries if device.matches(device_of(one.get("image") or {}))]
+
     def change(self, disk: str, changes: Entry) -> None:
-        """Store this about a disk, together with other disks. Blocking. Raises StateError."""
+        """Update a disk's entry, deferred during `together`. Blocking. Raises StateError."""
         with self._lock:
             if not self._is_together:
                 self._save({disk: dict(changes)})
@@ -112,7 +116,7 @@ class DiskRecords:
 
     @property
     def names(self) -> SimilarNames:
-        """The names of existing files."""
+        """An index of existing file names, cached during `together`."""
         return self._names or SimilarNames()
 
     def _load(self) -> dict[str, Any]:
@@ -126,9 +130,9 @@ class DiskRecords:
             disks = self._load()
             if missing := [name for name in changes if name not in disks]:
                 message = (
-                    f"{self.store.directory}/{DOCUMENT}.json: the entry of disk {missing[0]!r}"
+                    f'{self.store.directory}/{DOCUMENT}.json: the entry of disk "{missing[0]}"'
                 )
-                raise StateError(f"{message} is gone; restore the file from a backup")
+                raise StateError(f"{message} is missing; restore the file from a backup")
             images = {name: one.pop("image") for name, one in changes.items() if "image" in one}
             before = {name: dict(disks[name]) for name in changes}
             for name, one in changes.items():

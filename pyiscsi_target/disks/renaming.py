@@ -1,26 +1,43 @@
-"""Gives what is stored about a disk to another name.
+"""Moves a disk's stored identity and reservations to a new name.
 
-The config is written in between. So first both names have the identity and the reservations, and
-then the old one loses them. If the power fails at any time, the name in the config has them.
+They are first copied to the new name, then the config is written, and then they are removed from
+the old name. Whenever the power fails, the name that is in the config has them.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..config.model import Config
-from ..state.store import StateStore
+from ..state.store import StateReader, StateStore
 from ..util.errors import UsageError
 from .identities import draw_again
-from .images import DOCUMENT, KnownDisks
+from .images import DOCUMENT
 from .reservations import document_name
 from .state_router import state_to_change
 
 
+def require_unused_name(config: Config, old: str, new: str) -> None:
+    """Raise UsageError if `new` is the name of a former disk. Changes nothing. Blocking."""
+    _require_unused_name(StateReader(config.server.state_dir), old, new)
+
+
+def _require_unused_name(state: StateReader, old: str, new: str) -> None:
+    entries = (state.load(DOCUMENT) or {}).get("disks", {})
+    former = entries.get(new, {})
+    if old in entries and former.get("format") and former["seed"] != entries[old]["seed"]:
+        path = (former.get("image") or {}).get("path") or "an unknown file"
+        raise UsageError(
+            f'"{new}" was the name of the disk in {path}, which initiators may remember; choose'
+            " another name"
+        )
+
+
 @contextmanager
 def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
-    """A disk gets its new name in the config during this block. None: nothing is stored.
+    """Rename a disk's state around a block that renames it in the config.
 
-    Raises StateError, also while a server runs, and Mistake if `new` was another disk.
+    Yields None if there is no state directory. Raises StateError, including while a server is
+    running, and UsageError if `new` is the name of a former disk.
     """
     directory = config.server.state_dir
     if not directory.is_dir():
@@ -29,12 +46,9 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
     with state_to_change(config, directory) as state:
         disks = {**config.disks, new: config.disks[old]}
         state.place_disks(config.model_copy(update={"disks": disks}))
+        _require_unused_name(state, old, new)
         entries = (state.load(DOCUMENT) or {}).get("disks", {})
         if old in entries:
-            was_served = new in entries and entries[new].get("format") is not None
-            if was_served and entries[new]["seed"] != entries[old]["seed"]:
-                was = f"was the disk {KnownDisks(directory).image_of(new)}"
-                raise UsageError(f"{new!r} {was}, which hosts may know; use another name")
             entries[new] = entries[old]
             state.save(DOCUMENT, {"disks": entries})
         if (reservations := state.load(document_name(old))) is not None:
@@ -42,10 +56,10 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         yield state
         if reservations is not None:
             state.save(document_name(old), {**reservations, "type": None, "registrations": []})
-        if old in entries:  # it may become the name of another disk
+        if old in entries:  # the old name may be reused for another disk
             draw_again({old: config.disks[old]}, state)
             entries = (state.load(DOCUMENT) or {})["disks"]
             entries[old].update(format=None, size_bytes=None, image={"now": new})
             state.save(DOCUMENT, {"disks": entries})
-            del entries[old]  # objects in Ceph keep what they have
+            del entries[old]  # Ceph state objects keep the entry saved above
             state.save(DOCUMENT, {"disks": entries})

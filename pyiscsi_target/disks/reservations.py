@@ -1,13 +1,13 @@
-"""Persistent reservations in the state store: one document per disk, by the name of the disk.
+"""Stores persistent reservations, in one document per disk name.
 
-With APTPL=1 they survive everything. With APTPL=0 they survive a restart of the server, which for
-hosts is a reset, but not a restart of the machine, which is a loss of power. The boot id of the
-kernel tells the difference. If there is none (not on Linux), reservations always stay: one too many
-can be preempted, but a missing one can cost data.
+With APTPL=1, reservations survive everything. With APTPL=0, they survive a restart of the process,
+which initiators see as a reset, but not a reboot, which counts as a power loss. The kernel's boot
+ID distinguishes the two. Without a boot ID (outside Linux), reservations are always kept, because
+a stale one can be preempted, whereas a missing one can cost data.
 
-If both files of a disk are damaged, the disk is served as one that has lost its reservations (SPC-4
-clause 5.13.5.3): it refuses commands that access data with 44/01 until an initiator sends REPLACE
-LOST RESERVATION, or the operator clears them.
+If both state files of a disk are damaged, its reservations are lost (SPC-4 clause 5.13.5.3): media
+access commands fail with 44h/01h until an initiator sends REPLACE LOST RESERVATION or the operator
+clears the condition.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ _PREFIX = "reservations-"
 
 
 def read_boot_id(path: Path = _BOOT_ID) -> str:
-    """An id that changes when the machine restarts. Empty if the system has none."""
+    """Return an ID that changes at each reboot, or an empty string if the system has none."""
     try:
         return path.read_text("ascii").strip()
     except OSError:
@@ -37,12 +37,12 @@ def read_boot_id(path: Path = _BOOT_ID) -> str:
 
 
 def document_name(disk: str) -> str:
-    """The name of the document of a disk. A hash, because names of disks may be no file names."""
+    """Return the document name for a disk. It is a hash, since not every name is a file name."""
     return f"{_PREFIX}{hashlib.sha256(disk.encode()).hexdigest()[:16]}"
 
 
 def is_of_one_disk(document: str) -> bool:
-    """Whether a document is about one disk alone."""
+    """Return whether a document belongs to a single disk."""
     return document.startswith(_PREFIX)
 
 
@@ -54,7 +54,7 @@ class KnownReservations:
         self._boot_id = boot_id
 
     def load(self, disk: str) -> State:
-        """The state with which a disk starts. Damaged reservations are logged as lost.
+        """Return the state that a disk starts with. Damaged reservations are logged as lost.
 
         Raises StateError if the files may be intact, but cannot be read now.
         """
@@ -70,8 +70,8 @@ class KnownReservations:
                 logging.ERROR,
                 "reservations_lost",
                 disk=disk,
-                why=error if isinstance(error, StateError) else f"stored wrongly: {error!r}",
-                hint="commands are refused until an initiator sends REPLACE LOST RESERVATION, or"
+                why=error if isinstance(error, StateError) else f"invalid document: {error!r}",
+                hint="commands are rejected until an initiator sends REPLACE LOST RESERVATION, or"
                 " you run: pyiscsi-target reservations CONFIG --clear-lost DISK",
             )
             return State(lost=True)
@@ -79,7 +79,7 @@ class KnownReservations:
             return state
         if not state.aptpl:
             return NOTHING
-        # PRGENERATION starts from zero after a loss of power (SPC-5 clause 6.16.2)
+        # PRGENERATION restarts at zero after a power loss (SPC-5 clause 6.16.2)
         return State(state.registrations, state.reservation, 0, state.aptpl)
 
 
@@ -89,11 +89,11 @@ class StoredReservations(KnownReservations):
     def __init__(self, store: StateStore, boot_id: str) -> None:
         super().__init__(store, boot_id)
         self._store = store
-        # Own threads, so that a disk that hangs cannot keep another host from taking over.
+        # Dedicated threads, so that a hung disk cannot keep another node from taking over.
         self._workers = Workers("reservations")
 
     def open(self, disk: str) -> State:
-        """See `load`. Also creates the files, so that later changes need no disk space."""
+        """Like `load`, but also create the files, so that later changes need no free space."""
         self._store.create(document_name(disk), self._document(disk, NOTHING))
         return self.load(disk)
 

@@ -1,14 +1,14 @@
-"""The state of a server whose disks are in several places.
+"""Routes each state document to the state directory or to Ceph.
 
-What is stored about a disk in a file is in the state directory. What is stored about an image in
-Ceph is beside it, in an object of its pool, so that another server can go on with the disk. This
-store finds the right place for each part of a document, so nobody else has to know.
+The state of a file-backed disk is in the state directory. The state of a Ceph image is in an object
+in the image's pool, so that another server can take the disk over. This store finds the right
+location for each part of a document, so that callers do not need to know.
 
-The state directory has a copy of all identities, because commands that choose a name look there.
-Both have the numbers of ports, to which registrations refer. If all disks are in Ceph, the numbers
-there are valid: another server may have served the disks last.
+The state directory also has a copy of all identities, for commands that choose a disk name. Both
+locations store the port numbers that registrations refer to. If all disks are in Ceph, the numbers
+there take precedence, because another server may have served the disks last.
 
-With `moves`, the state directory itself may come from another machine.
+With `moves`, the state directory itself may have come from another machine.
 """
 
 from collections.abc import Iterator
@@ -29,37 +29,37 @@ from .reservations import document_name, is_of_one_disk, read_boot_id
 
 
 class StateRouter(StateStore):
-    """`local`: the store of the state directory. `pools`: the state in Ceph."""
+    """A state store that combines the state directory (`local`) and Ceph objects (`pools`)."""
 
     def __init__(self, local: StateStore, pools: PoolObjects) -> None:
         self.directory = local.directory
         self.local = local
         self._pools = pools
-        self._places: dict[str, ObjectReader | None] = {}  # by disk; None: the state directory
-        self._owners: dict[str, ObjectReader] = {}  # by document, for those of one disk
-        self._moves = False  # whether two machines have the state directory in turn
+        self._locations: dict[str, ObjectReader | None] = {}  # by disk; None: the state directory
+        self._owners: dict[str, ObjectReader] = {}  # by name, for per-disk documents
+        self._moves = False  # two machines take turns using the state directory
 
     def place_disks(self, config: Config) -> None:
-        """Find the state of these disks, too. Blocking.
+        """Locate the state of the configured disks. Blocking.
 
-        Raises StateError, also if a disk would move: its reservations are where it was opened.
+        Raises StateError, including when a disk changes location, away from its reservations.
         """
         disks = {name: pool_of(disk.path) for name, disk in config.disks.items()}
         objects = self._pools.open(filter(None, disks.values()))
         self._pools.require_own(_writable_images(config))
-        places = {disk: pool and objects[pool] for disk, pool in disks.items()}
-        for disk, place in places.items():
-            if self._places.get(disk, place) is not place:
+        locations = {disk: pool and objects[pool] for disk, pool in disks.items()}
+        for disk, location in locations.items():
+            if self._locations.get(disk, location) is not location:
                 raise StateError(
-                    f"disk {disk!r} moves between Ceph and a file, or between pools; restart the"
-                    " server for this, or serve it under a new name"
+                    f'disk "{disk}" cannot move between Ceph and a file, or between pools, while it'
+                    " is served; restart the server, or serve it under a new name"
                 )
         self._moves = config.server.moves
-        self._places.update(places)
-        self._owners = {document_name(disk): one for disk, one in self._places.items() if one}
+        self._locations.update(locations)
+        self._owners = {document_name(disk): one for disk, one in self._locations.items() if one}
 
     def require_free(self) -> None:
-        """Raise StateError if another server serves disks in the same place."""
+        """Raise StateError if another server owns any of the Ceph state objects."""
         for one in self._objects():
             one.require_free()
 
@@ -67,7 +67,7 @@ class StateRouter(StateStore):
         return self.local.alone(name)
 
     def load(self, name: str) -> Document | None:
-        """See `StateReader.load`. Also saves the document in each place that lacks it."""
+        """See `StateReader.load`. Also copies the document to each location that lacks it."""
         with self.alone(name):
             if name in self._owners:
                 return self._load_of_disk(name)
@@ -88,7 +88,7 @@ class StateRouter(StateStore):
         return document and _of_this_boot(document)
 
     def _load_moved(self, name: str) -> Document | None:
-        """Also saves the boot id, which counts again if the directory stays here from now on."""
+        """Load a per-disk document and save this machine's boot ID, to detect its next reboot."""
         document = self.local.load(name)
         if document is None or document == (restarted := _of_this_boot(document)):
             return document
@@ -115,30 +115,30 @@ class StateRouter(StateStore):
 
     @property
     def is_shared(self) -> bool:
-        """Whether some disks are in Ceph."""
+        """Whether any disk is in Ceph."""
         return bool(self._owners)
 
     def check_pools(self) -> None:
-        """Make sure that others hear who has the disks in Ceph. Blocking. Raises StateError."""
+        """Keep the ownership of the Ceph disks visible to others. Blocking. Raises StateError."""
         self._pools.check()
 
     def leave_pools(self, successor: str | None = None) -> None:
-        """Let another server have the disks in Ceph. Blocks while the cluster does not answer."""
+        """Release the Ceph disks to another server. Blocks while the cluster is unresponsive."""
         self._pools.leave(successor)
 
     def close(self) -> None:
         self.local.close()
 
     def _all(self) -> list[StateStore | ObjectReader]:
-        """All places, the valid one first."""
-        if all(self._places.values()):
+        """Return all locations, the authoritative one first."""
+        if all(self._locations.values()):
             return [*self._objects(), self.local]
         return [self.local, *self._objects()]
 
     def _objects(self) -> list[ObjectReader]:
-        return sorted(set(filter(None, self._places.values())), key=lambda one: one.where)
+        return sorted(set(filter(None, self._locations.values())), key=lambda one: one.where)
 
-    # The identities of all disks are one document
+    # The identities document, which covers all disks
 
     def _load_identities(self) -> Document | None:
         document = self.local.load(DOCUMENT)
@@ -151,23 +151,23 @@ class StateRouter(StateStore):
     def _save_identities(self, document: Document) -> None:
         disks = _disks_in(document)
         for one in self._objects():
-            known = _disks_in(one.load(DOCUMENT))  # also those of earlier configs
+            known = _disks_in(one.load(DOCUMENT))  # includes disks from earlier configs
             own = {name: disks[name] for name in self._disks_at(one) & disks.keys()}
             _save_changed(one, DOCUMENT, {"disks": {**known, **own}})
         _save_changed(self.local, DOCUMENT, document)
 
-    def _disks_at(self, place: ObjectReader) -> set[str]:
-        return {disk for disk, one in self._places.items() if one is place}
+    def _disks_at(self, location: ObjectReader) -> set[str]:
+        return {disk for disk, one in self._locations.items() if one is location}
 
 
 def cluster_of(server: ServerConfig) -> Cluster:
-    """Where the state of disks in Ceph is."""
+    """Return the settings that locate the state of Ceph disks."""
     return Cluster(server.ceph_conf, server.ceph_user, server.ceph_object)
 
 
 @contextmanager
 def state_to_read(config: Config) -> Iterator[StateRouter]:
-    """The state of all disks, also while a server uses it. Nothing is saved. Raises StateError."""
+    """Open the state for a dry run, even while a server is using it. Raises StateError."""
     pools = PoolObjects(cluster_of(config.server))
     with _closed(StateRouter(DryRunStore(config.server.state_dir), pools)) as state:
         state.place_disks(config)
@@ -176,7 +176,7 @@ def state_to_read(config: Config) -> Iterator[StateRouter]:
 
 @contextmanager
 def state_to_change(config: Config, directory: Path) -> Iterator[StateRouter]:
-    """The state of all disks for a command, while no server runs. Raises StateError."""
+    """Open and lock the state for a command, while no server is running. Raises StateError."""
     server = Server(f"a command on {gethostname()}")
     pools = OwnedObjects(cluster_of(config.server), server)
     with _closed(StateRouter(StateStore(directory), pools)) as state:
@@ -185,7 +185,7 @@ def state_to_change(config: Config, directory: Path) -> Iterator[StateRouter]:
 
 @contextmanager
 def _closed(state: StateRouter) -> Iterator[StateRouter]:
-    """Close all places at the end of the block."""
+    """Release all locations at the end of the block."""
     try:
         yield state
     finally:
@@ -201,9 +201,7 @@ def _writable_images(config: Config) -> Iterator[ImageName]:
 
 
 def _of_this_boot(document: Document) -> Document:
-    """Another machine may have served the disk. For hosts this is a restart of the target, not a
-    loss of power.
-    """
+    """Adopt this machine's boot ID, because a failover is a target restart, not a power loss."""
     return {**document, "boot_id": read_boot_id()}
 
 
@@ -211,8 +209,8 @@ def _disks_in(document: Document | None) -> dict[str, Any]:
     return dict((document or {}).get("disks", {}))
 
 
-def _save_changed(place: StateStore | ObjectReader, name: str, document: Document) -> None:
+def _save_changed(location: StateStore | ObjectReader, name: str, document: Document) -> None:
     with suppress(DamagedState):
-        if place.load(name) == document:
+        if location.load(name) == document:
             return
-    place.save(name, document)
+    location.save(name, document)

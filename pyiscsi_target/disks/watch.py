@@ -1,75 +1,69 @@
-"""Looks after the disks that are served: their files, their free space, and whether they answer.
+"""Monitors the served disks: their files, their free space, and whether they respond.
 
-A check may hang with its disk. The next rounds leave this disk out, and look after the others.
+A probe may hang along with its disk. Later rounds skip that disk and continue with the others.
 """
 
 import asyncio
 import logging
-from contextlib import suppress
 from time import monotonic
 
 from ..log import log_event
+from ..util.tasks import BackgroundTasks, periodically
 from ..util.threads import run_in_thread
 from .device_events import device_events
 from .disk import ServedDisk
 from .served import ServedDisks
 
 WATCH_INTERVAL_S = 10.0  # between rounds
-SOON_S = 1.0  # while hosts fill a disk
-ANSWERS_INTERVAL_S = 2.0  # between looks for disks that do not answer
-HANGS_S = 5.0  # for which a command has waited; hosts give up after 30 s (Linux) or 60 s (Windows)
+SOON_S = 1.0  # between rounds while a disk is filling up
+ANSWERS_INTERVAL_S = 2.0  # between checks for hung disks
+HANGS_S = 5.0  # age of the oldest command; initiators give up after 30 s (Linux) or 60 s (Windows)
 
 _log = logging.getLogger(__name__)
 
 
 class DiskWatch:
-    """Rounds over all disks."""
+    """Probes all disks periodically."""
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
-        self._in_check: set[ServedDisk] = set()  # whose files a thread looks at
+        self._in_check: set[ServedDisk] = set()  # being probed by a thread
+        self._tasks = BackgroundTasks()
 
     async def run(self) -> None:
-        """Look after the disks until cancelled."""
-        files: set[asyncio.Task[None]] = set()
-        answers = asyncio.create_task(self._watch_answers())
-        with device_events(self._on_device):
-            try:
-                while True:
-                    files.add(asyncio.create_task(run_in_thread(self.check_files)))
-                    _, files = await asyncio.wait(files, timeout=WATCH_INTERVAL_S)
-                    self._follow_sizes()
-                    disks = self._disks.by_name.values()
-                    for disk in disks:
-                        disk.check_space()
-                    soon = any(disk.free_space.runs_low for disk in disks)
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(SOON_S if soon else WATCH_INTERVAL_S):
-                            await self._disks.news.wait()
-                    self._disks.news.clear()
-            finally:
-                answers.cancel()
-                for thread in files:
-                    thread.cancel()
+        """Monitor the disks until cancelled."""
+        try:
+            self._tasks.start(periodically(self.check_answers, ANSWERS_INTERVAL_S))
+            with device_events(self._on_device):
+                wake = self._disks.probe_requested
+                await periodically(self._round, self._interval_s, immediately=True, wake=wake)
+        finally:
+            await self._tasks.close()
+
+    async def _round(self) -> None:
+        probing = self._tasks.start(run_in_thread(self.check_files))
+        await asyncio.wait({probing}, timeout=WATCH_INTERVAL_S)
+        self._follow_sizes()
+        for disk in self._disks.by_name.values():
+            disk.check_space()
+
+    def _interval_s(self) -> float:
+        is_filling = any(disk.free_space.runs_low for disk in self._disks.by_name.values())
+        return SOON_S if is_filling else WATCH_INTERVAL_S
 
     def _on_device(self, number: int) -> None:
         for disk in self._disks.by_name.values():
             if disk.device == number:
-                disk.place.changed()
+                disk.backend.changed()
 
     def _follow_sizes(self) -> None:
-        """Let disks grow whose files or devices were extended."""
+        """Expand the disks whose files or devices have been extended."""
         for disk in self._disks.by_name.values():
             if disk.was_extended:
                 self._disks.end(self._disks.follow_size(disk))
 
-    async def _watch_answers(self) -> None:
-        while True:
-            self.check_answers()
-            await asyncio.sleep(ANSWERS_INTERVAL_S)
-
     def check_answers(self) -> None:
-        """Log which disks have stopped answering, or answer again."""
+        """Log the disks that have stopped responding or have recovered."""
         for disk in self._disks.by_name.values():
             began_s = disk.unit.tasks.oldest_s()
             waited_s = monotonic() - began_s if began_s is not None else 0.0
@@ -82,14 +76,14 @@ class DiskWatch:
                     disk=disk.name,
                     path=disk.path,
                     waited_s=round(waited_s),
-                    hint="its commands wait until its storage answers; other disks go on",
+                    hint="its commands wait until its storage responds; other disks stay online",
                 )
             elif waited_s <= HANGS_S and disk.hangs:
                 disk.hangs = False
                 log_event(_log, logging.WARNING, "disk_answers", disk=disk.name)
 
     def check_files(self) -> None:
-        """Check the files of all disks. Blocking."""
+        """Probe all disks, except those whose previous probe is still running. Blocking."""
         for disk in list(self._disks.by_name.values()):
             if disk not in self._in_check:
                 self._in_check.add(disk)

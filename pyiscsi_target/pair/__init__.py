@@ -1,1 +1,1 @@
-"""Two servers with the same disks, of which one is active."""
+"""Active/standby failover between two gateways that share disks in Ceph."""

@@ -1,4 +1,4 @@
-"""What a server does because it is one of two gateways: take the disks, and hand them over."""
+"""Drives a gateway's server through takeover and handover."""
 
 import asyncio
 import logging
@@ -12,45 +12,48 @@ from ..server.running_config import RunningConfig
 from ..state.owned_object import OwnedByOther, Owner
 from ..state.store import StateError
 from ..util.errors import ExpectedError
+from ..util.tasks import BackgroundTasks
 from .gateway import Gateway
 
 _log = logging.getLogger(__name__)
 
 
 class CannotMove(ExpectedError):
-    """The disks cannot move now. The message says why."""
+    """The disks cannot be moved now. The message gives the reason."""
 
 
 class ServerOfDisks(Protocol):
-    """The server that this gateway is."""
+    """The application hooks that failover needs."""
 
     service: RunningConfig
 
     async def take_disks(self, silent: Owner | None) -> None:
-        """Become the owner of the disks, and then serve them. Raises StateError."""
+        """Take ownership of the disks and start serving them. Raises StateError."""
         ...
 
     async def leave_disks(self, successor: str) -> None:
-        """Close the disks after their last write, and let the successor have them."""
+        """Close the disks after their last write, and release them to the successor."""
         ...
 
     def drop_hosts(self, reason: str) -> None:
-        """Close all connections, and accept none."""
+        """Close all connections and stop accepting new ones."""
         ...
 
     def give_up(self, reason: str) -> None:
-        """Another server has the disks: drop all hosts, and begin anew."""
+        """Disconnect all initiators and restart, because another server owns the disks."""
         ...
 
-    def begin_anew(self) -> None: ...
+    def begin_anew(self) -> None:
+        """Restart the server as a standby."""
+        ...
 
     def reached_hosts(self) -> Mapping[str, bool]:
-        """By the name of each initiator with a session: whether it answers."""
+        """Return, for each initiator with a session, whether it is responding."""
         ...
 
 
 class FailoverController:
-    """A gateway and its server."""
+    """Connects a `Gateway` to the server that it controls."""
 
     def __init__(self, gateway: Gateway, server: ServerOfDisks) -> None:
         self.gateway = gateway
@@ -60,14 +63,14 @@ class FailoverController:
         gateway.on_hand_over = self._on_hand_over
         service = server.service
         service.find_target = gateway.find_target
-        service.on_news = self._on_news
+        service.on_news = self._on_takeover_notice
         service.twins = dict(enumerate(gateway.other_portals, start=1))
 
     async def run(self) -> None:
-        """Wait until this gateway has to serve the disks, and serve them."""
+        """Stand by until this gateway must take over, then serve the disks."""
         try:
             await self._run()
-        except Exception as error:  # or nobody would take over, or answer the standby
+        except Exception as error:  # restart, or this gateway would neither take over nor respond
             log_event(_log, logging.ERROR, "internal_error", exc=error)
             self._server.begin_anew()
 
@@ -79,7 +82,7 @@ class FailoverController:
             try:
                 await server.take_disks(silent)
                 break
-            except OwnedByOther:  # it was faster
+            except OwnedByOther:  # the other gateway won the race
                 continue
             except StateError as error:
                 log_event(_log, logging.ERROR, "takeover_failed", reason=error)
@@ -95,25 +98,23 @@ class FailoverController:
             instead_of=None if silent is None else silent.name,
             took_s=round(monotonic() - began_s, 3),
         )
-        telling = None
+        tasks = BackgroundTasks()
         if silent is not None:
-            from .takeover_notice import (
-                tell,  # loads the initiator, which other servers do not need
-            )
+            # Imported late because it loads the initiator, which most servers never need.
+            from .takeover_notice import notify_replaced
 
-            telling = asyncio.create_task(tell(silent, gateway))
+            tasks.start(notify_replaced(silent, gateway))
         try:
             await gateway.watch(server.reached_hosts)
         finally:
-            if telling is not None:
-                telling.cancel()
+            await tasks.close()
 
     def _on_hand_over(self, if_idle: bool) -> None:
-        """The standby asks for the disks. Runs on a thread of librados."""
+        """Handle the standby's request for the disks. Called on a librados thread."""
         self._loop.call_soon_threadsafe(partial(self._hand_over, if_idle=if_idle))
 
     def _hand_over(self, *, if_idle: bool = False) -> None:
-        """Let the other gateway have the disks, and begin anew as the standby."""
+        """Hand the disks over to the other gateway, and restart as the standby."""
         if if_idle and any(self._server.reached_hosts().values()):
             return
         if self.gateway.is_active and self._moving is None:
@@ -121,33 +122,34 @@ class FailoverController:
 
     async def _move_disks(self) -> None:
         log_event(_log, logging.WARNING, "handing_over", to=self.gateway.other)
-        self._server.drop_hosts("the disks move to the other gateway")
-        await self._server.leave_disks(self.gateway.other)
+        self._server.drop_hosts("the disks are moving to the other gateway")
+        try:
+            await self._server.leave_disks(self.gateway.other)
+        except Exception as error:  # restart anyway, because no initiator is being served
+            log_event(_log, logging.ERROR, "internal_error", exc=error)
         self._server.begin_anew()
 
-    def _on_news(self) -> None:
-        """The other gateway says over the network that it has the disks."""
+    def _on_takeover_notice(self) -> None:
+        """Handle a takeover notice from the other gateway."""
         if self.gateway.is_active and self.gateway.is_cut_off:
-            self._server.give_up("the other gateway has the disks, and Ceph does not answer here")
+            self._server.give_up("the other gateway has taken over, and Ceph is unreachable")
 
     def move(self, *, force: bool = False) -> dict[str, Any]:
-        """Let the disks move to the other gateway, whichever of the two is asked.
+        """Move the disks to the standby, and return its name. Either gateway may be asked.
 
-        `force`: also if hosts could find other disks there. Then a standby takes over, too, if the
-        other gateway does not answer.
-
-        Returns which one gets them. Raises CannotMove.
+        With `force`, they move even if a LUN could map to a different disk there, and such a
+        standby also takes over from a gateway that is not responding. Raises CannotMove.
         """
         gateway, state = self.gateway, self.gateway.state()
         harm = state.differs if state.differs is not None and state.differs.is_harmful else None
         if harm is not None and not force:
             raise CannotMove(
-                f"the configs of the two gateways differ in {harm.key}, so hosts could find other"
-                " disks there; copy the right file to both machines, and reload both. --force moves"
-                " the disks all the same"
+                f"the configs of the two gateways differ in {harm.key}, so a LUN could map to a"
+                " different disk; copy the correct config to both gateways and reload them, or use"
+                " --force to move the disks anyway"
             )
         if state.states[gateway.other] == "silent" and (gateway.is_active or harm is None):
-            raise CannotMove("the other gateway does not answer; start it, or look at its log")
+            raise CannotMove("the other gateway is not responding; start it, or check its log")
         if gateway.is_active:
             self._hand_over()
             return {"to": gateway.other}

@@ -1,15 +1,15 @@
-"""Tells whether two servers have the same config, and if not, which key differs.
+"""Compares the configs of two gateways by digest, and finds the key in which they differ.
 
-What hosts find at a LUN must not differ, or a host could write to another disk after a takeover.
-Everything else may: a disk that only one machine knows yet, or a list of hosts that was changed
-there.
+The disk behind each LUN must be the same, or an initiator could write to the wrong disk after a
+takeover. Other differences are harmless, such as a disk that only one gateway knows so far, or an
+ACL that was edited on one of them.
 
-Paths of files may differ between machines, and are left out. Only keys that are in the file count,
-so two versions can work together.
+File paths may differ between machines and are left out. Only keys that are present in the file
+count, so that two versions can work together.
 
-Passwords must be the same, too, but nothing that leaves a machine may help to guess them. Their
-digests need a random key, which only the cluster knows, and are short: even who has the key learns
-16 bits of a password, however often that is used.
+CHAP secrets must also match, but nothing that leaves a machine may help to guess them. Their
+digests are keyed with a random value that is stored only in the cluster, and are truncated: even
+with the key, an attacker learns only 16 bits about a secret, however many targets use it.
 """
 
 import hashlib
@@ -27,45 +27,41 @@ from ..config.model import Config
 from ..config.values import Endpoint, Secret
 
 _DIGITS = 16
-_PASSWORD_DIGITS = 4  # a change stays unnoticed once in 65,536 times
+_PASSWORD_DIGITS = 4  # one change in 65,536 goes undetected
 _KEY_BYTES = 32
 _OF_DISKS = {"path", "block_size", "vendor", "product", "serial", "naa", "luns", "portals"}
-_LEFT_OUT = {"size_bytes", "kind", "data_pool"}  # `disk resize` changes the file of one machine
+_LEFT_OUT = {"size_bytes", "kind", "data_pool"}  # `disk resize` edits only one gateway's config
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A key that two configs do not share. `is_harmful`: hosts could find other disks."""
+    """A key in which two configs differ."""
 
     key: str
-    is_harmful: bool
+    is_harmful: bool  # a LUN could map to a different disk
 
 
 @dataclass(frozen=True, slots=True)
 class Digests:
-    """The digests of values, by the places of their keys in the file.
+    """The digests of a config's values, by dotted key."""
 
-    `disks`: of the keys that say what hosts find at a LUN. `passwords`: of those that hosts use.
-    None: there is no key for them. `others`: of the rest.
-    """
-
-    disks: dict[str, str]
+    disks: dict[str, str]  # keys that determine the disk behind a LUN
     others: dict[str, str]
-    passwords: dict[str, str] | None = None
+    passwords: dict[str, str] | None = None  # CHAP secrets; None until the HMAC key is known
 
     @classmethod
     def of(cls, config: Config, key: str | None = None) -> Self:
-        """`key`: a `random_key`, which both gateways have."""
+        """Compute the digests of a config. `key` is the `random_key` that both gateways share."""
         digests: tuple[dict[str, str], dict[str, str]] = {}, {}
         for name in ("disks", "targets", "gateways"):
-            for place, value, is_of_disks in _values(name, getattr(config, name), False):
+            for dotted, value, is_of_disks in _values(name, getattr(config, name), False):
                 if not isinstance(value, Secret):
-                    digests[not is_of_disks][place] = _digest(value)
+                    digests[not is_of_disks][dotted] = _digest(value)
         return cls(*digests, None if key is None else _of_passwords(config, key))
 
     @property
     def sum(self) -> str:
-        """One digest for all but passwords, the same in all versions."""
+        """One digest of everything except CHAP secrets. It is stable across versions."""
         return _digest({"disks": self.disks, "others": self.others})
 
     @property
@@ -73,7 +69,7 @@ class Digests:
         return _digest(self.passwords)
 
     def difference(self, other: Self) -> Difference | None:
-        """The first key that the two do not share, a harmful one if there is any."""
+        """Return the first key that differs, preferring a harmful one."""
         found = [
             Difference(key, self._is_harmful(key, other))
             for key in sorted({*self.disks, *other.disks})
@@ -91,24 +87,24 @@ class Digests:
         return min(found, key=lambda one: not one.is_harmful, default=None)
 
     def _is_harmful(self, key: str, other: Self) -> bool:
-        """Whether both know what the key is about. A LUN without a disk is harmless."""
+        """Return whether both configs define the key or its disk. A missing disk is harmless."""
         disk = f"{key.rpartition('.')[0]}.path"
         return any(one in self.disks and one in other.disks for one in (key, disk))
 
 
 def random_key() -> str:
-    """A key for the digests of passwords."""
+    """Generate an HMAC key for the digests of CHAP secrets."""
     return secrets.token_hex(_KEY_BYTES)
 
 
 def _of_passwords(config: Config, key: str) -> dict[str, str]:
-    """By the places of the keys that name their files."""
+    """Return the digest of each CHAP secret, under the config key that specifies its file."""
     digests = {}
     tables = ("targets", config.targets), ("server.discovery", config.server.discovery)
-    for place, value, _ in chain(*(_values(name, table, False) for name, table in tables)):
-        if isinstance(value, Secret):  # not of its place: it would have a digest for each
+    for dotted, value, _ in chain(*(_values(name, table, False) for name, table in tables)):
+        if isinstance(value, Secret):  # not salted by config key: each use would leak more bits
             digest = hmac.digest(bytes.fromhex(key), value.reveal(), "sha256")
-            digests[f"{place}_file"] = digest.hex()[:_PASSWORD_DIGITS]
+            digests[f"{dotted}_file"] = digest.hex()[:_PASSWORD_DIGITS]
     return digests
 
 
@@ -117,20 +113,20 @@ def _digest(value: Any) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:_DIGITS]
 
 
-def _values(place: str, value: Any, is_of_disks: bool) -> Iterator[tuple[str, Any, bool]]:
-    """The values below a place, and whether they say what hosts find at a LUN."""
+def _values(dotted: str, value: Any, is_of_disks: bool) -> Iterator[tuple[str, Any, bool]]:
+    """Yield (dotted key, value, whether it determines a LUN's disk) for each nested value."""
     if (names := getattr(value, "model_fields_set", None)) is not None:
         for name in names - _LEFT_OUT:
             below = is_of_disks or name in _OF_DISKS
-            yield from _values(f"{place}.{name}", getattr(value, name), below)
+            yield from _values(f"{dotted}.{name}", getattr(value, name), below)
     elif isinstance(value, dict):
         for name, one in value.items():
-            yield from _values(f"{place}.{name}", one, is_of_disks)
+            yield from _values(f"{dotted}.{name}", one, is_of_disks)
     elif isinstance(value, tuple) and any(hasattr(one, "model_fields_set") for one in value):
         for index, one in enumerate(value):
-            yield from _values(f"{place}[{index}]", one, is_of_disks)
+            yield from _values(f"{dotted}[{index}]", one, is_of_disks)
     elif not isinstance(value, Path):
-        yield place, _plain(value), is_of_disks
+        yield dotted, _plain(value), is_of_disks
 
 
 def _plain(value: Any) -> Any:

@@ -1,6 +1,7 @@
-"""One server of a pair: asks the other one as the standby, and answers it while it is active.
+"""One gateway of a pair. The standby polls the active gateway, which responds.
 
-The two talk through the object in Ceph that the active one watches. `rules` decides.
+They communicate through the Ceph object that the active gateway watches. `rules` makes the
+decisions.
 """
 
 import asyncio
@@ -21,77 +22,74 @@ from ..state.owned_object import PATIENCE_S, ObjectReader, Owner
 from ..state.pools import Cluster, NoPool, PoolObjects
 from ..state.store import StateError
 from ..storage.schemes import pool_of
+from ..util.tasks import periodically
 from ..util.threads import run_in_thread
 from .digests import Difference, Digests, random_key
 from .last_served import LastServed
 from .messages import UNKNOWN, Answer, difference, question
-from .rules import QUESTION_S, RETURN_S, Found, Standby
+from .rules import QUESTION_S, RETURN_S, PollResult, Standby
 
 CLUSTER_RETRY_S = 1.0
-HEARD_S = 3.0  # since the last question of a standby that is there
-CUT_OFF_S = 2.0  # without an answer of the cluster
-STUCK_S = 10.0  # in which the event loop did nothing
-ALWAYS, IF_IDLE = "always", "if idle"  # when the active gateway has to hand the disks over
+HEARD_S = 3.0  # the standby counts as present for this long after a poll
+CUT_OFF_S = 2.0  # without a response from the cluster
+STUCK_S = 10.0  # without the event loop running
+ALWAYS, IF_IDLE = "always", "if idle"  # conditions for a requested handover
 
-_REFUSES = "; until then, this gateway takes over only by the command `move --force`"
+_REFUSES = "; until then, this gateway takes over only with `move --force`"
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class PairState:
-    """What this gateway knows of both.
+    """This gateway's view of the pair."""
 
-    `states`: by name; "active", "standby" or "silent". `portals`: by name. `cut_off`: names of
-    hosts that do not reach the active gateway. `differs`: where the configs of the two differ.
-    """
-
-    states: dict[str, str]
-    portals: dict[str, tuple[Endpoint, ...]]
-    cut_off: tuple[str, ...] = ()
-    differs: Difference | None = None
+    states: dict[str, str]  # by gateway name: "active", "standby" or "silent"
+    portals: dict[str, tuple[Endpoint, ...]]  # by gateway name
+    cut_off: tuple[str, ...] = ()  # initiators that cannot reach the active gateway
+    differs: Difference | None = None  # between the two configs
 
 
 class Gateway:
-    """This server's part. `name`: of its table in [gateways]."""
+    """This server's role in the pair. `name` is its entry in [gateways]."""
 
-    # The standby asks for the disks. Runs on a thread of librados.
-    # `if_idle`: only if no host has a session.
+    # Called on a librados thread when the standby requests the disks. The argument is True if they
+    # should be handed over only when no initiator has a session.
     on_hand_over: Callable[[bool], None]
 
     def __init__(self, config: Config, name: str, cluster: Cluster) -> None:
         self.name = name
         self.other = next(one for one in config.gateways if one != name)
         self.is_active = False
-        self.is_leaving = False  # it accepts no hosts any more
-        self.why_waiting: str | None = None  # the cluster does not answer
+        self.is_leaving = False  # no longer accepting initiators
+        self.why_waiting: str | None = None  # set while the cluster is not responding
         self._portals = {each: one.portals for each, one in config.gateways.items()}
-        # In the order in which both take them
+        # Both gateways take the pools in the same order.
         pools = {pool_of(disk.path) for disk in config.disks.values()}
         self._pool_names = sorted(filter(None, pools))
         self._pools = PoolObjects(cluster)
         self._standby = Standby(name)
-        self._news = asyncio.Event()  # set when the standby has learnt something, then replaced
-        self._wants_news = asyncio.Event()  # set if a login waits for that
+        self._updated = asyncio.Event()  # set after each poll, then replaced
+        self._poll_requested = asyncio.Event()  # set when a login is waiting for a poll
         self._wants_disks: str | None = None  # ALWAYS or IF_IDLE
         self._heard: Owner | None = None  # the active gateway whose `_last_served` is known
         self._last_served: LastServed | None = None
         self.use(config)
-        # While it is active. Threads of librados read them.
-        self._asked_s: float | None = None  # when the standby asked last
-        self._seen: dict[str, float] = {}  # names of hosts, with the time
+        # Used while active, including by librados threads.
+        self._asked_s: float | None = None  # time of the standby's last poll
+        self._seen: dict[str, float] = {}  # when each initiator last responded
         self._answer = Answer(0, {})
         self._differs: Difference | None = None
-        self._remembered: frozenset[ObjectReader] = frozenset()  # which have `_last_served`
-        self._answered_s = 0.0  # when the cluster answered last
-        self._ticked_s = 0.0  # when the event loop worked last
+        self._remembered: frozenset[ObjectReader] = frozenset()  # objects that have `_last_served`
+        self._answered_s = 0.0  # when the cluster last responded
+        self._ticked_s = 0.0  # when the event loop last ran
 
     @property
     def other_portals(self) -> Sequence[Endpoint]:
         return self._portals[self.other]
 
     def use(self, config: Config) -> None:
-        """Compare this config with that of the other gateway from now on."""
+        """Set the config that is compared with the other gateway's."""
         self._config = config
         last = self._last_served
         self._digests = Digests.of(config, None if last is None else last.key)
@@ -99,12 +97,12 @@ class Gateway:
     # As the standby
 
     async def wait_for_disks(self) -> Owner | None:
-        """Return when this server has to take the disks: the owner that does not answer, if any."""
-        is_standby = False  # and has said so
+        """Wait until this gateway must take over. Return the unresponsive owner, if any."""
+        is_standby = False  # and has logged it
         while True:
             asked_s = monotonic()
             try:
-                found = await run_in_thread(partial(self._look, asked_s))
+                found = await run_in_thread(partial(self._poll, asked_s))
             except StateError as error:
                 self._standby.last, is_standby = None, False
                 self._note_cluster(str(error))
@@ -118,21 +116,21 @@ class Gateway:
                 log_event(_log, logging.INFO, "standby", gateway=self.name, active=self.other)
             if (differs := self._standby.differs) not in (None, before, UNKNOWN):
                 self._log_difference(differs)
-            self._tell()
+            self._wake_logins()
             if takes_over:
                 owner = found.owner
                 return None if owner is None or owner.is_successor else owner
-            self._wants_news.clear()
+            self._poll_requested.clear()
             if found.waited_s < QUESTION_S:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(QUESTION_S):
-                        await self._wants_news.wait()
+                        await self._poll_requested.wait()
 
-    def _look(self, asked_s: float) -> Found:
-        """Ask the owner. Blocking."""
+    def _poll(self, asked_s: float) -> PollResult:
+        """Poll the current owner of the disks. Blocking."""
         shared, owner = self._find_owner()
         if owner is None or owner.is_successor:
-            return Found(asked_s, owner, None, 0.0, self._differs_from_last(shared, None))
+            return PollResult(asked_s, owner, None, 0.0, self._differs_from_last(shared, None))
         if owner != self._heard:
             self._compare_with(LastServed.load(shared))
             self._heard = owner
@@ -140,14 +138,16 @@ class Gateway:
         asked = question(self.name, self._digests, in_full=known is not None, hand_over=wish)
         began_s = monotonic()
         message = shared.ask(owner, asked)
-        waited_s = min(PATIENCE_S, monotonic() - began_s)  # more: the cluster did not answer
+        waited_s = min(PATIENCE_S, monotonic() - began_s)  # any excess was the cluster's delay
         if message is None:
-            return Found(asked_s, owner, None, waited_s, self._differs_from_last(shared, owner))
+            return PollResult(
+                asked_s, owner, None, waited_s, self._differs_from_last(shared, owner)
+            )
         answer = Answer.decode(message)
-        return Found(asked_s, owner, answer, waited_s, answer.differs)
+        return PollResult(asked_s, owner, answer, waited_s, answer.differs)
 
     def _find_owner(self) -> tuple[ObjectReader, Owner | None]:
-        """The owner in the first pool that has one. The config may name pools that are missing."""
+        """Return the first pool's object that has an owner, skipping pools that do not exist."""
         first, missing = None, None
         for name in self._pool_names:
             try:
@@ -171,9 +171,9 @@ class Gateway:
             self.use(self._config)
 
     def _differs_from_last(self, shared: ObjectReader, owner: Owner | None) -> Difference | None:
-        """Where the config of the other gateway was another one when it served the disks.
+        """Compare this config with the one that the other gateway last served.
 
-        `owner`: who does not answer. None: nobody has the disks.
+        `owner` is the unresponsive owner, or None if the disks have no owner.
         """
         self._compare_with(last := LastServed.load(shared))
         known, is_own = self._standby.differs, owner is not None and owner.name == self.name
@@ -189,57 +189,60 @@ class Gateway:
             "config_differs",
             key=differs.key,
             other=self.other,
-            hint="copy the right file to both machines, and reload both"
+            hint="copy the correct config to both gateways and reload them"
             + (_REFUSES if differs.is_harmful else ""),
         )
 
     def _note_cluster(self, reason: str | None) -> None:
         if reason is not None and self.why_waiting is None:
-            hint = "hosts that log in wait; the server tries again until the cluster answers"
+            hint = "logins are delayed; the server keeps retrying until the cluster responds"
             log_event(_log, logging.ERROR, "waiting_for_ceph", reason=reason, hint=hint)
         self.why_waiting = reason
 
-    def _tell(self) -> None:
-        news, self._news = self._news, asyncio.Event()
-        news.set()
+    def _wake_logins(self) -> None:
+        updated, self._updated = self._updated, asyncio.Event()
+        updated.set()
 
     async def find_target(self, login: LoginHeld, peer: Peer) -> Endpoint | None:
-        """Where a host must log in (see `server.login_routing`). Waits while nobody knows."""
+        """Return the portal to redirect a login to, or None to serve it here.
+
+        Waits until it is known which gateway is active.
+        """
         since_s, wants_disks = monotonic(), False
         while not self.is_active:
             owner = self._standby.active(since_s)
             if owner is None or owner.name != self.other:
-                self._wants_news.set()
-            elif self._standby.send_away(login.initiator_name, monotonic()):
+                self._poll_requested.set()
+            elif self._standby.redirect(login.initiator_name, monotonic()):
                 if not wants_disks:
-                    reason = "the host is here, and no host reaches the active gateway"
+                    reason = "the initiator reaches this gateway, and none reaches the active one"
                     event = "active_gateway_not_reached"
                     log_event(_log, logging.WARNING, event, peer=peer, reason=reason)
                 self._wants_disks, since_s, wants_disks = IF_IDLE, monotonic(), True
-                self._wants_news.set()
+                self._poll_requested.set()
             else:
                 return self.other_portals[self._portals[self.name].index(peer.portal.endpoint)]
-            await self._news.wait()
+            await self._updated.wait()
         return None
 
     def activate(self) -> None:
-        """This server has the disks: serve all hosts that wait."""
+        """Become the active gateway, and let all waiting logins proceed."""
         self.is_active = True
         self._answered_s = self._ticked_s = monotonic()
-        self._tell()
+        self._wake_logins()
 
     def ask_for_disks(self, *, force: bool) -> None:
-        """Ask the active gateway to hand the disks over. `force`: take them whatever differs."""
+        """Request a handover. With `force`, take the disks even if the configs differ."""
         self._standby.is_forced = force
         self._wants_disks = ALWAYS
-        self._wants_news.set()
+        self._poll_requested.set()
 
     # While it is active
 
     def answer(self, asked: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Answer the standby. Runs on a thread of librados.
+        """Respond to the standby's poll. Called on a librados thread.
 
-        None: this server works no more, though this thread does. Then the standby has to take over.
+        Returns None, meaning no response, if the event loop is stuck, so the standby takes over.
         """
         if self.is_active and monotonic() - self._ticked_s > STUCK_S:
             return None
@@ -254,43 +257,44 @@ class Gateway:
         return answer.encode()
 
     async def watch(self, hosts: Callable[[], Mapping[str, bool]]) -> None:
-        """Know what to answer. `hosts`: see `pair.controller.ServerOfDisks`."""
-        while True:
-            now_s, reached = monotonic(), hosts()
-            for name, is_reached in reached.items():
-                if is_reached:
-                    self._seen[name] = now_s
-                else:
-                    self._seen.pop(name, None)
-            for old in [one for one, seen_s in self._seen.items() if now_s - seen_s > RETURN_S]:
-                del self._seen[old]
-            silent = frozenset(name for name, is_reached in reached.items() if not is_reached)
-            seen = {name: round(now_s - seen_s, 1) for name, seen_s in self._seen.items()}
-            self._answer = Answer(len(reached) - len(silent), seen, silent=silent)
-            self._ticked_s = now_s
-            await asyncio.sleep(QUESTION_S)
+        """Keep the poll response up to date. `hosts` is `ServerOfDisks.reached_hosts`."""
+        await periodically(lambda: self._update_answer(hosts()), QUESTION_S, immediately=True)
 
-    def remember(self, places: Iterable[ObjectReader]) -> None:
-        """Store what this gateway serves, in all pools. Blocking. Raises StateError."""
-        before, found = self._last_served, frozenset(places)
-        if not found:  # the other gateway was faster
+    def _update_answer(self, reached: Mapping[str, bool]) -> None:
+        now_s = monotonic()
+        for name, is_reached in reached.items():
+            if is_reached:
+                self._seen[name] = now_s
+            else:
+                self._seen.pop(name, None)
+        for old in [one for one, seen_s in self._seen.items() if now_s - seen_s > RETURN_S]:
+            del self._seen[old]
+        silent = frozenset(name for name, is_reached in reached.items() if not is_reached)
+        seen = {name: round(now_s - seen_s, 1) for name, seen_s in self._seen.items()}
+        self._answer = Answer(len(reached) - len(silent), seen, silent=silent)
+        self._ticked_s = now_s
+
+    def remember(self, objects: Iterable[ObjectReader]) -> None:
+        """Record in every pool what this gateway serves. Blocking. Raises StateError."""
+        before, found = self._last_served, frozenset(objects)
+        if not found:  # the other gateway won the race
             return
         key = random_key() if before is None else before.key
         served = LastServed(self.name, self._digests.disks, key)
         if served != before:
             self._remembered = frozenset()
             self._compare_with(served)
-        for place in found - self._remembered:
-            served.save(place)
+        for shared in found - self._remembered:
+            served.save(shared)
         self._remembered = found
 
     def cluster_answers(self) -> None:
-        """Called while the cluster works, every QUESTION_S."""
+        """Record that the cluster has responded. Called every QUESTION_S while it is healthy."""
         self._answered_s = monotonic()
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the cluster has not answered for a while."""
+        """Whether the cluster has not responded for CUT_OFF_S."""
         return monotonic() - self._answered_s > CUT_OFF_S
 
     @property

@@ -1,6 +1,6 @@
-"""What hosts found at their LUNs last: stored in Ceph, beside the owner of the disks.
+"""The LUN mapping that was last served, stored in Ceph next to the owner of the disks.
 
-So a gateway that starts while nobody answers knows whether hosts would find other disks here.
+A gateway that starts while the other is down uses it to check that its own mapping is the same.
 """
 
 from dataclasses import asdict, dataclass
@@ -9,31 +9,31 @@ from typing import Self
 from ..state.owned_object import ObjectReader
 from ..state.store import DamagedState, StateError
 
-_DOCUMENT = "gateway"  # versions that do not know it leave it alone
+_DOCUMENT = "gateway"  # older versions ignore it
 
 
 @dataclass(frozen=True, slots=True)
 class LastServed:
-    """`gateway`: which one was active. `disks`: see `Digests`. `key`: for those of passwords."""
+    """The record left by the last active gateway."""
 
-    gateway: str
-    disks: dict[str, str]
-    key: str
+    gateway: str  # its name
+    disks: dict[str, str]  # see `Digests.disks`
+    key: str  # the HMAC key for the digests of CHAP secrets
 
     @classmethod
-    def load(cls, place: ObjectReader) -> Self | None:
-        """None: no gateway has served these disks, or only older versions. Raises StateError."""
+    def load(cls, shared: ObjectReader) -> Self | None:
+        """Return the record, or None if no gateway has stored one. Raises StateError."""
         try:
-            stored = place.load(_DOCUMENT)
-        except DamagedState:  # the next active gateway stores it again
+            stored = shared.load(_DOCUMENT)
+        except DamagedState:  # the next active gateway rewrites it
             return None
         if stored is None:
             return None
         try:
             return cls(str(stored["gateway"]), dict(stored["disks"]), str(stored["key"]))
         except (KeyError, TypeError, ValueError) as error:
-            raise StateError(f"{place.where}: {_DOCUMENT!r} is invalid: {error!r}") from error
+            raise StateError(f"{shared.where}: {_DOCUMENT!r} is invalid: {error!r}") from error
 
-    def save(self, place: ObjectReader) -> None:
-        """Raises StateError."""
-        place.save(_DOCUMENT, asdict(self))
+    def save(self, shared: ObjectReader) -> None:
+        """Store the record. Raises StateError."""
+        shared.save(_DOCUMENT, asdict(self))

@@ -1,7 +1,7 @@
-"""What two gateways say to each other. While one of them is updated, their versions differ.
+"""The messages between two gateways, which run different versions during an upgrade.
 
-Each ignores fields that it does not know, and needs none that version 1 did not have. So a later
-version may add fields, but must go on sending those of version 1.
+Each side ignores unknown fields and requires only those of version 1. A later version may add
+fields, but must keep sending those of version 1.
 """
 
 from collections.abc import Mapping
@@ -10,28 +10,22 @@ from typing import Any, Self
 
 from .digests import Difference, Digests
 
-VERSION = 2  # in version 1, messages had no number, and nobody compared passwords
+VERSION = 2  # version 1 had no version field and did not compare CHAP secrets
 
 Message = dict[str, Any]
 
-UNKNOWN = Difference("", is_harmful=False)  # the standby has to send all of its digests
+UNKNOWN = Difference("", is_harmful=False)  # asks the standby to send all of its digests
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the active gateway answers.
+    """The active gateway's response to a poll."""
 
-    `sessions`: how many hosts with sessions it reaches. `reached`: the names of those that it has
-    reached lately, and how many seconds ago. `silent`: the names of hosts with sessions that do not
-    answer. `differs`: where its config is another one. `is_leaving`: it accepts no hosts any more,
-    but has not closed all disks yet.
-    """
-
-    sessions: int
-    reached: Mapping[str, float]
-    differs: Difference | None = None
-    is_leaving: bool = False
-    silent: frozenset[str] = frozenset()
+    sessions: int  # the number of logged-in initiators that are responding
+    reached: Mapping[str, float]  # recently responsive initiators, and how many seconds ago
+    differs: Difference | None = None  # between the two configs
+    is_leaving: bool = False  # it no longer accepts initiators, but is still closing disks
+    silent: frozenset[str] = frozenset()  # logged-in initiators that are not responding
 
     def encode(self) -> Message:
         return {
@@ -59,10 +53,10 @@ class Answer:
 
 
 def question(name: str, digests: Digests, *, in_full: bool, hand_over: str | None) -> Message:
-    """What the standby `name` asks.
+    """Return the poll message of the standby `name`.
 
-    `in_full`: send all digests, so that the active gateway can tell which key differs.
-    `hand_over`: when it has to hand the disks over, if at all.
+    `in_full` includes all digests, so that the active gateway can find the key that differs.
+    `hand_over` requests a handover, and gives its condition.
     """
     asked: Message = {"version": VERSION, "from": name, "digest": digests.sum}
     if digests.passwords is not None:
@@ -76,7 +70,7 @@ def question(name: str, digests: Digests, *, in_full: bool, hand_over: str | Non
 
 
 def difference(asked: Mapping[str, Any], own: Digests) -> Difference | None:
-    """Where the config of the standby that asks differs from the own one."""
+    """Compare the digests in a standby's poll with this gateway's `own`."""
     passwords = asked.get("passwords")
     knows_passwords = None not in (passwords, own.passwords)
     if asked["digest"] == own.sum and not (knows_passwords and passwords != own.sum_of_passwords):

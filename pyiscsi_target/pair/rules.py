@@ -1,20 +1,20 @@
-"""When a standby takes the disks over, and what it tells initiators.
+"""Decides when a standby takes over and where it redirects initiators. No I/O, no clock.
 
-Plain logic: what the standby found out goes in, with the time; what it has to do comes out.
-
-- An owner that answers keeps the disks. If it is silent for two seconds and two questions, it is
-  replaced. Only the clock of this machine counts, and the time in which the cluster did not answer
-  does not.
-- A server that ends normally leaves the disks to whoever is first. One that hands them over names
-  its successor, and others wait a while for that one.
-- An initiator is sent to the active server only if that has answered a question that was asked
-  after the initiator came. In doubt it waits: soon this server has the disks, or hears the other.
-- An initiator that comes here may not reach the active server: it was sent there before, or has a
-  session there that does not answer. If nobody reaches that server, it has to hand the disks over.
-  If others do, it keeps them, or two groups of hosts would pull the disks to and fro. One that is
-  back at once only logs in on another path.
-- A standby does not take over if hosts could find other disks at their LUNs, by its config. Only
-  the server that had the disks last may come back with another config.
+- An owner that responds keeps the disks. It is replaced after missing two polls over at least two
+  seconds. Only the local clock is used, and time during which the cluster was unresponsive does not
+  count.
+- A server that stops cleanly leaves the disks to whichever gateway comes first. One that hands them
+  over designates its successor, and others wait a while for that successor.
+- An initiator is redirected only if the active gateway has responded to a poll sent after the
+  initiator arrived. Otherwise it waits, because the standby will soon either take over or get a
+  response.
+- An initiator that arrives at the standby may be unable to reach the active gateway: it was already
+  redirected, or its session there is unresponsive. If no initiator reaches the active gateway, that
+  gateway must hand over. If others do, it keeps the disks, because two groups of initiators would
+  otherwise cause repeated failovers. An initiator that returns immediately is merely logging in on
+  another path.
+- A standby does not take over if its config could map a LUN to a different disk. Only the server
+  that last had the disks may return with a changed config.
 """
 
 from dataclasses import dataclass, field
@@ -23,33 +23,29 @@ from ..state.owned_object import Owner
 from .digests import Difference
 from .messages import Answer
 
-QUESTION_S = 0.5  # between two questions
-QUESTIONS, SILENCE_S = 2, 2.0  # without an answer, and the owner is replaced
-HAND_OVER_S = 10.0  # for a successor that was named
-RETURN_S = 60.0  # who comes back within this time may not have reached the active server
-LOGIN_S = 2.0  # for a login there, until the active server tells it
+QUESTION_S = 0.5  # between polls
+QUESTIONS, SILENCE_S = 2, 2.0  # missed polls and seconds of silence before a takeover
+HAND_OVER_S = 10.0  # how long to wait for a designated successor
+RETURN_S = 60.0  # an initiator that returns within this time may not have reached the active server
+LOGIN_S = 2.0  # for a redirected login to appear in the active server's response
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """What the standby found out, and when it had asked.
+class PollResult:
+    """The result of one poll."""
 
-    `answer`: None if the owner did not answer within `waited_s`. `differs`: where this config is
-    another one than that of the active server, or of the last one.
-    """
-
-    asked_s: float
+    asked_s: float  # when the poll was sent
     owner: Owner | None
-    answer: Answer | None = None
+    answer: Answer | None = None  # None if the owner did not respond within `waited_s`
     waited_s: float = 1.0
-    differs: Difference | None = None
+    differs: Difference | None = None  # from the config of the active or last active server
 
 
 @dataclass(slots=True)
-class _Sent:
-    """When an initiator was sent away, and the time before. It may log in on several paths at once.
+class _Redirects:
+    """The last two bursts of redirects of one initiator, which may log in on several paths.
 
-    `first_s`: since when it should have reached the active server.
+    `first_s` is the start of the previous burst: it should have reached the active server since.
     """
 
     first_s: float
@@ -64,19 +60,19 @@ class _Sent:
 
 @dataclass(slots=True)
 class Standby:
-    """The standby called `name`."""
+    """The takeover state of the standby `name`."""
 
     name: str
-    last: Found | None = None  # None: the cluster does not answer
-    differs: Difference | None = None  # see `Found`
-    is_forced: bool = False  # it takes over whatever differs
+    last: PollResult | None = None  # None while the cluster is not responding
+    differs: Difference | None = None  # see `PollResult`
+    is_forced: bool = False  # take over even if the configs differ
     _missed: int = 0
     _silence_s: float = 0.0
-    _named_s: float | None = None  # since when another successor is named
-    _sent_away: dict[str, _Sent] = field(default_factory=dict)  # by the name of the initiator
+    _named_s: float | None = None  # when a designated successor was first seen
+    _redirected: dict[str, _Redirects] = field(default_factory=dict)  # by initiator name
 
-    def takes_over(self, found: Found) -> bool:
-        """Learn this. Returns whether to take the disks over now."""
+    def takes_over(self, found: PollResult) -> bool:
+        """Record the result of a poll, and return whether to take over now."""
         self.last, self.differs = found, found.differs
         if found.answer is not None:
             self._missed, self._silence_s, self._named_s = 0, 0.0, None
@@ -99,7 +95,7 @@ class Standby:
         return self.is_forced or self.differs is None or not self.differs.is_harmful
 
     def active(self, since_s: float) -> Owner | None:
-        """Where to send an initiator that came at this time. None: it has to wait."""
+        """Return where to redirect an initiator that arrived at `since_s`, or None to wait."""
         last = self.last
         if last is None or last.answer is None or last.asked_s < since_s:
             return None
@@ -107,12 +103,12 @@ class Standby:
             return None
         return last.owner
 
-    def send_away(self, name: str, now_s: float) -> bool:
-        """An initiator is sent to the active server. Returns whether that has to hand over."""
-        all_sent = self._sent_away
+    def redirect(self, name: str, now_s: float) -> bool:
+        """Record a redirect, and return whether the active server should hand over."""
+        all_sent = self._redirected
         for old in [one for one, sent in all_sent.items() if now_s - sent.last_s > RETURN_S]:
             del all_sent[old]
-        sent = all_sent.setdefault(name, _Sent(now_s, now_s, now_s))
+        sent = all_sent.setdefault(name, _Redirects(now_s, now_s, now_s))
         sent.again(now_s)
         answer = self.last.answer if self.last is not None else None
         if answer is None or answer.sessions or not self._may_serve:
@@ -120,14 +116,14 @@ class Standby:
         return name in answer.silent or self._is_lost(name, now_s)
 
     def _is_lost(self, name: str, now_s: float) -> bool:
-        """Whether the initiator had time to reach the active server, and did not."""
-        first_s = self._sent_away[name].first_s
+        """Return whether the initiator has had time to reach the active server, but has not."""
+        first_s = self._redirected[name].first_s
         if self.last is None or self.last.answer is None or now_s - first_s <= LOGIN_S:
             return False
         reached_s = self.last.answer.reached.get(name)
         return reached_s is None or self.last.asked_s - reached_s < first_s
 
     def cut_off(self, now_s: float) -> list[str]:
-        """The names of initiators that were sent away, and did not reach the active server."""
-        recent = [name for name, one in self._sent_away.items() if now_s - one.last_s <= RETURN_S]
+        """Return the initiators that were redirected but did not reach the active server."""
+        recent = [name for name, one in self._redirected.items() if now_s - one.last_s <= RETURN_S]
         return sorted(name for name in recent if self._is_lost(name, now_s))

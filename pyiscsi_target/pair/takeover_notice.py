@@ -1,9 +1,9 @@
-"""Tells a gateway over the network that it was replaced.
+"""Notifies a gateway over the iSCSI network that it has been replaced.
 
-A gateway that has lost only the cluster hears nothing there, but still answers the pings of its
-hosts, so they would stay and wait. The successor tells it by a login to a target that does not
-exist. So this needs no port of its own, and no rule in a firewall. Anybody could send it, but only
-a gateway that has lost the cluster believes it.
+A gateway that has lost only its connection to Ceph cannot learn of a takeover there. It still
+responds to its initiators' pings, so they would keep waiting for it. The successor notifies it by
+logging in to a target that does not exist, which needs no extra port or firewall rule. Anyone could
+send this login, so only a gateway that has lost the cluster acts on it.
 """
 
 import asyncio
@@ -19,14 +19,14 @@ _PAUSE_S, _PAUSE_MAX_S = 1.0, 60.0
 
 
 class Listener(Protocol):
-    """The gateway that hears the old one again when that is a standby."""
+    """The new active gateway, which hears from the old one once that is a standby."""
 
     @property
     def hears_standby(self) -> bool: ...
 
 
-async def tell(old: Owner, gateway: Listener) -> None:
-    """Tell the old owner of the disks until it asks as a standby."""
+async def notify_replaced(old: Owner, gateway: Listener) -> None:
+    """Keep notifying the previous owner of the disks until it polls as a standby."""
     pause_s = _PAUSE_S
     while not gateway.hears_standby:
         for portal in map(parse_endpoint, old.portals):
@@ -35,7 +35,7 @@ async def tell(old: Owner, gateway: Listener) -> None:
                     Portal(portal.host, portal.port), REPLACED, Initiator(), timeout_s=_TIMEOUT_S
                 )
                 await session.close()
-            except ClientError:  # it is refused, or nobody is there
+            except ClientError:  # the login is rejected, or the gateway is down
                 pass
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, _PAUSE_MAX_S)

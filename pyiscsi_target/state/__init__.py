@@ -1,1 +1,1 @@
-"""Small documents that survive crashes."""
+"""Crash-safe storage for small JSON documents, in the state directory or in Ceph."""

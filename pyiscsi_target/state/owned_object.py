@@ -1,15 +1,15 @@
-"""Documents in Ceph, beside the images that they describe. One server owns them at a time.
+"""State documents in a Ceph object, owned by one server at a time.
 
-An object in the pool has the documents and the name of their owner. Each save compares the owner,
-so a server that was replaced can save nothing.
+The object is in the same pool as the images, and contains the documents and their owner. Each save
+is conditional on the owner, so a server that has been replaced cannot save anything.
 
-A server takes the object over before it opens an image, in this order:
+A server takes over the object before it opens any image:
 
-1. It asks the owner, who watches the object. If the owner answers, the object stays with it.
-2. Otherwise it fences the owner: the cluster refuses what that still writes.
-3. It makes itself the owner, unless another server was faster.
+1. It polls the owner, which watches the object. An owner that responds keeps the object.
+2. Otherwise it fences the owner, so that the cluster rejects the owner's remaining writes.
+3. It records itself as the owner, unless another server got there first.
 
-If it dies in between, the object never names an owner whose predecessor can still write.
+Even if it dies between these steps, the object never has an owner whose predecessor can write.
 """
 
 import json
@@ -26,8 +26,8 @@ from ..storage.ceph.objects import Fenced, SharedObject, Watch, fenced
 from . import state_file
 from .state_file import Document, StateError
 
-PATIENCE_S = 1  # for an answer of the owner
-QUESTIONS = 2  # without an answer, and the owner is replaced
+PATIENCE_S = 1  # how long to wait for the owner's response
+QUESTIONS = 2  # missed polls before the owner is replaced
 WATCH_RETRY_S = 1.0
 
 _OWNER = "owner"
@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """Who owns an object. `address`: of its client in the cluster, which no other one ever has."""
+    """The owner of an object. `address` identifies its Ceph client and is never reused."""
 
     name: str
     address: str
@@ -45,7 +45,7 @@ class Owner:
 
     @property
     def is_successor(self) -> bool:
-        """Whether the last owner has named this server, which does not own the object yet."""
+        """Whether the last owner has designated this server, which has not taken over yet."""
         return not self.address
 
     def encode(self) -> bytes:
@@ -53,33 +53,33 @@ class Owner:
 
     @classmethod
     def decode(cls, value: bytes) -> Self:
-        """Raises StateError."""
+        """Parse a stored owner. Raises StateError."""
         try:
             stored = json.loads(value)
             return cls(str(stored["name"]), str(stored["address"]), tuple(stored["portals"]))
         except (KeyError, TypeError, ValueError) as error:
-            raise StateError(f"the owner {value[:80]!r} is stored wrongly: {error!r}") from error
+            raise StateError(f"the stored owner {value[:80]!r} is invalid: {error!r}") from error
 
 
 class OwnedByOther(StateError):
-    """The owner of the object answers."""
+    """The object is owned by a server that is responding."""
 
     def __init__(self, where: str, owner: Owner) -> None:
         portals = f", which listens on {', '.join(owner.portals)}" if owner.portals else ""
         super().__init__(
-            f"{where} belongs to the running server {owner.name!r}{portals}; stop that server, or"
-            " give this one its own ceph_object in [server] if it has other disks"
+            f'{where} belongs to the running server "{owner.name}"{portals}; stop that server, or'
+            " if this one serves different disks, give it its own ceph_object in [server]"
         )
         self.owner = owner
 
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """What an owner must know of its server.
+    """The server on whose behalf an object is owned.
 
-    `on_lost`: the server was replaced, and must answer no host any more. It runs on any thread,
-    before `save` raises its error. `answer`: what it answers others that ask it something. None:
-    it does not answer.
+    `on_lost` is called when the server has been replaced and must stop responding to initiators.
+    It may run on any thread, before `save` raises its error. `answer` returns the response to a
+    poll, or None to send none.
     """
 
     name: str
@@ -89,20 +89,20 @@ class Server:
 
 
 class ObjectReader:
-    """Reads the documents, whoever owns them."""
+    """Reads the documents in an object without owning it."""
 
     def __init__(self, shared: SharedObject, where: str) -> None:
-        """`where`: for messages."""
+        """`where` describes the object in messages."""
         self._object = shared
         self.where = where
 
     def has(self, name: str) -> bool:
-        """Whether the document was ever saved. Raises StateError."""
+        """Return whether the document has ever been saved. Raises StateError."""
         with _state_errors():
             return name in self._object.read(name)
 
     def load(self, name: str) -> Document | None:
-        """The document. None: it was never saved. Raises DamagedState and StateError."""
+        """Return the document, or None if it was never saved. Raises StateError or DamagedState."""
         with _state_errors():
             value = self._object.read(name).get(name)
         if value is None:
@@ -110,13 +110,13 @@ class ObjectReader:
         return state_file.decode(value, f"{self.where}, key {name}").document
 
     def owner(self) -> Owner | None:
-        """Raises StateError."""
+        """Return the current owner, if any. Raises StateError."""
         with _state_errors():
             value = self._object.read(_OWNER).get(_OWNER)
         return Owner.decode(value) if value else None
 
     def ask(self, owner: Owner, question: Document) -> Document | None:
-        """What the owner answers. None: it does not. Raises StateError."""
+        """Poll the owner. Return its response, or None if there is none. Raises StateError."""
         with _state_errors():
             for text in self._object.notify(json.dumps(question).encode(), PATIENCE_S):
                 answer: Document = json.loads(text)
@@ -125,7 +125,7 @@ class ObjectReader:
         return None
 
     def require_free(self) -> None:
-        """Raise OwnedByOther if a running server owns the object, and StateError."""
+        """Raise OwnedByOther if a running server owns the object. May also raise StateError."""
         owner = self.owner()
         if owner is not None and self._answers(owner):
             raise OwnedByOther(self.where, owner)
@@ -134,30 +134,30 @@ class ObjectReader:
         return any(self.ask(owner, {}) is not None for _ in range(QUESTIONS))
 
     def save(self, name: str, document: Document) -> None:
-        """A reader saves nothing."""
+        """Do nothing, because a reader never saves."""
 
 
 class OwnedObject(ObjectReader):
-    """Owns the object, from `take` to `release`. For any thread."""
+    """An object that this server owns from `take` to `release`. Thread-safe."""
 
     def __init__(self, shared: SharedObject, where: str, server: Server, address: str) -> None:
-        """`address`: of the client that opens the images, too."""
+        """`address` is that of the Ceph client, which must also open the images."""
         super().__init__(shared, where)
         self._server = server
         self._address = address
         self._value = Owner(server.name, address, server.portals).encode()
         self._watch: Watch | None = None
-        self._watching = Lock()  # held while the watch is exchanged
+        self._watching = Lock()  # held while the watch is replaced
         self._is_owned = False
         self._is_released = Event()
 
     def take(self, silent: str | None = None) -> None:
         """Become the owner. Raises OwnedByOther and StateError.
 
-        `silent`: the address of an owner that was asked already, and has not answered.
+        `silent` is the address of an owner that has already been polled without a response.
         """
         with _state_errors():
-            self._watch_object()  # first, so that a new owner answers at once
+            self._watch_object()  # first, so that the new owner responds immediately
             while True:
                 value = self._object.read(_OWNER).get(_OWNER, b"")
                 if value:
@@ -167,7 +167,7 @@ class OwnedObject(ObjectReader):
                     return
 
     def _replace(self, owner: Owner, silent: str | None) -> None:
-        if owner.is_successor or owner.address in fenced:  # it had several objects
+        if owner.is_successor or owner.address in fenced:  # fenced for another of its objects
             return
         if owner.address != silent and self._answers(owner):
             raise OwnedByOther(self.where, owner)
@@ -178,12 +178,12 @@ class OwnedObject(ObjectReader):
             where=self.where,
             name=owner.name,
             address=owner.address,
-            reason="it did not end normally, and does not answer",
+            reason="it did not shut down cleanly and is not responding",
         )
         self._object.fence(owner.address)
 
     def save(self, name: str, document: Document) -> None:
-        """Save a document durably. Raises StateError, also if this server was replaced."""
+        """Save a document durably. Raises StateError, including if this server was replaced."""
         values = {name: state_file.encode(1, document)}
         try:
             is_saved = self._object.change(values, only_if={_OWNER: self._value})
@@ -198,21 +198,21 @@ class OwnedObject(ObjectReader):
             raise StateError(reason)
 
     def release(self, successor: str | None = None) -> None:
-        """Leave the object to the next server, which need not fence this one. Idempotent.
+        """Give up ownership, so that the next server need not fence this one. Idempotent.
 
-        Only after the last write to an image.
+        Call this only after the last write to an image has completed.
         """
         self._is_released.set()
         if self._is_owned:
             self._is_owned = False
-            with suppress(StorageError):  # then the next one has to ask, and to fence
+            with suppress(StorageError):  # the next server then polls and fences this one
                 value = Owner(successor, "").encode() if successor else b""
                 self._object.change({_OWNER: value}, only_if={_OWNER: self._value})
         with self._watching:
             if self._watch is not None:
                 self._watch.close()
 
-    # Be asked
+    # Responding to polls
 
     def _watch_object(self) -> None:
         self._watch = self._object.watch(self._answer_question, self._on_watch_error)
@@ -224,10 +224,10 @@ class OwnedObject(ObjectReader):
         return json.dumps({"address": self._address, **answer}).encode()
 
     def check(self) -> None:
-        """Find out whether others hear this owner, and else watch the object again.
+        """Verify that polls reach this owner, and renew the watch if they do not.
 
-        The cluster may have forgotten the watch while it did not work. librados tells that late,
-        and another server would take this one for dead. Blocking. Raises StateError.
+        The cluster may drop the watch during an outage. librados reports that late, and meanwhile
+        another server would consider this one dead. Blocking. Raises StateError.
         """
         if not self._is_owned:
             return
@@ -241,20 +241,20 @@ class OwnedObject(ObjectReader):
             self._watch_again()
 
     def _on_watch_error(self, error: StorageError) -> None:
-        """Runs on a thread of librados, which must not wait for the cluster."""
+        """Renew the watch in a new thread, because a librados thread must not block."""
         Thread(target=self._watch_again, daemon=True).start()
 
     def _watch_again(self) -> None:
-        """The connection was lost for long, or this server was replaced meanwhile."""
-        said = None
+        """Renew the watch after a long disconnection, or find that this server was replaced."""
+        logged = None
         while not self._is_released.is_set():
             try:
                 with self._watching:
                     if self._watch is not None:
                         self._watch.close()
                     owner = self._object.read(_OWNER).get(_OWNER)
-                    if owner is None:  # the pool was deleted: nobody else has it
-                        raise StorageError(StorageFault.MISSING, f"{self.where} is gone")
+                    if owner is None:  # the pool was deleted, so there is no other owner
+                        raise StorageError(StorageFault.MISSING, f"{self.where} no longer exists")
                     if owner != self._value:
                         self._lose(f"{self.where} has another owner")
                     elif not self._is_released.is_set():
@@ -264,8 +264,8 @@ class OwnedObject(ObjectReader):
                 self._lose(str(refused))
                 return
             except StorageError as error:
-                if said != str(error):
-                    said = str(error)
+                if logged != str(error):
+                    logged = str(error)
                     log_event(_log, logging.WARNING, "not_watching", where=self.where, reason=error)
             self._is_released.wait(WATCH_RETRY_S)
 

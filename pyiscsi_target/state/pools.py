@@ -1,4 +1,4 @@
-"""The objects with documents that a server has in Ceph: one in each pool with disks of it."""
+"""A server's state objects in Ceph: one in each pool that contains any of its disks."""
 
 from collections.abc import Iterable
 from concurrent.futures import Future
@@ -16,15 +16,15 @@ from ..storage.ceph.objects import SharedObject
 from .owned_object import ObjectReader, OwnedObject, Server
 from .state_file import StateError
 
-ANSWER_S = 5.0  # for a pool whose OSD may stand still
+ANSWER_S = 5.0  # how long to wait for a pool, whose OSD may hang
 
 PoolName = tuple[str, str]
-"""A pool and a namespace, which is mostly empty."""
+"""A pool and a namespace, which is usually empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """How to reach the objects. `conf`, `user`: see `SharedCluster`. `name`: of the objects."""
+    """The Ceph config file and user (see `SharedCluster`), and the name of the state objects."""
 
     conf: Path | None
     user: str
@@ -32,9 +32,9 @@ class Cluster:
 
 
 class NoPool(StateError):
-    """A pool cannot be used. `pool` is None if no pool can, because the cluster does not answer.
+    """A pool cannot be used. `pool` is None if the whole cluster is unreachable.
 
-    If only one image cannot be used, `pool` has its name, too.
+    If only one image is affected, `pool` also includes the image's name.
     """
 
     def __init__(self, reason: str, pool: PoolName | tuple[str, str, str] | None) -> None:
@@ -43,17 +43,17 @@ class NoPool(StateError):
 
 
 class PoolObjects:
-    """Opens the objects when they are needed. Blocking. Raises StateError."""
+    """Opens state objects on demand, for reading. All methods block and raise StateError."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._client: SharedCluster | None = None
         self._pools = ExitStack()
         self._objects: dict[PoolName, ObjectReader] = {}
-        self._asked: dict[PoolName, Future[None]] = {}  # pools that have not answered yet
+        self._asked: dict[PoolName, Future[None]] = {}  # pools that have not responded yet
 
     def open(self, pools: Iterable[PoolName]) -> dict[PoolName, ObjectReader]:
-        """The objects of these pools. All servers open them in the same order."""
+        """Open the objects in these pools, in an order that is the same on all servers."""
         for name in sorted(set(pools)):
             if name not in self._objects:
                 self._objects[name] = self._open(name)
@@ -67,16 +67,17 @@ class PoolObjects:
         except StorageError as error:
             raise NoPool(str(error), name) from error
         self._pools.callback(pool.close)
-        place = "/".join(filter(None, name))
-        where = f"the object {self._cluster.name!r} in the Ceph pool {place}"
+        pool_name = "/".join(filter(None, name))
+        where = f'the object "{self._cluster.name}" in the Ceph pool {pool_name}'
         return self._make(SharedObject(pool, self._cluster.name), where)
 
     def _make(self, shared: SharedObject, where: str) -> ObjectReader:
         return ObjectReader(shared, where)
 
     def _require_answer(self, name: PoolName) -> None:
-        """Raise NoPool if the pool does not answer. Nothing can cancel a question, so a thread goes
-        on to wait for the answer, and the next call looks whether it has come.
+        """Raise NoPool if the pool does not respond.
+
+        A request cannot be cancelled, so a thread keeps waiting and the next call checks on it.
         """
         is_new = name not in self._asked
         if is_new:
@@ -85,8 +86,8 @@ class PoolObjects:
         try:
             self._asked[name].result(ANSWER_S if is_new else 0)
         except TimeoutError:
-            place = "/".join(filter(None, name))
-            message = f"the Ceph pool {place} does not answer; see `ceph health detail`"
+            pool_name = "/".join(filter(None, name))
+            message = f"the Ceph pool {pool_name} is not responding; see `ceph health detail`"
             raise NoPool(message, name) from None
         except StorageError as error:
             del self._asked[name]
@@ -108,7 +109,7 @@ class PoolObjects:
             answered.set_result(None)
 
     def require_own(self, images: Iterable[ImageName]) -> None:
-        """Raise NoPool if the state of an image is in an object with another name."""
+        """Raise NoPool if the state of any of the images is in a different state object."""
         by_pool: dict[PoolName, list[ImageName]] = {}
         for image in images:
             by_pool.setdefault((image.pool, image.namespace), []).append(image)
@@ -128,7 +129,7 @@ class PoolObjects:
 
     @property
     def client(self) -> SharedCluster:
-        """The client that the disks use, too, so that both are fenced together."""
+        """The Ceph client. The disks use the same one, so that both are fenced together."""
         if self._client is None:
             try:
                 self._client = SharedCluster.open(self._cluster.conf, self._cluster.user)
@@ -137,10 +138,10 @@ class PoolObjects:
         return self._client
 
     def check(self) -> None:
-        """Nothing can be wrong with what this process does not own."""
+        """Do nothing, because a reader has no ownership to verify."""
 
     def leave(self, successor: str | None = None) -> None:
-        """Close the objects, and let any server have them, or only `successor`. Idempotent."""
+        """Close the objects, releasing them to `successor` or else to any server. Idempotent."""
         self._objects.clear()
         self._pools.close()
         client, self._client = self._client, None
@@ -149,19 +150,19 @@ class PoolObjects:
 
 
 def _is_of(name: ImageName, login: Login, claim: Claim) -> bool:
-    """Whether the claim is not that of a deleted image with the same name."""
+    """Return whether the claim is for this image, not for a deleted one of the same name."""
     try:
         with closing(Image(name, login, read_only=True)) as image:
             return image.id == claim.image_id
-    except StorageError:  # opening the disk will tell
+    except StorageError:  # opening the disk will report the error
         return False
 
 
 class OwnedObjects(PoolObjects):
-    """Takes the objects that it opens."""
+    """Takes ownership of the objects that it opens."""
 
     def __init__(self, cluster: Cluster, server: Server, silent: str | None = None) -> None:
-        """`silent`: see `OwnedObject.take`."""
+        """For `silent`, see `OwnedObject.take`."""
         super().__init__(cluster)
         self._server = server
         self._silent = silent
@@ -184,7 +185,7 @@ class OwnedObjects(PoolObjects):
             owned.check()
 
     def leave(self, successor: str | None = None) -> None:
-        """Only after the last write to an image."""
-        while self._owned:  # the first one last: whoever takes that finds the others free
+        """Release the objects. Call this only after the last write to an image has completed."""
+        while self._owned:  # in reverse, so that whoever takes the first finds the others free
             self._owned.pop().release(successor)
         super().leave()

@@ -1,8 +1,8 @@
 """Reading and writing a single file of the state store.
 
-A file is JSON, padded with spaces so that it can grow without new disk space. It is overwritten in
-place. All later formats keep the envelope (`format`, and `sha256` of everything else), so that a
-file of a newer version can be told from a damaged one.
+A file contains JSON, padded with spaces so that the content can grow without allocating space, and
+is overwritten in place. All future formats must keep the envelope (`format`, and a `sha256` of
+everything else), so that a file from a newer version can be distinguished from a damaged one.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from ..util.os_errors import reason
 
 Document = dict[str, Any]
 
-FORMAT = 2  # increase it if older versions would misread a document
+FORMAT = 2  # increment if older versions would misread a document
 OLD_FORMAT = 1  # one file per document, and a copy of its previous version
 SPACE_BYTES = 32 << 10  # minimum size of a file: about 170 registrations
 
@@ -50,7 +50,7 @@ class Copy:
 def read_copy(path: Path) -> Copy:
     """Read a file. Raises FileNotFoundError, DamagedState, and StateError.
 
-    StateError alone means that the file may be intact, but cannot be read now.
+    A plain StateError means that the file may be intact but cannot be read now.
     """
     try:
         raw = path.read_bytes()
@@ -63,7 +63,7 @@ def read_copy(path: Path) -> Copy:
 
 
 def decode(raw: bytes, name: str) -> Copy:
-    """The content of a file. `name`: for messages. Raises DamagedState and StateError."""
+    """Parse the content of the file `name`. Raises DamagedState and StateError."""
     try:
         return _decode(raw, name)
     except RecursionError:
@@ -73,7 +73,7 @@ def decode(raw: bytes, name: str) -> Copy:
 
 
 def encode(sequence: int, document: Document | None) -> bytes:
-    """The content of a file. None: the document is lost."""
+    """Return the file content for a document. None marks the document as lost."""
     envelope: Document = {"format": FORMAT, "sequence": sequence, "content": document}
     envelope["sha256"] = _digest(envelope)
     return (json.dumps(envelope, sort_keys=True, indent=1) + "\n").encode()
@@ -89,8 +89,8 @@ def _decode(raw: bytes, name: str) -> Copy:
         raise ValueError("checksum mismatch")
     if version not in (OLD_FORMAT, FORMAT):
         raise StateError(
-            f"{name}: has format {version} of a newer version of pyiscsi-target; this version reads"
-            f" formats up to {FORMAT}. Use the newer version"
+            f"{name}: was written in format {version} by a newer version of pyiscsi-target; this"
+            f" version reads formats up to {FORMAT}. Use the newer version"
         )
     if not isinstance(document, dict):
         raise ValueError("its content is lost")
@@ -103,7 +103,7 @@ def _digest(value: object) -> str:
 
 
 def write_copy(path: Path, content: bytes) -> None:
-    """Write a file durably. Raises OSError; the file may be damaged then.
+    """Write a file durably. Raises OSError, in which case the file may be damaged.
 
     The file is overwritten in place, which needs no disk space. If it is missing, too small, or
     cannot be overwritten, a new file replaces it.
@@ -115,7 +115,7 @@ def write_copy(path: Path, content: bytes) -> None:
 
 
 def _overwrite(path: Path, content: bytes) -> bool:
-    """False: the file is too small and unchanged."""
+    """Overwrite the file in place. Return False, leaving it unchanged, if it is too small."""
     with open(path, "r+b", buffering=0) as file:
         size_bytes = os.fstat(file.fileno()).st_size
         if size_bytes < max(len(content), SPACE_BYTES):
@@ -131,7 +131,7 @@ def _replace(path: Path, content: bytes) -> None:
         size_bytes *= 2
     temporary = path.with_name(f"{path.name}.new")
     try:
-        temporary.unlink(missing_ok=True)  # a file that is left over may have other permissions
+        temporary.unlink(missing_ok=True)  # a leftover file may have other permissions
         with open(temporary, "xb", 0, opener=partial(os.open, mode=_FILE_MODE)) as file:
             overwrite_in_place(file.fileno())
             give_to_owner_of(path.parent, file.fileno())
@@ -146,10 +146,10 @@ def _replace(path: Path, content: bytes) -> None:
 
 
 def give_to_owner_of(folder: Path, descriptor: int) -> None:
-    """A command that root runs must not lock out the server, which may be another user."""
+    """Give a file created by root to the directory's owner, so the server is not locked out."""
     if hasattr(os, "geteuid") and os.geteuid() == 0:
         owner = folder.stat()
-        with contextlib.suppress(OSError):  # some file systems have one owner for all
+        with contextlib.suppress(OSError):  # some file systems do not store owners
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 

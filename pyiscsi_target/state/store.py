@@ -1,13 +1,12 @@
 """The state store: small JSON documents that survive crashes, each stored in two files.
 
-A save overwrites one file after the other, each with an fsync, and returns after both. A crash
-damages at most the file that is being written. And if one file is damaged later, the other has the
-last version, not an older one: with older reservations, a host that has lost the disk could write
-to it again.
+A save overwrites and syncs both files in turn before it returns, so a crash damages at most the
+one being written. If one file is damaged later, the other has the latest version, never an older
+one: stale reservations could let a fenced node write to the disk again.
 
-The files have room for more and exist from the first start, so a full disk cannot make a save fail
-(on btrfs they are exempt from copy-on-write; ZFS may still refuse). A save that fails writes the
-old version back, so a restart does not apply what was answered with an error.
+The files are padded and exist from the first start, so a full file system cannot make a save fail
+(on btrfs they are exempt from copy-on-write; ZFS may still fail). A failed save writes the old
+version back, so that a restart does not apply a change that was reported as failed.
 """
 
 import contextlib
@@ -45,22 +44,22 @@ _DIRECTORY_MODE = 0o700
 _FILE_MODE = 0o600
 _LOCK = "lock"
 _CLOSE_TIMEOUT_S = 5.0  # for a save, whose file system may hang
-_LOCK_ATTEMPTS, _LOCK_RETRY_S = 5, 0.02  # `is_in_use` may have the lock for a moment
+_LOCK_ATTEMPTS, _LOCK_RETRY_S = 5, 0.02  # `is_in_use` may hold the lock briefly
 
 _log = logging.getLogger(__name__)
 
 
 def require_state_dir(directory: Path, base_dir: Path, *, is_first_start: bool = False) -> None:
-    """Raise StateError if `directory` is missing and not below `base_dir`, the config's folder.
+    """Raise StateError if `directory` is missing and not below `base_dir`, the config's directory.
 
-    Its file system may not be mounted, or its name in the config may differ a little from that of
-    the directory. With a new one, all disks would get new identities and lose their reservations.
-    `is_first_start`: there is nothing to lose yet, so it may be created anywhere.
+    Its file system may be unmounted, or its name may be misspelled in the config. With a new
+    directory, all disks would get new identities and lose their reservations. With
+    `is_first_start` there is nothing to lose, so it may be created anywhere.
     """
     for similar in SimilarNames().of(directory):
         raise StateError(
             f"state_dir {str(directory)!r}: no such directory, but there is {str(similar)!r};"
-            " correct state_dir, or create the directory if it is another one"
+            " correct state_dir, or create the directory if you want a separate one"
         )
     if not is_first_start and not may_create(directory, base_dir):
         raise StateError(
@@ -70,9 +69,9 @@ def require_state_dir(directory: Path, base_dir: Path, *, is_first_start: bool =
 
 
 def is_in_use(directory: Path) -> bool:
-    """Whether a server uses the state directory, or a command changes something in it.
+    """Return whether a server, or a command that changes the state, has locked the directory.
 
-    Several can ask at once: a lock for this one alone would make each a server to the others.
+    The test takes a shared lock, so that concurrent callers do not mistake each other for a server.
     """
     try:
         with open(directory / _LOCK, "r+b") as file:
@@ -83,42 +82,38 @@ def is_in_use(directory: Path) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """The content of the two files of a document.
+    """The combined content of a document's two files."""
 
-    `document`: None if it was never saved, or both files are damaged. `paths`: in the order
-    of writing; the file with the last version comes last. `complete`: both have the last version.
-    """
-
-    document: Document | None
+    document: Document | None  # None if it was never saved, or if both files are damaged
     sequence: int
-    paths: tuple[Path, Path]
-    complete: bool
+    paths: tuple[Path, Path]  # in writing order: the file with the latest version comes last
+    complete: bool  # both files have the latest version
     damage: tuple[str, ...]
 
     @property
-    def never_was(self) -> bool:
+    def never_saved(self) -> bool:
         """Whether the document was never saved."""
         return self.document is None and not self.damage
 
 
 class StateReader:
-    """Reads the documents of a state directory, also while a server uses it."""
+    """Reads the documents in a state directory, even while a server is using it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def load(self, name: str) -> Document | None:
-        """The last version of a document. None: it was never saved.
+        """Return the latest version of a document, or None if it was never saved.
 
-        Raises DamagedState if both files are damaged, and StateError.
+        Raises DamagedState if both files are damaged, and StateError for other errors.
         """
         return self._load(name).document
 
     def _load(self, name: str) -> _Found:
-        found = self._look(name)
+        found = self._read_files(name)
         damage = "; ".join(found.damage)
         if found.document is None and damage:
-            raise DamagedState(f"the document {name!r} cannot be read: {damage}")
+            raise DamagedState(f'the state document "{name}" cannot be read: {damage}')
         if damage:
             log_event(
                 _log,
@@ -130,7 +125,7 @@ class StateReader:
             )
         return found
 
-    def _look(self, name: str) -> _Found:
+    def _read_files(self, name: str) -> _Found:
         paths = first, second = self._paths(name)
         copies, damage = {}, []
         for path in paths:
@@ -154,15 +149,15 @@ class StateReader:
         return _Found(copies[newest].document, sequence, order, complete, tuple(damage))
 
     def _was_renaming(self, name: str) -> bool:
-        """Whether a server of the old format was killed between the two renames of a save.
+        """Return whether an old-format server was killed between the two renames of a save.
 
-        Then the last version already has the name of the previous one.
+        In that case, the latest version is in the file meant for the previous one.
         """
         last, temporary = self._paths(name)[0], self._old_temporary(name)
         return not os.path.exists(last) and os.path.exists(temporary)
 
     def _paths(self, name: str) -> tuple[Path, Path]:
-        """Older servers use the same names, so they find the new format and refuse to start."""
+        """Return a document's files. Older servers find them too, and reject the new format."""
         assert _NAME.fullmatch(name), name
         return self.directory / f"{name}.json", self.directory / f"{name}.json.1"
 
@@ -173,8 +168,8 @@ class StateReader:
 class StateStore(StateReader):
     """Reads and saves the documents of a state directory, which it locks for one server.
 
-    Can be used from any thread; calls for the same document wait for each other. `save` blocks
-    until the data is durable, so do not call it on the event loop.
+    Thread-safe: calls for the same document are serialized. `save` blocks until the data is
+    durable, so do not call it on the event loop.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -194,9 +189,9 @@ class StateStore(StateReader):
             raise StateError(f"state_dir {directory}: {reason(error)}") from error
 
     def close(self) -> None:
-        """Unlock the directory. Nothing can be saved any more. Idempotent.
+        """Unlock the directory and reject further saves. Idempotent.
 
-        Waits for saves that have begun, or they would write while another server uses the files.
+        Waits for running saves, which could otherwise write after another server has taken over.
         """
         self._closed = True
         for lock in list(self._locks.values()):
@@ -211,7 +206,7 @@ class StateStore(StateReader):
         return self._locks.setdefault(name, RLock())
 
     def load(self, name: str) -> Document | None:
-        """See `StateReader.load`. Also writes the document again if one of its files is damaged."""
+        """See `StateReader.load`. Also rewrites the document if one of its files is damaged."""
         with self.alone(name):
             found = self._load(name)
             if found.document is not None and not found.complete:
@@ -221,18 +216,18 @@ class StateStore(StateReader):
         return found.document
 
     def create(self, name: str, document: Document) -> None:
-        """Save a document if it was never saved, to have its files. Raises StateError."""
+        """Save a document unless it exists, so that its files are allocated. Raises StateError."""
         with self.alone(name):
-            if self._look(name).never_was:
+            if self._read_files(name).never_saved:
                 self.save(name, document)
 
     def save(self, name: str, document: Document) -> None:
-        """Save a document durably. Raises StateError; then the old version is still valid."""
+        """Save a document durably. Raises StateError, leaving the old version in effect."""
         with self.alone(name):
             self._save(name, document)
 
     def _save(self, name: str, document: Document) -> None:
-        found = self._look(name)
+        found = self._read_files(name)
         tried: list[Path] = []
         try:
             self._check_directory()
@@ -245,21 +240,21 @@ class StateStore(StateReader):
             raise StateError(f"{where}: {error.strerror or error}") from error
 
     def _restore(self, found: _Found, tried: list[Path]) -> None:
-        """A save has failed: write the old version back, as far as possible.
+        """Write the old version back after a failed save, as far as possible.
 
-        Leaves a file alone that the save has not reached: it may be the only intact one.
+        A file that the save did not reach is left alone, because it may be the only intact one.
         """
         content = encode(found.sequence + 2, found.document)
         for path in tried:
             with contextlib.suppress(OSError):
-                if found.never_was:
+                if found.never_saved:
                     path.unlink(missing_ok=True)
                     sync_directory(self.directory)
                 else:
                     state_file.write_copy(path, content)
 
     def _check_directory(self) -> None:
-        """Raise OSError if there is another directory now, because a file system was unmounted."""
+        """Raise OSError if the store is closed or its directory was replaced, as by an unmount."""
         if self._closed:
             raise OSError("is closed")
         if not os.path.samestat(self.directory.stat(), self._status):
@@ -283,7 +278,7 @@ class StateStore(StateReader):
 
 
 class DryRunStore(StateStore):
-    """Reads the documents, also while a server uses them, and saves nothing."""
+    """A store that takes no lock and discards all saves, for use while a server is running."""
 
     def __init__(self, directory: Path) -> None:
         StateReader.__init__(self, directory)

@@ -1,8 +1,8 @@
-"""Finds out with which block size a disk was partitioned, because only that one shows its data.
+"""Detects the block size with which a disk was partitioned.
 
-A partition table counts in blocks. On a disk with other blocks, hosts find none, see an empty disk,
-and offer to initialise it. Like `containers`, this is only for disks that are served for the first
-time: later the content is what hosts write.
+A partition table counts in blocks. With any other block size, initiators find no partitions and
+offer to initialize the disk. Like `probe`, this is used only when a disk is first served, because
+initiators control the content afterwards.
 """
 
 import struct
@@ -19,9 +19,9 @@ _SECTOR_SIZE = struct.Struct("<11xH")  # in the first sector of NTFS and FAT
 
 
 def partitioned_block_size(image: Path) -> int | None:
-    """The block size with which a raw image or a device was partitioned.
+    """Return the block size with which a raw image or device was partitioned.
 
-    None: it has no partition table, or one that does not tell. Blocking. Raises OSError.
+    Returns None if it has no partition table or an ambiguous one. Blocking. Raises OSError.
     """
     if not (image.is_file() or image.is_block_device()):
         return None
@@ -43,7 +43,7 @@ def partitioned_block_size(image: Path) -> int | None:
 
 
 def mbr_partitions(first: bytes) -> list[tuple[int, int]]:
-    """(first block, number of blocks) of the partitions in an MBR."""
+    """Return (first block, block count) for each partition in an MBR."""
     if first[_SIGNATURE_AT:] != _BOOT_SIGNATURE:
         return []
     entries = _ENTRY.iter_unpack(first[_ENTRIES_AT:_SIGNATURE_AT])
@@ -55,7 +55,7 @@ def mbr_partitions(first: bytes) -> list[tuple[int, int]]:
 
 
 def _is_formatted(first: bytes, block_size: int) -> bool:
-    """Whether a partition begins with NTFS or FAT on a disk with such blocks."""
+    """Return whether the sector is an NTFS or FAT boot sector for this block size."""
     if first[_SIGNATURE_AT:] != _BOOT_SIGNATURE:
         return False
     return bool(_SECTOR_SIZE.unpack_from(first)[0] == block_size)

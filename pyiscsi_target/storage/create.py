@@ -1,4 +1,4 @@
-"""Creating images of every format and kind. This module must not know how images are opened."""
+"""Creating images of every format and kind. This module must not import `open`."""
 
 import os
 from dataclasses import dataclass
@@ -38,13 +38,13 @@ _BY_SUFFIX = {
 
 
 def format_of(path: Path) -> ImageFormat:
-    """The format that a file of this name has, whatever its content."""
+    """Return the format indicated by the file extension, regardless of the content."""
     return _BY_SUFFIX.get(path.suffix.lower(), ImageFormat.RAW)
 
 
 @dataclass(frozen=True, slots=True)
 class NewImage:
-    """A description of a new image. Block and sector sizes of 0 stand for the defaults."""
+    """A description of a new image. A block or sector size of 0 selects the default."""
 
     format: ImageFormat
     kind: ImageKind
@@ -60,7 +60,7 @@ def require_possible(path: Path, image: NewImage) -> None:
             (new_fixed if image.kind is ImageKind.FIXED else new_dynamic)(image.size_bytes)
     except StorageError as error:
         most = "16 TiB" if image.kind is ImageKind.FIXED else "2040 GiB"
-        message = f"{error}: a {image.kind.value} VHD has at most {most}; use a .vhdx image"
+        message = f"{error}: a {image.kind.value} VHD can be at most {most}; use a .vhdx image"
         raise _invalid(path, message) from None
     if image.format is ImageFormat.VHDX:
         sector_bytes = image.sector_bytes or SECTOR_BYTES
@@ -72,10 +72,10 @@ def require_possible(path: Path, image: NewImage) -> None:
 def create_image(
     path: Path, image: NewImage, parent: BackingStore | None = None, *, overwrite: bool = False
 ) -> None:
-    """Create the image at `path`, complete and on the medium, or nothing. Blocking.
+    """Create the image at `path`, atomically and durably. Blocking.
 
-    `parent` is the open parent of a differencing disk. Raises StorageError (INVALID if such an
-    image is impossible, or there is a file at `path`).
+    `parent` is the open parent of a differencing disk. Raises StorageError (INVALID if the
+    parameters are impossible or `path` exists).
     """
     with new_file(path, overwrite=overwrite) as temporary:
         fill_new(temporary, path, image, parent)
@@ -88,7 +88,7 @@ def fill_new(file_path: Path, path: Path, image: NewImage, parent: BackingStore 
     except OSError as error:
         raise open_error(error, str(path)) from error
     if image.kind is ImageKind.FIXED:
-        overwrite_in_place(fd)  # or its writes could fail for want of space
+        overwrite_in_place(fd)  # with copy-on-write, its writes could fail for lack of space
     file = FileIo(fd, str(path))
     try:
         _FILL[image.format](file, path, image, parent)
@@ -99,7 +99,7 @@ def fill_new(file_path: Path, path: Path, image: NewImage, parent: BackingStore 
 
 def _fill_raw(file: ImageFile, path: Path, image: NewImage, parent: BackingStore | None) -> None:
     if image.kind is ImageKind.DIFFERENCING or image.block_bytes:
-        raise _invalid(path, "a raw image has neither a parent nor blocks")
+        raise _invalid(path, "a raw image cannot have a parent or a block size")
     sector = image.sector_bytes or SECTOR_BYTES
     if image.size_bytes <= 0 or image.size_bytes % sector:
         raise _invalid(path, f"the size {image.size_bytes} is not a multiple of {sector} bytes")
@@ -110,10 +110,10 @@ def _fill_raw(file: ImageFile, path: Path, image: NewImage, parent: BackingStore
 
 def _fill_vhd(file: ImageFile, path: Path, image: NewImage, parent: BackingStore | None) -> None:
     if image.sector_bytes not in (0, SECTOR_BYTES):
-        raise _invalid(path, "a VHD has sectors of 512 bytes")
+        raise _invalid(path, "a VHD always has 512-byte sectors")
     is_fixed = image.kind is ImageKind.FIXED
     if is_fixed and image.block_bytes:
-        raise _invalid(path, "a fixed VHD has no blocks")
+        raise _invalid(path, "a fixed VHD has no block size")
     record = _vhd_parent(path, parent) if image.kind is ImageKind.DIFFERENCING else None
     try:
         if is_fixed:

@@ -1,8 +1,8 @@
-"""Recognizing images by their content, to refuse a new disk that would get the wrong format.
+"""Recognizes image formats by content, to reject a new disk that would get the wrong format.
 
-The content never chooses the format, because initiators write it: one could write the header of a
-VHDX whose parent is another file of this host, and then read that file. So this check is only for
-disks that are used for the first time. After that their format is stored.
+The content never selects the format, because initiators control it: one could write a VHDX header
+whose parent is any other file on the server, and then read that file. This check therefore applies
+only when a disk is first used. After that, its format is recorded.
 """
 
 import shlex
@@ -48,7 +48,7 @@ _CONTAINERS = (
 
 @dataclass(frozen=True, slots=True)
 class _Archive:
-    """A kind of files that may have a disk inside. `remedy`: with {path}, and {new} for a file."""
+    """A file type that may contain a disk. `remedy` is a template with {path} and {new}."""
 
     name: str
     magic: bytes
@@ -56,7 +56,7 @@ class _Archive:
 
 
 def _unpack(command: str) -> str:
-    return f"unpack it, and use the disk image that is in it: {command}"
+    return f"unpack it and use the disk image inside: {command}"
 
 
 _TAR = _Archive("tar archive", b"", _unpack("tar -xf {path}"))  # or an appliance; see `_is_tar`
@@ -65,7 +65,7 @@ _ARCHIVES = (
     _Archive("7z archive", b"7z\xbc\xaf\x27\x1c", _unpack("7z x {path}")),
     _Archive("RAR archive", b"Rar!\x1a\7", _unpack("7z x {path}")),
     _Archive("cabinet file", b"MSCF\0\0\0\0", _unpack("7z x {path}")),
-    _Archive("Proxmox backup", b"VMA\0", _unpack("vma extract {path} FOLDER")),
+    _Archive("Proxmox backup", b"VMA\0", _unpack("vma extract {path} DIRECTORY")),
     _Archive("sparse Android image", b"\x3a\xff\x26\xed", _unpack("simg2img {path} {new}")),
     _Archive("gzip file", b"\x1f\x8b\x08", _unpack("gzip -dc {path} > {new}")),
     _Archive("xz file", b"\xfd7zXZ\0", _unpack("xz -dc {path} > {new}")),
@@ -80,32 +80,31 @@ _ARCHIVES = (
 )
 _COMPRESSED = (".gz", ".xz", ".zst", ".lz4", ".bz2")
 
-# What a disk begins with that hosts can use. It may keep an old archive's first bytes.
+# Signatures of a disk that is in use, which may still start with the first bytes of an old archive.
 _USED_DISKS = (
     (510, b"\x55\xaa"),  # an MBR, NTFS, FAT
     (512, b"EFI PART"),
     (4096, b"EFI PART"),
     (512, b"LABELONE"),  # LVM
     (1080, b"\x53\xef"),  # ext4
-    (4096, b"\xfc\x4e\x2b\xa9"),  # Linux' software RAID
+    (4096, b"\xfc\x4e\x2b\xa9"),  # Linux software RAID
     (32769, b"CD001"),  # ISO 9660
     (65600, b"_BHRfS_M"),  # btrfs
 )
 
 
 def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
-    """Raise StorageError (INVALID) if the content does not look like the format.
+    """Raise StorageError (INVALID) if the content does not look like `image_format`. Blocking.
 
-    That is an image of another format, a text, or nothing that belongs to a VHD or VHDX.
-
-    `option` is how the user chooses a format, with {} for its name. Partition tables, file systems
-    and LUKS are normal content of a raw disk. Blocking.
+    This rejects images of another format, archives, text files, and a VHD or VHDX without its
+    signature. Partition tables, file systems and LUKS are normal content for a raw disk.
+    `option` is the syntax for choosing a format, with {} in place of the format's name.
     """
     if path.suffix.lower() == ".vhds" and image_format is ImageFormat.RAW and path.is_file():
         raise StorageError(
             StorageFault.INVALID,
-            f"{path}: is a VHD Set, which only describes a disk; the data is in the .avhdx file"
-            " beside it: use that one",
+            f"{path}: is a VHD Set, which only describes a disk; use the .avhdx file next to it,"
+            " which contains the data",
         )
     head, tail = _ends_of(path)
     found = _container_in(head, tail)
@@ -115,15 +114,15 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
         named = image_format.name
         raise StorageError(
             StorageFault.INVALID,
-            f"{path}: is no {named}, although its name says so; if it is a raw disk, rename it to"
+            f"{path}: is not a {named}, despite its extension; if it is a raw disk, rename it to"
             f" end in {ImageFormat.RAW.value} or use {option.format('raw')}; if it was a {named},"
             " it is damaged: restore it from a backup",
         )
     if found is None and image_format is ImageFormat.RAW and is_text_file(path):
         raise StorageError(
             StorageFault.INVALID,
-            f"{path}: is a text file, not a disk; a host would overwrite it; if it really is a"
-            f" disk, use {option.format('raw')}",
+            f"{path}: is a text file, not a disk, and an initiator would overwrite it; if it really"
+            f" is a disk, use {option.format('raw')}",
         )
     if found is None or found.format is image_format:
         return
@@ -138,8 +137,8 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
         remedy = f"if it is one, rename it to end in {found.format.value} or use {own}"
     raise StorageError(
         StorageFault.INVALID,
-        f"{path}: looks like a {found.name} image, but its name says {expected}; {remedy}; if it"
-        f" really is {expected}, use {option.format(expected)}",
+        f"{path}: looks like a {found.name} image, but its name indicates {expected}; {remedy}; if"
+        f" it really is {expected}, use {option.format(expected)}",
     )
 
 
@@ -148,7 +147,7 @@ def _is_filled(path: Path) -> bool:
 
 
 def _require_no_archive(path: Path, head: bytes, option: str) -> None:
-    """Raise StorageError (INVALID) if the file is packed: hosts would see an empty disk."""
+    """Raise StorageError (INVALID) if the file is an archive, which would appear blank."""
     if not path.is_file() or any(head.startswith(magic, at) for at, magic in _USED_DISKS):
         return
     found = next((one for one in _ARCHIVES if head.startswith(one.magic)), None)
@@ -158,13 +157,13 @@ def _require_no_archive(path: Path, head: bytes, option: str) -> None:
     remedy = found.remedy.format(path=shlex.quote(str(path)), new=shlex.quote(str(_unpacked(path))))
     raise StorageError(
         StorageFault.INVALID,
-        f"{path}: is a {found.name}, not a disk, and hosts would see an empty one; {remedy}; if it"
-        f" really is a disk, use {option}",
+        f"{path}: is a {found.name}, not a disk, and would appear blank to initiators; {remedy}; if"
+        f" it really is a disk, use {option}",
     )
 
 
 def _is_tar(head: bytes) -> bool:
-    """Whether the first header has its checksum. The oldest kind of archives has no magic."""
+    """Return whether the first header has a valid checksum. The oldest tar format has no magic."""
     try:
         tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "utf-8", "surrogateescape")
     except tarfile.HeaderError:
@@ -173,7 +172,7 @@ def _is_tar(head: bytes) -> bool:
 
 
 def _unpacked(path: Path) -> Path:
-    """A file that does not exist yet, for what a compressed file holds."""
+    """Return an unused file name for the content of a compressed file."""
     new = path.with_suffix("") if path.suffix.lower() in _COMPRESSED else path
     while new.exists():
         new = new.with_stem(f"{new.stem}-unpacked")
@@ -181,9 +180,9 @@ def _unpacked(path: Path) -> Path:
 
 
 def _ends_of(path: Path) -> tuple[bytes, bytes]:
-    """The first and the last bytes of a file or device. Raises StorageError."""
+    """Return the first and last bytes of a file or device. Raises StorageError."""
     if not (path.is_file() or path.is_block_device()):
-        return b"", b""  # opening it fails later; reading a pipe would wait
+        return b"", b""  # opening it will fail later, and reading a pipe would block
     try:
         with path.open("rb") as file:
             head = file.read(_HEAD_BYTES)

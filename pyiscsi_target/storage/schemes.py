@@ -1,14 +1,14 @@
-"""What the `path` of a disk in the configuration means.
+"""Parses the `path` of a disk in the config.
 
-    disks/data.img          a file; relative to the configuration file; created when missing
+    disks/data.img          a raw file, relative to the config file and created if missing
     disks/data.vhdx         an image (.vhd, .vhdx); its parents, if any, are opened read-only
     /dev/vg0/data           a block device
-    ram:                    memory; its content dies with the process
-    rbd:POOL/IMAGE          an image in Ceph, also rbd:POOL/NAMESPACE/IMAGE
-    delay:50ms:PATH         PATH on a slow disk: every read and write first blocks for 50 ms
-    error:1/100:PATH        PATH on a bad disk: every hundredth read or write fails
+    ram:                    a RAM disk, whose content is lost when the process exits
+    rbd:POOL/IMAGE          a Ceph image; or rbd:POOL/NAMESPACE/IMAGE
+    delay:50ms:PATH         PATH as a slow disk: every read and write first blocks for 50 ms
+    error:1/100:PATH        PATH as a failing disk: every hundredth read or write fails
 
-A file whose name begins like a scheme is reached as `./delay:x`.
+For a file whose name starts like a scheme, write `./delay:x`.
 """
 
 import re
@@ -22,20 +22,15 @@ from .ceph.image_name import ImageName
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of disks.
+    """A storage backend."""
 
-    `backend`: its class, as `module:name` in the package `disks`. `name`: for messages.
-    `is_volatile`: whether its content is lost when the process ends. `check`: raises StorageError
-    if what follows the scheme is wrong.
-    """
-
-    backend: str
-    name: str
-    is_volatile: bool = False
-    check: Callable[[str, str], None] = lambda path, rest: None
+    backend: str  # its class, as `module:name` in the package `disks`
+    name: str  # for messages
+    is_volatile: bool = False  # its content is lost when the process exits
+    check: Callable[[str, str], None] = lambda path, rest: None  # validates the scheme's argument
 
 
-def _nothing(path: str, rest: str) -> None:
+def _require_no_argument(path: str, rest: str) -> None:
     if rest:
         raise invalid(path, "nothing may follow 'ram:'")
 
@@ -49,13 +44,13 @@ def _ceph_image(path: str, rest: str) -> None:
 
 FILE = Kind("file:File", "a file")
 KINDS: Mapping[str, Kind] = {
-    "ram": Kind("memory:Memory", "a disk in memory", is_volatile=True, check=_nothing),
+    "ram": Kind("memory:Memory", "a disk in memory", is_volatile=True, check=_require_no_argument),
     "rbd": Kind("ceph:Ceph", "a disk in Ceph", check=_ceph_image),
 }
 
 
 def delay_s(path: str, argument: str) -> float:
-    """The argument of `delay:`. Raises StorageError."""
+    """Parse the argument of `delay:`. Raises StorageError."""
     match = re.fullmatch(r"(\d+)ms", argument)
     if match is None:
         raise invalid(path, f"the delay {argument!r} must have the form '50ms'")
@@ -63,7 +58,7 @@ def delay_s(path: str, argument: str) -> float:
 
 
 def errors_in(path: str, argument: str) -> int:
-    """The argument of `error:`. Raises StorageError."""
+    """Parse the argument of `error:`. Raises StorageError."""
     match = re.fullmatch(r"1/([1-9]\d*)", argument)
     if match is None:
         raise invalid(path, f"the error rate {argument!r} must have the form '1/100'")
@@ -75,7 +70,7 @@ SCHEMES = (*KINDS, *FILTERS)
 
 
 def split(path: str) -> tuple[str, str, str]:
-    """(scheme, argument, path of the inner disk); the scheme of a plain file is empty."""
+    """Return (scheme, argument, path of the inner disk). A plain file has an empty scheme."""
     scheme, colon, rest = path.partition(":")
     if colon and scheme in KINDS:
         return scheme, rest, ""
@@ -86,12 +81,12 @@ def split(path: str) -> tuple[str, str, str]:
 
 
 def kind_of(path: str) -> Kind:
-    """The kind of the disk, without its filters."""
+    """Return the backend of a disk, ignoring its filters."""
     return KINDS.get(split(without_filters(path))[0], FILE)
 
 
 def resolve_path(path: str, base: Path) -> str:
-    """`path` with an absolute file name, whatever its scheme."""
+    """Return `path` with its file name made absolute, keeping any filters."""
     scheme, argument, rest = split(path)
     if scheme in FILTERS:
         return f"{scheme}:{argument}:{resolve_path(rest, base)}"
@@ -99,24 +94,24 @@ def resolve_path(path: str, base: Path) -> str:
 
 
 def image_path(path: str, base: Path) -> Path | None:
-    """The file or block device of the disk `path`, without its filters. None: it has none."""
+    """Return the file or block device behind `path`, or None if there is none."""
     inner = without_filters(path)
     return None if split(inner)[0] else base / Path(inner).expanduser()
 
 
 def without_filters(path: str) -> str:
-    """The part of the disk `path` that says where its data is."""
+    """Return `path` without its `delay:` and `error:` prefixes."""
     scheme, _, rest = split(path)
     return without_filters(rest) if scheme in FILTERS else path
 
 
 def is_in_ceph(path: str) -> bool:
-    """Whether the disk `path` is an image in Ceph."""
+    """Return whether `path` refers to a Ceph image."""
     return kind_of(path) is KINDS["rbd"]
 
 
 def pool_of(path: str) -> tuple[str, str] | None:
-    """The pool and the namespace of the disk `path`. None: it is not in Ceph."""
+    """Return the Ceph pool and namespace of `path`, or None if it is not in Ceph."""
     if not is_in_ceph(path):
         return None
     image = ImageName.parse(split(without_filters(path))[1])
@@ -124,7 +119,7 @@ def pool_of(path: str) -> tuple[str, str] | None:
 
 
 def is_volatile(path: str) -> bool:
-    """Whether the content of the disk `path` is lost when the process ends."""
+    """Return whether the content of `path` is lost when the process exits."""
     return kind_of(path).is_volatile
 
 

@@ -1,7 +1,7 @@
-"""Tells text files from raw disks, which may have any name.
+"""Distinguishes text files from raw disks, which may have any name.
 
-A config that is served as a disk would be overwritten by a host. So a small text file is no disk,
-unless its name ends like that of an image.
+A config file that was served by mistake would be overwritten by an initiator. A small text file is
+therefore not accepted as a disk unless it has an image extension.
 """
 
 import codecs
@@ -17,18 +17,18 @@ IMAGE_SUFFIXES = frozenset(
 )
 
 _CONTROL = re.compile(rb"[\0-\x08\x0b\x0e-\x1f\x7f]")
-_UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # Windows PowerShell's `>` writes it
+_UTF_16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # written by `>` in Windows PowerShell
 
 
 def is_text_file(path: Path) -> bool:
-    """Whether it is a file with text alone, and has not the name of an image. Blocking."""
+    """Return whether the file contains only text and has no image extension. Blocking."""
     if path.suffix.lower() in IMAGE_SUFFIXES or not path.is_file():
         return False
     try:
         if not 0 < path.stat().st_size <= MAX_TEXT_BYTES:
             return False
         content = path.read_bytes()
-    except OSError:  # opening it as a disk will tell
+    except OSError:  # opening it as a disk will report the error
         return False
     if content.startswith(_UTF_16):
         content = content.decode("utf-16", "ignore").encode()
@@ -36,6 +36,6 @@ def is_text_file(path: Path) -> bool:
         return False
     try:
         content.decode("utf-8")
-    except UnicodeDecodeError:  # an old code page, if most letters are ASCII
+    except UnicodeDecodeError:  # a legacy code page, if most characters are ASCII
         return len(content.decode("ascii", "ignore")) > len(content) // 2
     return True

@@ -1,8 +1,8 @@
-"""Finds out whether a raw disk has lost its end, as after a copy that stopped.
+"""Detects a truncated raw disk, such as one left by an interrupted copy.
 
-Nothing else tells that: a raw disk may have any length. But its partition table says how large the
-disk was, and so does a file system or a physical volume that has the whole disk. This is a warning
-only, because hosts write what is read here.
+A raw disk may have any length, but its partition table records how large it was, as does a file
+system or physical volume that spans the whole disk. The result is only a warning, because
+initiators control these structures.
 """
 
 import zlib
@@ -13,27 +13,27 @@ from struct import Struct, error
 
 from .block_sizes import BLOCK_SIZES, GPT, mbr_partitions, partitioned_block_size
 
-_HEAD_BYTES = 68 << 10  # has all that is read here, but for the copy of a GPT
-# UEFI 2.10, table 5.5: signature, revision, length of the header, its checksum, its own block, and
-# that of the copy in the last block of the disk
+_HEAD_BYTES = 68 << 10  # covers everything that is read here, except the backup GPT
+# UEFI 2.10, table 5.5: signature, revision, header length, header checksum, the header's own LBA,
+# and the LBA of the backup header at the end of the disk
 _GPT_HEADER = Struct("<8sIII4xQQ")
 _CHECKSUM_AT = 16
 _LEAST_HEADER, _MOST_HEADER = 92, 512
 _FIRST_SECTOR = 512
-_REMEDY = "if it is a copy, it was interrupted: copy it again"
+_REMEDY = "if this is a copy, it is incomplete, so copy it again"
 
 
 def why_incomplete(image: Path, block_bytes: int | None = None) -> str | None:
-    """Why the end of a raw image or device seems to be missing. None: nothing says so.
+    """Return why a raw image or device appears to be truncated, or None.
 
-    `block_bytes`: in which an MBR counts, if that is known. Blocking. Raises OSError.
+    `block_bytes` is the unit of the MBR, if known. Blocking. Raises OSError.
     """
     if not (image.is_file() or image.is_block_device()):
         return None
     with image.open("rb") as file:
         head = file.read(_HEAD_BYTES)
         size_bytes = file.seek(0, 2)
-        copy_at = _copy_of_gpt(head)
+        copy_at = _backup_gpt_offset(head)
         file.seek(copy_at or 0)
         has_copy = file.read(len(GPT)) == GPT
     if copy_at is None:
@@ -43,12 +43,12 @@ def why_incomplete(image: Path, block_bytes: int | None = None) -> str | None:
     elif has_copy:
         return None
     elif copy_at < size_bytes:
-        return f"the copy of its partition table at byte {copy_at} is missing; {_REMEDY}"
-    return f"its partitions or file system reach beyond its end at byte {size_bytes}; {_REMEDY}"
+        return f"its backup partition table at byte {copy_at} is missing; {_REMEDY}"
+    return f"its partitions or file system extend beyond its end at byte {size_bytes}; {_REMEDY}"
 
 
-def _copy_of_gpt(head: bytes) -> int | None:
-    """Where a GPT says that its copy is. None: there is no GPT, or only an old one."""
+def _backup_gpt_offset(head: bytes) -> int | None:
+    """Return the offset of the backup GPT, or None if there is no GPT or only a stale one."""
     if mbr_partitions(head[:_FIRST_SECTOR]):
         return None
     found = []
@@ -64,12 +64,12 @@ def _copy_of_gpt(head: bytes) -> int | None:
 
 
 def _needed_bytes(head: bytes, block_bytes: int) -> int:
-    """How long a disk without a GPT must be at least; 0 if nothing says so."""
+    """Return the minimum size of a disk without a GPT, or 0 if it is unknown."""
     ends = [start + length for start, length in mbr_partitions(head[:_FIRST_SECTOR])]
     for at, magic, size in _FILE_SYSTEMS:
         # The first sector of NTFS and FAT looks like an MBR.
         if head.startswith(magic, at) and (at < _FIRST_SECTOR or not ends):
-            with suppress(error):  # the disk ends before the number
+            with suppress(error):  # the disk ends before the field
                 return size(head)
     return max(ends, default=0) * block_bytes
 
@@ -91,16 +91,16 @@ _MOST_SHIFT = 6  # of ext: blocks have at most 64 KiB
 
 
 def _fat_bytes(head: bytes) -> int:
-    """A small one has its sectors in the older, shorter field."""
+    """Return the size of a FAT file system. Small ones use the older 16-bit sector count."""
     sector_bytes, few, many = (_number(*one)(head) for one in (("<H", 11), ("<H", 19), ("<I", 32)))
     return (few or many) * sector_bytes
 
 
 def _ext_bytes(head: bytes) -> int:
-    """ext2 to ext4: the count has a second half if the file system may have so many blocks."""
+    """Return the size of an ext2/3/4 file system, whose block count may have 64 bits."""
     low, shift, features, high = (_number("<I", 1024 + at)(head) for at in (4, 24, 96, 336))
     if shift > _MOST_SHIFT:
-        return 0  # it is something else
+        return 0  # not an ext file system
     return (low | (high << 32 if features & 0x80 else 0)) << 10 + shift
 
 

@@ -277,7 +277,7 @@ async def test_a_renamed_image_is_served_until_the_next_start(images, start, tmp
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         reason = live.app.disks_not_ready()["disk"]
-        assert reason.startswith("rbd:rbd/a: no such image; this disk was served before")
+        assert reason.startswith("rbd:rbd/a: no such image; this disk has been served before")
         images.rbd("mv", "b", "a")
         await live.until(lambda: not live.app.disks_not_ready())
 
@@ -343,7 +343,9 @@ async def test_an_image_that_was_locked_by_hand_holds_up_no_other_disk(images, t
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         assert live.app.disks_not_ready().keys() == {"a"}
-        reason, _, command = live.app.disks_not_ready()["a"].partition("; if nobody uses it there")
+        reason, _, command = live.app.disks_not_ready()["a"].partition(
+            "; if that client is no longer using it"
+        )
         assert "`rbd lock add`, as 'my backup'" in reason
         run_tool(shlex.split(command.partition("run: ")[2]))
         await live.until(lambda: not live.app.disks_not_ready())
@@ -364,7 +366,7 @@ async def test_an_image_that_does_not_open_holds_up_no_other_disk(images, tmp_pa
     config = config_of(tmp_path, server=server_of(images, tmp_path), disks=disks)
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
-        assert "takes too long to open" in live.app.disks_not_ready()["a"]
+        assert "is taking too long to open" in live.app.disks_not_ready()["a"]
         async with Session.connect(Portal(*live.address()), TARGET) as session:
             await session.ready(1)
             answers.set()
@@ -389,7 +391,7 @@ async def test_an_image_that_is_mirrored_to_another_cluster(images, tmp_path):
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         reason, _, command = live.app.disks_not_ready()["disk"].partition("run: ")
-        assert "is the copy of an image in another cluster" in reason
+        assert "is a mirror of an image in another cluster" in reason
         run_tool(shlex.split(command))
         await live.until(lambda: not live.app.disks_not_ready())
     images.rbd("mirror", "image", "disable", "a")

@@ -56,7 +56,7 @@ def test_values_in_the_config_are_not_stored(store):
 def test_a_disk_cannot_take_the_name_of_another_one(store):
     """It may have that of a disk that is gone, such as an image that was converted."""
     taken = identities_of({"a": disk()}, store)["a"].logical_unit_name
-    with pytest.raises(StateError, match=r"disks\.b\.naa: is the name of disk 'a'"):
+    with pytest.raises(StateError, match=r'disks\.b\.naa: is the WWN of disk "a"'):
         identities_of({"a": disk(), "b": disk(naa=taken)}, store)
     assert identities_of({"b": disk(naa=taken)}, store)["b"].logical_unit_name == taken
 
@@ -68,7 +68,7 @@ def test_two_disks_never_have_one_identity(store):
     assert stored is not None
     store.save(DOCUMENT, {"disks": {"a": stored["disks"]["a"], "b": stored["disks"]["a"]}})
     identities_of({"b": disk()}, store)
-    with pytest.raises(StateError, match="'a' and 'b' have one identity"):
+    with pytest.raises(StateError, match='"a" and "b" have the same identity'):
         identities_of({"a": disk(), "b": disk()}, store)
 
 
@@ -77,7 +77,7 @@ def test_two_disks_never_have_one_identity(store):
 )
 def test_an_invalid_stored_identity(store, stored):
     store.save(DOCUMENT, {"disks": {"a": stored}})
-    with pytest.raises(StateError, match="'a'"):
+    with pytest.raises(StateError, match='"a"'):
         identities_of({"a": disk()}, store)
 
 

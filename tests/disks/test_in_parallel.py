@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyiscsi_target.disks.in_parallel import AT_ONCE, for_each
+from pyiscsi_target.disks.in_parallel import MAX_CONCURRENT, for_each
 
 
 async def test_some_at_a_time():
@@ -20,7 +20,7 @@ async def test_some_at_a_time():
 
     await for_each(range(100), work)
     assert sorted(done) == [*range(100)]
-    assert most == AT_ONCE
+    assert most == MAX_CONCURRENT
 
 
 async def test_an_error_ends_the_others():
@@ -36,4 +36,4 @@ async def test_an_error_ends_the_others():
 
     with pytest.raises(ValueError, match="the third"):
         await for_each(range(100), work)
-    assert cancelled == [number for number in range(AT_ONCE) if number != 3]
+    assert cancelled == [number for number in range(MAX_CONCURRENT) if number != 3]

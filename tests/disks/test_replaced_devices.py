@@ -7,6 +7,8 @@ import asyncio
 
 import pytest
 
+from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.file import File
 from pyiscsi_target.disks.file_checks import names_that_change
@@ -15,9 +17,10 @@ from pyiscsi_target.disks.images import KnownDisks
 from pyiscsi_target.disks.records import DiskRecords
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.base import StorageError
-from tests.support.servers.live import config_of
+from tests.support.servers.live import config_of, serving
 from tests.support.storage.images import MIB, sparse_image
 from tests.support.system.fake_devices import FakeDevices
+from tests.support.system.loop_device import loop_device
 
 
 class Machine:
@@ -39,6 +42,7 @@ class Machine:
             file = File("disk", DiskRecords(state), self.folder, lambda: None)
             file.configure(config.disks["disk"], config)
             if accepts:
+                file.check_device(is_open=False, must_open=False)
                 file.accept_device()
             asyncio.run(file.open(OpenOptions())).close_blocking()
         finally:
@@ -63,8 +67,8 @@ def test_another_device_has_the_name(machine, keys):
         with pytest.raises(StorageError) as refused:
             machine.start("disk", **keys)
         assert str(refused.value) == (
-            f"{machine.folder}/disk: is another device than before: naa.500b instead of naa.500a;"
-            f' to serve naa.500a again, set path = "{link}"; if the device was replaced on purpose,'
+            f"{machine.folder}/disk: is not the same device as before: found naa.500b instead of"
+            f' naa.500a; to serve the old device, set path = "{link}"; if you replaced the device,'
             " run: pyiscsi-target disk accept-device disk --config CONFIG"
         )
     machine.plug("disk", old)  # as after the next restart
@@ -93,7 +97,7 @@ def test_a_device_without_a_serial_number(machine):
         machine.plug("disk", found)
         machine.start("disk")
     machine.plug("disk", nameless[0])
-    with pytest.raises(StorageError, match=r"one without a serial number instead of eui\.17"):
+    with pytest.raises(StorageError, match=r"a device without a serial number instead of eui\.17"):
         machine.start("disk")
     machine.start("disk", accepts=True)
     machine.start("disk")
@@ -109,7 +113,7 @@ def test_another_path_in_the_config(machine):
 def test_a_file_is_no_device(machine):
     sparse_image(machine.folder / "disk", MIB)
     machine.start("disk")
-    with pytest.raises(StorageError, match="is no block device"):
+    with pytest.raises(StorageError, match="is not a block device"):
         machine.start("disk", accepts=True)
 
 
@@ -159,3 +163,122 @@ def test_a_name_that_may_change(machine):
     found = dict(names_that_change(config, machine.folder))
     assert [key[1] for key in found] == ["0", "1"]
     assert f"use '{links['sdb']}'" in found["disks", "0", "path"]
+
+
+def record_as_earlier_release(machine, device):
+    state = StateStore(config_of(machine.folder, disks={}).server.state_dir)
+    document = state.load(DOCUMENT)
+    assert document is not None
+    document["disks"]["disk"]["image"].pop("device_serials", None)
+    document["disks"]["disk"]["image"]["device"] = device
+    state.save(DOCUMENT, document)
+    state.close()
+
+
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_enclosures_with_the_same_wwn_swap_names(machine, is_upgrade):
+    wwn = "naa.5000000000000001"
+    first = machine.devices.add_usb("sdb", "AAA", device__wwid=wwn)
+    machine.plug("disk", first)
+    machine.start("disk")
+    if is_upgrade:
+        record_as_earlier_release(machine, wwn)
+        machine.start("disk")
+    link = machine.devices.link("disk/by-id/usb-Bridge_AAA-0:0", first)
+    machine.devices.link("disk/by-id/wwn-0x5000000000000001", first)
+    machine.plug("disk", machine.devices.add_usb("sdc", "BBB", device__wwid=wwn))
+    with pytest.raises(StorageError, match=r"number BBB\) instead of .*number AAA\)") as refused:
+        machine.start("disk")
+    assert f'set path = "{link}"' in str(refused.value)
+    machine.plug("disk", first)
+    machine.start("disk")
+
+
+def test_check_does_not_recommend_a_shared_wwn(machine):
+    """These enclosures even have the same serial number, so only the port identifies them."""
+    first, second = (
+        machine.devices.add_usb(name, "123456", device__wwid="naa.5001") for name in ("sdb", "sdc")
+    )
+    shared = machine.devices.link("disk/by-id/wwn-0x5001", first)
+    machine.devices.link("disk/by-id/usb-Bridge_123456-0:0", first)
+    port = machine.devices.link("disk/by-path/pci-0-usb-0:1", first)
+    for path, found in ((first.node, first), (shared, first), (second.node, second)):
+        machine.plug(path, found)
+        config = config_of(machine.folder, disks={"disk": {"path": str(path)}})
+        ((_, message),) = names_that_change(config, machine.folder)
+        assert "naa.5001 is not unique" in message
+        assert message.endswith(f"use '{port}'" if found is first else "unique")
+
+
+def test_a_root_hub_serial_number_from_an_earlier_release_is_accepted(machine):
+    machine.plug("disk", machine.devices.add_usb("sdb", None))
+    machine.start("disk")
+    record_as_earlier_release(machine, "0000:00:14.0")
+    machine.start("disk")
+
+
+# Real loop devices, behind a link that is redirected while the server runs
+
+
+@pytest.fixture
+def loops(tmp_path):
+    images = [sparse_image(tmp_path / f"{name}.img", MIB) for name in ("old", "new")]
+    with (
+        loop_device(tmp_path, image=images[0]) as old,
+        loop_device(tmp_path, image=images[1]) as new,
+    ):
+        (tmp_path / "link").symlink_to(old)
+        yield old, new
+
+
+def redirect(folder, device):
+    (folder / "link").unlink()
+    (folder / "link").symlink_to(device)
+
+
+async def request(config, name, **arguments):
+    return await asyncio.to_thread(ask, config.server.state_dir, name, disk="disk", **arguments)
+
+
+@pytest.mark.parametrize("is_connected", [False, True])
+async def test_accept_device_switches_a_disk_that_is_being_served(tmp_path, loops, is_connected):
+    config = config_of(tmp_path, disks={"disk": {"path": "link"}})
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "disk_file_lost"
+        redirect(tmp_path, loops[1])
+        if is_connected:
+            peer = await live.log_in()
+            assert (await request(config, "accept_device", dry_run=True))["harmful"]
+            with pytest.raises(ControlError, match="still served from the old device"):
+                await request(config, "accept_device")
+            await request(config, "accept_device", force=True)
+            assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
+        else:
+            await request(config, "accept_device")
+            peer = await live.log_in()
+        assert not (await peer.command(write_16(0, 1), data=b"x" * 512)).status
+    assert [device.read_bytes()[:1] for device in loops] == [b"\0", b"x"]
+
+
+async def test_a_resize_does_not_record_a_device_that_is_not_served(tmp_path, loops):
+    config = config_of(tmp_path, disks={"disk": {"path": "link"}})
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "disk_file_lost"
+        redirect(tmp_path, loops[1])
+        with pytest.raises(ControlError, match="the device has"):
+            await request(config, "resize", size_bytes=2 * MIB)
+    note_image("disk", config.disks["disk"], config.server.state_dir)  # nor does a detach
+    with pytest.raises(StorageError, match="is not the same device"):
+        await asyncio.to_thread(Machine(tmp_path, None).start, "link")
+
+
+async def test_accept_device_rejects_the_device_of_another_disk(tmp_path, loops):
+    disks = {"disk": {"path": "link"}, "other": {"path": str(loops[1])}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        pass
+    config = config_of(tmp_path, disks={"disk": disks["disk"]})
+    async with serving(config, tmp_path) as live:
+        live.allowed_error = "disk_file_lost"
+        redirect(tmp_path, loops[1])
+        with pytest.raises(ControlError, match='recorded as the device of disk "other"'):
+            await request(config, "accept_device")

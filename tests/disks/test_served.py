@@ -203,7 +203,7 @@ async def test_a_disk_that_takes_long_to_open_does_not_delay_others(tmp_path, mo
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         (reason,) = live.app.disks_not_ready().values()
-        assert "slow.img: takes too long" in reason
+        assert "slow.img: is taking too long" in reason
         peer = await log_in(live)
         await write(peer, 1, b"served")
         assert await not_ready(peer, 0)
@@ -279,7 +279,7 @@ async def test_a_disk_of_an_older_version_is_not_new(tmp_path):
     entry = {"seed": "1" * 16, "vendor": "V", "product": "P", "serial": "S"}
     state.save("identities", {"disks": {"a": entry}})
     state.close()
-    assert "not created again" in await refusal(tmp_path, disks)
+    assert "not recreated" in await refusal(tmp_path, disks)
 
 
 @pytest.mark.usefixtures("soon")
@@ -295,7 +295,7 @@ async def test_a_raw_disk_that_was_cut_short_is_not_ready(tmp_path):
         live.allowed_error = "disk_not_ready"
         peer = await log_in(live)
         assert await not_ready(peer, 0)
-        assert f"{image}: has {SIZE} bytes, but had {2 * SIZE}" in live.app.disks_not_ready()["a"]
+        assert f"{image}: has been truncated to {SIZE} bytes" in live.app.disks_not_ready()["a"]
         os.truncate(image, 2 * SIZE)
         await back(live, peer)
         assert await read(peer, 0) == b"kept"
@@ -303,9 +303,11 @@ async def test_a_raw_disk_that_was_cut_short_is_not_ready(tmp_path):
 
 def accept(reason, config):
     """Run the suggested command. With another size it is refused."""
-    program, group, *arguments, placeholder = shlex.split(reason.partition("smaller run: ")[2])
+    program, group, *arguments, placeholder = shlex.split(
+        reason.partition("smaller size, run: ")[2]
+    )
     assert (program, group, placeholder) == ("pyiscsi-target", "disk", "CONFIG")
-    assert "was cut short" in refused("resize", "a", SIZE, "--config", config)
+    assert "has been truncated" in refused("resize", "a", SIZE, "--config", config)
     done(*arguments, config)
 
 
@@ -346,7 +348,7 @@ async def test_initiators_cannot_change_the_format_of_a_disk(tmp_path):
     (tmp_path / "a.img").rename(tmp_path / "a.vhdx")
     disks: dict[str, dict[str, Any]] = {"a": {"path": "a.vhdx"}}
     reason = await refusal(tmp_path, disks)
-    assert "was served as raw, but now its name says vhdx" in reason
+    assert "was served as raw, but its name now indicates vhdx" in reason
     disks["a"]["format"] = "raw"
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         assert await read(await live.log_in(), 0) == b"last"
@@ -370,7 +372,9 @@ async def test_a_vhdx_with_another_name(tmp_path):
     disks = {"a": {"path": "disk", "format": "vhdx"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         assert await read(await live.log_in(), 0) == b"golden"
-        with pytest.raises(ControlError, match="snapshots need a file name that says vhdx"):
+        with pytest.raises(
+            ControlError, match="snapshots need a file extension that indicates vhdx"
+        ):
             await asyncio.to_thread(
                 ask, tmp_path / "state", "snapshot", disks=["a"], snapshot="one"
             )
@@ -574,7 +578,7 @@ async def test_a_device_that_was_extended_needs_its_new_size_in_the_config(tmp_p
             message = await asyncio.to_thread(
                 refused, "resize", "a", 24 * MIB, "--config", tmp_path / "config.toml"
             )
-            assert f"the device has {20 * MIB} bytes; first change its own size" in message
+            assert f"the device has {20 * MIB} bytes;" in message
             config_of(tmp_path, disks={"a": {"path": str(device), "size": 18 * MIB}})
             command = ("resize", "a", 20 * MIB, "--config", tmp_path / "config.toml")
             await asyncio.to_thread(done, *command)

@@ -78,8 +78,8 @@ def test_a_server_that_was_replaced_saves_nothing(gateways):
     owner = gateways.reader().owner()
     assert owner is not None
     second = gateways.server("second", silent=owner.address).open([RBD])[RBD]
-    assert "refuses this client" in gateways.lost.get(timeout=PATIENCE_S)
-    with pytest.raises(StateError, match="refuses this client"):
+    assert "has blocklisted this client" in gateways.lost.get(timeout=PATIENCE_S)
+    with pytest.raises(StateError, match="has blocklisted this client"):
         owned.save("disk", {"saved": "late"})
     assert second.load("disk") == {"saved": "in time"}
 
@@ -156,5 +156,5 @@ def test_a_frozen_server_is_replaced_and_saves_nothing_later(gateways):
         frozen.stdin.write("\n")
         frozen.stdin.flush()
         os.kill(frozen.pid, signal.SIGCONT)
-        assert "refuses this client" in frozen.stdout.readline()
+        assert "has blocklisted this client" in frozen.stdout.readline()
     assert not owned.has("disk")

@@ -138,7 +138,9 @@ def test_a_file_of_a_newer_version_is_not_damaged(store, file):
     envelope |= {"format": 3, "sequence": 9, "more": []}
     envelope["sha256"] = state_file._digest(envelope)
     (store.directory / file).write_text(json.dumps(envelope))
-    expected = rf"/{file}: has format 3 of a newer version .* reads formats up to 2\. Use"
+    expected = (
+        rf"/{file}: was written in format 3 by a newer version .* reads formats up to 2\. Use"
+    )
     for use in (store.load, lambda name: store.save(name, SECOND)):
         with pytest.raises(StateError, match=expected) as raised:
             use("identities")

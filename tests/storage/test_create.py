@@ -107,7 +107,7 @@ def test_a_child_has_the_format_of_its_parent_whatever_its_name(tmp_path):
 
 def test_a_child_of_a_raw_image_cannot_be(tmp_path):
     create_image(tmp_path / "p.img", WHOLE[1])
-    with pytest.raises(StorageError, match="neither a parent nor blocks"):
+    with pytest.raises(StorageError, match="cannot have a parent"):
         create_child(tmp_path / "c.img", tmp_path / "p.img")
     assert names(tmp_path) == ["p.img"]
 

@@ -157,7 +157,7 @@ def test_how_to_unpack_never_replaces_a_file(tmp_path):
     path.write_bytes(gzip.compress(bytes(MIB)))
     with pytest.raises(StorageError) as refused:
         require_format(path, ImageFormat.RAW, "")
-    command = str(refused.value).partition("in it: ")[2].partition(";")[0]
+    command = str(refused.value).partition("inside: ")[2].partition(";")[0]
     subprocess.run(command, shell=True, check=True)
     assert (tmp_path / "my disk-unpacked.img").read_bytes() == bytes(MIB)
 

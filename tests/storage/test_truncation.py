@@ -65,7 +65,7 @@ def test_a_gpt(image, block_bytes):
     os.truncate(image, SIZE - block_bytes)
     assert "beyond its end" in str(why_incomplete(image))
     os.truncate(image, SIZE)
-    assert "the copy of its partition table" in str(why_incomplete(image))
+    assert "its backup partition table" in str(why_incomplete(image))
 
 
 @pytest.mark.parametrize(
@@ -90,6 +90,6 @@ def test_what_tells_nothing(tmp_path, content):
 
 def test_disk_check_finds_it(image):
     put_gpt(image, 4096)
-    assert "sound" in done("check", image)
+    assert "no errors found" in done("check", image)
     os.truncate(image, SIZE // 2)
     assert "beyond its end" in disk("check", image).stdout

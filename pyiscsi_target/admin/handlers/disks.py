@@ -1,10 +1,11 @@
-"""The requests that the control socket answers: reservations, resize, snapshots, refusals."""
+"""Control socket handlers for disks: reservations, resizing and device replacement."""
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict
 
 from ...config.values import MAX_SIZE_BYTES
+from ...disks.backend import NewDevice
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
@@ -17,16 +18,16 @@ from ...storage.images.snapshots import COPY_LIMIT_BYTES
 from ..control import ControlError, Handler, Json, one_at_a_time
 from ..schema import ReservationReport
 from .backup import BackupRequests
-from .snapshots import SnapshotRequests, initiators_of, unknown_disk
+from .snapshots import SnapshotRequests, held, initiators_of, unknown_disk
 
 _log = logging.getLogger(__name__)
 
 
 def operator_requests(disks: ServedDisks, refusals: Refusals) -> dict[str, Handler]:
-    """The handlers of all requests, by name."""
+    """Return the handlers for all disk and login requests, by request name."""
 
     async def refused_logins(request: Json) -> Json:
-        """Who was refused lately, newest last."""
+        """List the recently denied logins, newest last."""
         return {"refused_logins": [asdict(refusal) for refusal in refusals]}
 
     return {
@@ -41,7 +42,7 @@ def disk_requests(
     merge_limit_bytes: int | None = COPY_LIMIT_BYTES,
     others: Images = NO_IMAGES,
 ) -> dict[str, Handler]:
-    """The handlers of requests about disks. For the options see `SnapshotRequests`."""
+    """Return the handlers for disk requests. See `SnapshotRequests` for the options."""
     snapshots = SnapshotRequests(disks, merge_limit_bytes, others)
     backups = BackupRequests(disks)
     return {**DiskRequests(disks).handlers, **snapshots.handlers, **backups.handlers}
@@ -62,13 +63,13 @@ class DiskRequests:
         }
 
     async def _reservations(self, request: Json) -> Json:
-        """The registrations and the reservation of every disk."""
+        """Report the registrations and the reservation of every disk."""
         return {"disks": [report_of(unit) for unit in self._units.values()]}
 
     async def _purge(self, request: Json) -> Json:
-        """Remove the registrations of an `initiator` from all disks. Gives their number by disk.
+        """Remove the registrations of an `initiator` from all disks, and count them per disk.
 
-        `dry_run`: only count them. Then `freed` has the disks that nobody would have reserved.
+        With `dry_run`, only count them; `freed` then lists the disks that would become unreserved.
         """
         initiator = str(request.get("initiator", ""))
         if request.get("dry_run"):
@@ -80,7 +81,7 @@ class DiskRequests:
             except ReservationsNotSaved as error:
                 done = ", ".join(purged) or "none"
                 raise ControlError(
-                    f"disk {name!r}: {error}; disks that are already purged: {done}"
+                    f'disk "{name}": {error}; disks already purged: {done}'
                 ) from error
             if count:
                 purged[name] = count
@@ -98,58 +99,76 @@ class DiskRequests:
         return {"purged": purged, "freed": freed}
 
     async def _clear_lost(self, request: Json) -> Json:
-        """Serve a `disk` with lost reservations again, without any reservations."""
+        """Bring a `disk` whose reservations were lost back online, without any reservations."""
         unit = self._unit(request.get("disk"))
         try:
             if not await unit.clear_lost_reservations():
-                raise ControlError(f"the reservations of disk {unit.name!r} are not lost")
+                raise ControlError(f'the reservations of disk "{unit.name}" are not lost')
         except ReservationsNotSaved as error:
-            raise ControlError(f"disk {unit.name!r}: {error}") from error
+            raise ControlError(f'disk "{unit.name}": {error}') from error
         log_event(_log, logging.WARNING, "lost_reservations_cleared", disk=unit.name)
         return {"disk": unit.name}
 
     async def _resize(self, request: Json) -> Json:
-        """Change the size of a `disk` to `size_bytes`, and tell the hosts (2A/09).
+        """Resize a `disk` to `size_bytes`, and notify its initiators (unit attention 2Ah/09h).
 
-        `dry_run`: only check it, and say who would be told.
+        With `dry_run`, only check the new size and list the initiators.
         """
         unit = self._unit(request.get("disk"))
         size_bytes = request.get("size_bytes")
         if not isinstance(size_bytes, int) or size_bytes <= 0 or size_bytes % unit.block_size:
             raise ControlError(
-                f"disk {unit.name!r}: the size must be a multiple of {unit.block_size} bytes,"
+                f'disk "{unit.name}": the size must be a multiple of {unit.block_size} bytes,'
                 f" not {size_bytes}"
             )
         if size_bytes > MAX_SIZE_BYTES:
             raise ControlError(
-                f"disk {unit.name!r}: the size must be at most {MAX_SIZE_BYTES} bytes"
+                f'disk "{unit.name}": the size must be at most {MAX_SIZE_BYTES} bytes'
             )
         if unit.read_only and unit.store.is_ready:
-            raise ControlError(f"disk {unit.name!r} is read-only")
+            raise ControlError(f'disk "{unit.name}" is read-only')
         before_bytes = unit.store.size_bytes
         answer = {"disk": unit.name, "before_bytes": before_bytes, "size_bytes": size_bytes}
+        disk = self._disks.by_name[unit.name]
         if request.get("dry_run"):
+            try:
+                await disk.check_resize(size_bytes)
+            except StorageError as error:
+                raise ControlError(f'disk "{unit.name}" cannot be resized: {error}') from error
             return {**answer, "initiators": initiators_of(unit)}
         try:
-            await self._disks.by_name[unit.name].resize(size_bytes)
+            await disk.resize(size_bytes)
         except StorageError as error:
             kept = unit.store.size_bytes == before_bytes
-            what = "keeps its size" if kept else "has its new size, but a crash may undo that"
-            raise ControlError(f"disk {unit.name!r} {what}: {error}") from error
+            what = "cannot be resized" if kept else "was resized, but a crash may undo that"
+            raise ControlError(f'disk "{unit.name}" {what}: {error}') from error
         log_event(_log, logging.INFO, "resized", disk=unit.name, size_bytes=size_bytes)
         return answer
 
     async def _accept_device(self, request: Json) -> Json:
-        """Serve a `disk` whose block device was replaced. Gives the `device` that it is now.
+        """Serve a `disk` from the block device that is now at its path, and report that `device`.
 
-        `dry_run`: only say that.
+        This needs `force` if the device is recorded as another disk's, or if initiators are using
+        the old one. With `dry_run`, `harmful` lists these reasons and nothing changes.
         """
-        disk = self._disks.by_name[self._unit(request.get("disk")).name]
+        unit = self._unit(request.get("disk"))
+        disk, is_dry = self._disks.by_name[unit.name], bool(request.get("dry_run"))
         try:
-            device = await disk.accept_device(dry_run=bool(request.get("dry_run")))
+            device = await disk.check_device(must_open=is_dry)
+            answer = {"disk": disk.name, "device": device.description}
+
+            def harmful() -> list[str]:
+                return [] if request.get("force") else list(_reasons_against(device, unit))
+
+            if is_dry:
+                return {**answer, "users": initiators_of(unit), "harmful": harmful()}
+            async with held(self._disks, [disk.name] if device.replaces_open else []):
+                if reasons := harmful():
+                    raise ControlError(reasons[0])
+                await disk.accept_device(device)
         except StorageError as error:
-            raise ControlError(f"disk {disk.name!r}: {error}") from error
-        return {"disk": disk.name, "device": device}
+            raise ControlError(f'disk "{disk.name}": {error}') from error
+        return answer
 
     def _unit(self, name: object) -> LogicalUnit:
         unit = self._units.get(str(name))
@@ -158,8 +177,23 @@ class DiskRequests:
         return unit
 
 
+def _reasons_against(device: NewDevice, unit: LogicalUnit) -> Iterator[str]:
+    if device.owner is not None:
+        yield (
+            f'{device.description} is recorded as the device of disk "{device.owner}", so disk'
+            f' "{unit.name}" would expose that disk\'s data; correct the path in the config, or use'
+            " --force if you have reassigned the device"
+        )
+    if device.replaces_open and (initiators := initiators_of(unit)):
+        yield (
+            f'disk "{unit.name}" is still served from the old device and is in use by'
+            f" {' and '.join(initiators)}, so a copy may lack recent writes; disconnect the"
+            " initiators and copy the data again, or use --force"
+        )
+
+
 def report_of(unit: LogicalUnit) -> ReservationReport:
-    """The `report` of a disk that is served."""
+    """Return the reservation report for a disk that is being served."""
     connected = {nexus.key for nexus in unit.attentions.nexuses}
     holder = unit.reserved_by
     return report(
@@ -183,10 +217,10 @@ def report(
     connected: Collection[NexusKey] | None = None,
     reserved_by: str | None = None,
 ) -> ReservationReport:
-    """The reservations of a disk as plain values, for the command line.
+    """Return the reservations of a disk as plain values, for the command line.
 
-    `connected`: the nexuses that have a session; None if no server is running. `reserved_by`: the
-    initiator port that has reserved the disk with RESERVE (SPC-2).
+    `connected` contains the nexuses that have a session, or is None if no server is running.
+    `reserved_by` is the initiator port that holds an SPC-2 RESERVE.
     """
     reservation = state.reservation
     return {

@@ -1,7 +1,7 @@
-"""Snapshots of disks that are being served: all disks at the same instant, and no session ends.
+"""Control socket handlers for crash-consistent snapshots of disks that are being served.
 
-Commands wait meanwhile: an instant for VHD and VHDX, as long as the copy takes for raw files.
-`storage.images.snapshots` does the work on the files.
+The disks are quiesced together and their sessions stay connected. The pause is brief for VHD and
+VHDX, and lasts as long as the copy for raw files. `storage.images.snapshots` changes the files.
 """
 
 import asyncio
@@ -23,8 +23,8 @@ from ...storage.base import StorageError
 from ...storage.file.locks import Locks
 from ...storage.images.orphans import NO_IMAGES, Images
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
-from ...storage.images.snapshot_deletion import delete_snapshot
-from ...storage.images.snapshots import COPY_LIMIT_BYTES, snapshot_path
+from ...storage.images.snapshot_deletion import delete_snapshot, require_deletable
+from ...storage.images.snapshots import COPY_LIMIT_BYTES, size_then, snapshot_path
 from ...util.threads import run_in_thread, shielded
 from ..control import ControlError, Handler, Json, one_at_a_time
 
@@ -33,23 +33,24 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class _Change:
-    """A request that changes the files of disks.
-
-    If it `replaces` the content, hosts are told, and the request needs `force` if there are any.
-    """
+    """A request that changes the files of disks."""
 
     event: str
     files: SnapshotChange
-    replaces: bool = False
+    replaces: bool = False  # the content: needs `force` if initiators are connected
 
 
 def _changes(merge_limit_bytes: int | None) -> dict[str, _Change]:
-    """The requests, by name."""
-    delete = partial(delete_snapshot, merge_limit_bytes=merge_limit_bytes)
+    """Return the snapshot requests by name."""
+    delete = replace(
+        DELETE,
+        require=partial(require_deletable, merge_limit_bytes=merge_limit_bytes),
+        apply=partial(delete_snapshot, merge_limit_bytes=merge_limit_bytes),
+    )
     return {
         "snapshot": _Change("snapshot_taken", TAKE),
         "restore": _Change("snapshot_restored", RESTORE, replaces=True),
-        "delete-snapshot": _Change("snapshot_deleted", replace(DELETE, apply=delete)),
+        "delete-snapshot": _Change("snapshot_deleted", delete),
     }
 
 
@@ -65,9 +66,9 @@ class SnapshotRequests:
         merge_limit_bytes: int | None = COPY_LIMIT_BYTES,
         others: Images = NO_IMAGES,
     ) -> None:
-        """`merge_limit_bytes`: how much the deletion of a snapshot may copy; hosts wait for it.
+        """`merge_limit_bytes` limits how much a deletion may copy while I/O is paused.
 
-        `others`: images of the config that are not among `disks`.
+        `others` are the configured images that are not among `disks`.
         """
         self._disks = disks
         self._others = others
@@ -77,35 +78,26 @@ class SnapshotRequests:
         }
 
     async def _change(self, change: _Change, request: Json) -> Json:
-        """Take, restore or delete a `snapshot` of all `disks` at the same instant.
+        """Take, restore or delete a `snapshot` of all `disks` at one point in time.
 
-        `dry_run`: only check it. Then `users` has the initiators that use each disk, and `harmful`
-        says which disks need `force`, and why.
+        With `dry_run`, only check the request and return the result of `_preview`.
         """
         images, name = await self._images(request), _name_of(request)
         may_disturb = not change.replaces or bool(request.get("force"))
-        is_dry = bool(request.get("dry_run"))
         disks = self._disks.by_name.values()
         files = {disk.path: disk.config.image_format for disk in disks if disk.path is not None}
         for disk, image in images.items():
+            # A restore replaces the content, so it also repairs a disk that cannot be opened.
+            if not change.replaces and (reason := self._disks.by_name[disk].why_not_ready):
+                raise ControlError(f'disk "{disk}": {reason}')
             check = partial(change.files.check, image, name, {**self._others, **files})
-            try:
-                async with asyncio.timeout(HOLD_TIMEOUT_S):
-                    await _in_thread(check, disk)
-            except TimeoutError:
-                message = "a folder with disks does not answer; try again when it does"
-                raise ControlError(f"disk {disk!r} is unchanged: {message}") from None
-            if not is_dry:
-                self._check_use(disk, may_disturb)
-        if is_dry:
-            harmful = [] if may_disturb else list(filter(None, map(self._use_of, images)))
-            users = {disk: initiators_of(self._disks.units[disk]) for disk in images}
-            return {"snapshot": name, "disks": list(images), "users": users, "harmful": harmful}
-        # A restore replaces the content, so it also helps disks that cannot be opened.
+            await _in_thread(check, disk)
+        if request.get("dry_run"):
+            return await self._preview(change, images, name, may_disturb)
+        for disk in images:
+            self._check_use(disk, may_disturb)
         flushed = [
-            disk
-            for disk in images
-            if change.files is not RESTORE or self._disks.units[disk].store.is_ready
+            disk for disk in images if not change.replaces or self._disks.units[disk].store.is_ready
         ]
         async with held(self._disks, list(images), flushed):
             for disk in images:
@@ -113,21 +105,45 @@ class SnapshotRequests:
             replaced: list[str] = []
             try:
                 await self._apply(change, images, name, replaced)
-            finally:  # at the end, for all that has come while the disks were held
+            finally:  # last, so that it covers every write that arrived during the pause
                 for disk in replaced:
                     self._disks.units[disk].content_replaced()
         log_event(_log, logging.INFO, change.event, snapshot=name, disks=", ".join(images))
         return {"snapshot": name, "disks": list(images)}
 
+    async def _preview(
+        self, change: _Change, images: Mapping[str, Path], name: str, may_disturb: bool
+    ) -> Json:
+        """Return the response to a dry run.
+
+        `users` lists the initiators of each disk, and `harmful` the reasons why `force` is needed.
+        For a restore, `sizes` has each disk's current size (0 if unavailable) and its new size.
+        """
+        units = self._disks.units
+        harmful = [] if may_disturb else list(filter(None, map(self._use_of, images)))
+        users = {disk: initiators_of(units[disk]) for disk in images}
+        answer: Json = {"snapshot": name, "disks": list(images), "users": users, "harmful": harmful}
+        if not change.replaces:
+            return answer
+        sizes = {}
+        for disk, image in images.items():
+            store = units[disk].store
+            size = await _in_thread(partial(size_then, image, snapshot_path(image, name)), disk)
+            sizes[disk] = {
+                "before_bytes": store.size_bytes if store.is_ready else 0,
+                "size_bytes": size,
+            }
+        return {**answer, "sizes": sizes}
+
     async def _apply(
         self, change: _Change, images: Mapping[str, Path], name: str, replaced: list[str]
     ) -> None:
-        """Change the files of one disk after the other. Raises ControlError.
+        """Change the files of each disk in turn. Raises ControlError.
 
-        Disks that get other content are added to `replaced`, even if they cannot be opened again.
+        Disks whose content is replaced are appended to `replaced`, even if they fail to reopen.
         """
         done: list[str] = []
-        # The file alone may tell another size: see `storage.vhd.sizes`.
+        # The file alone may not determine the size: see `storage.vhd.sizes`.
         sizes = {disk: self._disks.units[disk].store.size_bytes for disk in images}
 
         def apply(disk: str, image: Path, locks: Locks) -> None:
@@ -138,7 +154,9 @@ class SnapshotRequests:
 
         for disk, image in images.items():
             try:
-                await self._disks.by_name[disk].exchange(partial(apply, disk, image))
+                await self._disks.by_name[disk].exchange(
+                    partial(apply, disk, image), keeps_content=not change.replaces
+                )
             except StorageError as error:
                 if (undo := change.files.undo) is not None:
                     done = [
@@ -146,24 +164,24 @@ class SnapshotRequests:
                         for other in done
                         if not await self._undo(other, partial(undo, images[other], name))
                     ]
-                others = f"; disks that are changed: {', '.join(done)}" if done else ""
-                raise ControlError(f"disk {disk!r}: {error}{others}") from error
+                others = f"; disks already changed: {', '.join(done)}" if done else ""
+                raise ControlError(f'disk "{disk}": {error}{others}') from error
             done.append(disk)
 
     async def _undo(self, disk: str, undo: Callable[[Locks], object]) -> bool:
-        """Whether the change could be reverted."""
+        """Revert the change to one disk. Return whether that succeeded."""
         try:
-            await self._disks.by_name[disk].exchange(undo)
+            await self._disks.by_name[disk].exchange(undo, keeps_content=True)
         except StorageError as error:
             log_event(_log, logging.ERROR, "snapshot_not_undone", disk=disk, reason=error)
             return False
         return True
 
     async def _images(self, request: Json) -> dict[str, Path]:
-        """The files of the disks that the request names. Raises ControlError."""
+        """Return the image files of the disks in the request. Raises ControlError."""
         names = request.get("disks")
         if not isinstance(names, list) or not names:
-            raise ControlError("the request names no disks")
+            raise ControlError("the request specifies no disks")
         images = {}
         for name in map(str, names):
             if name not in self._disks.units:
@@ -171,7 +189,7 @@ class SnapshotRequests:
             image = await _in_thread(self._disks.by_name[name].image, name)
             if image is None:
                 raise ControlError(
-                    f"disk {name!r} cannot have snapshots: it has no file of its own"
+                    f'disk "{name}" cannot have snapshots because it is not stored in an image file'
                 )
             images[name] = image
         return images
@@ -181,16 +199,20 @@ class SnapshotRequests:
             raise ControlError(use)
 
     def _use_of(self, disk: str) -> str | None:
-        """Who uses the disk, and what to do about it. None: nobody."""
+        """Return an error message if the disk is in use, otherwise None."""
         unit = self._disks.units[disk]
         hosts = initiators_of(unit)
+        if not hosts and self._disks.by_name[disk].tracker.is_being_copied:
+            return (
+                f'disk "{disk}" is being backed up; wait, or use --force and the backup will fail'
+            )
         if not hosts:
             return None
         owners = [host for host in hosts if host in reserved_by(unit)]
         who = f"{owners[0]}, which has reserved it" if owners else " and ".join(hosts)
         return (
-            f"disk {disk!r} is in use by {who}; log out there, or use"
-            " --force and make that host read the disk again"
+            f'disk "{disk}" is in use by {who}; disconnect it first, or use --force and then'
+            " rescan the disk on each initiator"
         )
 
 
@@ -198,10 +220,10 @@ class SnapshotRequests:
 async def held(
     disks: ServedDisks, names: Sequence[str], flushed: Sequence[str] = ()
 ) -> AsyncIterator[float]:
-    """Hold the commands of all these disks at the same time, and flush those that need it.
+    """Quiesce the disks in `names` together, and flush those in `flushed`.
 
-    Hosts wait meanwhile, so both together have one limit for all disks: the block gets the time of
-    the event loop at which hosts lose their patience. Raises ControlError.
+    Initiators are waiting, so one deadline covers both steps for all disks. It is yielded, as an
+    event loop time, so that the caller's work can respect it too. Raises ControlError.
     """
     units = disks.units
     end_s = asyncio.get_running_loop().time() + HOLD_TIMEOUT_S
@@ -211,7 +233,7 @@ async def held(
         try:
             await shielded(units[name].store.flush())
         except StorageError as error:
-            raise ControlError(f"disk {name!r}: {error}") from error
+            raise ControlError(f'disk "{name}": {error}') from error
         left.remove(name)
 
     async with AsyncExitStack() as stack:
@@ -221,24 +243,24 @@ async def held(
                 await for_each(flushed, flush)
         except TimeoutError:
             slow = [name for name in names if any(units[name].tasks.begun())]
-            raise ControlError(f"disk {[*slow, *left, *names][0]!r} {STILL_WORKS}") from None
+            raise ControlError(f'disk "{[*slow, *left, *names][0]}" {STILL_WORKS}') from None
         yield end_s
 
 
 def initiators_of(unit: LogicalUnit) -> list[str]:
-    """The names of the initiators that have a session with the disk."""
+    """Return the names of the initiators that have a session with the disk."""
     return sorted({nexus.initiator_name for nexus in unit.attentions.nexuses})
 
 
 def reserved_by(unit: LogicalUnit) -> set[str]:
-    """The names of the initiators that have reserved the disk, in the old or in the new way."""
+    """Return the names of the initiators that hold a persistent or SPC-2 reservation."""
     state, holder = unit.reservations, unit.reserved_by
     names = {device_name(key[0]) for key in state.registrations if state.is_holder(key)}
     return names if holder is None else {*names, holder.initiator_name}
 
 
 def unknown_disk(name: object, known: Iterable[str]) -> ControlError:
-    return ControlError(f"no disk {name!r}; the server has: {', '.join(known)}")
+    return ControlError(f'there is no disk "{name}"; the server has: {", ".join(known)}')
 
 
 def _name_of(request: Json) -> str:
@@ -251,8 +273,12 @@ def _name_of(request: Json) -> str:
 
 
 async def _in_thread(call: Callable[[], T], disk: str) -> T:
-    """Look at files in a thread, because their file system may hang. Raises ControlError."""
+    """Access files in a thread, because their file system may hang. Raises ControlError."""
     try:
-        return await run_in_thread(call)
+        async with asyncio.timeout(HOLD_TIMEOUT_S):
+            return await run_in_thread(call)
+    except TimeoutError:
+        message = "a directory that contains disks is not responding; try again when it recovers"
+        raise ControlError(f'disk "{disk}" was not changed: {message}') from None
     except StorageError as error:
-        raise ControlError(f"disk {disk!r}: {error}") from error
+        raise ControlError(f'disk "{disk}": {error}') from error

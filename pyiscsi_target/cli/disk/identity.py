@@ -1,4 +1,4 @@
-"""`pyiscsi-target disk new-identity`: tell copied disks from their originals."""
+"""`pyiscsi-target disk new-identity`: give copied disks new serial numbers and WWNs."""
 
 import shlex
 from pathlib import Path
@@ -17,28 +17,29 @@ from ..config_file import config_option
 from ..output import say
 
 _NOTICE = (
-    "Hosts take these for new disks, so hosts that are still logged in must log out first.",
-    "Linux: names in /dev/disk/by-id and /dev/mapper change. ESXi: datastores need a resignature.",
-    "Windows: the disks are offline at first, and a cluster needs them added again.",
+    "Initiators will see these as new disks. Disconnect any that are still logged in first.",
+    "Linux: names in /dev/disk/by-id and /dev/mapper change. ESXi: resignature the datastores.",
+    "Windows: the disks are initially offline, and must be added to the cluster again.",
 )
 
 
-@click.command(short_help="Give copied disks identities of their own.")
+@click.command(short_help="Give copied disks new serial numbers and WWNs.")
 @click.argument("disks", nargs=-1, metavar="[DISK]...")
-@click.option("--all", "all_disks", is_flag=True, help="All disks of the config.")
-@config_option("The config with the disks. Its server must not be running.", required=True)
+@click.option("--all", "all_disks", is_flag=True, help="Select all disks in the config.")
+@config_option("The config that contains the disks. The server must be stopped.", required=True)
 def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
-    """Draw a new serial number and new unique names for every DISK of a config.
+    """Generate a new serial number and WWN for each DISK.
 
-    Use this if you copied a folder with its `state_dir`, or cloned the machine: hosts take two
-    disks with one identity for one disk. Do it for the copy, not for the original: hosts take
-    these disks for new ones. First log out the hosts and stop the server.
+    Use this after copying a directory together with its `state_dir`, or after cloning the server,
+    because initiators treat two disks with the same identity as one disk. Run it on the copy, not
+    on the original, since initiators will see the disks as new. Disconnect the initiators and stop
+    the server first.
 
-    The data does not change, and reservations stay.
+    The data and the reservations are not changed.
     """
     loaded = load_config(config)
     if all_disks == bool(disks):
-        raise click.UsageError("name the disks, or use --all")
+        raise click.UsageError("specify either the disks or --all")
     names = [find_disk(loaded, disk) or disk for disk in disks] or list(loaded.disks)
     for name in names:
         if name not in loaded.disks:
@@ -46,8 +47,8 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     directory = loaded.server.state_dir
     if is_in_use(directory):
         raise StateError(
-            f"{directory}: a server uses it, and hosts may use its disks: log out there, stop the"
-            " server, and run this again"
+            f"{directory}: is in use by a running server; disconnect the initiators, stop the"
+            " server, and run this command again"
         )
     chosen = {name: loaded.disks[name] for name in names}
     changed: dict[str, tuple[Identity, Identity]] = {}
@@ -60,14 +61,16 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
             reserved = [name for name in changed if known.load(name).registrations]
     for name, disk in chosen.items():
         if name not in changed:
-            say(f"{name}: gets its first identity when it is served")
+            say(
+                f'Disk "{name}" has no identity yet; one will be generated when it is first served.'
+            )
             continue
         before, after = changed[name]
-        say(f"{name}: {before.logical_unit_name} is now {after.logical_unit_name}")
+        say(f'Disk "{name}": {before.logical_unit_name} is now {after.logical_unit_name}')
         _warn_of_kept(name, disk)
         if name in reserved:
             command = shlex.join(["pyiscsi-target", "reservations", str(config)])
-            say(f"{name}: keeps its reservations; to see them, run: {command}", err=True)
+            say(f'Disk "{name}" keeps its reservations. To see them, run: {command}', err=True)
     if changed:
         for line in _NOTICE:
             say(line)
@@ -76,4 +79,4 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
 def _warn_of_kept(name: str, disk: DiskConfig) -> None:
     for key in ("naa", "serial"):
         if getattr(disk, key) is not None:
-            say(f"{name}: keeps its {key} of the config; a copy needs another one", err=True)
+            say(f'Disk "{name}" keeps the {key} set in the config. Change it for a copy.', err=True)

@@ -62,8 +62,8 @@ EXIT_DAMAGED = 1
     "--kind",
     "kind_name",
     type=click.Choice(list(KINDS)),
-    help="fixed: allocate all space now. dynamic (default): grow as data is written."
-    " differencing (default with --parent): store only the changes to the parent.",
+    help="fixed: allocate all space now. dynamic (default): allocate space as data is written."
+    " differencing (default with --parent): store only the differences from the parent.",
 )
 @click.option("--parent", type=ImagePath(), help="The parent of a differencing image.")
 @block_size_option
@@ -82,7 +82,7 @@ def create(
     force: bool,
     parent_folders: tuple[Path, ...],
 ) -> None:
-    """Create the disk image PATH."""
+    """Create a raw, VHD or VHDX disk image at PATH."""
     kind = (
         KINDS[kind_name] if kind_name else ImageKind.DIFFERENCING if parent else ImageKind.DYNAMIC
     )
@@ -114,7 +114,8 @@ def create(
         create_image(path, image, overwrite=force)
         if image_format is ImageFormat.VHD and size > DYNAMIC_MAX_BYTES:
             most = DYNAMIC_MAX_BYTES >> 30
-            say(f"{path}: Hyper-V and QEMU open no VHD above {most} GiB; use a .vhdx", err=True)
+            limit = f"Hyper-V and QEMU cannot open a VHD larger than {most} GiB"
+            say(f"{path}: {limit}; use a .vhdx file", err=True)
     size_text = "" if size is None else f", {format_size(size)}"
     say(f"{path}: {kind.value} {image_format.name.lower()}{size_text}")
     warn_of_name(path, image_format)
@@ -123,30 +124,30 @@ def create(
 
 
 def _warn_of_folder(path: Path, parent: Path) -> None:
-    """Tell what must be configured if the parent is outside of the folder of its child."""
+    """Explain what to configure if the parent is outside the child's directory."""
     folder = parent.resolve().parent
     if not folder.is_relative_to(path.resolve().parent):
         say(
-            f"{path}: warning: the parent is in another folder; to serve this image, add"
+            f"{path}: warning: the parent is in another directory; to serve this image, add"
             f" {str(folder)!r} to parent_folders in the [server] section of the config; for disk"
-            " commands use --parent-folder",
+            " commands, use --parent-folder",
             err=True,
         )
 
 
 # Convert
 
-_WHOLE_KINDS = [name for name, kind in KINDS.items() if kind is not ImageKind.DIFFERENCING]
+_STANDALONE_KINDS = [name for name, kind in KINDS.items() if kind is not ImageKind.DIFFERENCING]
 _SOURCE_FORMAT = "--source-format"
 
 
-@click.command(short_help="Copy a disk to another format or kind.")
+@click.command(short_help="Convert a disk to another format or allocation type.")
 @click.argument("source", type=ImagePath(in_ceph=True))
 @click.argument("target", type=ImagePath(in_ceph=True))
 @click.option(
     "--kind",
     "kind_name",
-    type=click.Choice(_WHOLE_KINDS),
+    type=click.Choice(_STANDALONE_KINDS),
     default=ImageKind.DYNAMIC.value,
     help="fixed: allocate all space. dynamic (default): allocate space for data only.",
 )
@@ -157,7 +158,7 @@ _SOURCE_FORMAT = "--source-format"
     _SOURCE_FORMAT,
     "source_format",
     type=click.Choice(list(FORMATS)),
-    help="Format of SOURCE. By default its file name decides.",
+    help="Format of SOURCE. Default: determined by its file extension.",
 )
 @force_option
 @parent_folders_option
@@ -176,21 +177,21 @@ def convert(
     ceph_conf: Path | None,
     ceph_user: str,
 ) -> None:
-    """Copy the disk SOURCE to the new image TARGET, then compare both.
+    """Copy the disk SOURCE to a new image TARGET, and verify the copy.
 
-    The copy of a differencing disk is complete and needs no parents. If the command fails or is
-    interrupted, no TARGET is created. SOURCE and TARGET may be in Ceph, as rbd:POOL/IMAGE, and
-    SOURCE may be a snapshot there, as rbd:POOL/IMAGE@SNAPSHOT.
+    The copy of a differencing disk is a standalone image without parents. If the command fails or
+    is interrupted, TARGET is not created. SOURCE and TARGET may be Ceph images (rbd:POOL/IMAGE),
+    and SOURCE may be a Ceph snapshot (rbd:POOL/IMAGE@SNAPSHOT).
     """
     login = Login(ceph_conf, ceph_user)
     if (name := name_in_ceph(target)) is not None:
         is_dynamic = kind_name == ImageKind.DYNAMIC.value
         if not is_dynamic or any((block_size, sector_size, format_name, force)):
             options = "--kind, --block-size, --sector-size, --format and --force"
-            raise click.UsageError(f"{options} are not for images in Ceph")
+            raise click.UsageError(f"{options} do not apply to Ceph images")
         disk = open_source(source, source_format, _SOURCE_FORMAT, parent_folders, login)
         asyncio.run(_convert_to_ceph(disk, name, login))
-        say(f"{target}: the same as {source}")
+        say(f"{target}: verified copy of {source}")
         return
     image_format = FORMATS[format_name] if format_name else format_of(target)
     wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_size)
@@ -200,7 +201,7 @@ def convert(
     if isinstance(disk, VhdDisk) and disk.may_be_incomplete:
         say(f"{source}: warning: {FOOTER_MISSING}", err=True)
     asyncio.run(_convert(disk, target, wanted, force))
-    say(f"{target}: {kind_name} {image_format.name.lower()}, the same as {source}")
+    say(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
     warn_of_name(target, image_format)
 
 
@@ -220,19 +221,19 @@ async def _convert_to_ceph(disk: BackingStore, target: ImageName, login: Login) 
 
 
 def _sized(wanted: NewImage, disk: BackingStore) -> NewImage:
-    """`wanted` with the size of `disk`, rounded up to whole sectors."""
+    """Return `wanted` with the size of `disk`, rounded up to whole sectors."""
     sector = wanted.sector_bytes
     if not sector:
         can_choose = wanted.format is ImageFormat.VHDX
         sector = disk.capabilities.logical_block_bytes if can_choose else 512
     if sector <= 0:
-        raise StorageError(StorageFault.INVALID, "the sector size must be more than 0")
+        raise StorageError(StorageFault.INVALID, "the sector size must be greater than 0")
     size = -(-disk.size_bytes // sector) * sector
     return NewImage(wanted.format, wanted.kind, size, wanted.block_bytes, sector)
 
 
 async def _copy(disk: BackingStore, copy: BackingStore) -> None:
-    for name, work in (("copying", copy_disk), ("comparing", verify_copy)):
+    for name, work in (("copying", copy_disk), ("verifying", verify_copy)):
         with progress_bar(name) as progress:
             await work(disk, copy, lambda done: progress(done, disk.size_bytes))
 
@@ -258,11 +259,12 @@ def info(
     ceph_conf: Path | None,
     ceph_user: str,
 ) -> None:
-    """Show the format, size, parents and allocation of the image PATH, also of rbd:POOL/IMAGE.
+    """Show the format, size, parents and allocation of the image PATH.
 
-    The map shows in which parts of the disk the image or its parents have data.
+    PATH may be a Ceph image (rbd:POOL/IMAGE). The map shows which parts of the disk contain data,
+    in the image or in its parents.
     """
-    # The map fits into one line.
+    # Fit the map on one line.
     width = shutil.get_terminal_size().columns - len("[] 100% mapped") - 1
     cells = MAP_CELLS if as_json else max(8, min(MAP_CELLS, width))
     disk = open_source(path, format_name, "--format", parent_folders, Login(ceph_conf, ceph_user))
@@ -321,7 +323,7 @@ def _allocated(image: ImageDescription) -> str:
 
 
 def bar(shares: list[float]) -> str:
-    """One character for each share: darker for more. Only 0 is a space."""
+    """Return one character per share, darker for larger shares. Only 0 is blank."""
     steps = len(_SHADES) - 1
     return "".join(_SHADES[min(steps, -int(-share * steps // 1))] for share in shares)
 
@@ -337,9 +339,9 @@ def bar(shares: list[float]) -> str:
 def check(
     path: Path, as_json: bool, format_name: str | None, parent_folders: tuple[Path, ...]
 ) -> None:
-    """Check the image PATH and its parents for damage. Nothing is changed.
+    """Check the image PATH and its parents for damage, without changing them.
 
-    Exit status: 0 if the image is sound (it may contain unused space), 1 if it is damaged.
+    Exit status: 0 if the image is intact (it may contain unused space), 1 if it is damaged.
     """
     image_format = FORMATS[format_name] if format_name else None
     _report(path, asyncio.run(check_image(path, parent_folders, image_format)), as_json=as_json)
@@ -350,20 +352,20 @@ def check(
 @click.option(
     "--accept-parent",
     is_flag=True,
-    help="Accept the parent although it has changed since the image was created, because you know"
-    " that it has the right data.",
+    help="Accept a parent that has been modified since the image was created. Use this only if you"
+    " know that the parent contains the right data.",
 )
 @parent_folders_option
 def repair(path: Path, accept_parent: bool, parent_folders: tuple[Path, ...]) -> None:
     """Repair the metadata of the image PATH after a crash or a bad sector.
 
-    Restores a damaged header or footer from its copy, and replays the log. Never changes or guesses
-    data. Exit status: 0 if the image is sound now, 1 if some damage cannot be repaired.
+    This restores a damaged header or footer from its copy, and replays the log. It never changes or
+    guesses data. Exit status: 0 if the image is now intact, 1 if some damage cannot be repaired.
     """
     found = before = asyncio.run(check_image(path, parent_folders))
     if accept_parent or any(finding.remedy is Remedy.REPAIR for finding in before):
         with Locks() as locks:
-            locks.lock(path)  # or a server could open it before it is checked again
+            locks.lock(path)  # so that no server opens it before it has been checked again
             asyncio.run(
                 repair_image(path, parent_folders, accepts_parent=accept_parent, locks=locks)
             )
@@ -375,7 +377,7 @@ def repair(path: Path, accept_parent: bool, parent_folders: tuple[Path, ...]) ->
 
 
 def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
-    """Print the findings; exit if there is damage."""
+    """Print the findings, and exit with an error if the image is damaged."""
     damaged = any(finding.remedy is not Remedy.COMPACT for finding in found)
     if as_json:
         listed = [{"text": one.text, "remedy": one.remedy.value} for one in found]
@@ -386,7 +388,7 @@ def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
             hint = "" if finding.remedy is Remedy.NONE else f" (run: pyiscsi-target disk {remedy})"
             say(f"{path}: {finding.text}{hint}")
         if not found:
-            say(f"{path}: sound")
+            say(f"{path}: no errors found")
     if damaged:
         sys.exit(EXIT_DAMAGED)
 
@@ -398,7 +400,7 @@ def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
 @path_argument
 @parent_folders_option
 def compact(path: Path, parent_folders: tuple[Path, ...]) -> None:
-    """Free blocks that contain only zeroes, and shorten the file of the image PATH.
+    """Shrink the image file PATH by freeing blocks that contain only zeroes.
 
     It is safe to interrupt the command.
     """
@@ -411,10 +413,10 @@ def compact(path: Path, parent_folders: tuple[Path, ...]) -> None:
 @click.argument("child", type=ImagePath())
 @parent_folders_option
 def merge(child: Path, parent_folders: tuple[Path, ...]) -> None:
-    """Write the changes in the image CHILD into its parent, then delete CHILD.
+    """Merge the differencing image CHILD into its parent, then delete CHILD.
 
-    The parent gets the size of CHILD. It must have no other children, and CHILD none at all. If the
-    command is interrupted, CHILD is still complete: run it again.
+    The parent is resized to match CHILD. The parent must have no other children, and CHILD must
+    have none. If the command is interrupted, CHILD is still intact; run the command again.
     """
     with progress_bar("merging") as progress:
         parent = asyncio.run(merge_image(child, progress, parent_folders=parent_folders))

@@ -1,13 +1,13 @@
-"""Notices that the state directory is a copy, so that two servers have disks with one identity.
+"""Detects a copied state directory, which would give two servers' disks the same identities.
 
-Hosts take two such disks for two paths to one disk, and multipath joins them. But a directory that
-was moved or restored must keep its identities, and looks the same from inside. So each server
-stores where it runs. If that has changed, either the old directory still has the same identities,
-which makes this one a copy, or it is gone. On another machine nobody can look: then the operator is
-told once.
+Initiators treat two such disks as paths to one disk, and multipath combines them. But a directory
+that was moved or restored must keep its identities, and has the same content as a copy. Each server
+therefore records where it runs. If the path has changed and the old directory still has the same
+identities, this one is a copy. If the machine has changed, the old directory cannot be checked, so
+the operator is warned once.
 
-With `moves`, two machines have the directory in turn, each at a path of its own. Only a third one,
-or another path, is a sign of a copy.
+With `moves`, two machines take turns using the directory, each at its own path. Only a third
+machine or another path then indicates a copy.
 """
 
 import hashlib
@@ -32,18 +32,18 @@ _NETWORK_CARDS = Path("/sys/class/net")
 _PERMANENT = "0"  # NET_ADDR_PERM in linux/netdevice.h: the card's own address
 
 REMEDY = (
-    "hosts take disks with one identity for one disk; if this is a copy, log out the hosts, stop"
-    " the server and run: pyiscsi-target disk new-identity --all --config CONFIG"
+    "initiators treat disks with the same identity as one disk; if this is a copy, disconnect the"
+    " initiators, stop the server and run: pyiscsi-target disk new-identity --all --config CONFIG"
 )
 
 _log = logging.getLogger(__name__)
 
 
 def this_machine() -> Collection[str]:
-    """Hashes of what tells this machine from others: its id, and the addresses of its cards.
+    """Return hashes of this machine's ID and of its network cards' MAC addresses. Blocking.
 
-    Cloned machines have one id, but new cards. Empty: nothing is known, as on macOS, or it changes,
-    as in containers. Blocking.
+    Cloned machines share the ID, but have new MAC addresses. The result is empty if these are
+    unknown, as on macOS, or unstable, as in containers.
     """
     if in_container():
         return []
@@ -76,14 +76,14 @@ def _read(path: Path) -> str:
 def why_copied(
     store: StateStore, disks: Iterable[str], machine: Collection[str], *, moves: bool = False
 ) -> str | None:
-    """Why other disks may have the identities of these `disks`. None: there is no sign of that.
+    """Return why other disks may have the same identities as `disks`, or None.
 
-    `machine`: see `this_machine`; empty in a container, which often gets a new name. Stores where
-    the directory is now, unless it is a copy. Blocking, perhaps for ever. Raises StateError.
+    `machine` is the result of `this_machine`. Unless the directory is a copy, its current location
+    is recorded. May block indefinitely. Raises StateError.
     """
     now: Document = {"state_dir": os.path.realpath(store.directory), "machine": list(machine)}
     before = store.load(DOCUMENT) or now
-    other = before.get("other") if moves else None  # where it was before, on the other machine
+    other = before.get("other") if moves else None  # its location on the other machine
     if _is_other_machine(before["machine"], now["machine"]):
         expected = other or {**before, "machine": []}
         last = {key: before[key] for key in now}
@@ -94,7 +94,8 @@ def why_copied(
             return "they were served on two other machines, which may still serve them"
         if expected["state_dir"] != now["state_dir"]:
             return (
-                f"they were served from {expected['state_dir']}, perhaps still on the other machine"
+                f"they were served from {expected['state_dir']}, and may still be on the other"
+                " machine"
             )
         return None
     if other:
@@ -104,21 +105,21 @@ def why_copied(
         own = seeds_of(store)
         common = {own[disk] for disk in disks if disk in own} & _seeds_in(old, store.directory)
         if common:
-            return f"those in {old} have the same ones"
+            return f"the disks recorded in {old} have the same identities"
     if store.load(DOCUMENT) != now:
         store.save(DOCUMENT, now)
     return None
 
 
 async def warn_of_copy(store: StateStore, config: Config) -> None:
-    """Log once if other disks may have the identities of these. The old directory may hang."""
+    """Log a warning if the state directory appears to be a copy. The old directory may hang."""
 
-    def look() -> str | None:
+    def check() -> str | None:
         return why_copied(store, config.disks, this_machine(), moves=config.server.moves)
 
     try:
-        why = await run_in_thread(look)
-    except StateError as error:  # the disks are served all the same
+        why = await run_in_thread(check)
+    except StateError as error:  # the disks are served anyway
         log_event(_log, logging.WARNING, "place_not_stored", reason=error)
         return
     if why is not None:
@@ -126,7 +127,7 @@ async def warn_of_copy(store: StateStore, config: Config) -> None:
 
 
 def _is_other_machine(before: list[str], now: list[str]) -> bool:
-    """Whether the id is another one, or no card is the same."""
+    """Return whether the machine ID differs, or the two have no MAC address in common."""
     if not before or not now:
         return False
     cards, same = set(before[1:]), set(before[1:]) & set(now[1:])
@@ -134,7 +135,7 @@ def _is_other_machine(before: list[str], now: list[str]) -> bool:
 
 
 def _seeds_in(other: Path, own: Path) -> set[Any]:
-    """The seeds in another state directory. None if it is gone, or is this one by another path."""
+    """Return the seeds in another state directory, unless it is missing or is an alias of `own`."""
     try:
         if os.path.samefile(other, own):
             return set()

@@ -1,9 +1,9 @@
-"""Which disks hosts have seen at the LUNs of the targets.
+"""Records which disk was last served at each LUN of each target.
 
-Hosts that are connected when the server stops come back by themselves, and go on with the disks
-that they know. They might write to the wrong one if its LUN has another disk by then. So a LUN
-keeps its last disk here, also when that has left the config: `disk attach` chooses another LUN, and
-hosts are told if a config exchanges the disk all the same.
+Initiators reconnect automatically after a restart and keep using the disks they know. If a LUN maps
+to a different disk by then, they could write to the wrong one. The last disk of each LUN is
+therefore remembered, even after it has left the config: `disk attach` chooses another LUN, and
+initiators are notified if a config remaps the LUN anyway.
 """
 
 import logging
@@ -13,23 +13,23 @@ from ...config.model import Config, TargetConfig
 from ...log import log_event
 from ...state.store import StateError, StateReader, StateStore
 
-_DOCUMENT = "luns"  # versions that do not know it leave it alone
+_DOCUMENT = "luns"  # older versions ignore it
 
 LunDisks = Mapping[int, Collection[str]]
-"""The names of the disks by LUN. Several, if initiators have different LUN maps."""
+"""Disk names by LUN. A LUN has several if initiators have different LUN maps."""
 
 _log = logging.getLogger(__name__)
 
 
 def known_luns(target: str, state: StateReader) -> LunDisks:
-    """The disks that each LUN of the target had last. Blocking. Raises StateError."""
+    """Return the disks last served at each LUN of the target. Blocking. Raises StateError."""
     return _stored(state).get(target, {})
 
 
 def remember_luns(config: Config, state: StateStore) -> Mapping[str, LunDisks]:
-    """Store which disks the LUNs have now. Blocking. Raises StateError.
+    """Record the current LUN mapping. Blocking. Raises StateError.
 
-    Returns the disks at LUNs that had others before, by target, and logs them.
+    Logs the LUNs that have been remapped, and returns their new disks by target.
     """
     stored = _stored(state)
     exchanged: dict[str, LunDisks] = {}
@@ -75,8 +75,8 @@ def _log_exchanged(target: str, before: LunDisks, now: LunDisks) -> None:
             lun=lun,
             disk=", ".join(disks),
             before=", ".join(before[lun]),
-            hint="hosts that used the old disk here must log out and in again before they use the"
-            " new one",
+            hint="initiators that used the old disk at this LUN must log out and in again before"
+            " they use the new one",
         )
 
 
@@ -88,4 +88,4 @@ def _stored(state: StateReader) -> dict[str, dict[int, list[str]]]:
             for name, luns in document["targets"].items()
         }
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise StateError(f"the document {_DOCUMENT!r} is invalid: {error!r}") from error
+        raise StateError(f'the state document "{_DOCUMENT}" is invalid: {error!r}') from error

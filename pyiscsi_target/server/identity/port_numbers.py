@@ -1,8 +1,8 @@
 """Portal group tags, and the relative target port identifiers of SCSI ports.
 
-Each portal is a portal group, and for each target a SCSI target port. Registrations refer to the
-numbers of these ports, so the numbers are stored, and do not change when the lists in the config
-are sorted or grow (SPC-5 clause 4.2.2).
+Each portal is a portal group, and a SCSI target port of each target. Registrations refer to these
+port numbers, so the numbers are stored and do not change when the lists in the config are reordered
+or extended (SPC-5 clause 4.2.2).
 """
 
 from collections import Counter
@@ -17,14 +17,14 @@ _PORTALS, _PORTS = "portals", "target-ports"
 
 
 def portal_tags(config: Config, store: StateStore) -> list[int]:
-    """The portal group tags of this server's portals. Raises StateError."""
-    if config.gateways:  # both gateways must have the same tags, which hosts know from discovery
+    """Return the portal group tags of this server's portals. Raises StateError."""
+    if config.gateways:  # both gateways must use the tags that initiators learned from discovery
         return [*range(1, len(config.server.portals) + 1)]
     return number_portals(config.server.portals, store)
 
 
 def number_portals(endpoints: Sequence[Endpoint], store: StateStore) -> list[int]:
-    """The portal group tags of the endpoints. New ones are stored first. Raises StateError."""
+    """Return the portal group tags of the endpoints, storing new ones. Raises StateError."""
     keys = distinct_keys(endpoints)
     numbers = _number(keys, _PORTALS, store)
     return [numbers[key] for key in keys]
@@ -33,9 +33,9 @@ def number_portals(endpoints: Sequence[Endpoint], store: StateStore) -> list[int
 def number_ports(
     targets: Sequence[str], portals: Sequence[int], store: StateStore
 ) -> Mapping[tuple[str, int], int]:
-    """The relative target port identifier of each (target name, portal group tag).
+    """Return the relative target port identifier of each (target name, portal group tag).
 
-    Unique in the whole server, because a disk may be in several targets. Raises StateError.
+    They are unique across the server, because a disk may be in several targets. Raises StateError.
     """
     keys = {f"{portal} {target}": (target, portal) for target in targets for portal in portals}
     numbers = _number(list(keys), _PORTS, store)
@@ -43,9 +43,9 @@ def number_ports(
 
 
 def _number(keys: Sequence[str], document: str, store: StateStore) -> dict[str, int]:
-    """Numbers from 1 on. A new key gets the lowest number that no other key has.
+    """Number the keys from 1, giving each new key the lowest free number.
 
-    So if a portal is replaced by another, registrations through the old one stay valid.
+    If one portal replaces another, registrations made through the old one therefore stay valid.
     """
     stored = _stored(document, store)
     numbers = {key: stored[key] for key in keys if key in stored}
@@ -60,7 +60,7 @@ def _number(keys: Sequence[str], document: str, store: StateStore) -> dict[str, 
 
 
 def distinct_keys(endpoints: Sequence[Endpoint]) -> list[str]:
-    """A unique key for each endpoint. Equal ones (port 0 may be repeated) are numbered."""
+    """Return a unique key for each endpoint, numbering duplicates (port 0 may be repeated)."""
     seen: Counter[str] = Counter()
     keys = []
     for endpoint in endpoints:
@@ -77,4 +77,4 @@ def _stored(name: str, store: StateStore) -> dict[str, int]:
     try:
         return {str(key): int(number) for key, number in document["numbers"].items()}
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise StateError(f"the document {name!r} is invalid: {error!r}") from error
+        raise StateError(f'the state document "{name}" is invalid: {error!r}') from error

@@ -1,1 +1,1 @@
-"""Disks that are images in a Ceph cluster."""
+"""Access to Ceph RBD images and RADOS objects, through ctypes."""

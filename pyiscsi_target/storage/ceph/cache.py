@@ -1,7 +1,7 @@
-"""Whether Ceph's cache could lose what was written to an image.
+"""Detects librbd cache settings that could lose acknowledged writes.
 
-This program switches it off, but a pool or an image can have settings of its own, which win. With
-`rbd_cache_writethrough_until_flush`, the cache holds nothing back before the first flush. So this
+The client disables the cache, but pool and image settings override that. With
+`rbd_cache_writethrough_until_flush`, the cache is write-through until the first flush, so this
 program never flushes an image.
 """
 
@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from .calls import check, libraries
 
-_OPTIONS = 128  # a first guess
+_OPTIONS = 128  # initial array size
 
 
 class _Option(Structure):
@@ -20,7 +20,7 @@ class _Option(Structure):
 
 
 def settings_of(image: c_void_p, name: str) -> dict[str, str]:
-    """The settings of librbd that are valid for an open image. Blocking. Raises StorageError."""
+    """Return the effective librbd settings of an open image. Blocking. Raises StorageError."""
     _, rbd = libraries()
     options, count = (_Option * _OPTIONS)(), c_int(_OPTIONS)
     while (result := rbd.rbd_config_image_list(image, options, byref(count))) == -errno.ERANGE:
@@ -32,7 +32,7 @@ def settings_of(image: c_void_p, name: str) -> dict[str, str]:
 
 
 def harmful_setting(settings: Mapping[str, str]) -> tuple[str, str] | None:
-    """The setting that lets a cache hold writes back, and the value that prevents it."""
+    """Return a setting that enables write-back caching, with the value that disables it."""
     if (
         _is_true(settings.get("rbd_cache", ""))
         and not _is_true(settings.get("rbd_cache_writethrough_until_flush", "true"))
@@ -45,5 +45,5 @@ def harmful_setting(settings: Mapping[str, str]) -> tuple[str, str] | None:
 
 
 def _is_true(value: str) -> bool:
-    """Ceph keeps the text as it was typed."""
+    """Parse a boolean setting, which Ceph stores as it was typed."""
     return value.lower() in ("true", "1")

@@ -1,7 +1,7 @@
-"""librados and librbd, and how to call their functions.
+"""The ctypes bindings for librados and librbd.
 
-They are loaded when the first disk in Ceph is opened. All calls block, except those that
-`operations` makes with a completion. They return a negative errno on failure, which `check` raises.
+The libraries are loaded when the first Ceph disk is opened. All calls block, except the
+asynchronous ones in `operations`. They return a negative errno on failure, which `check` raises.
 """
 
 import ctypes
@@ -26,8 +26,8 @@ from ...log import log_event
 from ..base import StorageError, StorageFault
 from ..file.faults import open_error
 
-# The results and the arguments. A plain `int` would cut a handle to 32 bits. All of these are in
-# Ceph 16.2.0; the oldest release that was tried is 16.2.15.
+# Result and argument types; the default `int` would truncate handles to 32 bits. All of these
+# functions exist in Ceph 16.2.0. The oldest tested release is 16.2.15.
 CALLS: Mapping[str, tuple[Any, list[Any]]] = {
     "rados_create": (c_int, [c_void_p, c_char_p]),
     "rados_conf_read_file": (c_int, [c_void_p, c_char_p]),
@@ -126,7 +126,7 @@ _log = logging.getLogger(__name__)
 
 @cache
 def libraries() -> tuple[Any, Any]:
-    """librados and librbd. Raises StorageError if they are not installed, or too old."""
+    """Load librados and librbd. Raises StorageError if they are missing or too old."""
     try:
         found: tuple[Any, Any] = ctypes.CDLL("librados.so.2"), ctypes.CDLL("librbd.so.1")
     except OSError as error:
@@ -143,7 +143,7 @@ def libraries() -> tuple[Any, Any]:
         function.restype, function.argtypes = result, arguments
     full_try = getattr(found[0], SINCE_16_2_7, None)
     if full_try is None:
-        hint = "install 16.2.7 or newer, or hosts hang while the cluster is full"
+        hint = "install 16.2.7 or newer, or I/O will hang when the cluster is full"
         log_event(_log, logging.WARNING, "old_librbd", hint=hint)
         found[0].rados_set_pool_full_try = lambda pool: None
     else:
@@ -152,7 +152,7 @@ def libraries() -> tuple[Any, Any]:
 
 
 def check(result: int, name: str) -> int:
-    """Return the result of a call about `name`, or raise StorageError."""
+    """Return the result of a call, or raise StorageError for `name` if it failed."""
     if result < 0:
         raise open_error(OSError(-result, os.strerror(-result)), name)
     return result

@@ -1,8 +1,8 @@
-"""Which object has the state of an image.
+"""Records which state object belongs to each image.
 
-Two servers that look for it in different objects (`ceph_object`) would not find each other, and
-after a takeover the reservations of hosts would be gone. So an object of each pool names the right
-one for each image. The metadata of images would not do: clones and mirrored images get a copy.
+Two servers with different `ceph_object` settings would not detect each other, and a takeover would
+lose the reservations. One object in each pool therefore maps every image to its state object. Image
+metadata cannot be used for this, because clones and mirrors inherit it.
 """
 
 from collections.abc import Sequence
@@ -17,9 +17,9 @@ CLAIMS = "pyiscsi-target.images"
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """`image_id`: another image may have the name later. `state_object`: has its state."""
+    """The assignment of an image to a state object."""
 
-    image_id: str
+    image_id: str  # its name may later be reused for another image
     state_object: str
 
     def encode(self) -> bytes:
@@ -32,13 +32,13 @@ class Claim:
 
 
 def claims_in(pool: Pool, images: Sequence[str]) -> dict[str, Claim]:
-    """The claims by the names of images, without those that were never served. Blocking."""
+    """Return the claims by image name, omitting images that were never served. Blocking."""
     found = SharedObject(pool, CLAIMS).read(*images)
     return {image: Claim.decode(value) for image, value in found.items()}
 
 
 def claim(pool: Pool, image: str, wanted: Claim) -> str:
-    """Claim an image that has no state yet. Returns which object has it now. Blocking."""
+    """Claim an image unless it is already claimed, and return its state object. Blocking."""
     claims = SharedObject(pool, CLAIMS)
     while True:
         value = claims.read(image).get(image, b"")

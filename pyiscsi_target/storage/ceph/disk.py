@@ -1,6 +1,6 @@
-"""A disk that is an image in Ceph.
+"""The backing store for an RBD image.
 
-Ceph's cache is off, so a write that has ended is durable, and a flush has nothing to do.
+The librbd cache is disabled, so every completed write is durable and a flush does nothing.
 """
 
 import asyncio
@@ -8,7 +8,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from ctypes import byref, c_char
+from ctypes import CFUNCTYPE, byref, c_char, c_uint64, c_void_p
 from functools import partial
 from typing import Any
 
@@ -23,13 +23,12 @@ from ..base import (
     StorageFault,
 )
 from ..blocks.content import require_no_data
-from .calls import libraries
+from .calls import check, libraries
 from .image import Image
 from .operations import Call, Operations
-from .update_watch import UpdateWatch
 
 _PHYSICAL_BLOCK_BYTES = 4096
-_FREED_BYTES = 65536  # Ceph frees the space of smaller ranges only sometimes
+_FREED_BYTES = 65536  # Ceph does not reliably free smaller ranges
 _THICK = 1  # a flag of rbd_aio_write_zeroes
 
 _FAULTS = {
@@ -44,9 +43,26 @@ _NO_ANSWER_S = 60.0
 
 CLOSE_TIMEOUT_S = 5.0
 
+_OnUpdate = CFUNCTYPE(None, c_void_p)
+
+
+class _UpdateWatch:
+    """Calls `changed` on a librbd thread when an image's size, name or snapshots change."""
+
+    def __init__(self, image: c_void_p, name: str, changed: Callable[[], None]) -> None:
+        self._image = image
+        self._callback = _OnUpdate(lambda _: changed())  # must outlive the watch
+        self._handle = c_uint64()
+        _, self._rbd = libraries()
+        check(self._rbd.rbd_update_watch(image, byref(self._handle), self._callback, None), name)
+
+    def close(self) -> None:
+        """Stop watching. Call this before closing the image. Blocking."""
+        self._rbd.rbd_update_unwatch(self._image, self._handle)
+
 
 class CephDisk(BackingStore):
-    """`changed`: the size or the name of the image may be another one. It runs on any thread."""
+    """An open RBD image. `changed` is called, on any thread, if it may be resized or renamed."""
 
     def __init__(
         self,
@@ -65,8 +81,8 @@ class CephDisk(BackingStore):
             deallocate_granularity_bytes=_FREED_BYTES,
             physical_block_bytes=_PHYSICAL_BLOCK_BYTES,
         )
-        # Ceph tells clients that cannot write nothing.
-        self._watch = None if read_only else UpdateWatch(image.handle, image.name, changed)
+        # Ceph does not notify read-only clients.
+        self._watch = None if read_only else _UpdateWatch(image.handle, image.name, changed)
         self._operations = Operations(image.handle)
 
     async def _run(self, action: str, offset_bytes: int, call: Call, buffers: object = None) -> int:
@@ -75,7 +91,7 @@ class CephDisk(BackingStore):
             return result
         reason = f"{self.image.name}: {action} at byte {offset_bytes}: {os.strerror(-result)}"
         if result in _LOST:
-            # An error would fail what the host can repeat elsewhere. The server ends its session.
+            # Send no error: the server closes the session, and the initiator retries elsewhere.
             self.image.lost(reason)
             await asyncio.sleep(_NO_ANSWER_S)
         raise StorageError(_FAULTS.get(-result, StorageFault.MEDIUM), reason, offset_bytes)
@@ -93,7 +109,7 @@ class CephDisk(BackingStore):
         count = await self._run("read", offset_bytes, call, buffer)
         if count < length:
             end = offset_bytes + count
-            message = f"{self.image.name}: ends at byte {end}, because somebody has cut it short"
+            message = f"{self.image.name}: ends at byte {end} because it has been truncated"
             raise StorageError(StorageFault.SHORT, message, end)
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
@@ -112,7 +128,7 @@ class CephDisk(BackingStore):
         await self._run("write", offset_bytes, call, buffer)
 
     async def flush(self) -> None:
-        """Every write that has ended is durable."""
+        """Do nothing, because every completed write is durable."""
 
     async def deallocate(self, offset_bytes: int, length_bytes: int) -> None:
         await self._write_zeroes(offset_bytes, length_bytes, flags=0)
@@ -121,7 +137,7 @@ class CephDisk(BackingStore):
         await self._write_zeroes(offset_bytes, length_bytes, flags=_THICK)
 
     async def _write_zeroes(self, offset_bytes: int, length_bytes: int, *, flags: int) -> None:
-        """`rbd_aio_discard` would leave the data of small ranges."""
+        """Zero a range. `rbd_aio_discard` is not used because it skips small ranges."""
         function, image = self._rbd.rbd_aio_write_zeroes, self._handle
 
         def call(done: Any) -> int:
@@ -148,10 +164,10 @@ class CephDisk(BackingStore):
             return
         before_bytes = self.size_bytes
         if size_bytes < before_bytes:
-            end_bytes = min(before_bytes, self.image.size_bytes)  # it may have been cut short
+            end_bytes = min(before_bytes, self.image.size_bytes)  # it may have been truncated
             if size_bytes < end_bytes:
                 await require_no_data(self, self.image.name, size_bytes, end_bytes)
-            self.size_bytes = size_bytes  # before a look could take the image for cut short
+            self.size_bytes = size_bytes  # first, or a probe could report it as truncated
         try:
             await run_in_thread(partial(self.image.resize, size_bytes))
         except BaseException:
@@ -163,7 +179,7 @@ class CephDisk(BackingStore):
         return self.image.measure() if self.capabilities.read_only else self.image.size_bytes
 
     async def close(self) -> None:
-        """Wait for all writes, but not for a silent cluster to note that the image has no user."""
+        """Wait for all writes, then close, giving up if the cluster does not respond."""
         await self._operations.all_ended()
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_TIMEOUT_S):
@@ -181,7 +197,7 @@ class CephDisk(BackingStore):
 
 
 def _address_of(data: Buffer) -> Any:
-    """A pointer for librbd. Only read-only views are copied."""
+    """Return a pointer to the data for librbd. Only read-only views are copied."""
     if isinstance(data, memoryview) and data.readonly:
         data = bytes(data)
     return data if isinstance(data, bytes) else byref(c_char.from_buffer(data))

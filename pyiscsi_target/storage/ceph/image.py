@@ -1,4 +1,4 @@
-"""Images in Ceph: creating them, whether one may be served, its lock, its size.
+"""RBD images: creating, opening, locking and resizing them, and checking for other users.
 
 All calls block, and raise StorageError.
 """
@@ -22,22 +22,22 @@ from .library import Pool, SharedCluster
 from .objects import fenced
 from .used_ranges import used_ranges
 
-_EXCLUSIVE_LOCK = 1 << 2  # a feature of images
+_EXCLUSIVE_LOCK = 1 << 2  # RBD_FEATURE_EXCLUSIVE_LOCK
 _NAME_BYTES = 4096
-_RANGES = 1 << 16  # asked for at once
+_RANGES = 1 << 16  # per request
 _DEFAULT_CONF = Path("/etc/ceph/ceph.conf")
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """How to reach a cluster. `conf`: its ceph.conf, by default the one that `rbd` uses."""
+    """The ceph.conf and user for a cluster. The default config is the one that `rbd` uses."""
 
     conf: Path | None = None
     user: str = "admin"
 
     @contextmanager
     def pool_of(self, image: ImageName) -> Iterator[tuple[Pool, SharedCluster]]:
-        """The pool or namespace of an image, and the client that opened it."""
+        """Open the pool or namespace of an image, and yield it with its client."""
         shared = SharedCluster.open(self.conf, self.user)
         try:
             pool = shared.cluster.pool(image.pool, image.namespace)
@@ -49,20 +49,20 @@ class Login:
             shared.close()
 
     def command(self, *words: str, program: str = "rbd") -> str:
-        """A line for a shell that does something in the cluster as this user."""
+        """Return a shell command that runs a Ceph tool with this config and user."""
         conf = [] if self.conf in (None, _DEFAULT_CONF) else ["--conf", str(self.conf)]
         user = [] if self.user == "admin" else ["--id", self.user]
         return shlex.join([program, *words, *user, *conf])
 
 
 def create_image(name: ImageName, login: Login, size_bytes: int, data_pool: str | None) -> None:
-    """Create an image, with its data in another pool if `data_pool` says so."""
+    """Create an image, optionally with its data in a separate `data_pool`."""
     with login.pool_of(name) as (pool, _):
         pool.create_image(name.image, size_bytes, data_pool)
 
 
 def remove_image(name: ImageName, login: Login) -> None:
-    """Delete an image, which nobody may have open."""
+    """Delete an image, which must not be open."""
     with login.pool_of(name) as (pool, _):
         pool.remove_image(name.image)
 
@@ -80,34 +80,34 @@ def open_unused(name: ImageName, login: Login, *, read_only: bool) -> "Image":
 
 
 def claimed(name: ImageName, login: Login, owner: str, own: str) -> str:
-    """Why an image is refused whose state is in the object `owner`, and not in `own`."""
+    """Return the error message for an image whose state object is `owner` instead of `own`."""
     namespace = ["--namespace", name.namespace] if name.namespace else []
     release = ["--pool", name.pool, *namespace, "rmomapkey", CLAIMS, name.image]
     return (
-        f"rbd:{name}: its identity and its reservations are in the object {owner!r}, but here"
-        f" ceph_object is {own!r}; correct that in [server]. To let hosts see a new disk instead,"
-        f" stop the servers that had it, and run: {login.command(*release, program='rados')}"
+        f'rbd:{name}: its identity and reservations are in the object "{owner}", but this server\'s'
+        f' ceph_object is "{own}"; correct that in [server]. To present it as a new disk instead,'
+        f" stop the servers that served it and run: {login.command(*release, program='rados')}"
     )
 
 
 class NoImage(StorageError):
-    """The cluster answers, and the pool has no such image."""
+    """The cluster is reachable, but the pool has no such image."""
 
     def __init__(self, name: str) -> None:
         super().__init__(StorageFault.MISSING, f"{name}: no such image")
 
 
 class Image:
-    """An open image. `address`: of this client, as others see it."""
+    """An open image. `address` is this client's address as other clients see it."""
 
     def __init__(self, name: ImageName, login: Login, *, read_only: bool) -> None:
-        """Raises StorageError: NoImage if there is none."""
+        """Open the image. Raises StorageError, or NoImage if it does not exist."""
         self.name = f"rbd:{name}"
         self.handle = c_void_p()
         self._name = name
         self._login = login
         self._rbd = libraries()[1]
-        self._in_use = Lock()  # or another thread would use an image that is closed
+        self._in_use = Lock()  # keeps one thread from closing the image while another uses it
         self._pool_and_client = ExitStack()
         try:
             pool, self._client = self._pool_and_client.enter_context(login.pool_of(name))
@@ -128,7 +128,7 @@ class Image:
         self._check(opened)
 
     def reopen(self) -> None:
-        """See a read-only image as it is now. No operation may be under way."""
+        """Reopen a read-only image to see its current state. No operation may be in flight."""
         fresh = c_void_p()
         with self._open() as handle:
             self._open_handle(fresh, read_only=True)
@@ -136,7 +136,7 @@ class Image:
             self._rbd.rbd_close(old)
 
     def measure(self) -> int:
-        """The size that a read-only image has now: Ceph does not tell when it changes."""
+        """Return the current size of a read-only image, for which Ceph sends no notifications."""
         if self._name.snapshot is not None:
             return self.size_bytes
         with closing(Image(self._name, self._login, read_only=True)) as image:
@@ -161,44 +161,42 @@ class Image:
             lockers = users.lockers(handle, self.name)
         if is_primary is False and (found or not read_only):
             message = (
-                f"{self.name}: is the copy of an image in another cluster; to serve it here, demote"
-                f" the image there, and run: {self.command('mirror', 'image', 'promote')}"
+                f"{self.name}: is a mirror of an image in another cluster; to serve it here, demote"
+                f" the primary image and run: {self.command('mirror', 'image', 'promote')}"
             )
             raise StorageError(StorageFault.BUSY, message)
-        if is_primary and self.can_be_locked:  # who copies it has it open, but never locks it
+        if is_primary and self.can_be_locked:  # rbd-mirror keeps it open, but never locks it
             found &= {one.address for one in lockers}
         if found:
             message = (
-                f"{self.name}: is in use by {', '.join(sorted(found))}; end the virtual machine,"
-                " the `rbd map` or the other server there"
+                f"{self.name}: is in use by {', '.join(sorted(found))}; stop the virtual machine,"
+                " `rbd map` or other server that has it open"
             )
             raise StorageError(StorageFault.BUSY, message)
 
     def why_not_durable(self) -> str | None:
-        """Why a cache of Ceph could lose what was written, and what to do. None: it could not."""
+        """Return a message with a remedy if the RBD cache could lose writes, otherwise None."""
         with self._open() as handle:
             harmful = harmful_setting(settings_of(handle, self.name))
         if harmful is None:
             return None
         command = self.command("config", "image", "set", arguments=harmful)
-        return (
-            f"{self.name}: Ceph's cache for it could lose writes that hosts rely on; run: {command}"
-        )
+        return f"{self.name}: the RBD cache could lose acknowledged writes; run: {command}"
 
-    def require_no_lock_by_hand(self) -> None:
-        """Raise StorageError if there is one. `lock` would wait for its end."""
+    def require_no_manual_lock(self) -> None:
+        """Raise StorageError if the image has a manual lock, for which `lock` would wait."""
         with self._open() as handle:
-            locks = [one for one in users.lockers(handle, self.name) if one.is_by_hand]
+            locks = [one for one in users.lockers(handle, self.name) if one.is_manual]
         for one in locks:
             command = self.command("lock", "remove", arguments=[one.lock, one.client])
             message = (
                 f"{self.name}: {one.client} at {one.address} has locked it with `rbd lock add`, as"
-                f" {one.lock!r}; if nobody uses it there, run: {command}"
+                f' "{one.lock}"; if that client is no longer using it, run: {command}'
             )
             raise StorageError(StorageFault.BUSY, message)
 
     def command(self, *words: str, arguments: Iterable[str] = ()) -> str:
-        """A line for a shell that lets `rbd` do something to this image."""
+        """Return an `rbd` shell command for this image."""
         return self._login.command(*words, str(self._name), *arguments)
 
     @property
@@ -209,15 +207,15 @@ class Image:
         return bool(features.value & _EXCLUSIVE_LOCK)
 
     def lock(self) -> None:
-        """Keep others from writing, for as long as the image is open.
+        """Take the exclusive lock, which blocks other writers until the image is closed.
 
-        A former owner that does not watch the image any more is fenced.
+        A previous lock owner that no longer watches the image is fenced.
         """
         with self._open() as handle:
             self._check(self._rbd.rbd_lock_acquire(handle, 0))
 
     def claim(self, state_object: str) -> None:
-        """Store which object has its state. Raises StorageError if another one has it."""
+        """Record the image's state object. Raises StorageError if it already has another."""
         with self._open():
             owner = claim(self._pool, self._name.image, Claim(self.id, state_object))
         if owner != state_object:
@@ -225,19 +223,19 @@ class Image:
             raise StorageError(StorageFault.INVALID, message)
 
     def lost(self, reason: str) -> None:
-        """Tell the server that another client has fenced this one, or has taken the lock."""
+        """Notify the server that another client has fenced this one or taken the lock."""
         self._client.on_lost(reason)
 
     @property
     def id(self) -> str:
-        """It stays when the image is renamed."""
+        """The image's ID, which does not change when it is renamed."""
         found = create_string_buffer(_NAME_BYTES)
         self._check(self._rbd.rbd_get_id(self.handle, found, _NAME_BYTES))
         return found.value.decode()
 
     @property
     def is_renamed(self) -> bool:
-        """Whether it has another name now than when it was opened."""
+        """Whether the image has been renamed since it was opened."""
         name, length = create_string_buffer(_NAME_BYTES), c_size_t(_NAME_BYTES)
         with self._open() as handle:
             self._check(self._rbd.rbd_get_name(handle, name, byref(length)))
@@ -251,7 +249,7 @@ class Image:
         return size.value
 
     def available_bytes(self) -> int | None:
-        """How much data its pool can still take. None: the cluster does not know."""
+        """Return the free space in the image's data pool, or None if it is unknown."""
         with self._open() as handle:
             pool: int = self._rbd.rbd_get_data_pool_id(handle)
         return self._client.cluster.space.available_bytes(pool)
@@ -268,7 +266,7 @@ class Image:
             return used_ranges(handle, self.name, start_bytes, end_bytes, limit)
 
     def used_bytes(self) -> int:
-        """The space of the objects that it has."""
+        """Return the total size of the image's existing objects."""
         position, used_bytes, size_bytes = 0, 0, self.size_bytes
         while position < size_bytes:
             found, position = self.used_ranges(position, size_bytes, _RANGES)
@@ -276,7 +274,7 @@ class Image:
         return used_bytes
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the image. Idempotent."""
         with self._in_use:
             handle, self.handle = self.handle, c_void_p()
             if handle:

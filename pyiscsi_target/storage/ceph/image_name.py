@@ -6,10 +6,7 @@ from typing import Self
 
 @dataclass(frozen=True, slots=True)
 class ImageName:
-    """`POOL/IMAGE` or `POOL/NAMESPACE/IMAGE`, as for the command `rbd`.
-
-    `snapshot`: what the image was then, if `@SNAPSHOT` follows.
-    """
+    """`POOL/IMAGE` or `POOL/NAMESPACE/IMAGE`, with an optional `@SNAPSHOT`, as for `rbd`."""
 
     pool: str
     namespace: str
@@ -18,12 +15,12 @@ class ImageName:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ValueError."""
+        """Parse a name without the `rbd:` prefix. Raises ValueError."""
         name, at, snapshot = text.partition("@")
         parts = name.split("/")
         if len(parts) not in (2, 3) or not all(parts) or bool(at) is not bool(snapshot):
             raise ValueError(
-                "an image in Ceph has the form rbd:POOL/IMAGE or rbd:POOL/NAMESPACE/IMAGE"
+                "a Ceph image must have the form rbd:POOL/IMAGE or rbd:POOL/NAMESPACE/IMAGE"
             )
         return cls(parts[0], "/".join(parts[1:-1]), parts[-1], snapshot or None)
 

@@ -1,4 +1,4 @@
-"""A client of a Ceph cluster, which all disks there share, and its pools.
+"""The Ceph client that all disks in a cluster share, and its pools.
 
 All calls block.
 """
@@ -22,10 +22,10 @@ _DATA_POOL = 10  # an option of `rbd_create4`
 
 
 class Cluster:
-    """A client of a cluster. Its address is what the cluster refuses when the client is fenced."""
+    """A connection to a cluster. Fencing this client blocklists its address."""
 
     def __init__(self, conf: Path | None, user: str) -> None:
-        """Connect. `conf`: ceph.conf, by default the one that Ceph finds. Raises StorageError."""
+        """Connect, using the ceph.conf at `conf` or Ceph's default. Raises StorageError."""
         self._rados, _ = libraries()
         self.space = PoolSpace(self._ask_for_space)
         self._handle = c_void_p()
@@ -36,16 +36,16 @@ class Cluster:
             read = self._rados.rados_conf_read_file(self._handle, path)
             check(read, f"the configuration of the Ceph cluster, {conf or 'ceph.conf'}")
             settings = {
-                # Without its cache, every answered write is durable, and other clients see it.
-                # Settings of a pool or an image win over these: see `cache`.
+                # Without the cache, every acknowledged write is durable and visible to other
+                # clients. Pool and image settings override these: see `cache`.
                 "rbd_cache": "false",
                 "rbd_cache_writethrough_until_flush": "true",
                 "rbd_persistent_cache_mode": "disabled",
-                # Or one OSD that does not answer would stop the disks on all others, too. What is
-                # under way is in the memory of commands, which the server limits.
+                # With a limit, one hung OSD would stall the disks on all other OSDs too. The data
+                # in flight is already bounded by the server's memory budget for commands.
                 "objecter_inflight_ops": "0",
                 "objecter_inflight_op_bytes": "0",
-                # Without a copy of its data, a write through a cache of an image would never end.
+                # With zero-copy, a write through an image's cache would never complete.
                 "rbd_disable_zero_copy_writes": "true",
                 "client_mount_timeout": str(CONNECT_TIMEOUT_S),
             }
@@ -55,14 +55,14 @@ class Cluster:
             if connected == -errno.ENOENT:
                 message = (
                     f"{name}: found no key; copy ceph.client.{user}.keyring into /etc/ceph, so that"
-                    " this user of the host can read it"
+                    " the user that runs the server can read it"
                 )
                 raise StorageError(StorageFault.MISSING, message)
             if connected == -errno.EIO:
                 message = (
-                    f"{name}: this librbd cannot read the key. New clusters make keys of the type"
-                    " aes256k, for which librbd must be 19.2.6, 20.2.4 or newer. Install that, or"
-                    f" run `ceph auth rotate client.{user} --key-type=aes` on the cluster, and copy"
+                    f"{name}: this librbd cannot read the key. New clusters create aes256k keys,"
+                    " which need librbd 19.2.6, 20.2.4 or newer. Upgrade librbd, or run"
+                    f" `ceph auth rotate client.{user} --key-type=aes` on the cluster and copy"
                     " the key again"
                 )
                 raise StorageError(StorageFault.MISSING, message)
@@ -82,14 +82,14 @@ class Cluster:
             self._rados.rados_buffer_free(found)
 
     def pool(self, name: str, namespace: str = "") -> "Pool":
-        """Raises StorageError."""
+        """Open a pool or namespace. Raises StorageError."""
         handle = c_void_p()
         opened = self._rados.rados_ioctx_create(self._handle, name.encode(), byref(handle))
         if opened == -errno.ENOENT:
             raise StorageError(StorageFault.MISSING, f"the Ceph cluster has no pool {name}")
         check(opened, f"pool {name}")
         self._rados.rados_ioctx_set_namespace(handle, namespace.encode())
-        # Otherwise writes to a full cluster would hang. So they fail, and UNMAP still frees space.
+        # Make writes to a full cluster fail instead of hang, and let UNMAP still free space.
         self._rados.rados_set_pool_full_try(handle)
         return Pool(handle)
 
@@ -119,11 +119,11 @@ class Pool:
     def __init__(self, handle: c_void_p) -> None:
         self.handle = handle
         self._users = 0
-        self._lock = Lock()  # never held by what may block
+        self._lock = Lock()  # never held across a blocking call
 
     @contextmanager
     def used(self) -> Iterator[c_void_p]:
-        """Use the handle in the block, which may take long. `close` does not take it away.
+        """Yield the handle and keep it valid during the block, even if `close` is called.
 
         Raises StorageError if the pool is closed.
         """
@@ -142,7 +142,7 @@ class Pool:
                 libraries()[0].rados_ioctx_destroy(handle)
 
     def create_image(self, name: str, size_bytes: int, data_pool: str | None) -> None:
-        """Create an image, with its data in another pool if `data_pool` says so."""
+        """Create an image, optionally with its data in a separate `data_pool`."""
         _, rbd = libraries()
         options = c_void_p()
         rbd.rbd_image_options_create(byref(options))
@@ -158,14 +158,14 @@ class Pool:
         check(libraries()[1].rbd_remove(self.handle, name.encode()), f"image {name}")
 
     def read_object(self, name: str, length: int) -> bytes:
-        """The first `length` bytes of an object, or all that it has. Raises StorageError."""
+        """Read up to `length` bytes from the start of an object. Raises StorageError."""
         rados, _ = libraries()
         content = ctypes.create_string_buffer(length)
         found = rados.rados_read(self.handle, name.encode(), content, length, 0)
         return content.raw[: check(found, f"object {name}")]
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the pool once it is no longer in use. Idempotent."""
         with self._lock:
             handle, self.handle = self.handle, c_void_p()
             is_last = handle and not self._users
@@ -174,17 +174,17 @@ class Pool:
 
 
 class SharedCluster:
-    """One client for all disks of a cluster, because a client has some 15 threads.
+    """One reference-counted client for all disks in a cluster, since each has about 15 threads.
 
-    `on_lost`: is told why another client may use the disks now. It can be called several times, on
-    any thread.
+    `on_lost` is called with the reason when another client may have taken over the disks. It can be
+    called more than once, on any thread.
     """
 
     cluster: Cluster
     on_lost: Callable[[str], None] = staticmethod(lambda reason: None)
 
     _clients: ClassVar[dict[tuple[Path | None, str], "SharedCluster"]] = {}
-    _lock: ClassVar[Lock] = Lock()  # never held by what may block
+    _lock: ClassVar[Lock] = Lock()  # never held across a blocking call
 
     def __init__(self, key: tuple[Path | None, str]) -> None:
         self._key = key
@@ -195,10 +195,10 @@ class SharedCluster:
 
     @classmethod
     def open(cls, conf: Path | None, user: str) -> "SharedCluster":
-        """Connect, or use the client that there is. Raises StorageError.
+        """Return the existing client, or connect. Raises StorageError.
 
-        Disks that are opened meanwhile share the outcome, so that they do not wait one by one for a
-        cluster that does not answer.
+        Concurrent callers share the outcome, so that they do not each wait in turn for an
+        unreachable cluster.
         """
         with cls._lock:
             client = cls._clients.setdefault((conf, user), cls((conf, user)))
@@ -219,7 +219,7 @@ class SharedCluster:
                 except StorageError as error:
                     self._error = error
                     with self._lock:
-                        self._forget()  # the next one tries again
+                        self._forget()  # the next caller tries again
             if self._error is not None:
                 raise StorageError(self._error.fault, str(self._error))
 

@@ -1,7 +1,6 @@
-"""Objects in a pool that programs share: small values that change only if nobody else was faster,
-messages to those who watch an object, and the end of a client that does not answer.
+"""Shared RADOS objects: compare-and-swap on small values, watch/notify, and client fencing.
 
-All calls block, for as long as the cluster does not answer. They raise StorageError.
+All calls block for as long as the cluster is unresponsive, and raise StorageError.
 """
 
 import ctypes
@@ -20,26 +19,26 @@ _OnNotify = ctypes.CFUNCTYPE(None, c_void_p, c_uint64, c_uint64, c_uint64, c_voi
 _OnError = ctypes.CFUNCTYPE(None, c_void_p, c_uint64, c_int)
 
 _EQUAL = 1  # LIBRADOS_CMPXATTR_OP_EQ
-_WATCH_TIMEOUT_S = 30  # after which the cluster forgets a watcher that is gone
-FENCED_S = 365 * 24 * 3600  # by the clock of the monitors, so a short time might end at once
+_WATCH_TIMEOUT_S = 30  # after this, the cluster drops a disconnected watcher
+FENCED_S = 365 * 24 * 3600  # by the monitors' clock, so a short period could expire immediately
 
 fenced: set[str] = set()
-"""The addresses of clients that this process has fenced. Their watches go on for a while."""
+"""The addresses of the clients that this process has fenced. Their watches linger for a while."""
 
 
 class Fenced(StorageError):
-    """The cluster refuses this client, because another one has taken its place."""
+    """The cluster has blocklisted this client, because another one has replaced it."""
 
 
 def check(result: int, name: str) -> int:
     """Like `calls.check`, but raises Fenced if that is the reason."""
     if result == -errno.ESHUTDOWN:
-        raise Fenced(StorageFault.GONE, f"{name}: the Ceph cluster refuses this client")
+        raise Fenced(StorageFault.GONE, f"{name}: the Ceph cluster has blocklisted this client")
     return check_result(result, name)
 
 
 class SharedObject:
-    """An object with named values. It need not exist: then all its values are empty."""
+    """An object with key-value pairs (an omap). If it does not exist, all values are empty."""
 
     def __init__(self, pool: Pool, name: str) -> None:
         self._rados = libraries()[0]
@@ -48,7 +47,7 @@ class SharedObject:
         self.name = name
 
     def read(self, *keys: str) -> dict[str, bytes]:
-        """The values of these keys, without those that are missing."""
+        """Return the values of these keys, omitting missing ones."""
         operation = c_void_p(self._rados.rados_create_read_op())
         found, result = c_void_p(), c_int()
         names, lengths = _texts([key.encode() for key in keys])
@@ -82,7 +81,7 @@ class SharedObject:
             values[name] = ctypes.string_at(value, length.value) if length.value else b""
 
     def change(self, values: Mapping[str, bytes], *, only_if: Mapping[str, bytes]) -> bool:
-        """Set these values in one step, if those of `only_if` are as given. Else return False.
+        """Atomically set `values` if `only_if` matches, and return whether it did.
 
         The change is durable when this returns. A missing value counts as an empty one.
         """
@@ -109,7 +108,7 @@ class SharedObject:
         return True
 
     def notify(self, message: bytes, patience_s: int) -> list[bytes]:
-        """Send a message to all who watch the object. Returns the answers that came in time."""
+        """Notify all watchers of the object, and return the responses that arrive in time."""
         reply, length = c_void_p(), c_size_t()
         timeout_ms = patience_s * 1000
         with self._pool.used() as pool:
@@ -119,7 +118,7 @@ class SharedObject:
         try:
             if result == -errno.ENOENT:
                 return []
-            if result != -errno.ETIMEDOUT:  # then some have not answered
+            if result != -errno.ETIMEDOUT:  # a timeout only means that some did not respond
                 check(result, self.name)
             return _answers(ctypes.string_at(reply, length.value)) if reply else []
         finally:
@@ -129,33 +128,30 @@ class SharedObject:
     def watch(
         self, answer: Callable[[bytes], bytes | None], on_error: Callable[[StorageError], None]
     ) -> "Watch":
-        """Answer messages from now on. Both functions run on threads of librados.
+        """Respond to notifications from now on, creating the object if it is missing.
 
-        If `answer` returns None, there is no answer.
-
-        Creates the object if it is missing.
-
-        `on_error`: the watch has ended. So it does when this client is fenced.
+        `answer` returns the response, or None to send none. `on_error` is called when the watch
+        ends, including when this client is fenced. Both run on librados threads.
         """
         self.change({}, only_if={})
         return Watch(self._pool, self._name, answer, on_error)
 
     def fence(self, address: str) -> None:
-        """Let the cluster refuse the client with this address.
+        """Blocklist the client with this address.
 
-        This client knows the map that says so when this returns, and each OSD learns it before it
-        does anything for this client.
+        On return, this client has the new OSD map, and every OSD fetches that map before it handles
+        another request from this client.
         """
         with self._pool.used() as pool:
             cluster = c_void_p(self._rados.rados_ioctx_get_cluster(pool))
             result = self._rados.rados_blocklist_add(cluster, address.encode(), FENCED_S)
-            check(result, f"ending the Ceph client {address}")
-            check(self._rados.rados_wait_for_latest_osdmap(cluster), "the newest map of the OSDs")
+            check(result, f"blocklisting the Ceph client {address}")
+            check(self._rados.rados_wait_for_latest_osdmap(cluster), "fetching the latest OSD map")
         fenced.add(address)
 
 
 class Watch:
-    """Answers the messages about an object until it is closed."""
+    """Responds to an object's notifications until it is closed."""
 
     def __init__(
         self,
@@ -183,14 +179,14 @@ class Watch:
             except StorageError as error:
                 on_error(error)
 
-        self._callbacks = _OnNotify(notified), _OnError(failed)  # librados has no reference
+        self._callbacks = _OnNotify(notified), _OnError(failed)  # must outlive the watch
         result = rados.rados_watch3(
             pool.handle, name, byref(self._handle), *self._callbacks, _WATCH_TIMEOUT_S, None
         )
         check(result, name.decode())
 
     def close(self) -> None:
-        """Answer no more. Idempotent. Must not be called by `answer` or `on_error`."""
+        """Stop watching. Idempotent. Must not be called from `answer` or `on_error`."""
         if not self._handle:
             return
         self._rados.rados_unwatch2(self._pool.handle, self._handle)  # fails if it has ended
@@ -199,13 +195,13 @@ class Watch:
 
 
 def _texts(texts: Sequence[bytes]) -> tuple[Any, Any]:
-    """Arrays of pointers and of lengths, as librados takes them."""
+    """Return arrays of pointers and lengths, as librados expects them."""
     count = len(texts)
     return (c_char_p * count)(*texts), (c_size_t * count)(*map(len, texts))
 
 
 def _answers(reply: bytes) -> list[bytes]:
-    """The answers in the reply to a notification; those who did not answer follow behind."""
+    """Extract the responses from a notify reply, ignoring the list of timeouts after them."""
     (count,) = struct.unpack_from("<I", reply)
     answers, position = [], 4
     for _ in range(count):

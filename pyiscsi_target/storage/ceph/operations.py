@@ -1,10 +1,9 @@
-"""Asynchronous operations on one image, without threads of ours.
+"""Asynchronous I/O on one RBD image, without any Python threads.
 
-librbd makes a file descriptor readable when operations have ended, and the event loop then fetches
-all that have. Callbacks would come on threads of librbd, each of which would wait for the
-interpreter lock: that costs a fifth to a half more processor time.
+librbd signals an eventfd when operations complete, and the event loop then reaps them all.
+Callbacks would run on librbd threads and contend for the GIL, which costs 20% to 50% more CPU time.
 
-Nothing can cancel an operation. Its buffers belong to librbd until it has ended.
+An operation cannot be cancelled. Its buffers belong to librbd until it completes.
 """
 
 import asyncio
@@ -17,14 +16,14 @@ from ..base import StorageError, StorageFault
 from .calls import libraries
 
 _EVENTFD = 2  # EVENT_TYPE_EVENTFD of librbd
-_AT_ONCE = 64  # ended operations that one call fetches
+_BATCH = 64  # completions reaped per call
 
 Call = Callable[[c_void_p], int]
-"""Starts an operation that ends this completion."""
+"""Starts an operation with the given completion."""
 
 
 class _Operation:
-    """`waiter`: done when the operation has ended, or cancelled with the task that waits."""
+    """An operation in flight. `waiter` is resolved on completion, or cancelled with its task."""
 
     __slots__ = ("_buffers", "result", "waiter")
 
@@ -35,33 +34,33 @@ class _Operation:
 
 
 class Operations:
-    """Those of one open image."""
+    """The operations in flight on one open image."""
 
     def __init__(self, image: c_void_p) -> None:
         _, self._rbd = libraries()
         self._image = image
         self._begun: dict[int, _Operation] = {}  # by the address of their completions
-        self._ended = (c_void_p * _AT_ONCE)()
+        self._ended = (c_void_p * _BATCH)()
         self._fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._is_closed = False
         self.attach()
 
     def attach(self) -> None:
-        """The image was opened, also if it was open before. No operation may be under way."""
+        """Register the eventfd after the image is (re)opened. No operation may be in flight."""
         self._rbd.rbd_set_image_notification(self._image, self._fd, _EVENTFD)
 
     async def run(self, call: Call, buffers: object = None) -> int:
-        """Start an operation, and return its result when it has ended.
+        """Start an operation, wait for it, and return its result.
 
-        If this is cancelled, the operation goes on, and the cancellation is raised at its end.
+        If the caller is cancelled, the cancellation is raised only after the operation completes.
         Raises StorageError if the image is closed.
         """
         if self._is_closed:
             raise StorageError(StorageFault.GONE, "the image is closed")
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
-            self._loop.add_reader(self._fd, self._fetch)
+            self._loop.add_reader(self._fd, self._reap)
         completion = c_void_p()
         self._rbd.rbd_aio_create_completion(None, None, byref(completion))
         assert completion.value is not None
@@ -83,12 +82,12 @@ class Operations:
             raise cancelled
         return operation.result
 
-    def _fetch(self) -> None:
-        """Take the results of all operations that have ended."""
+    def _reap(self) -> None:
+        """Reap all completed operations."""
         os.eventfd_read(self._fd)
-        count = _AT_ONCE
-        while count == _AT_ONCE:
-            count = self._rbd.rbd_poll_io_events(self._image, self._ended, _AT_ONCE)
+        count = _BATCH
+        while count == _BATCH:
+            count = self._rbd.rbd_poll_io_events(self._image, self._ended, _BATCH)
             for completion in self._ended[:count]:
                 assert completion is not None
                 operation = self._begun.pop(completion)
@@ -103,7 +102,7 @@ class Operations:
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
-        """The image is closed in the block. Later there are no operations. Idempotent.
+        """Reject further operations, around a block that closes the image. Idempotent.
 
         If the block fails, librbd may still use the file descriptor, so it stays open.
         """

@@ -1,4 +1,4 @@
-"""How much the pools of a cluster can still take: their free space, and their quotas."""
+"""The free space in the pools of a cluster, taking quotas into account."""
 
 import json
 from collections.abc import Callable, Mapping
@@ -6,22 +6,22 @@ from threading import Lock
 from time import monotonic
 from typing import Any
 
-_VALID_S = 5.0  # all disks of a cluster share an answer
-_OBJECT_BYTES = 4 << 20  # of most images
+_VALID_S = 5.0  # all disks in a cluster share one cached report
+_OBJECT_BYTES = 4 << 20  # the default for images
 
 
 class PoolSpace:
-    """Asks the cluster now and then. For any thread."""
+    """Queries and caches the free space of all pools. Thread-safe."""
 
     def __init__(self, ask: Callable[[], bytes]) -> None:
-        """`ask`: returns what `ceph df detail` reports, as JSON. It may block."""
+        """`ask` returns the JSON output of `ceph df detail`, and may block."""
         self._ask = ask
         self._asking = Lock()
         self._asked_s = -_VALID_S
         self._available: Mapping[int, int] = {}
 
     def available_bytes(self, pool: int) -> int | None:
-        """None: the cluster does not know. Blocking. Raises StorageError."""
+        """Return a pool's free space, or None if it is unknown. Blocking. Raises StorageError."""
         with self._asking:
             if monotonic() - self._asked_s >= _VALID_S:
                 self._available = available_in(self._ask())
@@ -30,9 +30,9 @@ class PoolSpace:
 
 
 def available_in(report: bytes) -> dict[int, int]:
-    """The free bytes of each pool, by its number, as `ceph df detail` reports them.
+    """Return the free bytes by pool ID from a `ceph df detail` report.
 
-    There are none if no manager runs, which collects them.
+    The result is empty if no manager daemon is running to collect the statistics.
     """
     found: dict[str, Any] = json.loads(report)
     if not found["stats"]["total_bytes"]:
@@ -41,7 +41,7 @@ def available_in(report: bytes) -> dict[int, int]:
 
 
 def _available(pool: Mapping[str, int]) -> int:
-    """Without a quota, Ceph reports 0 for it."""
+    """Return the lowest of the free space and the remaining quotas. A quota of 0 is unlimited."""
     limits = [pool["max_avail"]]
     if quota_bytes := pool.get("quota_bytes"):
         limits.append(quota_bytes - pool["stored"])

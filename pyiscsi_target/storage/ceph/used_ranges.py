@@ -1,14 +1,14 @@
-"""Which parts of an image have data."""
+"""Finds the allocated ranges of an RBD image."""
 
 import ctypes
 from ctypes import c_int, c_size_t, c_uint64, c_void_p
 
 from .calls import check, libraries
 
-_FAST_DIFF = 1 << 4  # a feature of images: they know which of their objects exist
-_FAST_BYTES = 1 << 38  # looked at by one call: a tenth of a second
-_SLOW_BYTES = 1 << 30  # the cluster is asked for each object
-_FULL = -1  # ends the call; librbd returns it
+_FAST_DIFF = 1 << 4  # RBD_FEATURE_FAST_DIFF: the image has a map of its objects
+_FAST_BYTES = 1 << 38  # scanned per call, which takes a tenth of a second
+_SLOW_BYTES = 1 << 30  # without the map, each object takes a request
+_FULL = -1  # stops the iteration; librbd returns it
 
 _OnRange = ctypes.CFUNCTYPE(c_int, c_uint64, c_size_t, c_int, c_void_p)
 
@@ -16,10 +16,10 @@ _OnRange = ctypes.CFUNCTYPE(c_int, c_uint64, c_size_t, c_int, c_void_p)
 def used_ranges(
     image: c_void_p, name: str, start_bytes: int, end_bytes: int, limit: int
 ) -> tuple[list[tuple[int, int]], int]:
-    """The first `limit` ranges with data, as pairs of start and end, and up to where it looked.
+    """Return up to `limit` allocated ranges as (start, end), and the offset where the scan ended.
 
-    A range has whole objects, mostly of 4 MiB, so part of it may be zeroes. Blocking. Raises
-    StorageError.
+    A range consists of whole objects, usually 4 MiB each, so it may include zeroes. Blocking.
+    Raises StorageError.
     """
     _, rbd = libraries()
     features = c_uint64()

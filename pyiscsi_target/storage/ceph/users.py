@@ -1,4 +1,4 @@
-"""Who else uses an image: clients that have it open, locks, and another cluster that mirrors it.
+"""Finds the other users of an image: watchers, lock holders and mirroring peers.
 
 All calls block, and raise StorageError.
 """
@@ -23,8 +23,8 @@ from typing import ClassVar
 
 from .calls import check, libraries
 
-_TEXT_BYTES = 4096  # a first guess
-_NOT_MIRRORED = 2  # RBD_MIRROR_IMAGE_DISABLED; a copy has other states while it is made
+_TEXT_BYTES = 4096  # initial buffer size
+_NOT_MIRRORED = 2  # RBD_MIRROR_IMAGE_DISABLED; a mirror has other states while it is created
 
 
 class _Watcher(Structure):
@@ -37,20 +37,20 @@ class _MirrorInfo(Structure):
 
 @dataclass(frozen=True, slots=True)
 class Locker:
-    """Who has a lock of an image. `lock`: its name."""
+    """A client that holds the image lock named `lock`."""
 
     client: str
     lock: str
     address: str
 
     @property
-    def is_by_hand(self) -> bool:
-        """Whether `rbd lock add` has made it. Ceph never takes such a lock away."""
+    def is_manual(self) -> bool:
+        """Whether the lock was created by `rbd lock add`. Ceph never breaks such a lock."""
         return not self.lock.startswith("auto ")
 
 
 def watchers(image: c_void_p, name: str) -> list[str]:
-    """The addresses of all clients that could write to the image, even if they never have."""
+    """Return the addresses of all clients that have the image open for writing."""
     found, count = (_Watcher * 1)(), c_size_t(1)
     while (result := libraries()[1].rbd_watchers_list(image, found, byref(count))) == -errno.ERANGE:
         found = (_Watcher * count.value)()
@@ -61,7 +61,7 @@ def watchers(image: c_void_p, name: str) -> list[str]:
 
 
 def lockers(image: c_void_p, name: str) -> list[Locker]:
-    """Several clients can share a lock."""
+    """Return the holders of the image's lock, which several clients can share."""
     lengths = [c_size_t(_TEXT_BYTES) for _ in range(4)]  # of the tag, clients, locks, addresses
     while True:
         texts = [create_string_buffer(length.value) for length in lengths]
@@ -80,7 +80,7 @@ def _texts(raw: bytes, count: int) -> Sequence[str]:
 
 
 def is_primary(image: c_void_p, name: str) -> bool | None:
-    """Whether another cluster copies the image, or (False) this is the copy. None: neither."""
+    """Return True for a primary image, False for a mirror, and None if it is not mirrored."""
     info = _MirrorInfo()
     result = libraries()[1].rbd_mirror_image_get_info(image, byref(info), sizeof(info))
     if result in (-errno.ENOENT, -errno.EOPNOTSUPP):

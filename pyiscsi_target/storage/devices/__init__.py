@@ -1,1 +1,1 @@
-"""What Linux tells every user about block devices."""
+"""Information about Linux block devices that is available without privileges."""

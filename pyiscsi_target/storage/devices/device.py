@@ -1,4 +1,4 @@
-"""A block device as /sys shows it. Everybody may read that, also in containers."""
+"""A block device as described by sysfs, which any user can read, even in a container."""
 
 import os
 import stat
@@ -7,24 +7,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-ROOT = Path("/")  # tests have a folder that imitates /sys, /proc and /dev
+ROOT = Path("/")  # tests substitute a directory that imitates /sys, /proc and /dev
 
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """A disk, a partition or a volume. `folder`: where /sys describes it."""
+    """A disk, partition or volume, identified by its sysfs directory."""
 
     folder: Path
 
     @classmethod
     def numbered(cls, number: int) -> Self | None:
-        """The device with this number (`st_rdev`). None: /sys does not show it."""
+        """Return the device with this number (`st_rdev`), or None if it is not in sysfs."""
         link = ROOT / "sys/dev/block" / f"{os.major(number)}:{os.minor(number)}"
         return cls(link.resolve()) if link.exists() else None
 
     @property
     def name(self) -> str:
-        """As the kernel calls it now, such as `sdb1`. After a restart that may be another one."""
+        """The kernel name, such as `sdb1`. It can change after a reboot."""
         return self.folder.name.replace("!", "/")
 
     @property
@@ -32,7 +32,7 @@ class Device:
         return ROOT / "dev" / self.name
 
     def read(self, attribute: str) -> str:
-        """An attribute; empty if the device has none."""
+        """Return a sysfs attribute, or an empty string if the device does not have it."""
         try:
             return (self.folder / attribute).read_text(errors="replace").strip()
         except OSError:
@@ -40,7 +40,7 @@ class Device:
 
     @property
     def disk(self) -> "Device":
-        """The disk of a partition. All others are their own."""
+        """The disk that contains this partition, or the device itself if it is not a partition."""
         return Device(self.folder.parent) if self.read("partition") else self
 
     @property
@@ -49,12 +49,12 @@ class Device:
 
     @property
     def holders(self) -> Iterator["Device"]:
-        """The devices that are made of this one, such as volumes and arrays."""
+        """The devices stacked on top of this one, such as logical volumes and RAID arrays."""
         return (Device(one.resolve()) for one in sorted(self.folder.glob("holders/*")))
 
 
 def device_at(path: Path) -> Device | None:
-    """The block device at a path. None: it is none, or /sys does not show it. Blocking."""
+    """Return the block device at `path`, or None if there is none in sysfs. Blocking."""
     try:
         status = path.stat()
     except OSError:
@@ -63,5 +63,9 @@ def device_at(path: Path) -> Device | None:
 
 
 def all_devices() -> Iterator[Device]:
-    """All disks, partitions and volumes."""
-    return (Device(one.resolve()) for one in sorted((ROOT / "sys/class/block").glob("*")))
+    """Return all disks, partitions and volumes.
+
+    Hidden devices, such as the NVMe path `nvme0c0n1`, are omitted because they have no node.
+    """
+    devices = (Device(one.resolve()) for one in sorted((ROOT / "sys/class/block").glob("*")))
+    return (device for device in devices if device.read("hidden") != "1")

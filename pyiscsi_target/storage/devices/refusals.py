@@ -1,4 +1,4 @@
-"""Why Linux does not let the server open a block device, and what helps."""
+"""Explains why a block device cannot be opened, and how to fix it."""
 
 import errno
 import os
@@ -16,11 +16,11 @@ from .identity import lasting_link
 from .uses import together, uses_of
 
 _RULES = "/etc/udev/rules.d/99-pyiscsi-target.rules"
-_UNSAFE = re.compile(r"[^\w.:=@/+-]", re.ASCII)  # in a pattern of udev
+_UNSAFE = re.compile(r"[^\w.:=@/+-]", re.ASCII)  # characters that are unsafe in a udev pattern
 
 
 def why_refused(error: OSError) -> str | None:
-    """The reason for an error of opening a device. None: the error itself says enough. Blocking."""
+    """Explain an error from opening a device. Return None if there is nothing to add. Blocking."""
     if error.errno not in (errno.EACCES, errno.EBUSY) or not error.filename:
         return None
     path = Path(os.fsdecode(error.filename))
@@ -32,12 +32,15 @@ def why_refused(error: OSError) -> str | None:
     uses = uses_of(device)
     if not uses:
         command = shlex.join(["fuser", "-v", str(path)])
-        return f"{error.strerror}: a program, a container or a ZFS pool has it; see: {command}"
+        return (
+            f"{error.strerror}: a program, a container or a ZFS pool is using it; to find out"
+            f" which, run: {command}"
+        )
     return f"{error.strerror}: {together(uses)}"
 
 
 def _permission(path: Path, device: Device) -> str | None:
-    """How to give a device to the user of this process. udev takes it away at each start."""
+    """Explain how to grant access with a udev rule, because udev undoes `chown` at each boot."""
     rule = rule_for(device, user_name())
     if rule is None:
         return None
@@ -47,13 +50,13 @@ def _permission(path: Path, device: Device) -> str | None:
         shlex.join(["udevadm", "trigger", f"--name-match={path}"]),
     )
     return (
-        f"{os.strerror(errno.EACCES)}; to give it to user {user_name()} for good, run as root:"
+        f'{os.strerror(errno.EACCES)}; to give user "{user_name()}" permanent access, run as root:'
         f" {' && '.join(commands)}"
     )
 
 
 def rule_for(device: Device, user: str) -> str | None:
-    """The rule of udev that gives this one device to the user. None: it has no lasting name."""
+    """Return a udev rule that gives the device to `user`, or None without a persistent link."""
     link = lasting_link(device)
     if link is None:
         return None
@@ -62,7 +65,7 @@ def rule_for(device: Device, user: str) -> str | None:
 
 
 def user_name() -> str:
-    """The user of this process, or its number if udev might not know the name."""
+    """Return the name of this process's user, or the UID if udev might not accept the name."""
     number = os.getuid()
     try:
         name = pwd.getpwuid(number).pw_name

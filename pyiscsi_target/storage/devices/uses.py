@@ -1,8 +1,8 @@
-"""What this machine itself does with a block device, so that it cannot be served.
+"""Local uses of a block device that prevent it from being served.
 
-Linux gives a device to one user at a time: a mounted file system, swap, or a device that is made of
-it. The last happens without anybody's wish: LVM activates the volume groups that hosts have made on
-their disks.
+Linux gives a device to one exclusive user at a time: a mounted file system, swap, or a stacked
+device. The last often happens unintentionally, because LVM activates the volume groups that
+initiators have created on their disks.
 """
 
 import os
@@ -15,19 +15,19 @@ from pathlib import Path
 from .device import ROOT, Device
 from .identity import lasting_link
 
-_ESCAPE = re.compile(rb"\\([0-7]{3})")  # in the files of /proc
+_ESCAPE = re.compile(rb"\\([0-7]{3})")  # octal escapes in /proc files
 _OWN_SYSTEM = re.compile(r"/|/usr|/var|/(boot|etc)(/.*)?")  # in a container, parts of /etc
-_SERVE_ANOTHER = "this machine runs from it, so serve another device"
-_FIRST_PART = re.compile(r"((?:[^-]|--)+)-(?!-)")  # of the name of a volume: its group
+_SERVE_ANOTHER = "the server's operating system runs from it, so choose another device"
+_FIRST_PART = re.compile(r"((?:[^-]|--)+)-(?!-)")  # the volume group in a device-mapper name
 
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """`text`: what uses a device. `command`: ends that. `advice`: what else is to do."""
+    """A local use of a device, and how to stop it."""
 
-    text: str
-    command: str = ""
-    advice: str = ""
+    text: str  # describes what is using the device
+    command: str = ""  # a shell command that releases the device
+    advice: str = ""  # any further steps
 
     def __str__(self) -> str:
         run = self.command and f"run: {self.command}"
@@ -35,7 +35,7 @@ class Use:
 
 
 def together(uses: Iterable[Use]) -> Use:
-    """Several uses as one, whose command ends them in this order."""
+    """Combine several uses into one, whose command stops them in the given order."""
     each = [*uses]
     return Use(
         ", and ".join(use.text for use in each if use.text),
@@ -45,22 +45,22 @@ def together(uses: Iterable[Use]) -> Use:
 
 
 def uses_of(device: Device) -> list[Use]:
-    """Everything that uses a device or a part of it, in the order in which it has to end.
+    """Return all uses of a device or its partitions, in the order in which to stop them.
 
-    Empty: it is something that Linux does not tell, such as a program. Blocking.
+    Users that Linux does not report, such as programs, are not included. Blocking.
     """
     found = [use for part in device.partitions for use in _uses(part, device)]
     found += _uses(device, device)
     if device.disk is not device:
         found += _uses(device.disk, device)
-    own = [use for use in found if use.advice == _SERVE_ANOTHER]  # nothing of it may end
+    own = [use for use in found if use.advice == _SERVE_ANOTHER]  # never advise unmounting these
     return own[:1] or list(dict.fromkeys(found))
 
 
 def _uses(device: Device, served: Device) -> Iterator[Use]:
     for holder in device.holders:
         yield from _uses(holder, served)
-        yield _made_of(served, holder)
+        yield _stacked_use(served, holder)
     for folder in _mounted_at(device):
         text = f"{device.node} is mounted at {folder}"
         if _OWN_SYSTEM.fullmatch(folder):
@@ -71,27 +71,30 @@ def _uses(device: Device, served: Device) -> Iterator[Use]:
         yield Use(f"{device.node} is swap space", shlex.join(["swapoff", str(device.node)]))
 
 
-def _made_of(served: Device, holder: Device) -> Use:
+def _stacked_use(served: Device, holder: Device) -> Use:
     name, kind = holder.read("dm/name"), holder.read("dm/uuid").partition("-")[0]
     if kind == "LVM" and (first := _FIRST_PART.match(name)):
         group = first[1].replace("--", "-")
-        text = f"LVM has activated the volume group {group} on this machine"
-        advice = f"if hosts have made {group}, keep LVM from it: {_hide_from_lvm(served)}"
+        text = f'LVM has activated the volume group "{group}" on the server'
+        advice = f"if an initiator created it, hide it from LVM: {_hide_from_lvm(served)}"
         return Use(text, shlex.join(["vgchange", "-an", group]), advice)
     if kind == "mpath":
-        return Use(f"it is a path of {name}", advice=f'set path = "/dev/mapper/{name}"')
+        return Use(
+            f'it is a path of the multipath device "{name}"',
+            advice=f'set path = "/dev/mapper/{name}"',
+        )
     if kind == "CRYPT":
-        return Use(f"{name} decrypts it", shlex.join(["cryptsetup", "close", name]))
+        return Use(f'it is unlocked as "{name}"', shlex.join(["cryptsetup", "close", name]))
     if name:
-        return Use(f"/dev/mapper/{name} is made of it", shlex.join(["dmsetup", "remove", name]))
+        return Use(f"/dev/mapper/{name} is using it", shlex.join(["dmsetup", "remove", name]))
     if holder.read("md/level"):
         node = str(holder.node)
-        return Use(f"the array {node} is made of it", shlex.join(["mdadm", "--stop", node]))
-    return Use(f"{holder.node} is made of it")
+        return Use(f"it is a member of the array {node}", shlex.join(["mdadm", "--stop", node]))
+    return Use(f"{holder.node} is using it")
 
 
 def _hide_from_lvm(served: Device) -> str:
-    """How to keep LVM from activating the volumes on a device again."""
+    """Return instructions that keep LVM from activating the volumes on a device again."""
     if (ROOT / "etc/lvm/devices/system.devices").exists():  # then LVM ignores its filters
         return shlex.join(["lvmdevices", "--deldev", str(served.node)])
     pattern = re.sub(r"[^\w/:=@-]", ".", str(lasting_link(served) or served.node))
@@ -101,22 +104,22 @@ def _hide_from_lvm(served: Device) -> str:
 def _mounted_at(device: Device) -> Iterator[str]:
     number = device.read("dev")
     for fields in words_of("proc/self/mountinfo"):
-        source = fields[fields.index("-") + 2]  # btrfs has a number of its own
-        if fields[2] == number or _is(source, device):
+        source = fields[fields.index("-") + 2]  # btrfs reports an anonymous device number
+        if fields[2] == number or _is_node_of(source, device):
             yield fields[4]
 
 
 def swap_spaces() -> list[Path]:
-    """The devices and files to which this machine swaps. Blocking."""
+    """Return the active swap devices and files. Blocking."""
     return [(ROOT / fields[0].lstrip("/")).resolve() for fields in words_of("proc/swaps")]
 
 
-def _is(path: str, device: Device) -> bool:
+def _is_node_of(path: str, device: Device) -> bool:
     return path.startswith("/dev/") and (ROOT / path.lstrip("/")).resolve() == device.node
 
 
 def words_of(file: str) -> Iterator[list[str]]:
-    """The words of each line. A space in a path is \\040."""
+    """Yield the unescaped fields of each line of a /proc file, where a space is \\040."""
     try:
         lines = (ROOT / file).read_bytes().splitlines()
     except OSError:

@@ -1,1 +1,1 @@
-"""What an operator does with images."""
+"""Image maintenance: inspect, check, convert, compact, merge and snapshot."""

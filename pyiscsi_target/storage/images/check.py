@@ -24,10 +24,10 @@ async def check_image(
     *,
     locks: Locks | None = None,
 ) -> list[Finding]:
-    """What is wrong with the image or one of its parents.
+    """Return the problems found in the image and its parents.
 
-    `parent_folders`: where parents may be, besides the image's own folder. Without `image_format`,
-    the file name decides, and the content must look like it.
+    Parents may be in the image's directory or in `parent_folders`. Without `image_format`, the
+    file name determines the format, and the content must match it.
     Raises StorageError if the image is in use, missing or unreadable.
     """
     try:
@@ -44,7 +44,7 @@ async def check_image(
         text = str(error).removeprefix(f"{path}: ")
         if error.fault is StorageFault.READ_ONLY:  # opening it for writing repairs it
             return [Finding(text, Remedy.REPAIR)]
-        if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (nothing waits)
+        if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (offline command)
             raise
         return [Finding(text, Remedy.NONE)]
     async with disk:
@@ -77,10 +77,10 @@ async def repair_image(
 ) -> None:
     """Restore damaged footers and headers from their copies, and replay logs.
 
-    In parents only logs are replayed. With `accepts_parent`, the image records its parent as it is
-    now, also if that was changed or is another copy.
+    In parents, only logs are replayed. With `accepts_parent`, the image is linked to its parent
+    as it is now, even if the parent was modified or is a different copy.
 
-    Raises StorageError if the image cannot be opened; then nothing has changed.
+    Raises StorageError, without changing anything, if the image cannot be opened.
     """
     # Opening the image repairs footers and replays logs.
     async with open_image(

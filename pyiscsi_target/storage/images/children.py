@@ -1,4 +1,4 @@
-"""Creating differencing images, and finding out which images they were created from."""
+"""Creating differencing images and finding their ancestors."""
 
 import logging
 from pathlib import Path
@@ -26,11 +26,11 @@ def create_child(
     locks: Locks | None = None,
     is_new: bool = True,
 ) -> None:
-    """Create a differencing image of `parent` at `path`, complete and on the medium, or nothing.
+    """Create a differencing image of `parent` at `path`, atomically and durably.
 
-    It has the format of `parent`, and by default its size and block size. `parent_folders`: where
-    the parents of `parent` may be, besides its own folder. `is_new`: false if the file will replace
-    another one, so that the log does not speak of it. Blocking. Raises StorageError.
+    The child has the parent's format and, by default, its size and block size. The parent's own
+    ancestors may be in its directory or in `parent_folders`. Pass `is_new=False` to suppress the
+    log event when the file will replace another one. Blocking. Raises StorageError.
     """
     folders = None if parent_folders is None else (*folders_of(parent), *parent_folders)
     with open_image(parent, read_only=True, parent_folders=parent_folders, locks=locks) as disk:
@@ -42,7 +42,7 @@ def create_child(
         )
         with new_file(path, overwrite=overwrite) as temporary:
             fill_new(temporary, path, image, disk)
-            try:  # whether it finds its parent, and its chain is not too long
+            try:  # verify that it finds its parent and that the chain is not too long
                 open_image(
                     temporary,
                     read_only=True,
@@ -58,24 +58,21 @@ def create_child(
 
 
 def is_child(image: Path, parent: Path, locks: Locks | None = None) -> bool:
-    """Whether `parent` is the image's parent and fits. Blocking. Raises StorageError."""
+    """Return whether `parent` is the image's unmodified parent. Blocking. Raises StorageError."""
     return any(ancestor.samefile(parent) for ancestor in ancestors(image, locks=locks)[:1])
 
 
 def descends_from(image: Path, ancestor: Path, locks: Locks | None = None) -> bool:
-    """Whether `ancestor` is the image's parent, or that one's parent, and so on. Blocking.
-
-    Raises StorageError.
-    """
+    """Return whether `ancestor` is in the image's chain. Blocking. Raises StorageError."""
     return any(found.samefile(ancestor) for found in ancestors(image, locks=locks))
 
 
 def ancestors(
     image: Path, parent_folders: ParentFolders = None, locks: Locks | None = None
 ) -> list[Path]:
-    """The image's parent, that one's parent, and so on; all fit. Blocking. Raises StorageError.
+    """Return the image's verified chain of parents, nearest first. Blocking. Raises StorageError.
 
-    By default they may be in any folder, because nothing of their data is shown.
+    By default they may be in any directory, because none of their data is exposed.
     """
     with open_image(image, read_only=True, parent_folders=parent_folders, locks=locks) as disk:
         return [link.path for link in describe_chain(disk)[1:]]

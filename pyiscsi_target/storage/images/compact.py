@@ -1,4 +1,4 @@
-"""Making the file of an image as short as its data allows."""
+"""Compacting a dynamic or differencing image, so that its file is as short as possible."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -13,13 +13,13 @@ from ..vhdx.disk import VhdxDisk
 async def compact_image(
     path: Path, progress: Callable[[int, int], None], parent_folders: ParentFolders = ()
 ) -> int:
-    """Free blocks of zeroes and close the gaps; returns how many bytes the file had before.
+    """Free blocks that contain only zeroes, close the gaps, and return the previous file size.
 
-    `progress` gets (done, total). If the power fails meanwhile, no data is lost. Raises
-    StorageError (INVALID if the image has no blocks that could be moved).
+    `progress` is called with (done, total). A power failure during compaction loses no data.
+    Raises StorageError (INVALID for a raw or fixed image).
     """
     async with open_image(path, read_only=False, parent_folders=parent_folders) as disk:
-        before = path.stat().st_size  # noqa: ASYNC240 (nothing waits)
+        before = path.stat().st_size  # noqa: ASYNC240 (offline command)
         if not isinstance(disk, VhdDisk | VhdxDisk):
             message = f"{path}: only dynamic and differencing images can be compacted"
             raise StorageError(StorageFault.INVALID, message)

@@ -1,4 +1,4 @@
-"""Copying the content of an open disk to another one, and comparing both. Holes stay holes."""
+"""Copying one open disk to another while preserving holes, and verifying the copy."""
 
 from collections.abc import Callable, Iterator
 
@@ -7,10 +7,10 @@ from ..base import BackingStore, StorageError, StorageFault
 from ..blocks.buffers import all_zero, same
 from ..blocks.content import CHUNK_BYTES, data_chunks, read_into
 
-_GRAIN_BYTES = 64 << 10  # of zeroes that become a hole
+_GRAIN_BYTES = 64 << 10  # the shortest run of zeroes that becomes a hole
 
 Progress = Callable[[int], None]
-"""(bytes of the disk that are done)."""
+"""Called with the number of bytes processed so far."""
 
 
 async def copy_disk(source: BackingStore, target: BackingStore, progress: Progress) -> None:
@@ -34,7 +34,7 @@ async def copy_disk(source: BackingStore, target: BackingStore, progress: Progre
 
 
 def _data_in(data: memoryview) -> Iterator[tuple[int, int]]:
-    """(start, end) of the runs that have to be copied."""
+    """Yield (start, end) of each run that contains data."""
     start = 0
     for at in range(0, len(data), _GRAIN_BYTES):
         if all_zero((data[at : at + _GRAIN_BYTES],)):
@@ -55,6 +55,6 @@ async def verify_copy(source: BackingStore, target: BackingStore, progress: Prog
             await read_into(source, offset, left)
             await read_into(target, offset, right)
             if not same(left, right):
-                message = f"the copy differs within {length} bytes at byte {offset}"
+                message = f"the copy differs from the source in the {length} bytes at {offset}"
                 raise StorageError(StorageFault.MEDIUM, message, offset)
     progress(source.size_bytes)

@@ -1,4 +1,4 @@
-"""Images in Ceph that a person names as `rbd:POOL/IMAGE`."""
+"""Ceph images given on the command line as `rbd:POOL/IMAGE`."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,7 +14,7 @@ from .inspect import ImageDescription
 
 
 def name_in_ceph(path: Path) -> ImageName | None:
-    """The image that the path means. None: it is a file. Raises StorageError."""
+    """Return the Ceph image that `path` refers to, or None for a file. Raises StorageError."""
     if not is_in_ceph(str(path)):
         return None
     check_scheme(str(path))
@@ -22,12 +22,12 @@ def name_in_ceph(path: Path) -> ImageName | None:
 
 
 def open_in_ceph(name: ImageName, login: Login) -> CephDisk:
-    """Open an image read-only. Raises StorageError, also if others could write to it."""
+    """Open an image read-only. Raises StorageError, including when it has a writer."""
     return CephDisk(open_unused(name, login, read_only=True), read_only=True)
 
 
 def describe_in_ceph(store: CephDisk) -> ImageDescription:
-    """Blocking. Raises StorageError."""
+    """Describe an open Ceph image. Blocking. Raises StorageError."""
     return ImageDescription(
         Path(store.image.name),
         ImageFormat.RAW,
@@ -45,7 +45,7 @@ def describe_in_ceph(store: CephDisk) -> ImageDescription:
 async def new_in_ceph(
     name: ImageName, login: Login, size_bytes: int
 ) -> AsyncIterator[BackingStore]:
-    """Fill a new image in the block. If that fails, it is deleted. Raises StorageError."""
+    """Create an image, and delete it again if the block fails. Raises StorageError."""
     create_image(name, login, size_bytes, None)
     try:
         async with CephDisk(open_unused(name, login, read_only=False), read_only=False) as disk:

@@ -12,30 +12,26 @@ from ..vhd.fixed import FixedVhd
 from ..vhd.format import DiskType
 from ..vhdx.disk import VhdxDisk
 
-_EXTENTS = 4096  # asked for at once
+_EXTENTS = 4096  # per request
 
 
 @dataclass(frozen=True, slots=True)
 class ImageDescription:
-    """`file_bytes` is the length of the file, `allocated_bytes` the space that it takes.
-
-    `identity` is a VHD's unique id or a VHDX's virtual disk id. It is None, and `block_bytes` 0, if
-    the format has none.
-    """
+    """The properties of one image file."""
 
     path: Path
     format: ImageFormat
     kind: ImageKind
     size_bytes: int
     sector_bytes: int
-    block_bytes: int
-    identity: UUID | None
-    file_bytes: int
-    allocated_bytes: int
+    block_bytes: int  # 0 if the format has no blocks
+    identity: UUID | None  # a VHD's unique ID or a VHDX's virtual disk ID
+    file_bytes: int  # the length of the file
+    allocated_bytes: int  # the space that the file occupies
 
 
 def describe_chain(store: BackingStore) -> list[ImageDescription]:
-    """The image, then its parent, and so on."""
+    """Describe the image and each of its parents, nearest first."""
     found: list[ImageDescription] = []
     one: BackingStore | None = store
     while one is not None:
@@ -84,9 +80,9 @@ def _format_and_kind(store: BackingStore) -> tuple[ImageFormat, ImageKind, UUID 
 
 
 async def mapped_shares(store: BackingStore, parts: int) -> list[float]:
-    """How much of each of `parts` equal parts of the disk takes space, from 0 to 1.
+    """Divide the disk into `parts` equal parts and return the allocated fraction of each.
 
-    That is what is mapped or anchored. Raises StorageError.
+    Both mapped and anchored blocks count as allocated. Raises StorageError.
     """
     mapped = [0.0] * parts
     width = store.size_bytes / parts
@@ -101,7 +97,7 @@ async def mapped_shares(store: BackingStore, parts: int) -> list[float]:
 
 
 def _add(mapped: list[float], start: float, end: float) -> None:
-    """Add a run to all parts that it touches. Its start and end are in units of parts."""
+    """Add an extent to every part that it overlaps. `start` and `end` are measured in parts."""
     first, last = int(start), min(int(end), len(mapped) - 1)
     for part in range(first, last + 1):
         mapped[part] += min(end, part + 1) - max(start, part)

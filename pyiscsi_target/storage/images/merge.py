@@ -1,9 +1,9 @@
-"""Merging a differencing disk into its parent, which then holds what the child did.
+"""Merging a differencing image into its parent.
 
-The parent's new time stamp or DataWriteGuid is written last. Until then the parent passes for
-unchanged: if the merge is interrupted at any time, the child on top of the parent still shows the
-same disk, and the merge can be repeated. A smaller parent grows first, with zeroes, which the child
-has shown there before. A larger parent shrinks at the end, where the child has never read.
+The parent's new time stamp or DataWriteGuid is written last, so the parent appears unmodified until
+then. If the merge is interrupted, the child on top of the parent still shows the same disk, and the
+merge can be repeated. A smaller parent is expanded first, with zeroes, which is what the child
+returned for that range. A larger parent is shrunk last; the child never reads that range.
 """
 
 import os
@@ -26,9 +26,9 @@ from .children import ancestors
 from .orphans import require_no_orphans
 
 Progress = Callable[[int, int], None]
-"""(bytes of the disk that are done, bytes in all)."""
+"""Called with (bytes processed, total bytes)."""
 
-_DEALLOCATED_BYTES = 1 << 30  # at once
+_DEALLOCATED_BYTES = 1 << 30  # per call
 
 
 class NothingMergedError(StorageError):
@@ -45,9 +45,9 @@ async def merge_image(
 ) -> Path:
     """Open the differencing image at `path` and its parent, merge it, and return the parent's path.
 
-    The file at `path` stays. `parent_folders`: where its parents may be, besides its own folder.
-    Raises StorageError as `merge_into_parent` does, and unless the parent `adopts` the identity of
-    the child, if other images need one of them as it is.
+    The file at `path` is not deleted. Its parents may be in its directory or in `parent_folders`.
+    Raises StorageError like `merge_into_parent`. Unless the parent `adopts` the child's identity,
+    the merge is also rejected if other images depend on either file.
     """
     with _nothing_merged():
         found = ancestors(path, parent_folders, locks)
@@ -63,7 +63,7 @@ async def merge_image(
 
 
 def _open_pair(path: Path, parent_path: Path, locks: Locks | None) -> BlockImage:
-    """The child, on its open, writable parent. `ancestors` has checked the parents' folders."""
+    """Open the child on a writable parent. `ancestors` has checked the parents' directories."""
     parent = open_image(parent_path, read_only=False, parent_folders=None, locks=locks)
     try:
         # The child of a snapshot may be a snapshot too, which must not be written.
@@ -76,16 +76,16 @@ def _open_pair(path: Path, parent_path: Path, locks: Locks | None) -> BlockImage
 
 
 async def merge_into_parent(child: BlockImage, progress: Progress, *, adopts: bool = False) -> None:
-    """Write all data that the child itself holds to its open, writable parent, and flush.
+    """Write the child's own data to its open, writable parent, and flush.
 
-    Nothing else may use either of them. Afterwards the child does not fit its parent any more and
-    must be deleted. With `adopts`, the parent takes the child's identity, so that the children of
-    the child fit it. Raises StorageError (`NothingMergedError` if nothing has changed).
+    Neither image may be in use. Afterwards the child no longer matches its parent and must be
+    deleted. With `adopts`, the parent takes over the child's identity, so that the child's
+    children match it. Raises StorageError (`NothingMergedError` if nothing has changed).
     """
     parent = child.parent
     with _nothing_merged():
         if not isinstance(parent, FixedVhd | VhdDisk | VhdxDisk):
-            message = f"{child.file.name}: has no parent to be merged into"
+            message = f"{child.file.name}: has no parent to merge into"
             raise StorageError(StorageFault.INVALID, message)
         await parent.begin_merge()
         if parent.size_bytes < child.size_bytes:

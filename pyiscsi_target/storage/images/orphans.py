@@ -1,8 +1,8 @@
-"""Images that would lose their parent if a file is deleted, replaced or changed.
+"""Finds the images that would lose their parent if a file were deleted, replaced or modified.
 
-They are looked for beside the file and beside the disks of the config. Of each image only the part
-is read that names its parent. Nothing is locked, so this also works while the images are served.
-Files that cannot be read, or are something else, are nobody's children.
+The directory of the file and those of the configured disks are searched. Only the parent locator of
+each image is read, without a lock, so this also works while the images are being served. Files that
+are unreadable or are not images are ignored.
 """
 
 import os
@@ -13,7 +13,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 from ..base import StorageError, StorageFault
-from ..blocks.chain import Chain, ParentPaths
+from ..blocks.chain import MAX_DEPTH, Chain, ParentPaths
 from ..blocks.image_file import ImageFile
 from ..create import ImageFormat, format_of
 from ..file.io import FileIo
@@ -27,18 +27,18 @@ from ..vhdx.metadata import read_metadata, read_regions
 Images = Mapping[Path, ImageFormat]
 NO_IMAGES: Images = MappingProxyType({})
 
-_NAMED = 3  # in a message
+_NAMED = 3  # the most children that a message lists
 
 _Origin = tuple[ParentPaths, Callable[[ImageFile], bool]]
-"""How an image names its parent, and whether a file is that parent, unchanged."""
+"""An image's parent locator, and a test for whether a file is that parent, unmodified."""
 
 
 def require_no_orphans(
     parent: Path, *, but: Iterable[Path] = (), disks: Images = NO_IMAGES
 ) -> None:
-    """Raise StorageError (INVALID) if other images than `but` need this file as their parent.
+    """Raise StorageError (INVALID) if any image not in `but` needs this file as its parent.
 
-    `disks`: the files of the config, beside which images may be, too. Blocking.
+    `disks` are the configured images, whose directories are searched as well. Blocking.
     """
     known = set(map(_identity, but))
     orphans = [child for child in children_of(parent, disks) if _identity(child) not in known]
@@ -49,14 +49,14 @@ def require_no_orphans(
         names += f" and {len(orphans) - _NAMED} more"
     copy = shlex.join(["pyiscsi-target", "disk", "convert", str(orphans[0]), "COPY"])
     message = (
-        f"{parent}: is the parent of {names}; first delete what needs it, or replace that by a"
-        f" complete copy: {copy}"
+        f"{parent}: is the parent of {names}; first delete each child, or replace it with a"
+        f" standalone copy: {copy}"
     )
     raise StorageError(StorageFault.INVALID, message)
 
 
 def children_of(parent: Path, disks: Images = NO_IMAGES) -> list[Path]:
-    """The images that have this file as their parent, and fit it. Blocking."""
+    """Return the images that have this file, unmodified, as their parent. Blocking."""
     image_format = format_of(parent)
     if image_format is ImageFormat.RAW or not parent.is_file():
         return []
@@ -75,18 +75,33 @@ def _images_in(folder: Path, image_format: ImageFormat) -> Iterator[Path]:
 
 
 def _is_child(image: Path, image_format: ImageFormat, parent: Path) -> bool:
+    found = parent_of(image, image_format)
+    return found is not None and _identity(found) == _identity(parent) != _identity(image)
+
+
+def parent_of(image: Path, image_format: ImageFormat | None = None) -> Path | None:
+    """Return the image's parent, or None if it has no readable, unmodified parent. Blocking."""
+    read_origin = _ORIGINS.get(image_format or format_of(image))
     with suppress(OSError, StorageError):
-        if not image.is_file() or image.samefile(parent):
-            return False
+        if read_origin is None or not image.is_file():
+            return None
         with unlocked(image) as file:
-            origin = _ORIGINS[image_format](file)
-        if origin is None:
-            return False
-        paths, fits = origin
-        if Chain(image, None).to_parent(paths).path.samefile(parent):
-            with unlocked(parent) as file:
-                return fits(file)
-    return False
+            origin = read_origin(file)
+        if origin is not None:
+            paths, fits = origin
+            parent = Chain(image, None).to_parent(paths).path
+            if parent.is_file():
+                with unlocked(parent) as file:
+                    return parent if fits(file) else None
+    return None
+
+
+def parents_of(image: Path) -> list[Path]:
+    """Return the image's chain of parents, nearest first, as far as it is intact. Blocking."""
+    chain = [image]
+    while len(chain) < MAX_DEPTH and (parent := parent_of(chain[-1], format_of(image))):
+        chain.append(parent)
+    return chain[1:]
 
 
 def _vhd_origin(file: ImageFile) -> _Origin | None:
@@ -118,7 +133,7 @@ _ORIGINS: Mapping[ImageFormat, Callable[[ImageFile], _Origin | None]] = {
 
 @contextmanager
 def unlocked(path: Path) -> Iterator[ImageFile]:
-    """The file, without a lock."""
+    """Open a file read-only without locking it."""
     file = FileIo(
         os.open(path, os.O_RDONLY | getattr(os, "O_BINARY", 0)), str(path), read_only=True
     )

@@ -1,72 +1,78 @@
-"""Taking, restoring and deleting snapshots of several images: of all, or of none.
+"""Taking, restoring and deleting a snapshot of several images as one operation.
 
-A change is only made if it is possible for every image. If taking a snapshot fails nevertheless, it
-is deleted again of the images before. The server follows the same table for disks that it serves.
+A change is checked for every image before it is applied to any. If taking a snapshot still fails,
+the snapshots already taken are deleted. The server uses the same table for the disks it serves.
 """
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..base import StorageError
+from ..base import StorageError, StorageFault
 from ..file.locks import Locks
 from .orphans import NO_IMAGES, Images, require_no_orphans
-from .snapshot_deletion import deletable_snapshot, delete_snapshot
+from .snapshot_deletion import delete_snapshot, require_deletable
 from .snapshots import (
-    existing_snapshot,
-    knows_differencing,
     list_snapshots,
-    require_unused,
+    require_restorable,
+    require_takeable,
     restore_snapshot,
     settle,
     snapshot_path,
+    supports_differencing,
     take_snapshot,
 )
 
 Step = Callable[[Path, str, Locks | None], object]
-"""(image, name of the snapshot, the caller's locks). Raises StorageError."""
+"""Called with (image, snapshot name, the caller's locks). Raises StorageError."""
 
 Apply = Callable[..., object]
-"""A `Step`. That of `TAKE` has more parameters: see `take_snapshot`."""
+"""A `Step` that may take further options: see `take_snapshot`."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChange:
-    """`require` fails if the change is not possible. `loses`: the file whose content is lost."""
+    """One kind of snapshot operation."""
 
-    require: Step
+    require: Callable[[Path, str], object]  # raises StorageError if `apply` would be rejected
     apply: Apply
     undo: Step | None = None
-    loses: Callable[[Path, str], Path] | None = None
+    loses: Callable[[Path, str], Path] | None = None  # returns the file whose content is lost
 
-    def check(
-        self, image: Path, name: str, disks: Images = NO_IMAGES, locks: Locks | None = None
-    ) -> None:
-        """Fail if the change is not possible. To be called for all images first.
+    def check(self, image: Path, name: str, disks: Images = NO_IMAGES) -> None:
+        """Raise StorageError if the change is not possible. Works while the image is served.
 
-        `disks`: see `require_no_orphans`. Blocking. Raises StorageError.
+        `disks` are the configured images, which must neither be deleted nor orphaned. Blocking.
         """
-        self.require(image, name, locks)
-        if self.loses is not None and knows_differencing(image):
-            its_own = (image, *(snapshot.path for snapshot in list_snapshots(image, locks)))
-            require_no_orphans(self.loses(image, name), but=its_own, disks=disks)
+        self.require(image, name)
+        if self.loses is None:
+            return
+        lost = self.loses(image, name)
+        if lost != image and any(
+            disk.name == lost.name and disk.resolve() == lost for disk in disks
+        ):
+            message = f"{lost}: is configured as a disk; detach that disk first"
+            raise StorageError(StorageFault.INVALID, message)
+        if supports_differencing(image):
+            its_own = (image, *(snapshot.path for snapshot in list_snapshots(image)))
+            require_no_orphans(lost, but=its_own, disks=disks)
 
 
-TAKE = SnapshotChange(require_unused, take_snapshot, undo=delete_snapshot)
-RESTORE = SnapshotChange(existing_snapshot, restore_snapshot, loses=lambda image, name: image)
-DELETE = SnapshotChange(deletable_snapshot, delete_snapshot, loses=snapshot_path)
+TAKE = SnapshotChange(require_takeable, take_snapshot, undo=delete_snapshot)
+RESTORE = SnapshotChange(require_restorable, restore_snapshot, loses=lambda image, name: image)
+DELETE = SnapshotChange(require_deletable, delete_snapshot, loses=snapshot_path)
 
 
 def change_snapshots(change: SnapshotChange, images: Collection[Path], name: str) -> None:
-    """Make the change to all images, which nobody may use. Blocking. Raises StorageError."""
+    """Apply the change to images that are not in use. Blocking. Raises StorageError."""
     done: list[Path] = []
     try:
         with Locks() as locks:
             for image in images:
                 # Others may read a raw file while it is copied.
-                locks.lock(image, shared=change is TAKE and not knows_differencing(image))
+                locks.lock(image, shared=change is TAKE and not supports_differencing(image))
             for image in images:
-                change.check(image, name, locks=locks)
+                change.check(image, name)
             for image in images if change is TAKE else ():
                 settle(image, locks)
             for image in images:

@@ -1,22 +1,22 @@
-"""Deleting snapshots: the image and its other snapshots keep their content.
+"""Deleting a snapshot without changing the content of the image or of its other snapshots.
 
-A snapshot without children is simply removed. If it has a child, the child is merged into it, and
-it takes the child's place. The order is the same for the image itself and for snapshots:
+A snapshot without children is simply removed. Otherwise its child, which is either the image or
+another snapshot, is merged into it, and it is renamed over the child:
 
     one <- two <- image      to delete `one`:
                              1. merge `two` into `one`
                              2. give `one` the identity of `two` (a VHDX's DataWriteGuid, a VHD's
-                                unique id and time stamp), so that the children of `two` fit it
+                                unique ID and time stamp), so that the children of `two` match it
     two <- image             3. rename `one` to `two`
 
-If this is interrupted at any time, everything but the snapshot itself is unchanged, and the
-deletion can be repeated. Meanwhile the snapshot may hold a mixture of two moments; a file beside
-it, `data@one.vhdx.deleting`, marks that.
+If this is interrupted, only the snapshot itself has changed, and the deletion can be repeated.
+Until then the snapshot may mix two points in time, which the marker file `data@one.vhdx.deleting`
+indicates.
 
-Between steps 2 and 3, `two` has a parent with its own identity in place of the recorded one. Such a
-parent fits, because equal identity means equal data. A child records that identity before it
-changes its own. Other programs refuse the chain until the deletion is repeated; no order of writes
-to several files can avoid that.
+Between steps 2 and 3, the parent of `two` has the identity of `two` instead of the recorded one.
+Such a parent is accepted, because equal identity means equal data, and a child records that
+identity before it changes its own. Other programs reject the chain until the deletion is repeated;
+no order of writes to several files can avoid that.
 
 All functions block.
 """
@@ -30,91 +30,108 @@ from pathlib import Path
 from ..base import StorageError, StorageFault
 from ..file.durability import sync_directory, sync_file
 from ..file.locks import Locks, make_removable, open_locked, replace_file
-from ..file.modes import WRITABLE
 from ..file.new_file import allocated_bytes
 from .children import is_child
 from .merge import NothingMergedError, merge_image
+from .orphans import parent_of
+from .snapshot_marks import deletion_mark, protect
 from .snapshots import (
-    deletion_mark,
     drop_unfinished,
     existing_snapshot,
-    knows_differencing,
     list_snapshots,
     mapped_errors,
-    protect,
     snapshot_path,
+    supports_differencing,
 )
 
 
 def delete_snapshot(
     image: Path, name: str, locks: Locks | None = None, *, merge_limit_bytes: int | None = None
 ) -> None:
-    """Delete the snapshot `name` of a closed image, in a thread without an event loop.
+    """Delete the snapshot `name` of a closed image. Call it in a thread without an event loop.
 
-    If it has a child, at most `merge_limit_bytes` are written. The caller has checked in which
-    folders the image has its parents. Raises StorageError (MISSING; INVALID if the snapshot has
-    several children, or there is too much to merge).
+    At most `merge_limit_bytes` are merged. The caller must have checked the directories of the
+    image's parents. Raises StorageError (MISSING; INVALID if the snapshot has several children or
+    there is too much to merge).
     """
-    snapshot = deletable_snapshot(image, name, locks)
+    snapshot = _deletable_snapshot(image, name)
     with mapped_errors(image), locks or Locks() as locks:
         locks.lock(image)
         drop_unfinished(image)
-        children = _children(image, snapshot, locks) if snapshot.exists() else []
-        if len(children) > 1:
-            raise _too_many_children(snapshot, children)
+        # Open each relative, so that an unreadable one stops the deletion.
+        children = [one for one in _relatives(image, snapshot) if is_child(one, snapshot, locks)]
+        _require_mergeable(snapshot, children, merge_limit_bytes)
         if children:
-            _merge_and_replace(children[0], snapshot, merge_limit_bytes, locks)
+            _merge_and_replace(children[0], snapshot, locks)
         else:
             _require_unused(snapshot, locks)
             make_removable(snapshot)
             snapshot.unlink(missing_ok=True)
         sync_directory(snapshot.parent)
-        deletion_mark(snapshot).unlink(missing_ok=True)  # not before the snapshot is gone
+        deletion_mark(snapshot).unlink(missing_ok=True)  # only after the snapshot is deleted
         sync_directory(snapshot.parent)
 
 
+def require_deletable(image: Path, name: str, *, merge_limit_bytes: int | None = None) -> None:
+    """Raise StorageError if `delete_snapshot` would be rejected. The image may be in use."""
+    snapshot = _deletable_snapshot(image, name)
+    with mapped_errors(image):
+        parents = {one: parent_of(one) for one in _relatives(image, snapshot)}
+        children = [one for one, parent in parents.items() if parent and parent.samefile(snapshot)]
+    _require_mergeable(snapshot, children, merge_limit_bytes)
+
+
 def _require_unused(snapshot: Path, locks: Locks) -> None:
-    """Raise StorageError (BUSY) if somebody writes the file: then only its name is a snapshot's."""
-    if snapshot.exists() and snapshot.stat().st_mode & WRITABLE:
+    """Raise StorageError (BUSY) if the file is writable and in use, and so may be a live disk."""
+    if snapshot.exists() and snapshot.stat().st_mode & stat.S_IWUSR:
         os.close(open_locked(snapshot, os.O_RDWR, shared=False, locks=locks))
 
 
-def deletable_snapshot(image: Path, name: str, locks: Locks | None = None) -> Path:
-    """The path of the snapshot, which may be gone already if its deletion was interrupted.
+def _deletable_snapshot(image: Path, name: str) -> Path:
+    """Return the snapshot's path. After an interrupted deletion, the file may no longer exist.
 
-    Raises StorageError (MISSING), naming the existing ones.
+    Raises StorageError (MISSING), listing the existing snapshots.
     """
     snapshot = snapshot_path(image, name)
-    return snapshot if deletion_mark(snapshot).exists() else existing_snapshot(image, name, locks)
+    return snapshot if deletion_mark(snapshot).exists() else existing_snapshot(image, name)
 
 
-def _children(image: Path, snapshot: Path, locks: Locks) -> list[Path]:
-    """The snapshot's children, among the image and its other snapshots."""
-    if not knows_differencing(image):
+def _relatives(image: Path, snapshot: Path) -> list[Path]:
+    """Return the files that could be children of the snapshot: other snapshots and the image."""
+    if not (supports_differencing(image) and snapshot.exists()):
         return []
-    others = [found.path for found in list_snapshots(image, locks) if found.path != snapshot]
-    return [child for child in (*others, image) if is_child(child, snapshot, locks)]
+    return [*(one.path for one in list_snapshots(image) if one.path != snapshot), image]
 
 
-def _too_many_children(snapshot: Path, children: Sequence[Path]) -> StorageError:
-    names = ", ".join(child.name for child in children)
-    message = (
-        f"{snapshot}: can be merged with one child only, but has several: {names}; delete other"
-        " snapshots among them first"
-    )
-    return StorageError(StorageFault.INVALID, message)
+def _require_mergeable(snapshot: Path, children: Sequence[Path], limit_bytes: int | None) -> None:
+    if len(children) > 1:
+        names = ", ".join(child.name for child in children)
+        message = (
+            f"{snapshot}: can be merged with only one child, but has several: {names}; first"
+            " delete the other snapshots in this list"
+        )
+        raise StorageError(StorageFault.INVALID, message)
+    if (
+        children
+        and limit_bytes is not None
+        and (size := allocated_bytes(children[0])) > limit_bytes
+    ):
+        message = (
+            f"{children[0]}: {size} bytes are too many to merge while I/O is paused (the limit is"
+            f" {limit_bytes}); stop the server, then delete the snapshot"
+        )
+        raise StorageError(StorageFault.INVALID, message)
 
 
-def _merge_and_replace(child: Path, snapshot: Path, limit_bytes: int | None, locks: Locks) -> None:
-    _check_limit(child, limit_bytes)
+def _merge_and_replace(child: Path, snapshot: Path, locks: Locks) -> None:
     status, mark = child.stat(), deletion_mark(snapshot)
-    is_whole = not mark.exists()
-    if is_whole:  # else the mark has the child's time already, and the child may have a newer one
+    is_intact = not mark.exists()
+    if is_intact:  # on a retry, the marker already has the child's original time
         mark.touch()
         os.utime(mark, ns=(status.st_atime_ns, status.st_mtime_ns))
     sync_directory(mark.parent)
     try:
-        snapshot.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)  # only root needs no permission
+        snapshot.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)  # needed unless we are root
         merging = merge_image(
             child, lambda done, total: None, adopts=True, parent_folders=None, locks=locks
         )
@@ -123,23 +140,13 @@ def _merge_and_replace(child: Path, snapshot: Path, limit_bytes: int | None, loc
         replace_file(snapshot, child, locks)
     except BaseException as error:
         protect(snapshot)
-        if is_whole and isinstance(error, NothingMergedError):
+        if is_intact and isinstance(error, NothingMergedError):
             mark.unlink()
         raise
 
 
-def _check_limit(child: Path, limit_bytes: int | None) -> None:
-    own_bytes = allocated_bytes(child)
-    if limit_bytes is not None and own_bytes > limit_bytes:
-        message = (
-            f"{child}: {own_bytes} bytes are too many to merge while hosts wait (at most"
-            f" {limit_bytes}); stop the server, then delete the snapshot"
-        )
-        raise StorageError(StorageFault.INVALID, message)
-
-
 def _copy_mode_and_time(snapshot: Path, mode: int, taken_ns: int) -> None:
-    """Give the file the child's permissions and time, which tells when a snapshot was taken."""
+    """Give the file the child's mode and modification time, which dates a snapshot."""
     descriptor = os.open(snapshot, os.O_RDWR)
     try:
         os.utime(snapshot, ns=(taken_ns, taken_ns))

@@ -1,163 +1,206 @@
-"""Snapshots of an image file: what it held at one moment, kept beside it under a name.
+"""Snapshots of an image file, stored next to it.
 
-    data.vhdx            the disk as it goes on
+    data.vhdx            the live disk
     data@before.vhdx     the disk as it was when the snapshot `before` was taken
 
-A VHD or VHDX file itself becomes the snapshot, and a new child takes its place. That takes an
-instant, so several disks can be caught at the same moment while their commands wait, and no session
-notices. The child is beside its parent, so the relative path in it works for other tools too.
-Restoring puts another new child there. Raw files are copied both times, sharing blocks if the file
-system can.
+A VHD or VHDX file itself becomes the snapshot, and a new child replaces it. This is nearly
+instantaneous, so several disks can be captured together while they are quiesced, and no session is
+affected. The child is next to its parent, so its relative parent path also works for other tools.
+A restore creates another new child. Raw files are copied in both directions, using reflinks if the
+file system supports them. `snapshot_marks` distinguishes snapshots from other files.
 
-A snapshot is never written, and its file is read-only: that and its name make it a snapshot. Where
-a file system keeps no permissions, the name alone does.
-
-All functions block, and need the image closed and flushed. If one fails, the image is as it was.
-They take the `locks` of callers who keep the image locked.
-Parents may be in any folder here, because nothing of their data is shown.
+All functions block. Those that change files need the image closed and flushed, leave it unchanged
+if they fail, and take the `locks` of a caller that keeps the image locked. Parents may be in any
+directory here, because none of their data is exposed.
 """
 
 import contextlib
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from ..base import StorageError, StorageFault
-from ..blocks.chain import Chain
+from ..blocks.chain import MAX_DEPTH, Chain
 from ..create import ImageFormat, format_of
+from ..file import new_file
 from ..file.durability import sync_directory
 from ..file.faults import open_error
 from ..file.locks import Locks, replace_file
-from ..file.modes import WRITABLE, keeps_modes
+from ..file.modes import WRITABLE
 from ..file.new_file import NO_LINKS, copy_file, replacement_for
 from ..open import open_image
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
-from .children import ancestors, create_child
-from .orphans import unlocked
+from .children import create_child
+from .orphans import parents_of, unlocked
+from .snapshot_marks import deletion_mark, is_second_name, protect, snapshots_among
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
-COPY_LIMIT_BYTES = 4 << 30  # of a raw file, because commands wait while it is copied
+COPY_LIMIT_BYTES = 4 << 30  # for a raw file, because I/O is paused while it is copied
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """One snapshot.
-
-    `taken_s` is in seconds since the epoch, `file_bytes` the space that the file takes. A snapshot
-    is not `whole` if its deletion was interrupted; then it is useless and must be deleted again.
-    """
+    """One snapshot of an image."""
 
     name: str
     path: Path
-    taken_s: float
-    file_bytes: int
-    whole: bool
+    taken_s: float  # seconds since the epoch
+    file_bytes: int  # the space that the file occupies
+    whole: bool  # False after an interrupted deletion: it is unusable and must be deleted again
+    image: Path
+
+    @property
+    def size_bytes(self) -> int | None:
+        """The size of the disk in this snapshot, or None if it cannot be opened. Blocking."""
+        try:
+            return size_then(self.image, self.path)
+        except StorageError:
+            return None
 
 
 def snapshot_path(image: Path, name: str) -> Path:
-    """The path of the image's snapshot `name`. Raises StorageError (INVALID) for a bad name."""
+    """Return the path of the snapshot `name`. Raises StorageError (INVALID) for a bad name."""
     if not re.fullmatch(NAME_PATTERN, name):
-        message = f"{name!r} cannot name a snapshot; use letters, digits, '.', '_' and '-'"
+        message = (
+            f"{name!r} is not a valid snapshot name; use up to 64 letters, digits, '.', '_' and"
+            " '-', starting with a letter or digit"
+        )
         raise StorageError(StorageFault.INVALID, message)
     return image.with_name(f"{image.stem}@{name}{image.suffix}")
 
 
-def list_snapshots(image: Path, locks: Locks | None = None) -> list[Snapshot]:
-    """All snapshots of the image, oldest first. Raises StorageError."""
+def list_snapshots(image: Path, *, entries: Iterable[Path] | None = None) -> list[Snapshot]:
+    """Return the image's snapshots, oldest first. The image may be in use. Raises StorageError.
+
+    Pass the `entries` of its directory to avoid listing that again for each image.
+    """
     with mapped_errors(image.parent):
-        found = [
-            _describe(name, path)
-            for name, path in _candidates(image).items()
-            if _is_snapshot(image, path, locks)
-        ]
+        names = {path: name for name, path in _candidates(image, entries).items()}
+        found = [_describe(image, names[path]) for path in snapshots_among(image, names)]
     return sorted(found, key=lambda snapshot: (snapshot.taken_s, snapshot.name))
 
 
-def require_unused(image: Path, name: str, locks: Locks | None = None) -> Path:
-    """The path for a new snapshot `name`. Raises StorageError (INVALID) if there is a file."""
+def _require_unused(image: Path, name: str) -> Path:
+    """Return the path for a new snapshot. Raises StorageError (INVALID) if the name is taken."""
     snapshot = snapshot_path(image, name)
-    if os.path.lexists(snapshot) and not _is_second_name(image, snapshot):
+    if os.path.lexists(snapshot) and not is_second_name(image, snapshot):
         what = "this snapshot already exists"
-        if not _is_snapshot(image, snapshot, locks):
+        if all(one.name != name for one in list_snapshots(image)):
             what = "this file already exists and is not a snapshot"
-        raise StorageError(StorageFault.INVALID, f"{snapshot}: {what}")
+        raise StorageError(StorageFault.INVALID, f"{snapshot}: {what}; choose another name")
     return snapshot
+
+
+def require_takeable(image: Path, name: str) -> None:
+    """Raise StorageError if `take_snapshot` would be rejected. The image may be in use."""
+    snapshot = _require_unused(image, name)
+    if len(parents_of(image)) + 1 >= MAX_DEPTH:
+        message = (
+            f"{image}: the chain already has the maximum of {MAX_DEPTH} files; delete an old"
+            " snapshot first (`disk delete-snapshot`)"
+        )
+        raise StorageError(StorageFault.INVALID, message)
+    is_raw = not supports_differencing(image)
+    data_bytes = new_file.allocated_bytes(image) if is_raw else 0
+    try:  # test the file system with empty files
+        with TemporaryDirectory(prefix=".pyiscsi-target-", dir=image.parent) as directory:
+            source, target = Path(directory, "source"), Path(directory, "target")
+            source.touch()
+            if not is_raw:
+                _link(source, target, image)
+            elif data_bytes > COPY_LIMIT_BYTES and not _can_reflink(source, target):
+                message = (
+                    f"{image}: {data_bytes} bytes are too many to copy (the limit is"
+                    f" {COPY_LIMIT_BYTES}), and this file system does not support reflinks; convert"
+                    " the image to VHDX, or move it to XFS or btrfs"
+                )
+                raise StorageError(StorageFault.INVALID, message)
+    except OSError as error:
+        raise open_error(error, str(snapshot)) from error
+
+
+def _can_reflink(source: Path, target: Path) -> bool:
+    with source.open("rb") as original, target.open("xb") as copy:
+        return new_file.share_blocks(original.fileno(), copy.fileno())
 
 
 def take_snapshot(
     image: Path, name: str, locks: Locks | None = None, *, size_bytes: int | None = None
 ) -> Snapshot:
-    """Keep the current content of the image as the snapshot `name`.
+    """Save the current content of the image as the snapshot `name`.
 
-    `size_bytes`: the size with which a server shows the disk; the file alone may tell another one.
-    Raises StorageError (INVALID if it exists already, or there is too much data to copy).
+    `size_bytes` is the size at which the disk is served, which the file alone may not determine.
+    Raises StorageError (INVALID if the snapshot exists or there is too much data to copy).
     """
     with mapped_errors(image), locks or Locks() as locks:
         locks.lock(image, shared=True)
-        snapshot = require_unused(image, name, locks)
+        snapshot = _require_unused(image, name)
         drop_unfinished(image)
-        if knows_differencing(image):
+        if supports_differencing(image):
             _become_parent(image, snapshot, locks, size_bytes)
         else:
             mode = stat.S_IMODE(image.stat().st_mode) & ~WRITABLE
             copy_file(image, snapshot, copy_limit_bytes=COPY_LIMIT_BYTES, mode=mode)
-        return _describe(name, snapshot)
+            protect(snapshot)
+        return _describe(image, name)
 
 
 def settle(image: Path, locks: Locks | None = None) -> None:
-    """Repair an image that was not closed cleanly, because a snapshot of it is never written.
+    """Recover an image that was not closed cleanly, because its snapshot will never be written.
 
-    Nobody else may use it meanwhile. Raises StorageError.
+    The image must not be in use. Raises StorageError.
     """
-    if knows_differencing(image):
+    if supports_differencing(image):
         # This replays its log, or restores its footer.
         open_image(image, read_only=False, parent_folders=None, locks=locks).close_blocking()
 
 
-def knows_differencing(image: Path) -> bool:
-    """Whether a snapshot becomes the image's parent. Snapshots of raw files are copies."""
+def supports_differencing(image: Path) -> bool:
+    """Return whether a snapshot becomes the image's parent. Snapshots of raw files are copies."""
     return format_of(image) is not ImageFormat.RAW
 
 
 def _become_parent(image: Path, snapshot: Path, locks: Locks, size_bytes: int | None) -> None:
-    """Link the file to the snapshot's name, then replace the image by a child."""
+    """Hard-link the image to the snapshot's name, then replace the image with a child."""
     mode = stat.S_IMODE(image.stat().st_mode)
     if deletion_mark(snapshot).exists():
         deletion_mark(snapshot).unlink()
-        sync_directory(image.parent)  # before the new snapshot could be taken for a deleted one
-    _link(image, snapshot)
+        sync_directory(image.parent)  # or the new snapshot could appear half deleted
+    _link(image, snapshot, image)
     try:
         _put_child(image, snapshot, mode, locks, size_bytes)
     except BaseException:
-        if _is_second_name(image, snapshot):  # else the child exists and needs it as its parent
+        if is_second_name(image, snapshot):  # otherwise the child exists and needs its parent
             with contextlib.suppress(OSError):  # Windows: it is locked under its other name
                 snapshot.unlink()
         raise
+    os.utime(snapshot)  # record when it was taken
     protect(snapshot)
-    os.utime(snapshot)  # the time at which it was taken
 
 
-def _link(image: Path, snapshot: Path) -> None:
+def _link(source: Path, target: Path, image: Path) -> None:
+    """Create a hard link. `image` is only used in the error message."""
     try:
-        os.link(image, snapshot)
+        os.link(source, target)
     except OSError as error:
         if error.errno not in NO_LINKS:
             raise
         message = (
-            f"{image}: snapshots of VHD and VHDX need hard links, which this file system lacks;"
+            f"{image}: VHD and VHDX snapshots need hard links, which this file system lacks;"
             " move the image to another file system, or convert it to a raw file"
         )
         raise StorageError(StorageFault.INVALID, message) from error
 
 
 def _put_child(image: Path, parent: Path, mode: int, locks: Locks, size_bytes: int | None) -> None:
-    """Replace the image by a new child of `parent`, which has its size by default."""
+    """Replace the image with a new child of `parent`, by default of the same size."""
     temporary = replacement_for(image)
     temporary.unlink(missing_ok=True)
     try:
@@ -176,31 +219,39 @@ def _put_child(image: Path, parent: Path, mode: int, locks: Locks, size_bytes: i
         temporary.unlink(missing_ok=True)
 
 
-def restore_snapshot(image: Path, name: str, locks: Locks | None = None) -> None:
-    """Give the image the content of the snapshot `name`. Its current content is lost.
+def require_restorable(image: Path, name: str) -> Path:
+    """Return the path of a snapshot that can be restored.
 
     Raises StorageError (MISSING; INVALID if a deletion of the snapshot was interrupted).
     """
-    snapshot = existing_snapshot(image, name, locks)
+    snapshot = existing_snapshot(image, name)
     if deletion_mark(snapshot).exists():
-        message = f"{snapshot}: cannot be restored: its deletion was interrupted; delete it again"
+        message = (
+            f"{snapshot}: cannot be restored because its deletion was interrupted; delete it again"
+        )
         raise StorageError(StorageFault.INVALID, message)
+    return snapshot
+
+
+def restore_snapshot(image: Path, name: str, locks: Locks | None = None) -> None:
+    """Revert the image to the snapshot `name`, discarding its content. Raises StorageError."""
+    snapshot = require_restorable(image, name)
     with mapped_errors(image), locks or Locks() as locks:
         if image.exists():
             locks.lock(image)
         mode = stat.S_IMODE(image.stat().st_mode if image.exists() else 0o600)
         drop_unfinished(image)
-        if knows_differencing(image):
+        if supports_differencing(image):
             _put_child(image, snapshot, mode, locks, size_then(image, snapshot, locks))
         else:
             copy_file(snapshot, image, mode=mode, locks=locks)
 
 
 def size_then(image: Path, snapshot: Path, locks: Locks | None = None) -> int:
-    """The size that the disk had when the snapshot was taken. Blocking. Raises StorageError.
+    """Return the size of the disk when the snapshot was taken. Raises StorageError.
 
-    If the snapshot is a VHD with two sizes (see `storage.vhd.sizes`), the images that were created
-    from it tell, also while they are served.
+    If the snapshot is a VHD with two sizes (see `storage.vhd.sizes`), the size is read from its
+    descendants, which works even while they are served.
     """
     with open_image(snapshot, read_only=True, parent_folders=None, locks=locks) as disk:
         then_bytes = disk.size_bytes
@@ -220,58 +271,32 @@ def size_then(image: Path, snapshot: Path, locks: Locks | None = None) -> int:
     return then_bytes
 
 
-def deletion_mark(snapshot: Path) -> Path:
-    """A file that exists while the snapshot may hold a mixture of two moments."""
-    return snapshot.with_name(snapshot.name + ".deleting")
-
-
-def existing_snapshot(image: Path, name: str, locks: Locks | None = None) -> Path:
-    """The path of the snapshot. Raises StorageError (MISSING), naming those that exist."""
+def existing_snapshot(image: Path, name: str) -> Path:
+    """Return the snapshot's path. Raises StorageError (MISSING), listing the existing ones."""
     snapshot = snapshot_path(image, name)
-    known = {found.name: found.path for found in list_snapshots(image, locks)}
+    known = [found.name for found in list_snapshots(image)]
     if name not in known:
         names = ", ".join(known) or "none"
         message = f"{snapshot}: no such snapshot of {image.name}; existing snapshots: {names}"
+        if snapshot.is_file() and not is_second_name(image, snapshot):
+            message += "; if this file is a snapshot, make it read-only"
         raise StorageError(StorageFault.MISSING, message)
     return snapshot
 
 
-def _is_second_name(image: Path, snapshot: Path) -> bool:
-    """Whether the snapshot is the image itself: a crash came before the child took its place."""
-    try:
-        return snapshot.samefile(image)
-    except FileNotFoundError:
-        return False
-
-
-def _is_snapshot(image: Path, path: Path, locks: Locks | None) -> bool:
-    """Whether a file with such a name is a snapshot, not one that is written.
-
-    If a crash came before the file was made read-only, the image is its child.
-    """
-    if _is_second_name(image, path) or not path.is_file():
-        return False
-    if not path.stat().st_mode & WRITABLE or deletion_mark(path).exists():
-        return True
-    with contextlib.suppress(StorageError):  # the image cannot be opened
-        if knows_differencing(image) and any(map(path.samefile, ancestors(image, locks=locks))):
-            return True
-    return not keeps_modes(path.parent)
-
-
 def drop_unfinished(image: Path) -> None:
-    """Remove second names of the image, which a crash left while a snapshot was taken.
+    """Remove hard links to the image that were left by a crash during a snapshot.
 
-    They would be taken for snapshots as soon as another file replaced the image. Raises
+    They could be mistaken for snapshots as soon as another file replaced the image. Raises
     StorageError.
     """
-    if not knows_differencing(image):
+    if not supports_differencing(image):
         return
     with mapped_errors(image):
         names = [
             path
             for path in _candidates(image).values()
-            if _is_second_name(image, path) and not path.is_symlink()
+            if is_second_name(image, path) and not path.is_symlink()
         ]
         for path in names:
             path.unlink()
@@ -279,23 +304,19 @@ def drop_unfinished(image: Path) -> None:
             sync_directory(image.parent)
 
 
-def _candidates(image: Path) -> dict[str, Path]:
-    """Files with names like snapshots of the image, by the snapshot's name."""
+def _candidates(image: Path, entries: Iterable[Path] | None = None) -> dict[str, Path]:
+    """Return the files that are named like snapshots of the image, by snapshot name."""
     pattern = re.compile(re.escape(image.stem) + f"@({NAME_PATTERN})" + re.escape(image.suffix))
-    return {
-        match[1]: path for path in image.parent.iterdir() if (match := pattern.fullmatch(path.name))
-    }
+    entries = image.parent.iterdir() if entries is None else entries
+    return {match[1]: path for path in entries if (match := pattern.fullmatch(path.name))}
 
 
-def _describe(name: str, path: Path) -> Snapshot:
-    found = path.stat()
-    file_bytes = getattr(found, "st_blocks", 0) * 512
-    return Snapshot(name, path, found.st_mtime, file_bytes, not deletion_mark(path).exists())
-
-
-def protect(snapshot: Path) -> None:
-    """Make the file read-only."""
-    snapshot.chmod(stat.S_IMODE(snapshot.stat().st_mode) & ~WRITABLE)
+def _describe(image: Path, name: str) -> Snapshot:
+    path = snapshot_path(image, name)
+    status = path.stat()
+    file_bytes = status.st_blocks * 512 if hasattr(status, "st_blocks") else status.st_size
+    is_intact = not deletion_mark(path).exists()
+    return Snapshot(name, path, status.st_mtime, file_bytes, is_intact, image)
 
 
 @contextlib.contextmanager
@@ -304,5 +325,5 @@ def mapped_errors(image: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        name = error.filename2 or error.filename or image  # of two names the new one
+        name = error.filename2 or error.filename or image  # for a rename, the new name
         raise open_error(error, str(name)) from error

@@ -1,4 +1,4 @@
-"""Images that a person names, perhaps with their format, wherever they are."""
+"""Opening an image given on the command line, either a file or a Ceph image."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,8 +22,8 @@ def open_source(
 ) -> BackingStore:
     """Open the image at `path` read-only.
 
-    Without `format_name` the file name decides; if the content looks like another format, the error
-    tells to use `option`. `login`: for images in Ceph. Raises StorageError.
+    Without `format_name`, the file name determines the format. If the content looks like another
+    format, the error suggests `option`. `login` is used for Ceph images. Raises StorageError.
     """
     if (name := name_in_ceph(path)) is not None:
         return open_in_ceph(name, login)

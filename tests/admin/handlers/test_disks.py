@@ -46,7 +46,9 @@ async def test_a_disk_shrinks_if_its_end_is_empty(tmp_path):
         peer = await live.log_in()
         middle = SIZE // 2 // 512
         assert not (await peer.command(write_16(middle, 1), data=b"z" * 512)).status
-        with pytest.raises(ControlError, match=r"keeps its size: .*disk.img: holds data at byte"):
+        with pytest.raises(
+            ControlError, match=r"cannot be resized: .*disk.img: holds data at byte"
+        ):
             await request(live, "resize", disk="disk", size_bytes=SIZE // 2)
         assert not (await peer.command(read_16(middle, 1), read_bytes=512)).status
         await request(live, "resize", disk="disk", size_bytes=3 * SIZE // 4)
@@ -58,16 +60,40 @@ async def test_a_disk_shrinks_if_its_end_is_empty(tmp_path):
 async def test_sizes_that_are_refused(tmp_path):
     (tmp_path / "fixed.img").write_bytes(bytes(SIZE))
     refused: list[tuple[dict[str, Any], str]] = [
-        ({"disk": "dusk", "size_bytes": SIZE}, "no disk 'dusk'; the server has: disk, fixed"),
-        ({"size_bytes": SIZE}, "no disk None"),
+        ({"disk": "dusk", "size_bytes": SIZE}, 'no disk "dusk"; the server has: disk, fixed'),
+        ({"size_bytes": SIZE}, 'no disk "None"'),
         ({"disk": "disk"}, "multiple of 512 bytes, not None"),
         ({"disk": "disk", "size_bytes": SIZE + 1}, "multiple of 512"),
         ({"disk": "disk", "size_bytes": 0}, "multiple of 512"),
         ({"disk": "disk", "size_bytes": 512 << 70}, "must be at most"),
         ({"disk": "disk", "size_bytes": "1G"}, "multiple of 512"),
-        ({"disk": "fixed", "size_bytes": 2 * SIZE}, "'fixed' is read-only"),
+        ({"disk": "fixed", "size_bytes": 2 * SIZE}, '"fixed" is read-only'),
     ]
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         for arguments, message in refused:
             with pytest.raises(ControlError, match=message):
                 await request(live, "resize", **arguments)
+
+
+@pytest.mark.parametrize(
+    ("file", "size_bytes", "reason"),
+    [
+        ("a.img", MIB, "data at byte"),
+        ("a.vhd", MIB, "data at byte"),
+        ("a.vhdx", MIB, "data at byte"),
+        ("a.vhd", 4 << 40, r"a\.vhd: "),
+        ("a.vhdx", 65 << 40, "64 TiB"),
+    ],
+)
+async def test_a_dry_run_rejects_what_resize_rejects(tmp_path, file, size_bytes, reason):
+    disks = {"disk": {"path": file, "size": 4 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        assert not (await peer.command(write_16(2 * MIB // 512, 1), data=b"z" * 512)).status
+        await request(live, "resize", disk="disk", size_bytes=3 * MIB, dry_run=True)
+        messages = set()
+        for dry_run in (True, False):
+            with pytest.raises(ControlError, match=reason) as rejected:
+                await request(live, "resize", disk="disk", size_bytes=size_bytes, dry_run=dry_run)
+            messages.add(str(rejected.value))
+        assert len(messages) == 1

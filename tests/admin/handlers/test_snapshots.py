@@ -103,7 +103,9 @@ async def test_restore(tmp_path):
         await write(peer, 1)
         await request(live, "snapshot", disks=["quorum", "data"], snapshot="start")
         await write(peer, 2)
-        with pytest.raises(ControlError, match=r"in use by iqn.*; log out there, or use --force"):
+        with pytest.raises(
+            ControlError, match=r"in use by iqn.*; disconnect it first, or use --force"
+        ):
             await request(live, "restore", disks=["quorum", "data"], snapshot="start")
         assert await read(peer, 0) == 2
         await request(live, "restore", disks=["quorum", "data"], snapshot="start", force=True)
@@ -179,14 +181,14 @@ async def test_requests_that_are_refused(tmp_path):
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         await request(live, "snapshot", disks=["data"], snapshot="one")
         for name, wanted, snapshot, message in (
-            ("snapshot", ["data"], "../x", "cannot name a snapshot"),
-            ("snapshot", ["dota"], "x", "no disk 'dota'"),
+            ("snapshot", ["data"], "../x", "not a valid snapshot name"),
+            ("snapshot", ["dota"], "x", 'no disk "dota"'),
             ("snapshot", [["data"]], "x", "no disk .*; the server has"),
-            ("snapshot", [], "x", "names no disks"),
-            ("snapshot", "data", "x", "names no disks"),
-            ("snapshot", None, None, "names no disks"),
-            ("snapshot", ["memory"], "x", "'memory' cannot have snapshots"),
-            ("snapshot", ["quorum", "data"], "one", "disk 'data': .* this snapshot already exists"),
+            ("snapshot", [], "x", "specifies no disks"),
+            ("snapshot", "data", "x", "specifies no disks"),
+            ("snapshot", None, None, "specifies no disks"),
+            ("snapshot", ["memory"], "x", '"memory" cannot have snapshots'),
+            ("snapshot", ["quorum", "data"], "one", 'disk "data": .* this snapshot already exists'),
             ("restore", ["data"], "x", "no such snapshot of data.img"),
         ):
             with pytest.raises(ControlError, match=message):
@@ -208,7 +210,7 @@ async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
         ]
         for directory in in_the_way:
             directory.mkdir()
-        with pytest.raises(ControlError, match="disk 'data': "):
+        with pytest.raises(ControlError, match='disk "data": '):
             await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
         assert not (tmp_path / f"quorum@one{suffix}").exists()
         await write(peer, 2)
@@ -249,7 +251,7 @@ async def test_snapshots_of_vhd_and_vhdx_under_load(tmp_path, suffix):
         await request(live, "restore", disks=["data"], snapshot="s2", force=True)
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
-        with pytest.raises(ControlError, match=r"has several: .*delete other snapshots among"):
+        with pytest.raises(ControlError, match=r"has several: .*delete the other snapshots"):
             await request(live, "delete-snapshot", disks=["data"], snapshot="s2")
         for name in ("s5", "s4", "s3", "s2"):  # of the last one the image is made
             await request(live, "delete-snapshot", disks=["data"], snapshot=name)
@@ -293,7 +295,7 @@ async def test_a_file_that_was_replaced_is_refused(tmp_path, suffix, becomes):
             served.write_bytes((tmp_path / "moved").read_bytes())
         for name in ("snapshot", "restore", "delete-snapshot"):
             with pytest.raises(
-                ControlError, match=r"disk 'data': .* is not the file that is serve"
+                ControlError, match=r'disk "data": .* is not the file that is serve'
             ):
                 await request(live, name, disks=["quorum", "data"], snapshot="one", force=True)
         await write(peer, 2)
@@ -359,3 +361,44 @@ async def test_a_file_that_is_replaced_while_a_request_waits(tmp_path):
         with pytest.raises(ControlError, match="is not the file that is served"):
             await asked
         assert await read(peer, 1) == 2
+
+
+async def test_used_space_counts_the_whole_chain(tmp_path):
+    disks = {"data": {"path": "data.vhd", "size": 8 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        assert not (await peer.command(write_16(0, 128), data=b"x" * 65536)).status
+        await request(live, "snapshot", disks=["data"], snapshot="one")
+        await live.app._disks.look()
+        (disk,) = (await request(live, "status"))["disks"]
+        chain_bytes = sum(path.stat().st_blocks * 512 for path in tmp_path.glob("*.vhd"))
+        assert disk["allocated_bytes"] == chain_bytes > 65536
+
+
+async def test_a_restore_preview_has_both_sizes(tmp_path):
+    async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
+        await request(live, "snapshot", disks=["data"], snapshot="small")
+        await request(live, "resize", disk="data", size_bytes=2 * MIB)
+        answer = await request(live, "restore", disks=["data"], snapshot="small", dry_run=True)
+        assert answer["sizes"] == {"data": {"before_bytes": 2 * MIB, "size_bytes": MIB}}
+
+
+async def test_a_dry_run_rejects_what_the_real_run_rejects(tmp_path, monkeypatch):
+    disks = {"raw": {"path": "raw.img", "size": MIB}, "vhd": {"path": "a.vhd", "size": 4 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+
+        async def rejected(action, disk, name, reason):
+            for dry_run in (True, False):
+                with pytest.raises(ControlError, match=reason):
+                    await request(live, action, disks=[disk], snapshot=name, dry_run=dry_run)
+
+        for action, name in (("snapshot", "one"), ("snapshot", "two"), ("restore", "one")):
+            await request(live, action, disks=["vhd"], snapshot=name)
+        await rejected("delete-snapshot", "vhd", "one", "has several")
+        (tmp_path / "a@two.vhd.deleting").touch()
+        await rejected("restore", "vhd", "two", "deletion was interrupted")
+        monkeypatch.setattr(snapshots, "MAX_DEPTH", 2)
+        await rejected("snapshot", "vhd", "three", "maximum of 2 files")
+        monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", -1)
+        monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
+        await rejected("snapshot", "raw", "one", "too many to copy")

@@ -24,7 +24,7 @@ def test_there_and_back(ceph, options, tmp_path):
     source, image, back = tmp_path / "source.img", tmp_path / "image.vhdx", tmp_path / "back.img"
     source.write_bytes(bytes(8 * MIB) + DATA + bytes(23 * MIB))
     done("convert", source, image)
-    assert "the same as" in done("convert", image, "rbd:rbd/copy", *options)
+    assert "verified copy of" in done("convert", image, "rbd:rbd/copy", *options)
     told = done("info", "rbd:rbd/copy", *options)
     assert "rbd:rbd/copy" in told
     assert "4 MiB of a 32 MiB image" in told  # an object
@@ -32,7 +32,9 @@ def test_there_and_back(ceph, options, tmp_path):
     done("convert", "rbd:rbd/copy@then", back, *options)
     assert back.read_bytes() == source.read_bytes()
     assert "image copy: File exists" in refused("convert", source, "rbd:rbd/copy", *options)
-    assert "not for images in Ceph" in refused("convert", source, "rbd:rbd/b", "--force", status=2)
+    assert "do not apply to Ceph images" in refused(
+        "convert", source, "rbd:rbd/b", "--force", status=2
+    )
     assert "use the command rbd" in refused("check", "rbd:rbd/copy", status=2)
 
 

@@ -16,17 +16,17 @@ def new_identity(*arguments):
 
 async def test_the_disks_that_are_named(tmp_path):
     config, path = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
-    assert "a: gets its first identity" in new_identity("--all", "--config", path).stdout
+    assert '"a" has no identity yet' in new_identity("--all", "--config", path).stdout
 
     async with serving(config, tmp_path) as live:
         before = {name: unit.identity for name, unit in live.app._units.items()}
         refused = new_identity("a", "--config", path)
         assert refused.exit_code == 1
-        assert "log out there, stop the server" in refused.stderr
+        assert "disconnect the initiators, stop the server" in refused.stderr
     done = new_identity(tmp_path / "a.img", "--config", path)
     assert done.exit_code == 0
     assert f"a: {before['a'].logical_unit_name} is now naa." in done.stdout
-    assert "Hosts take these for new disks" in done.stdout
+    assert "Initiators will see these as new disks" in done.stdout
     async with serving(config, tmp_path) as live:
         after = {name: unit.identity for name, unit in live.app._units.items()}
     assert after["b"] == before["b"]
@@ -44,7 +44,7 @@ async def test_what_stays(tmp_path):
             await peer.command(bytes.fromhex("5f0600000000000018") + b"\0", data=key)
         ).status
     done = new_identity("--all", "--config", path)
-    assert "a: keeps its serial of the config" in done.stderr
+    assert '"a" keeps the serial set in the config' in done.stderr
     assert "a: keeps its reservations" in done.stderr
     async with serving(load_config(path), tmp_path) as live:
         assert live.app._units["a"].identity.serial == "S1"

@@ -59,7 +59,7 @@ def test_a_vhd_that_others_cannot_open(tmp_path, monkeypatch):
     """Above 2040 GiB; here 1 GiB stands for that, because a fixed image needs the space."""
     monkeypatch.setattr(module, "DYNAMIC_MAX_BYTES", 1 << 30)
     said = disk("create", tmp_path / "large.vhd", "--kind", "fixed", "--size", "1025MiB").stderr
-    assert "Hyper-V and QEMU open no VHD above 1 GiB; use a .vhdx" in said
+    assert "Hyper-V and QEMU cannot open a VHD larger than 1 GiB; use a .vhdx" in said
     assert not disk("create", tmp_path / "small.vhd", "--kind", "fixed", "--size", "8MiB").stderr
 
 
@@ -115,7 +115,7 @@ def test_options_that_do_not_fit(tmp_path, arguments, message):
 
 def test_a_failed_create_leaves_no_file(tmp_path):
     path = tmp_path / "d.vhd"
-    assert "sectors of 512" in refused("create", path, "--size", "1M", "--sector-size", 4096)
+    assert "512-byte sectors" in refused("create", path, "--size", "1M", "--sector-size", 4096)
     assert "No such file" in refused("create", path, "--parent", tmp_path / "none.vhd")
     assert "2040" not in refused("create", path, "--size", "3TiB")
     assert names(tmp_path) == []
@@ -140,7 +140,7 @@ def test_the_map(tmp_path):
 def test_a_damaged_image_is_an_error(tmp_path):
     path = tmp_path / "d.vhd"
     path.write_bytes(bytes(4096))
-    assert f"{path}: is no VHD, although its name says so" in refused("info", path)
+    assert f"{path}: is not a VHD, despite its extension" in refused("info", path)
     said = refused("info", path, "--format", "vhd")
     assert f"{path}: footer at byte 3584: the cookie" in said
 
@@ -167,7 +167,7 @@ def test_convert_between_all_formats_and_kinds(source, tmp_path):
     ):
         after = tmp_path / f"{number}{suffix}"
         said = done("convert", before, after, "--kind", kind)
-        assert said == f"{after}: {kind} {suffix[1:]}, the same as {before}\n"
+        assert said == f"{after}: {kind} {suffix[1:]}, verified copy of {before}\n"
         before = after
     last = tmp_path / "last.img"
     done("convert", before, last)
@@ -302,10 +302,10 @@ def damage(path, offset, data=bytes(512)):
 def test_a_good_image(tmp_path, suffix):
     path = tmp_path / f"d{suffix}"
     done("create", path, "--size", "10M")
-    assert done("check", path) == f"{path}: sound\n"
+    assert done("check", path) == f"{path}: no errors found\n"
     report = json.loads(done("check", path, "--json"))
     assert report == {"path": str(path), "sound": True, "findings": []}
-    assert done("repair", path) == f"{path}: sound\n"
+    assert done("repair", path) == f"{path}: no errors found\n"
 
 
 @pytest.mark.parametrize(("offset", "which"), [(0, "copy of the footer"), (-512, "at the end")])
@@ -337,7 +337,7 @@ def test_a_log_is_replayed(tmp_path):
         assert path.read_bytes() == left
         with mock.patch.object(vhdx_replay, "_MEMORY_BYTES_MAX", limit):
             assert f"{path}: repaired: " in done("repair", path)
-        assert done("check", path) == f"{path}: sound\n"
+        assert done("check", path) == f"{path}: no errors found\n"
 
 
 def test_damage_that_cannot_be_repaired(tmp_path):
@@ -397,7 +397,7 @@ def test_compact(tmp_path):
     assert "was 32" in said
     assert path.stat().st_size < 17 * MIB
     run_tool(["qemu-img", "compare", "-f", "vpc", "-F", "raw", path, before])
-    assert done("check", path) == f"{path}: sound\n"
+    assert done("check", path) == f"{path}: no errors found\n"
 
 
 def test_unused_space_is_reported(tmp_path):
@@ -412,7 +412,7 @@ def test_unused_space_is_reported(tmp_path):
         in said
     )
     done("compact", path)
-    assert done("check", path) == f"{path}: sound\n"
+    assert done("check", path) == f"{path}: no errors found\n"
 
 
 @pytest.mark.parametrize(("name", "kind"), [("d.img", "dynamic"), ("d.vhd", "fixed")])
@@ -507,17 +507,21 @@ def test_a_copy_that_stopped_half_way(tmp_path, caplog):
     repaired = done("repair", copy)
     assert f"repaired: the footer at the end is missing: {what}" in repaired
     assert "image_incomplete" in caplog.messages
-    assert done("check", copy) == f"{copy}: sound\n"
+    assert done("check", copy) == f"{copy}: no errors found\n"
 
 
 @pytest.mark.parametrize("command", ["info", "check"])
 @pytest.mark.parametrize(
     ("name", "made_as", "message"),
     [
-        ("data.vhdx.bak", "data.vhdx", "looks like a VHDX image, but its name says raw"),
-        ("data.img", "data.qcow2", "looks like a qcow2 image, but its name says raw; convert it: "),
+        ("data.vhdx.bak", "data.vhdx", "looks like a VHDX image, but its name indicates raw"),
+        (
+            "data.img",
+            "data.qcow2",
+            "looks like a qcow2 image, but its name indicates raw; convert it: ",
+        ),
         ("set.vhds", "data.vhdx", "is a VHD Set, which only describes a disk"),
-        ("data.vhd", "data.img", "is no VHD, although its name says so; if it is a raw disk"),
+        ("data.vhd", "data.img", "is not a VHD, despite its extension; if it is a raw disk"),
     ],
 )
 def test_files_with_misleading_names(tmp_path, command, name, made_as, message):

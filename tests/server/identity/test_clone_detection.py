@@ -37,7 +37,7 @@ def test_a_copy_beside_the_original(start, tmp_path):
     shutil.copytree(tmp_path / "lab", tmp_path / "copy")
     for _ in range(2):  # until somebody does something about it
         assert start("lab") is None
-        assert start("copy") == f"those in {tmp_path / 'lab'} have the same ones"
+        assert start("copy") == f"the disks recorded in {tmp_path / 'lab'} have the same identities"
     store = StateStore(tmp_path / "copy")
     before = identities_of(DISKS, store)
     drawn = draw_again({"a": DISKS["a"]}, store)
@@ -97,7 +97,7 @@ def test_two_machines_in_turn(start, tmp_path):
     for machine in (other, HERE, HERE, other, HERE):
         assert start("lab", machine, moves=True) is None
     shutil.copytree(tmp_path / "lab", tmp_path / "copy")
-    assert "perhaps still on the other machine" in str(start("copy", other, moves=True))
+    assert "may still be on the other machine" in str(start("copy", other, moves=True))
     assert "two other machines" in str(start("lab", third, moves=True))
     assert start("lab", HERE, moves=True) is None
     assert start("lab", third, moves=True) is None  # it has replaced the other one
@@ -118,5 +118,5 @@ async def test_a_server_warns_once(tmp_path):
     async with serving(load_config(copy / "config.toml"), copy) as live:
         await live.until(lambda: bool(live.events("identities_copied")))
         (warning,) = live.events("identities_copied")
-    assert warning["reason"] == f"those in {lab}/state have the same ones"
+    assert warning["reason"] == f"the disks recorded in {lab}/state have the same identities"
     assert "pyiscsi-target disk new-identity --all" in warning["hint"]

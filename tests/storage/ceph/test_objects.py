@@ -69,7 +69,7 @@ def test_a_fenced_client_hears_of_it_and_changes_nothing(connect):
     assert victim.change({"owner": b"victim"}, only_if={})
     watch = victim.watch(lambda question: b"", errors.put)
     other.fence(address)
-    with pytest.raises(Fenced, match="refuses this client"):
+    with pytest.raises(Fenced, match="has blocklisted this client"):
         victim.change({"owner": b"late"}, only_if={})
     assert errors.get(timeout=PATIENCE_S)
     assert other.read("owner") == {"owner": b"victim"}

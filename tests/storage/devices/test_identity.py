@@ -29,9 +29,9 @@ from pyiscsi_target.storage.devices.identity import device_with, identity_of, la
 def test_what_tells_a_device_from_the_next_one(devices, name, attributes, identity):
     """It is nothing that hosts write."""
     device = devices.add(name, **attributes)
-    assert identity_of(device) == identity
+    assert identity_of(device).primary == identity
     if identity is not None:
-        assert device_with(identity) == device
+        assert device_with(identity_of(device)) == device
 
 
 def test_a_usb_stick_has_the_number_of_its_plug(devices):
@@ -39,7 +39,7 @@ def test_a_usb_stick_has_the_number_of_its_plug(devices):
     plug = stick.folder.parents[1]
     (plug / "idProduct").write_text("5567\n")
     (plug / "serial").write_text("4C530001\n")
-    assert identity_of(stick) == "4C530001"
+    assert identity_of(stick).primary == "4C530001"
 
 
 def test_a_partition_is_a_place_on_its_disk(devices):
@@ -49,8 +49,8 @@ def test_a_partition_is_a_place_on_its_disk(devices):
         devices.add(f"sda{number}", disk, partition=str(number), start=str(number << 11))
         for number in (1, 2)
     )
-    assert identity_of(first) == "naa.5, from sector 2048"
-    assert identity_of(second) == "naa.5, from sector 4096"
+    assert identity_of(first).primary == "naa.5, from sector 2048"
+    assert identity_of(second).primary == "naa.5, from sector 4096"
 
 
 @pytest.mark.parametrize(
@@ -75,3 +75,22 @@ def test_the_link_that_lasts(devices, name, links, best):
         devices.link(f"disk/{link}", device)
     found = lasting_link(device)
     assert (found and str(found).partition("/dev/")[2]) == best
+
+
+def test_a_usb_stick_does_not_inherit_the_serial_number_of_its_hub(devices):
+    assert identity_of(devices.add_usb("sdd", None)).primary is None
+
+
+def test_a_hidden_nvme_path_is_not_a_second_device(devices):
+    devices.add("nvme0c0n1", wwid="eui.17", hidden="1")
+    namespace = devices.add("nvme0n1", wwid="eui.17", hidden="0")
+    link = devices.link("disk/by-id/nvme-eui.17", namespace)
+    assert device_with(identity_of(namespace)) == namespace
+    assert lasting_link(namespace) == link
+
+
+def test_paths_of_a_multipath_device_may_share_a_wwn(devices):
+    paths = [devices.add(name, device__wwid="naa.6001") for name in ("sda", "sdb")]
+    devices.make_of(devices.add("dm-0", dm__uuid="mpath-36001"), *paths)
+    link = devices.link("disk/by-id/wwn-0x6001", paths[0])
+    assert lasting_link(paths[0]) == link

@@ -4,6 +4,8 @@ import pytest
 
 from pyiscsi_target.storage.devices.uses import together, uses_of
 
+ADVICE = "the server's operating system runs from it, so choose another device"
+
 
 def commands(uses):
     return [use.command for use in uses if use.command]
@@ -23,7 +25,9 @@ def test_a_partition_of_a_disk_that_is_in_use(devices):
     part = devices.add("sdb1", disk, partition="1")
     devices.make_of(devices.add("dm-0", dm__uuid="mpath-36", dm__name="mpatha"), disk)
     (use,) = uses_of(part)
-    assert str(use) == 'it is a path of mpatha; set path = "/dev/mapper/mpatha"'
+    assert (
+        str(use) == 'it is a path of the multipath device "mpatha"; set path = "/dev/mapper/mpatha"'
+    )
 
 
 def test_btrfs_and_swap(devices):
@@ -75,6 +79,4 @@ def test_nobody_is_told_to_end_the_running_system(devices, folder):
     devices.mount(data, "/srv")
     devices.mount(root, folder)
     (use,) = uses_of(disk)
-    assert str(use) == (
-        f"{root.node} is mounted at {folder}; this machine runs from it, so serve another device"
-    )
+    assert str(use) == (f"{root.node} is mounted at {folder}; {ADVICE}")

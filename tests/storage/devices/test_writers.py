@@ -81,7 +81,7 @@ def test_files_of_others_are_left_alone(devices, image, monkeypatch):
 def test_many_images_are_looked_up_at_once(devices, image, monkeypatch):
     now_s = 10.0
     monkeypatch.setattr(writers, "monotonic", lambda: now_s)
-    monkeypatch.setattr(writers, "_last_look", (0.0, {}))
+    monkeypatch.setattr(writers, "_last_scan", (0.0, {}))
     assert recent_writers(image) is None
     devices.add("loop3", ro="0", loop__backing_file=str(image))
     assert recent_writers(image) is None

@@ -30,7 +30,7 @@ def test_a_changed_parent_is_accepted_on_demand(chain):
     assert disk("repair", child).exit_code == 1
     assert command in refused("info", child)
     assert f"{child}: repaired: " in done("repair", child, "--accept-parent")
-    assert done("check", child) == f"{child}: sound\n"
+    assert done("check", child) == f"{child}: no errors found\n"
     done("info", child)
 
 

@@ -315,7 +315,7 @@ def test_a_snapshot_of_many_children(tmp_path, suffix):
     for name in ("one", "two"):
         disk.take(name)
     restore_snapshot(disk.image, "one")
-    message = rf"has several: data@two{suffix}, data{suffix}; delete other snapshots among"
+    message = rf"has several: data@two{suffix}, data{suffix}; first delete the other"
     with pytest.raises(StorageError, match=message) as refused:
         disk.delete("one")
     assert refused.value.fault is StorageFault.INVALID
@@ -436,4 +436,4 @@ def test_a_snapshot_is_writable_while_it_is_merged(tmp_path, suffix, monkeypatch
     assert opened == [(f"data@one{suffix}", False), (f"data@two{suffix}", True)]
     assert snapshot_path(disk.image, "two").stat().st_mode & 0o777 == 0o440
     disk.check()
-    assert snapshot_deletion.deletable_snapshot(disk.image, "two").exists()
+    assert snapshot_deletion._deletable_snapshot(disk.image, "two").exists()

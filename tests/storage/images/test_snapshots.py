@@ -133,7 +133,7 @@ def test_a_name_is_used_once(image):
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", ".", "-x", "a b", "é", "x" * 65, "a\n"])
 def test_what_cannot_be_a_name(image, name):
-    with pytest.raises(StorageError, match="cannot name a snapshot"):
+    with pytest.raises(StorageError, match="not a valid snapshot name"):
         take_snapshot(image, name)
     assert list(image.parent.iterdir()) == [image]
 

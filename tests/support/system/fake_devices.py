@@ -47,6 +47,15 @@ class FakeDevices:
         node.touch()
         return Device(folder)
 
+    def add_usb(self, name: str, serial: str | None, **attributes: str) -> Device:
+        """A USB disk, connected to a root hub that has a serial number."""
+        disk = self.add(name, None, **attributes)
+        for folder, number in zip(disk.folder.parents[1:3], (serial, "0000:00:14.0"), strict=True):
+            (folder / "idProduct").write_text("5567\n")
+            if number is not None:
+                (folder / "serial").write_text(f"{number}\n")
+        return disk
+
     def plug(self, path: Path, found: Device, size_bytes: int = MIB) -> None:
         """Let a path lead to a device from now on. What is written there is in a file."""
         self._at[sparse_image(path, size_bytes)] = found

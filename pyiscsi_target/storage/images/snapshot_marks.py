@@ -1,0 +1,99 @@
+"""Distinguishes snapshots from unrelated files that have a name like `data@home.img`.
+
+A snapshot is made read-only, but that does not survive a recursive `chmod`, which Kubernetes runs
+for `fsGroup`. A file with such a name is therefore a snapshot if any of these is true:
+
+- Its owner cannot write to it, or the file system does not store permissions.
+- It has a deletion marker.
+- It has the extended attribute that `protect` sets, and has not been modified since.
+- It is a VHD or VHDX in the same tree of differencing images as the image.
+- It is a raw file of the image's size that was made group-writable after its last write. This
+  covers snapshots from earlier releases, and file systems without extended attributes.
+
+All functions block, and work while the image is in use.
+"""
+
+import os
+import stat
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+
+from ..create import ImageFormat, format_of
+from ..file.modes import WRITABLE, keeps_modes
+from .orphans import parents_of
+
+_ATTRIBUTE = "user.pyiscsi-target.snapshot"
+_CREATION_S = 1.0  # creating a file also changes its inode shortly after the last write
+
+
+def protect(snapshot: Path) -> None:
+    """Mark a file as a snapshot and make it read-only. Raises OSError."""
+    status = snapshot.stat()
+    mode = stat.S_IMODE(status.st_mode)
+    if hasattr(os, "setxattr"):
+        with suppress(OSError):  # not all file systems have extended attributes
+            snapshot.chmod(mode | stat.S_IWUSR)  # setting one requires write permission
+            os.setxattr(snapshot, _ATTRIBUTE, _stamp(snapshot, status))
+    snapshot.chmod(mode & ~WRITABLE)
+
+
+def deletion_mark(snapshot: Path) -> Path:
+    """Return the path of the marker that exists while a snapshot is partly merged."""
+    return snapshot.with_name(snapshot.name + ".deleting")
+
+
+def is_second_name(image: Path, snapshot: Path) -> bool:
+    """Return whether `snapshot` is the image itself, as after a crash during a snapshot."""
+    try:
+        return snapshot.samefile(image)
+    except FileNotFoundError:
+        return False
+
+
+def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
+    """Return the candidates that are snapshots of the image. Raises OSError."""
+    files = [path for path in candidates if path.is_file() and not is_second_name(image, path)]
+
+    @cache
+    def chain() -> set[Path]:
+        """The candidates that are ancestors of the image."""
+        return {one.resolve() for one in parents_of(image)} & {one.resolve() for one in files}
+
+    def is_snapshot(path: Path) -> bool:
+        status = path.stat()
+        if not status.st_mode & stat.S_IWUSR or deletion_mark(path).exists():
+            return True
+        if _is_stamped(path, status):
+            return True
+        if format_of(image) is ImageFormat.RAW:
+            found = _is_chmodded_copy(image, status)
+        else:  # after a restore, newer snapshots are on a branch that the image has left
+            found = path.resolve() in chain() or not chain().isdisjoint(
+                one.resolve() for one in parents_of(path)
+            )
+        return found or not keeps_modes(path.parent)
+
+    return list(filter(is_snapshot, files))
+
+
+def _stamp(path: Path, status: os.stat_result) -> bytes:
+    """Return the attribute value, which stops matching if the file is renamed or written."""
+    return os.fsencode(f"{int(status.st_mtime)} {path.name}")
+
+
+def _is_stamped(path: Path, status: os.stat_result) -> bool:
+    with suppress(OSError):
+        return hasattr(os, "getxattr") and os.getxattr(path, _ATTRIBUTE) == _stamp(path, status)
+    return False
+
+
+def _is_chmodded_copy(image: Path, status: os.stat_result) -> bool:
+    return (
+        os.name != "nt"  # there, st_ctime is the creation time
+        and bool(status.st_mode & stat.S_IWGRP)
+        and status.st_ctime - status.st_mtime > _CREATION_S
+        and image.exists()
+        and image.stat().st_size == status.st_size
+    )
