@@ -153,7 +153,7 @@ class ServedDisks:
             if disk.was_extended:
                 await disk.grow_or_log()
 
-    async def look(self) -> None:
+    async def probe(self) -> None:
         """Probe all disks now, without waiting for any that hang."""
 
         def check() -> None:
@@ -163,6 +163,8 @@ class ServedDisks:
         probing = asyncio.create_task(run_in_thread(check))
         await asyncio.wait({probing}, timeout=PROBE_TIMEOUT_S)
         probing.cancel()
+
+    look = probe
 
     def sizes_bytes(self) -> dict[str, int]:
         """Return the size of each open disk, by name."""

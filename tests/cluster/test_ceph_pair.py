@@ -292,7 +292,7 @@ async def test_the_disks_move_on_purpose(pair):
             await host.write(0, 0, block(0, written))
             moving = asyncio.create_task(asyncio.to_thread(command, config, "move"))
             await write_until_lost(host, block(0, written))
-            assert f"gateway {to} is active" in await moving
+            assert f'gateway "{to}" is active' in await moving
         (second if to == "b" else first).wait_for_line(STANDBY)
         async with pair.connect(to) as host:
             await host.ready(0)

@@ -185,9 +185,9 @@ async def test_what_would_keep_an_image_from_being_opened_again_is_told_at_once(
         live.allowed_error = "image_harmed"
         images.rbd("resize", "a", "--size", "32M", "--allow-shrink", "--no-progress")
         await live.until(lambda: bool(live.events("image_harmed")))
-        assert "it was cut short" in live.events("image_harmed")[0]["reason"]
+        assert "has been truncated" in live.events("image_harmed")[0]["reason"]
         images.rbd("resize", "a", "--size", "64M", "--no-progress")
-        await live.until(lambda: live.app._disks.by_name["disk"].place.harm is None)
+        await live.until(lambda: live.app._disks.by_name["disk"].backend.harm is None)
         images.rbd("config", "image", "set", "a", "rbd_cache_writethrough_until_flush", "false")
         images.rbd("config", "image", "set", "a", "rbd_cache", "true")
         await live.until(lambda: len(live.events("image_harmed")) == 2)

@@ -559,7 +559,7 @@ async def test_a_medium_that_is_extended(tmp_path, kind):
             if kind == "device":
                 run_tool(["losetup", "--set-capacity", path])
             else:
-                await live.app._disks.look()
+                await live.app._disks.probe()
                 await live.app._disks.follow_size(disk)
             await live.until(lambda: bool(live.events("resized")))
             assert (await peer.command(bytes(6))).asc == (0x2A, 0x09)
@@ -573,7 +573,7 @@ async def test_a_device_that_was_extended_needs_its_new_size_in_the_config(tmp_p
         async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
             os.truncate(tmp_path / "loop.img", 20 * MIB)
             run_tool(["losetup", "--set-capacity", device])
-            await live.app._disks.look()
+            await live.app._disks.probe()
             assert not live.app._disks.by_name["a"].was_extended
             message = await asyncio.to_thread(
                 refused, "resize", "a", 24 * MIB, "--config", tmp_path / "config.toml"

@@ -84,8 +84,9 @@ async def test_a_server_that_looks_for_the_state_elsewhere_serves_nothing(machin
         live.allowed_error = "waiting_for_ceph"
         assert not live.app.service.config.disks
         [waiting] = live.events("waiting_for_ceph")
-        reason, _, command = waiting["reason"].partition(", and run: ")
-        assert f"are in the object {right!r}, but here ceph_object is 'other'" in reason
+        reason, _, command = waiting["reason"].partition(" and run: ")
+        assert f'are in the object "{right}", but' in reason
+        assert 'ceph_object is "other"' in reason
         run_tool(shlex.split(command))
         async with Session.connect(Portal(*live.address()), TARGET) as session:
             await session.ready(0)

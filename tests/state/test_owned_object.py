@@ -64,7 +64,7 @@ def test_documents_outlive_their_owner(gateways):
 
 def test_an_owner_that_answers_stays_the_owner(gateways):
     owned = gateways.server("first").open([RBD])[RBD]
-    with pytest.raises(OwnedByOther, match=r"'first', which listens on 192\.0\.2\.1:3260; stop"):
+    with pytest.raises(OwnedByOther, match=r'"first", which listens on 192\.0\.2\.1:3260; stop'):
         gateways.server("second").open([RBD])
     owned.save("disk", {})
     owner = gateways.reader().owner()
@@ -98,7 +98,7 @@ def test_of_two_servers_that_replace_a_third_one_wins(gateways, monkeypatch):
         shared.fence(address)
 
     monkeypatch.setattr(objects.SharedObject, "fence", be_slower)
-    with pytest.raises(OwnedByOther, match="'faster'"):
+    with pytest.raises(OwnedByOther, match='"faster"'):
         gateways.server("slower", silent=dead.address).open([RBD])
     faster[0].save("disk", {})
 

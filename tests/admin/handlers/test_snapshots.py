@@ -369,7 +369,7 @@ async def test_used_space_counts_the_whole_chain(tmp_path):
         peer = await live.log_in()
         assert not (await peer.command(write_16(0, 128), data=b"x" * 65536)).status
         await request(live, "snapshot", disks=["data"], snapshot="one")
-        await live.app._disks.look()
+        await live.app._disks.probe()
         (disk,) = (await request(live, "status"))["disks"]
         chain_bytes = sum(path.stat().st_blocks * 512 for path in tmp_path.glob("*.vhd"))
         assert disk["allocated_bytes"] == chain_bytes > 65536

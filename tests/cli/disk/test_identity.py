@@ -25,7 +25,7 @@ async def test_the_disks_that_are_named(tmp_path):
         assert "disconnect the initiators, stop the server" in refused.stderr
     done = new_identity(tmp_path / "a.img", "--config", path)
     assert done.exit_code == 0
-    assert f"a: {before['a'].logical_unit_name} is now naa." in done.stdout
+    assert f"{before['a'].logical_unit_name} is now naa." in done.stdout
     assert "Initiators will see these as new disks" in done.stdout
     async with serving(config, tmp_path) as live:
         after = {name: unit.identity for name, unit in live.app._units.items()}
@@ -45,7 +45,7 @@ async def test_what_stays(tmp_path):
         ).status
     done = new_identity("--all", "--config", path)
     assert '"a" keeps the serial set in the config' in done.stderr
-    assert "a: keeps its reservations" in done.stderr
+    assert '"a" keeps its reservations' in done.stderr
     async with serving(load_config(path), tmp_path) as live:
         assert live.app._units["a"].identity.serial == "S1"
 
