@@ -1,4 +1,4 @@
-"""The server as a whole: start, run, drain."""
+"""The composition root: starts, runs and drains the server."""
 
 import asyncio
 import gc
@@ -51,30 +51,30 @@ from .state.store import DamagedState, StateError, StateStore, require_state_dir
 from .util.tasks import BackgroundTasks, periodically
 from .util.threads import run_in_thread
 
-LOGOUT_GRACE_S = 1.0  # for initiators to read that the server closes their connection
-LEAVE_TIMEOUT_S = 5.0  # for a Ceph cluster that may not answer
-CHECK_S = 5.0  # between two looks whether others hear who has the disks in Ceph
-PONG_S = 5.0  # for a host to answer a ping, or another gateway may take the disks
-ANSWER_S = 0.2  # for an answer that must arrive before the server begins anew
-REPEAT_S = 0.5  # `timeout` and closing terminals send a signal twice; within this time it is one
+LOGOUT_GRACE_S = 1.0  # for initiators to read the notice that their connection is closing
+LEAVE_TIMEOUT_S = 5.0  # for releasing the pools of an unresponsive Ceph cluster
+CHECK_S = 5.0  # between checks that other servers can see who owns the Ceph disks
+PONG_S = 5.0  # for a ping response; after that, the other gateway may take over the disks
+ANSWER_S = 0.2  # for a control response to be delivered before the server restarts
+REPEAT_S = 0.5  # `timeout` and closing terminals signal twice; within this time, count it once
 
 _HANGUP: signal.Signals | None = getattr(signal, "SIGHUP", None)  # not on Windows
 _BREAK: signal.Signals | None = getattr(signal, "SIGBREAK", None)  # only on Windows: Ctrl-Break
 _STOP_SIGNALS = tuple(filter(None, (signal.SIGTERM, signal.SIGINT, _HANGUP, _BREAK)))
 
 _DAMAGED_HINT = (
-    "; restore its files from a backup. If you delete them instead, hosts may see new disks"
+    "; restore its files from a backup. If you delete them instead, the disks may get new WWNs"
 )
 
 _log = logging.getLogger(__name__)
 
 
 class StartError(Exception):
-    """The server cannot start. The message says why."""
+    """The server cannot start. The message gives the reason."""
 
 
 class Application:
-    """A server from `start` to `drain`. Lives on one event loop, which owns all its state."""
+    """A server from `start` to `drain`. One event loop owns all of its state."""
 
     connections: Connections  # from `start` on
     status: ServerStatus  # from `start` on
@@ -82,35 +82,33 @@ class Application:
     _lost_writes: LostWrites  # from `start` on
 
     def __init__(self, config: Config, base_dir: Path, file: Path | None = None) -> None:
-        """`base_dir`: missing folders are created only below it.
+        """Missing directories are created only inside `base_dir`.
 
-        `file`: the config file, which a reload reads again. None: there are no reloads.
+        `file` is the config file that a reload reads. Without it, reloading is not available.
 
-        `handlers` answer the requests on the control socket, by name. A program can add others.
+        `handlers` maps control requests to their handlers, and callers may add to it.
         """
         self._base_dir = base_dir
         self._stop = asyncio.Event()
         self._stopped_at_s = 0.0
-        self._hurry = asyncio.Event()  # set by a second signal: do not wait for initiators
+        self._skip_wait = asyncio.Event()  # set by a second signal: do not wait for initiators
         self._disks = ServedDisks(base_dir)
         self._units = self._disks.units
         self.service = RunningConfig(config, self._units)
         self._state: StateRouter | None = None
-        self._begins_anew = False  # another server has its disks in Ceph
-        self._member: FailoverController | None = None  # if it is one of two gateways
-        self._pools: OwnedObjects | None = None  # those of `_state`
+        self._must_restart = False  # set when another server has taken over the Ceph disks
+        self._failover: FailoverController | None = None  # set in a gateway pair
+        self._pools: OwnedObjects | None = None  # the Ceph objects behind `_state`
         self._portals = Portals()
         self._events = RecentEvents()
         self.faults = ActiveFaults(self._units, lambda name: self.connections.freeze(name))
         self.handlers: dict[str, Handler] = {
             **{
-                name: self._where_the_disks_are(handler)
+                name: self._on_active_gateway(handler)
                 for name, handler in operator_requests(self._disks, self.service.refusals).items()
             },
             **self.faults.handlers(),
-            "backup_ended": self._where_the_disks_are(
-                lambda request: self._backups.answer(request)
-            ),
+            "backup_ended": self._on_active_gateway(lambda request: self._backups.answer(request)),
             "connect": partial(answer_connect, self.service),
             "corrupt": self._corrupt,
             "dismiss_denied_login": self._dismiss_denied_login,
@@ -122,11 +120,11 @@ class Application:
             "history": lambda request: self.status.answer_history(request),
             "live": lambda request: self.status.answer_live(request),
             "status": lambda request: self.status.answer(request),
-            "test_message": lambda request: self.status.messages.answer_test(request),
+            "test_message": lambda request: self.status.problems.notifier.answer_test(request),
             "writes_checked": lambda request: self._lost_writes.answer_checked(request),
         }
         self._file = file
-        self._reload_waits = False  # one that a signal asked for
+        self._reload_pending = False  # a reload requested by a signal is pending
         if file is not None:
             reload = partial(self._reload, file)
             self.handlers["reload"] = one_at_a_time(self._disks.changing, reload)
@@ -138,14 +136,14 @@ class Application:
     async def start(self) -> None:
         """Open the disks and accept connections. Raises StartError, with everything closed.
 
-        One of two gateways only waits for the disks, and tells initiators where they are.
+        A gateway starts as the standby, and redirects initiators until it takes over the disks.
         """
         self._events.start()
         try:
-            self._member = self._join()
-            async with self._disks.changing:  # a reload waits
+            self._failover = self._join_pair()
+            async with self._disks.changing:  # excludes reloads
                 config, state = self.service.config, self._open_state()
-                why_late = None if self._member is not None else await self._open_disks(state)
+                why_deferred = None if self._failover is not None else await self._open_disks(state)
                 await self._portals.wait_for_tentative(config.server.portals)
                 self._backups = await run_in_thread(partial(LastBackups, state.local))
                 self._lost_writes = await run_in_thread(
@@ -153,7 +151,7 @@ class Application:
                 )
                 # Do not await from here on: once the port is open, a login must succeed.
                 self._listen(portal_tags(self.service.config, state))
-                if self._member is None:
+                if self._failover is None:
                     self._serve(PortAndLunIds.of(self.service.config, state))
         except (StateError, PortalError) as error:
             self._portals.close()
@@ -168,8 +166,8 @@ class Application:
         self.status.problems.backups = self._backups
         self.status.problems.of_hosts.lost_writes = self._lost_writes
         self._background.start(self._lost_writes.run())
-        if self._member is not None:
-            self.status.problems.gateway = self._member.gateway
+        if self._failover is not None:
+            self.status.problems.gateway = self._failover.gateway
         self._metric_sources = Sources(
             self.service,
             self.connections,
@@ -179,16 +177,16 @@ class Application:
             self.status.loop_lag,
         )
         self._background.start(sample_loop_lag(self.status.measure))
-        self._background.start(self.status.messages.run())
+        self._background.start(self.status.problems.notifier.run())
         await self._start_control()
         self._background.start(self.connections.watch())
         self._background.start(self._portals.watch())
         self._background.start(warn_of_copy(state.local, self.service.config))
         self._background.start(DiskWatch(self._disks).run())
-        if self._member is not None:
-            self._background.start(self._member.run())
-        self._serve_rest_later(config, why_late)
-        check_s = CHECK_S if self._member is None else QUESTION_S
+        if self._failover is not None:
+            self._background.start(self._failover.run())
+        self._retry_deferred(config, why_deferred)
+        check_s = CHECK_S if self._failover is None else QUESTION_S
         self._background.start(periodically(self._check_pools, check_s))
         self.connections.warn_of_few_descriptors()
         log_event(
@@ -201,8 +199,8 @@ class Application:
             disks_not_ready=len(self.disks_not_ready()),
         )
 
-    def _join(self) -> FailoverController | None:
-        """Be one of two gateways, if the config has them. Raises StateError."""
+    def _join_pair(self) -> FailoverController | None:
+        """Return the failover controller if the config defines gateways. Raises StateError."""
         config = self.service.config
         if not config.gateways:
             return None
@@ -212,7 +210,7 @@ class Application:
         return FailoverController(Gateway(config, name, cluster_of(config.server)), self)
 
     async def _open_disks(self, state: StateRouter) -> str | None:
-        """Open the disks. Returns why some in Ceph must wait. Raises StateError."""
+        """Open the disks. Returns why some Ceph disks are deferred, or None. Raises StateError."""
 
         async def open_disks(config: Config) -> None:
             await self._disks.open(config, state)
@@ -220,8 +218,8 @@ class Application:
 
         return await serve_most(self.service.config, open_disks)
 
-    def _serve_rest_later(self, config: Config, reason: str | None) -> None:
-        """Serve the whole config when nothing keeps the server from it any more."""
+    def _retry_deferred(self, config: Config, reason: str | None) -> None:
+        """If targets were deferred, keep retrying them in the background."""
         if reason is not None:
             self.status.problems.late = LateTargets(config, reason, self._reloader)
             self._background.start(self.status.problems.late.run())
@@ -235,7 +233,7 @@ class Application:
         return self._state
 
     def _take_pools(self, silent: Owner | None = None) -> OwnedObjects:
-        """The state of disks in Ceph. `silent`: the owner that does not answer."""
+        """Return the state of the Ceph disks. `silent` is an unresponsive owner to replace."""
         config, loop = self.service.config, asyncio.get_running_loop()
         portals = tuple(map(str, config.server.portals))
 
@@ -243,10 +241,10 @@ class Application:
             with suppress(RuntimeError):  # the loop has ended
                 loop.call_soon_threadsafe(self.give_up, reason)
 
-        if self._member is None:
+        if self._failover is None:
             server = Server(gethostname(), portals, on_lost)
         else:
-            gateway = self._member.gateway
+            gateway = self._failover.gateway
             server = Server(gateway.name, portals, on_lost, gateway.answer)
         address = None if silent is None else silent.address
         self._pools = OwnedObjects(cluster_of(config.server), server, address)
@@ -265,62 +263,62 @@ class Application:
     async def _start_control(self) -> None:
         try:
             await self._control.start()
-        except OSError as error:  # some file systems have no sockets; serve the disks all the same
+        except OSError as error:  # serve the disks anyway
             log_event(
                 _log,
                 logging.WARNING,
                 "no_control_socket",
                 reason=error.strerror or error,
-                hint="commands for the running server do not work",
+                hint="commands such as status and reload will not work",
             )
 
     # For a gateway (`pair.controller.ServerOfDisks`)
 
     async def take_disks(self, silent: Owner | None) -> None:
-        """Become the owner of the disks, and then serve them. Raises StateError."""
+        """Take ownership of the disks, and serve them. Raises StateError."""
         assert self._state is not None
         config = self.service.config
         async with self._disks.changing:
             self._state = state = StateRouter(self._state.local, self._take_pools(silent))
             try:
-                why_late = await self._open_disks(state)
+                why_deferred = await self._open_disks(state)
                 numbers = await run_in_thread(partial(PortAndLunIds.of, self.service.config, state))
                 await run_in_thread(self._remember_config)
             except OwnedByOther:
                 await run_in_thread(state.leave_pools)
                 raise
             self._serve(numbers)
-            # After this gateway has become active, which serves all logins that wait.
-            asyncio.get_running_loop().call_soon(self._serve_rest_later, config, why_late)
+            # Deferred until this gateway is active, which releases all waiting logins.
+            asyncio.get_running_loop().call_soon(self._retry_deferred, config, why_deferred)
 
     async def leave_disks(self, successor: str) -> None:
-        """Close the disks after their last write, and let the successor have them."""
+        """Close the disks after their last write, and hand them over to the successor."""
         async with self._disks.changing:
             await self._disks.close()
             if self._state is not None:
                 await run_in_thread(partial(self._state.leave_pools, successor))
 
     def give_up(self, reason: str) -> None:
-        """Another server has the disks now: answer no host any more, not even those that wait."""
-        if not self._begins_anew:
+        """Drop all initiators, even waiting ones, because another server now owns the disks."""
+        if not self._must_restart:
             log_event(_log, logging.ERROR, "replaced", reason=reason)
             self.drop_hosts("replaced")
             self.begin_anew()
 
     def drop_hosts(self, reason: str) -> None:
-        """Close all connections, and accept none."""
-        if self._member is not None:
-            self._member.gateway.is_leaving = True
+        """Close all connections, and stop accepting new ones."""
+        if self._failover is not None:
+            self._failover.gateway.is_leaving = True
         self._portals.close()
         for connection in list(self.connections.open):
             connection.close(reason)
 
     def begin_anew(self) -> None:
-        self._begins_anew = True
+        self._must_restart = True
         self._stop.set()
 
     def reached_hosts(self) -> dict[str, bool]:
-        """By the name of each initiator with a session: whether it answers."""
+        """Return whether each logged-in initiator is responsive, by initiator name."""
         patience_s = self.service.config.server.ping_interval_s + PONG_S
         reached: dict[str, bool] = {}
         for session in self.connections.sessions.by_tsih.values():
@@ -336,35 +334,35 @@ class Application:
             return
         try:
             await run_in_thread(self._state.check_pools)
-            if self._member is not None:
-                self._member.gateway.cluster_answers()
+            if self._failover is not None:
+                self._failover.gateway.cluster_answers()
                 await run_in_thread(self._remember_config)  # a pool may have come back
         except StateError as error:
             log_event(_log, logging.WARNING, "ceph_not_checked", reason=error)
 
     def _remember_config(self) -> None:
-        """Let the other gateway know later what hosts find here. Blocking. Raises StateError."""
-        if self._member is not None and self._pools is not None:
-            self._member.gateway.remember([*self._pools.open(()).values()])
+        """Store the served config's digests for the other gateway. Blocking. Raises StateError."""
+        if self._failover is not None and self._pools is not None:
+            self._failover.gateway.remember([*self._pools.open(()).values()])
 
-    def _where_the_disks_are(self, handler: Handler) -> Handler:
-        """Let a standby refuse requests that only the active gateway can answer."""
+    def _on_active_gateway(self, handler: Handler) -> Handler:
+        """Wrap a handler so that a standby gateway rejects the request."""
 
         async def answer(request: Json) -> Json:
-            if self._member is not None and not self._member.gateway.is_active:
-                other = self._member.gateway.other
-                raise ControlError(f"gateway {other!r} has the disks now; run this on its machine")
+            if self._failover is not None and not self._failover.gateway.is_active:
+                other = self._failover.gateway.other
+                raise ControlError(f'gateway "{other}" is active; run this command there')
             return await handler(request)
 
         return answer
 
     def disks_not_ready(self) -> dict[str, str]:
-        """The disks that cannot be used now, with the reasons."""
+        """Return the disks that are not ready, with the reasons."""
         reasons = {name: disk.why_not_ready for name, disk in self._disks.by_name.items()}
         return {name: reason for name, reason in reasons.items() if reason is not None}
 
     def overview(self) -> Overview:
-        """What is served, for people."""
+        """Return a summary of the served targets, for display."""
         return overview_of(
             self.service.config,
             self._disks.sizes_bytes(),
@@ -373,7 +371,7 @@ class Application:
         )
 
     def reservations(self) -> list[ReservationReport]:
-        """The registrations and the reservation of each disk, as plain values."""
+        """Return the registrations and reservation of each disk, as plain values."""
         return [report_of(unit) for unit in self._units.values()]
 
     async def _dismiss_denied_login(self, request: Json) -> Json:
@@ -386,11 +384,13 @@ class Application:
         return {"dropped": self.connections.drop(_initiator_of(request))}
 
     async def _move(self, request: Json) -> Json:
-        """Let the disks move to the other gateway."""
-        if self._member is None:
-            raise ControlError("this server is not one of two gateways; see [gateways] in the docs")
+        """Fail over to the other gateway."""
+        if self._failover is None:
+            raise ControlError(
+                "this server is not part of a gateway pair; see docs/high-availability.md"
+            )
         try:
-            return self._member.move(force=bool(request.get("force")))
+            return self._failover.move(force=bool(request.get("force")))
         except CannotMove as error:
             raise ControlError(str(error)) from error
 
@@ -399,23 +399,23 @@ class Application:
         return {"corrupted": self.connections.corrupt(_initiator_of(request))}
 
     async def _answer_stop(self, request: Json) -> Json:
-        """Stop, as after SIGTERM. The answer comes before the end."""
+        """Stop as on SIGTERM. The response is sent before the server exits."""
         self.stop()
         return {"stopping": True}
 
     async def _reload(self, file: Path, request: Json) -> Json:
         """Read the config file again and serve it."""
-        self._reload_waits = False
+        self._reload_pending = False
         if self._state is None:
             raise ControlError("the server is stopping")
-        if self._member is not None and not self._member.gateway.is_active:
+        if self._failover is not None and not self._failover.gateway.is_active:
             return await self._reload_standby(file, dry_run=bool(request.get("dry_run")))
         answer = await answer_reload(request, file, self._reloader())
-        if self._member is not None:
-            self._member.gateway.use(self.service.config)
+        if self._failover is not None:
+            self._failover.gateway.use(self.service.config)
             with suppress(StateError):  # `_check_pools` retries
                 await run_in_thread(self._remember_config)
-        if gc.get_freeze_count():  # as after the start: later collections need not look at all this
+        if gc.get_freeze_count():  # as at startup, exempt long-lived objects from collection
             gc.freeze()
         return answer
 
@@ -424,7 +424,7 @@ class Application:
         return Reloader(self.service, self._disks, self._portals, self.connections, self._state)
 
     async def _reload_standby(self, file: Path, *, dry_run: bool) -> Json:
-        """A standby serves nothing that a new start could interrupt."""
+        """Validate the config and restart, which interrupts nothing on a standby."""
         answer: Json = {"applied": not dry_run, "changes": [], "harmful": [], "errors": []}
         try:
             await run_in_thread(partial(load_config, file))
@@ -437,14 +437,14 @@ class Application:
     # Run
 
     async def run_until_stopped(self) -> bool:
-        """Return after `stop`. True: another server has its disks, so start anew."""
+        """Wait for `stop`. Returns True if the server must restart, as after a takeover."""
         await self._stop.wait()
-        return self._begins_anew
+        return self._must_restart
 
     def handle_signals(self) -> None:
         """Stop on SIGTERM and Ctrl-C. On SIGHUP reload, or stop if there is a terminal.
 
-        Only for a process that is a server.
+        Call this only if the server owns the process.
         """
         loop = asyncio.get_running_loop()
         for number in _STOP_SIGNALS:
@@ -457,30 +457,30 @@ class Application:
                 signal.signal(number, lambda *_: loop.call_soon_threadsafe(self.stop))
 
     def _on_reload_signal(self) -> None:
-        """However many signals come while a reload waits for another, it is one."""
-        if not self._reload_waits:
-            self._reload_waits = True
+        """Request a reload, coalescing the signals that arrive while one is pending."""
+        if not self._reload_pending:
+            self._reload_pending = True
             self._control.run("reload")
 
     def stop(self) -> None:
-        """Make `run_until_stopped` return. The second call ends the wait for initiators."""
+        """Make `run_until_stopped` return. A second call skips the wait for initiators."""
         now_s = asyncio.get_running_loop().time()
         if not self._stop.is_set():
             self._stopped_at_s = now_s
             self._stop.set()
-        elif now_s - self._stopped_at_s >= REPEAT_S and not self._hurry.is_set():
+        elif now_s - self._stopped_at_s >= REPEAT_S and not self._skip_wait.is_set():
             log_event(
                 _log, logging.WARNING, "drain_cut_short", connections=len(self.connections.open)
             )
-            self._hurry.set()
+            self._skip_wait.set()
 
     # Drain
 
     async def drain(self) -> None:
         """Ask initiators to log out, wait for them up to the limit, flush and close the disks.
 
-        Requests of operators (such as a long merge) can take longer. They end after the disks are
-        closed.
+        Control requests, such as a long merge, may outlast the limit. They are awaited after the
+        disks have been closed.
         """
         timeout_s = self.service.config.server.drain_timeout_s
         log_event(
@@ -489,16 +489,16 @@ class Application:
             "draining",
             connections=len(self.connections.open),
             timeout_s=timeout_s,
-            hint="a second signal ends the wait for initiators",
+            hint="send the signal again to stop without waiting for initiators",
         )
         self._portals.close()
         self._control.close()
-        self.faults.clear()  # or commands that wait for a fault or a limit would hold up the end
+        self.faults.clear()  # stalled and throttled commands would delay the shutdown
         self.service.lift_rate_limits()
-        if self._member is None:
+        if self._failover is None:
             self.connections.request_logout(timeout_s)
             await self._wait_for_users(timeout_s)
-        else:  # hosts go on at the other gateway; if told before, Linux would wait 15 s for that
+        else:  # initiators reconnect to the other gateway; a logout request would cost Linux 15 s
             self.drop_hosts("the server stops")
         self.connections.close("server stops")
         await self.connections.wait_until_ended(LOGOUT_GRACE_S)
@@ -513,13 +513,13 @@ class Application:
         self._events.stop()
 
     async def _wait_for_users(self, timeout_s: float) -> None:
-        """Wait until initiators and operators have finished, `timeout_s`, or a second signal."""
+        """Wait for sessions and control requests to end, up to `timeout_s` or a second signal."""
 
         async def finished() -> None:
             await self.connections.wait_until_closed()
             await self._control.finished()
 
-        waits = [asyncio.create_task(finished()), asyncio.create_task(self._hurry.wait())]
+        waits = [asyncio.create_task(finished()), asyncio.create_task(self._skip_wait.wait())]
         await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         for wait in waits:
             wait.cancel()
@@ -533,14 +533,14 @@ class Application:
 
         def leave_pools() -> None:
             state.leave_pools()
-            if self._member is not None:
-                self._member.gateway.close()
+            if self._failover is not None:
+                self._failover.gateway.close()
 
         try:
             async with asyncio.timeout(LEAVE_TIMEOUT_S):
                 await run_in_thread(leave_pools)
         except TimeoutError:
-            hint = "the next server finds out by itself that this one is gone"
+            hint = "the next server will detect that this one has stopped"
             log_event(_log, logging.WARNING, "ceph_does_not_answer", hint=hint)
         state.close()
 
@@ -551,7 +551,7 @@ def _initiator_of(request: Json) -> str | None:
 
 
 def _has_terminal() -> bool:
-    """Whether the process was started from a terminal: closing that sends SIGHUP."""
+    """Return whether the process has a controlling terminal, which sends SIGHUP when closed."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:

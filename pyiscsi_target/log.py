@@ -1,7 +1,7 @@
-"""The log on stderr: one event per line, as `time=... level=... event=... key=value ...` or JSON.
+"""Structured logging to stderr: one event per line, as `time=... level=... event=...` or JSON.
 
-The first three keys and the quoting are stable, so programs can read the lines. Secrets cannot get
-into the log: a `Secret` prints only the name of its file.
+The first three keys and the quoting are stable, so programs can parse the log. Secrets cannot leak
+into it, because a `Secret` prints only its file name.
 """
 
 import json
@@ -21,14 +21,14 @@ from typing import Literal, TextIO
 LogFormat = Literal["kv", "json"]
 Field = str | int | float | bool | None
 
-# Limits, so that one peer or one full disk cannot fill the log and hide other events.
+# Rate limits, so that one peer or one full disk cannot flood the log and hide other events.
 WINDOW_S = 10.0
-LINES_MAX = 100  # of one event, about one peer or disk, within `WINDOW_S`
-LINES_MAX_IN_ALL = 1000  # of one event, about all of them
+LINES_MAX = 100  # per event and peer or disk, within `WINDOW_S`
+LINES_MAX_IN_ALL = 1000  # per event, across all sources
 _EVENTS_MAX = 1000
-WAITING_MAX = 10_000  # records; if nobody reads the log, later ones are lost
+WAITING_MAX = 10_000  # queued records; if the log is not being read, later ones are dropped
 
-# Events that had another name. It gets a line of its own, because alerts may look for it.
+# Renamed events. The former name is also logged, because existing alert rules may match it.
 FORMER_NAMES = {
     "disk_not_ready": "disk_gone",
     "snapshot_not_undone": "not_undone",
@@ -61,7 +61,7 @@ def configure(
     *,
     without: Collection[str] = (),
 ) -> None:
-    """Write all log records of this process, `without` some events, to `stream` (stderr)."""
+    """Send this process's log to `stream` (default: stderr), omitting the events in `without`."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_FORMATTERS[log_format]())
     handler.addFilter(lambda record: record.msg not in without)
@@ -75,12 +75,12 @@ def configure(
 
 
 def writes_json() -> bool:
-    """Whether this process writes its log as JSON."""
+    """Return whether this process writes its log as JSON."""
     return any(isinstance(it.formatter, JsonFormatter) for it in logging.getLogger().handlers)
 
 
 class _ToThread(QueueHandler):
-    """Puts unchanged records into the queue, up to `WAITING_MAX`."""
+    """Queues records without formatting them, and drops those beyond `WAITING_MAX`."""
 
     def __init__(self, records: SimpleQueue[logging.LogRecord]) -> None:
         super().__init__(records)
@@ -96,9 +96,9 @@ class _ToThread(QueueHandler):
 
 @contextmanager
 def written_in_thread() -> Iterator[None]:
-    """Write the log in a thread: a full pipe or a frozen file system must not stop the server.
+    """Write the log from a thread, so that a full pipe or frozen file system cannot block.
 
-    At the end all waiting records are written.
+    The queued records are written when the block exits.
     """
     root = logging.getLogger()
     handlers = root.handlers[:]
@@ -115,9 +115,9 @@ def written_in_thread() -> Iterator[None]:
 
 @contextmanager
 def python_logged() -> Iterator[None]:
-    """Log what Python itself would print: warnings, and exceptions that nobody handles.
+    """Log the warnings and unhandled exceptions that Python would otherwise print.
 
-    An exception that leaves the block ends the process with status 1.
+    An exception that escapes the block terminates the process with status 1.
     """
 
     def log_unhandled(error: "threading.ExceptHookArgs | sys.UnraisableHookArgs") -> None:
@@ -149,8 +149,8 @@ class _Window:
         self.left_out = 0
 
     def admit(self, source: str, message: str | None) -> bool:
-        """Whether to log another line. `message`: its text, if that is logged only once."""
-        # With many sources, the second half of the lines is for one line of each new source.
+        """Return whether to log another line. A `message` is logged only once per window."""
+        # Reserve the second half of the budget for one line from each new source.
         source_max = LINES_MAX if self.logged < LINES_MAX_IN_ALL // 2 else 1
         if (
             self.logged >= LINES_MAX_IN_ALL
@@ -167,7 +167,7 @@ class _Window:
 
 
 class Flood(logging.Filter):
-    """Limits the lines of each event. `left_out` in a later line counts the missing ones."""
+    """Rate-limits each event. A later line reports the number of dropped ones in `left_out`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -185,7 +185,7 @@ class Flood(logging.Filter):
 
 
 def _repeatable(record: logging.LogRecord) -> str | None:
-    """The text of errors and of libraries' messages: hosts repeat commands that fail."""
+    """Return the text by which to deduplicate errors and library messages, which tend to repeat."""
     fields = getattr(record, "event_fields", None)
     if fields is None:
         return record.getMessage()
@@ -194,7 +194,7 @@ def _repeatable(record: logging.LogRecord) -> str | None:
 
 
 def _source(record: logging.LogRecord) -> str:
-    """What a line is about: a peer, a disk, or the first argument of a library's message."""
+    """Return a line's subject: a peer, a disk, or the first argument of a library's message."""
     fields = getattr(record, "event_fields", None)
     if fields is not None:
         peer = fields.get("peer")
@@ -239,15 +239,15 @@ _FORMATTERS: dict[LogFormat, type[_EventFormatter]] = {
 
 
 def iso_time(seconds: float) -> str:
-    """A time in seconds since 1970 as ISO 8601, in UTC."""
+    """Format a Unix time as ISO 8601 in UTC."""
     text = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
     return text.replace("+00:00", "Z")
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, Field]:
-    """The fields of a line in the log. The first three are time, level and event.
+    """Return the fields of a log line, starting with time, level and event.
 
-    The traceback is missing, because formatting it reads files.
+    The traceback is omitted, because formatting it reads files.
     """
     return {key: value for key, value in _fields(record) if value is not None}
 

@@ -1,1 +1,1 @@
-"""For the operator of a running server: metrics, the control socket and its requests."""
+"""The control plane: the control socket, its request handlers, actions, status and metrics."""

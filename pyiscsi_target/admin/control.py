@@ -1,7 +1,7 @@
-"""Commands on this host talk to the running server.
+"""The control protocol between local commands and the running server: both client and server.
 
-Each connection carries one request and one answer, both a line of JSON. Data may follow the answer.
-This module has both sides; `channel` connects them, and `requests` has the requests.
+Each connection carries one request and one response, each a line of JSON. Binary data may follow
+the response. `channel` provides the socket, and `handlers` implements the requests.
 """
 
 import asyncio
@@ -20,12 +20,12 @@ from ..storage.base import Buffer
 from ..util.errors import ExpectedError
 from .channel import Tokens, connect, listen
 
-LINE_LENGTH_MAXIMUM = 1 << 20  # of a request, in bytes: it may name thousands of disks
+LINE_LENGTH_MAXIMUM = 1 << 20  # in bytes; a request may list thousands of disks
 REQUEST_TIMEOUT_S = 5.0  # for the request to arrive
-ANSWER_TIMEOUT_S = 5.0  # for the answer to be read
+ANSWER_TIMEOUT_S = 5.0  # for the client to read the response
 CONNECTIONS_MAXIMUM = 8
-SEND_BUFFER_BYTES = 1 << 20  # so that long data wakes the event loop less often
-FROZEN_S = 5.0  # a server that answers nothing for so long is frozen
+SEND_BUFFER_BYTES = 1 << 20  # so that bulk data wakes the event loop less often
+FROZEN_S = 5.0  # a server that is silent for this long is considered hung
 
 Json = dict[str, Any]
 Handler = Callable[[Json], Awaitable[Json]]
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class ControlError(ExpectedError):
-    """A request was refused, or the connection failed. The message is for the operator."""
+    """A request was rejected, or the connection failed. The message is for the operator."""
 
 
 class NotRunning(ControlError):
@@ -44,7 +44,7 @@ class NotRunning(ControlError):
 
 
 def one_at_a_time(lock: asyncio.Lock, handler: Handler) -> Handler:
-    """A handler that runs while no other one with the same lock does."""
+    """Wrap a handler so that it runs while holding `lock`."""
 
     async def handle(request: Json) -> Json:
         async with lock:
@@ -54,10 +54,10 @@ def one_at_a_time(lock: asyncio.Lock, handler: Handler) -> Handler:
 
 
 class LongAnswer(dict[str, Any]):
-    """An answer that `data` follows.
+    """A response that is followed by a stream of `data`.
 
-    `end` is called when nobody reads it any more, or when the server stops, with the reason. Then
-    `data` should end soon.
+    `end` is called with a reason when the client disconnects or the server stops. `data` should
+    then finish promptly.
     """
 
     def __init__(
@@ -68,12 +68,12 @@ class LongAnswer(dict[str, Any]):
         self.end = end
 
     async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Send the data as fast as it is read. Only one part of it is in memory."""
+        """Stream the data with backpressure, keeping only one part in memory."""
 
         async def watch() -> None:
             with suppress(OSError):
-                await reader.read(1)  # a client says nothing more, but it may leave
-            self.end("nobody reads it any more")
+                await reader.read(1)  # the client sends nothing more, so this waits for EOF
+            self.end("the client disconnected")
 
         watching = asyncio.create_task(watch())
         writer.transport.set_write_buffer_limits(0)
@@ -82,16 +82,16 @@ class LongAnswer(dict[str, Any]):
             async for part in self.data:
                 writer.write(part)
                 await writer.drain()
-        except OSError:  # the client has left
+        except OSError:  # the client disconnected
             pass
         finally:
             watching.cancel()
-            self.end("it was not sent to its end")
+            self.end("the transfer was interrupted")
             await self.data.aclose()
 
 
 class ControlServer:
-    """Answers requests. After `close`, running requests continue until `finished`."""
+    """Serves control requests. After `close`, running requests continue until `finished`."""
 
     def __init__(self, directory: Path, handlers: Mapping[str, Handler]) -> None:
         self._directory = directory
@@ -102,13 +102,13 @@ class ControlServer:
         self._long: dict[asyncio.StreamWriter, LongAnswer] = {}
 
     async def start(self) -> None:
-        """Listen. This server must have locked the directory. Raises OSError."""
+        """Start listening. The caller must hold the state directory's lock. Raises OSError."""
         self._server = await listen(self._directory, self._on_connection, LINE_LENGTH_MAXIMUM)
 
     def close(self) -> None:
         """Accept no more requests. Idempotent.
 
-        The file of the socket stays: on a frozen file system, deleting it would block the server.
+        The socket file is left in place, because deleting it would block on a frozen file system.
         """
         if self._server is None:
             return
@@ -117,11 +117,11 @@ class ControlServer:
         while self._waiting:
             self._drop_oldest()
         for writer, answer in self._long.items():
-            answer.end("the server stops")
+            answer.end("the server is stopping")
             asyncio.get_running_loop().call_later(ANSWER_TIMEOUT_S, writer.transport.abort)
 
     def run(self, request: str) -> None:
-        """Run a request without a client, such as for a signal."""
+        """Run a request that has no client, such as a reload triggered by a signal."""
         line = json.dumps({"request": request}).encode()
         task = asyncio.create_task(self._answer(line))
         self._running.add(task)
@@ -133,7 +133,7 @@ class ControlServer:
         return bool(self._running)
 
     async def finished(self) -> None:
-        """Wait until every request has ended and its answer is sent."""
+        """Wait until every request has finished and its response has been sent."""
         while self._running:
             await asyncio.wait(set(self._running))
 
@@ -153,7 +153,7 @@ class ControlServer:
                     return
                 line = await reader.readline()
         except (TimeoutError, ValueError, OSError, EOFError) as error:
-            await send({"error": f"no valid request: {error or 'timeout'}"}, reader, writer)
+            await send({"error": f"invalid request: {error or 'timeout'}"}, reader, writer)
             return
         finally:
             self._waiting.pop(writer, None)
@@ -173,7 +173,7 @@ class ControlServer:
             self._long.pop(writer, None)
 
     def _drop_oldest(self) -> None:
-        """Make room for a new connection."""
+        """Abort the connection that has waited longest to send its request."""
         writer = next(iter(self._waiting))
         del self._waiting[writer]
         writer.transport.abort()
@@ -182,9 +182,9 @@ class ControlServer:
         try:
             request = json.loads(line)
         except (ValueError, RecursionError) as error:
-            return {"error": f"no valid request: {error}"}
+            return {"error": f"invalid request: {error}"}
         if not isinstance(request, dict):
-            return {"error": "no valid request: not a JSON object"}
+            return {"error": "invalid request: not a JSON object"}
         handler = self._handlers.get(str(request.get("request")))
         if handler is None:
             known = ", ".join(self._handlers)
@@ -195,11 +195,11 @@ class ControlServer:
             return {"error": str(error)}
         except Exception as error:
             log_event(_log, logging.ERROR, "control_failed", request=request["request"], exc=error)
-            return {"error": f"internal error: {type(error).__name__}; see the log of the server"}
+            return {"error": f"internal error: {type(error).__name__}; see the server's log"}
 
 
 async def send(answer: Json, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Send the answer and close, also if the client does not read it."""
+    """Send the response and close the connection, even if the client does not read it."""
     writer.write(json.dumps(answer).encode() + b"\n")
     if isinstance(answer, LongAnswer):
         await answer.send_data(reader, writer)
@@ -207,15 +207,15 @@ async def send(answer: Json, reader: asyncio.StreamReader, writer: asyncio.Strea
     try:
         async with asyncio.timeout(ANSWER_TIMEOUT_S):
             await writer.wait_closed()
-    except OSError:  # a TimeoutError is one
+    except OSError:  # includes TimeoutError
         writer.transport.abort()
 
 
 def ask(directory: Path, request: str, **arguments: object) -> Json:
-    """Ask the server that runs on the state directory `directory`. Blocks.
+    """Send a request to the server that uses the state directory `directory`. Blocking.
 
-    Raises NotRunning, and ControlError if the server refuses the request or is frozen. A frozen
-    server does not get the request, because it would carry it out whenever it wakes.
+    Raises NotRunning, or ControlError if the server rejects the request or is hung. The request is
+    never sent to a hung server, which would execute it whenever it resumed.
     """
     with asking(directory, request, **arguments) as (answer, _):
         return answer
@@ -223,7 +223,7 @@ def ask(directory: Path, request: str, **arguments: object) -> Json:
 
 @contextmanager
 def asking(directory: Path, request: str, **arguments: object) -> Iterator[tuple[Json, "Incoming"]]:
-    """As `ask`, for a `LongAnswer`: the data that follows can be read until the block ends."""
+    """Like `ask`, for a `LongAnswer`. The data that follows can be read inside the block."""
     with ExitStack() as stack:
         try:
             _require_awake(directory)
@@ -234,8 +234,9 @@ def asking(directory: Path, request: str, **arguments: object) -> Iterator[tuple
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             if is_in_use(directory):
                 raise ControlError(
-                    f"a server uses {directory}, but does not answer: it may be starting or"
-                    " stopping; try again, and if that does not help, stop it first"
+                    f"a server is using {directory}, but cannot be reached: it may be starting or"
+                    " stopping; try again. If it runs in a container, run this command there"
+                    " (docker exec)"
                 ) from error
             raise NotRunning(
                 f"no server is running with state_dir {directory}; to start one, run:"
@@ -243,7 +244,7 @@ def asking(directory: Path, request: str, **arguments: object) -> Iterator[tuple
             ) from error
         except ConnectionError as error:
             raise ControlError(
-                f"{directory}: the server closed the connection without a whole answer"
+                f"{directory}: the server closed the connection without a complete response"
             ) from error
         except OSError as error:
             raise ControlError(f"{directory}: {error.strerror or error}") from error
@@ -251,7 +252,7 @@ def asking(directory: Path, request: str, **arguments: object) -> Iterator[tuple
 
 
 def answer_in(line: bytes) -> Json:
-    """Raises ControlError if the request was refused."""
+    """Parse a response. Raises ControlError if the request was rejected."""
     answer: Json = json.loads(line)
     if "error" in answer:
         raise ControlError(str(answer["error"]))
@@ -259,24 +260,24 @@ def answer_in(line: bytes) -> Json:
 
 
 def _require_awake(directory: Path) -> None:
-    """Raise ControlError if the server does not answer a question that takes it no time.
+    """Raise ControlError if the server does not respond to a trivial request.
 
-    Any answer will do. That of released servers is that they do not know the request.
+    Any response will do, including the error that the request is unknown.
     """
     try:
         with connect(directory, FROZEN_S) as connection:
             _send_request(connection, {"request": "awake?"})
             Incoming(connection).line()
     except TimeoutError as error:
-        if not is_in_use(directory):  # another program has its port
+        if not is_in_use(directory):  # another program has taken over its port
             raise ConnectionRefusedError from error
         raise ControlError(
-            f"the server that uses {directory} has not answered for {FROZEN_S:g} s: somebody has"
-            " stopped it, or it waits for a disk of its own host. If it was stopped, send it"
-            " SIGCONT. If that does not help, end it with SIGKILL, and start it again"
+            f"the server that uses {directory} has not responded for {FROZEN_S:g} s: it is"
+            " suspended, or blocked on local storage. If it is suspended, send it SIGCONT."
+            " Otherwise, terminate it with SIGKILL and start it again"
         ) from error
     except (ConnectionResetError, BrokenPipeError):
-        pass  # it has too much to do, so it is awake
+        pass  # it is busy, but running
 
 
 def _send_request(connection: socket, request: Json) -> None:
@@ -284,10 +285,9 @@ def _send_request(connection: socket, request: Json) -> None:
 
 
 class Incoming:
-    """What a server sends. All methods block, and raise OSError.
+    """Reads from the server. All methods block and may raise OSError.
 
-    `on_silence` is called each time that nothing has come for a while. Without it, that raises
-    TimeoutError.
+    `on_silence` is called after each socket timeout. Without it, a timeout raises TimeoutError.
     """
 
     def __init__(self, connection: socket, on_silence: Callable[[], None] | None = None) -> None:
@@ -295,7 +295,7 @@ class Incoming:
         self._on_silence = on_silence
 
     def line(self) -> bytes:
-        """The next line. Leaves alone what follows."""
+        """Read one line without consuming the data that follows it."""
         line = b""
         while not line.endswith(b"\n"):
             found = self._wait_for(partial(self._connection.recv, 1 << 20, MSG_PEEK))

@@ -1,4 +1,4 @@
-"""An overview of what the server serves, as text cells for a table."""
+"""A summary of the served targets, as text cells for the table that `serve` prints."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from ..config.model import Config, DiskConfig, InitiatorRule, TargetConfig
 from ..config.values import format_size
 
-NOBODY = "nobody"
-_MAX_RULES = 20  # a table of thousands takes minutes, in which no host gets an answer
+NOBODY = "none"
+_MAX_RULES = 20  # rendering thousands of rows would stall the server for minutes
 
 
 @dataclass(frozen=True, slots=True)
 class TargetRow:
-    """One target: its LUNs, the initiators that it admits, and what their logins need."""
+    """One target: its LUNs, allowed initiators and login requirements."""
 
     name: str
     luns: tuple[str, ...]
@@ -22,7 +22,7 @@ class TargetRow:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """All targets, the portals at which they can be reached, and URLs for this host."""
+    """All targets, their portals, and URLs for local clients."""
 
     targets: tuple[TargetRow, ...]
     portals: tuple[str, ...]
@@ -36,7 +36,7 @@ def overview_of(
     *,
     not_ready: Collection[str] = (),
 ) -> Overview:
-    """The overview of a config. `sizes_bytes`: sizes of the open disks. `portals`: as bound."""
+    """Summarize a config, given the sizes of the open disks and the bound portals."""
     rows = (
         TargetRow(
             name=name,
@@ -51,7 +51,7 @@ def overview_of(
 
 
 def _urls(config: Config, portal: str) -> Iterable[str]:
-    """A URL for each LUN, as libiscsi and QEMU take them."""
+    """Yield a URL for each LUN, in the format of libiscsi and QEMU."""
     host, _, port = portal.rpartition(":")
     host = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)
     for name, target in config.targets.items():
@@ -89,7 +89,7 @@ def _rule(rule: InitiatorRule) -> str:
         luns = ", ".join(f"{lun}: {disk}" for lun, disk in sorted(rule.luns.items()))
         own.append(luns or "no LUNs")
     if rule.chap:
-        own.append("own password")
+        own.append("own CHAP secret")
     return f"{rule} ({'; '.join(own)})" if own else str(rule)
 
 

@@ -1,8 +1,8 @@
-"""Finds out whether this host could serve a config now. Changes nothing.
+"""Checks whether this machine could serve a config now, without changing anything.
 
-It takes the steps of a starting server with the same code, so that the two agree. But its state
-saves nothing, and disks are only opened for a moment. What the running server of this config uses
-is no problem, so that one is asked first.
+It runs the same code as server startup, so that the two agree, but it saves no state and opens each
+disk only briefly. Ports and disks that the config's own running server holds are not conflicts, so
+that server is queried first.
 """
 
 import os
@@ -19,6 +19,7 @@ from ..disks.file_checks import SimilarFile, has_no_images, require_configured_s
 from ..disks.served import ServedDisks
 from ..disks.state_router import StateRouter, state_to_read
 from ..server.identity.port_numbers import number_ports, portal_tags
+from ..server.limits.descriptors import too_few_for
 from ..server.portal import PortalError, Portals, bind
 from ..server.reload.deferred_targets import without_pool
 from ..state.owned_object import OwnedByOther
@@ -36,9 +37,9 @@ _STATE_DIR = ("server", "state_dir")
 
 
 def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
-    """Why a server could not start, or which disks would not be ready. Blocking.
+    """Yield the reasons why the server could not start or a disk would not be ready. Blocking.
 
-    `base_dir`: the folder of the config file.
+    `base_dir` is the directory of the config file.
     """
     state = DryRunStore(config.server.state_dir)
     running: Json = {"server": {"portals": []}, "disks": []}
@@ -53,7 +54,7 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
     except (ControlError, StateError) as error:
         state_problem = str(error)
         yield _STATE_DIR, state_problem
-        if is_in_use(state.directory):  # nobody knows which disks and ports are its own
+        if is_in_use(state.directory):  # its own disks and ports cannot be told from conflicts
             return
     if config.gateways and own_gateway(config.gateways) is None:
         yield ("gateways",), NO_GATEWAY
@@ -65,10 +66,12 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
             config = yield from _without_missing_pools(config)
             placed = closing.enter_context(state_to_read(config))
             disks = _make(opened, config, placed)
-            if not running["disks"]:  # or this server has the disks
+            if not running["disks"]:  # otherwise the running server owns them, under its own limits
                 placed.require_free()
+                if why := too_few_for(sum(disk.path is not None for disk in disks)):
+                    yield ("disks",), why
         except OwnedByOther as error:
-            if not config.gateways:  # which wait for each other, and cannot both open the disks
+            if not config.gateways:  # in a gateway pair, the other one may own the disks
                 yield ("server", "ceph_object"), str(error)
             return
         except StateError as error:
@@ -79,7 +82,7 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
 
 
 def _without_missing_pools(config: Config) -> Generator[Message, None, Config]:
-    """The config without the disks in Ceph that nobody can reach, which are problems."""
+    """Report the unreachable Ceph disks, and return the config without them."""
     while True:
         try:
             with state_to_read(config):
@@ -101,7 +104,7 @@ def _disks(opened: ServedDisks, disks: list[ServedDisk], running: Json) -> Itera
 
 
 def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
-    """`own`: where the running server listens. Of a portal with such a port, try the address."""
+    """Try to bind each portal. For a port of the running server (`own`), test only the address."""
     ports = {endpoint.port for endpoint in own}
     tried = [Endpoint(one.host, 0) if one.port in ports else one for one in server.portals]
     portals = Portals()
@@ -122,7 +125,7 @@ def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
 
 
 def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[ServedDisk]:
-    """The disks, not open yet. Raises StateError if a server could not start."""
+    """Create the disks without opening them. Raises StateError if a server could not start."""
     disks.use_state(state)
     identities = disks.identities(config)
     number_ports(list(config.targets), portal_tags(config, state), state)
@@ -130,9 +133,9 @@ def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[Served
 
 
 def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) -> str | None:
-    """Why the disk would not work.
+    """Return why the disk would not work, or None.
 
-    `served`: the disks of the running server, by name. `own_files`: the files of all disks.
+    `served` has the running server's disks by name, and `own_files` the files of all disks.
     """
     try:
         _require_usable(disk, served)
@@ -143,11 +146,11 @@ def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) 
         return str(error)
     if disk.unit.reservations.lost:
         return (
-            "its reservations are lost, because their files in state_dir are damaged; restore them"
+            "its reservations are lost because their files in state_dir are damaged; restore them"
             f" from a backup, or run: pyiscsi-target reservations CONFIG --clear-lost {disk.name}"
         )
     if disk.name in served and served[disk.name]["problem"]:
-        return f"the running server says: {served[disk.name]['problem']}"
+        return f"the running server reports: {served[disk.name]['problem']}"
     return None
 
 

@@ -1,11 +1,10 @@
-"""Where the control socket and the token of the web page are.
+"""Chooses a private directory for the control socket and the web UI's tokens.
 
-They are in the state directory, where permissions keep others from them. Some file systems keep no
-permissions: NTFS (ntfs-3g), exFAT, and often SMB and 9p. There every user of the host could control
-the server. So both are in a folder of the user's home then, and links in the state directory lead
-there: commands of every version follow them.
+This is normally the state directory. Some file systems do not support permissions: NTFS (ntfs-3g),
+exFAT, and often SMB and 9p. On those, any local user could control the server, so the files go to
+the user's home directory instead. Commands of every version follow the links that are left behind.
 
-In a container, the home is neither kept nor shared with other containers, so nothing is moved.
+Nothing is moved in a container, where the home directory is neither persistent nor shared.
 """
 
 import hashlib
@@ -21,30 +20,30 @@ from pathlib import Path
 from ..log import log_event
 from ..server.local_addresses import in_container
 
-SOCKET_NAME = "control"  # in the state directory: the socket, or what leads to it
+SOCKET_NAME = "control"  # in the state directory: the socket, a link to it, or an empty file
 
 _log = logging.getLogger(__name__)
 
 
 def folder_of(state_dir: Path) -> Path:
-    """The folder with the socket and the token of the server that runs on `state_dir`."""
+    """Return the directory with the socket and tokens of the server that uses `state_dir`."""
     entry = state_dir / SOCKET_NAME
     with suppress(OSError):
         if entry.is_symlink():
             return Path(state_dir, os.readlink(entry)).parent
-        if entry.is_file():
-            return Path(entry.read_text(encoding="utf-8")).parent
+        if entry.is_file() and (socket_path := entry.read_text(encoding="utf-8")):
+            return Path(socket_path).parent
     return state_dir
 
 
 def choose_folder(state_dir: Path) -> Path:
-    """The folder for a server that starts. Removes what an old server has left in `state_dir`.
+    """Choose the directory at startup, and remove a previous server's entry from `state_dir`.
 
-    Logs a warning if others can get at it. Raises OSError.
+    Logs a warning if other users can access it. Raises OSError.
     """
     entry = state_dir / SOCKET_NAME
     entry.unlink(missing_ok=True)
-    if _keeps_others_out(state_dir):
+    if _supports_permissions(state_dir):
         return state_dir
     folder = _folder_at_home(state_dir)
     if folder is None:
@@ -53,10 +52,9 @@ def choose_folder(state_dir: Path) -> Path:
             logging.WARNING,
             "control_not_private",
             state_dir=state_dir,
-            reason="its file system keeps no permissions, so every user of this host can control"
+            reason="its file system does not support permissions, so any local user can control"
             " the server",
-            hint="use a state_dir on another file system, or mount this one for its owner alone"
-            " (umask=077)",
+            hint="move state_dir to another file system, or mount this one with umask=077",
         )
         return state_dir
     link(entry, folder / SOCKET_NAME)
@@ -64,20 +62,20 @@ def choose_folder(state_dir: Path) -> Path:
 
 
 def link(entry: Path, file: Path) -> None:
-    """Let `entry` lead to `file`: by its content if the file system has no links."""
+    """Link `entry` to `file`. Without symbolic links, `entry` is a file that holds the path."""
     try:
         entry.symlink_to(file)
     except OSError:
         entry.write_text(str(file), encoding="utf-8")
 
 
-def _keeps_others_out(state_dir: Path) -> bool:
-    """Whether what is created there can be for its owner alone."""
+def _supports_permissions(state_dir: Path) -> bool:
+    """Return whether files in the directory can be restricted to their owner."""
     if sys.platform == "win32" or _is_private(state_dir):
         return True
     try:
         probe = Path(tempfile.mkdtemp(prefix=".private-", dir=state_dir))
-    except OSError:  # such as a full disk: it says nothing about permissions
+    except OSError:  # such as a full disk, which reveals nothing about permissions
         return True
     try:
         return _is_private(probe)
@@ -91,7 +89,7 @@ def _is_private(folder: Path) -> bool:
 
 
 def _folder_at_home(state_dir: Path) -> Path | None:
-    """A folder for this state directory that is only for this user. None: there is none."""
+    """Return a private per-user directory for this state directory, or None if there is none."""
     if in_container():
         return None
     name = hashlib.sha256(os.path.realpath(state_dir).encode()).hexdigest()[:16]
@@ -105,12 +103,12 @@ def _folder_at_home(state_dir: Path) -> Path | None:
 
 
 def _homes() -> Iterator[Path]:
-    """Folders for the state of programs: of the service (systemd.exec(5)), and of the user."""
+    """Yield the base directories for state: the service's (systemd.exec(5)), then the user's."""
     for variable in ("STATE_DIRECTORY", "XDG_STATE_HOME"):
         if path := os.environ.get(variable, "").partition(":")[0]:
             yield Path(path)
     if sys.platform != "win32":
         import pwd
 
-        with suppress(KeyError):  # the user has no name, and no home
+        with suppress(KeyError):  # the user has no passwd entry
             yield Path(pwd.getpwuid(os.geteuid()).pw_dir, ".local", "state")

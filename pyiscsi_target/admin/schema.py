@@ -1,7 +1,7 @@
-"""What `status --json` prints: plain values, with their types.
+"""The types of the JSON that `status --json` prints.
 
-The docstrings also make the list in docs/values.md and the OpenAPI document of the web page. A
-value needs one only if its name does not say everything.
+The reference manual and the OpenAPI document are generated from these docstrings. A field needs one
+only if its name is not self-explanatory.
 """
 
 from typing import (
@@ -22,19 +22,19 @@ Event = dict[str, log.Field]
 
 @_described
 class ServerReport(TypedDict):
-    """The process."""
+    """The server process."""
 
     name: str
-    """of its host"""
+    """the server's host name"""
     version: str
     pid: int
     started: str
     config: str | None
-    """the file that commands and the web page can change; null if there is none"""
+    """the config file that commands and the web UI edit; null if there is none"""
     web: str | None
-    """the address of the web page"""
+    """the URL of the web UI"""
     portals: list[str]
-    """where initiators reach it"""
+    """the addresses on which the server listens"""
 
 
 @_described
@@ -47,7 +47,7 @@ class LunReport(TypedDict):
 
 @_described
 class TargetReport(TypedDict):
-    """What initiators log in to."""
+    """An iSCSI target."""
 
     name: str
     enabled: bool
@@ -60,77 +60,77 @@ class RegistrationReport(TypedDict):
 
     initiator: str
     initiator_port: str
-    """its name and its ISID"""
+    """the initiator name and ISID"""
     target_port: int
     key: str
     holder: bool
-    """whether it has reserved the disk"""
+    """whether this registrant holds the reservation"""
     connected: bool | None
 
 
 @_described
 class ReservationReport(TypedDict):
-    """The reservation of a disk, and who is registered: what `reservations --json` prints."""
+    """The reservation and registrations of a disk, as printed by `reservations --json`."""
 
     disk: str
     lost: bool
-    """they cannot be read, so nobody may use the disk until an operator decides"""
+    """the stored state is unreadable, so the disk is blocked until an operator clears it"""
     generation: int
-    """how often registrations have changed"""
+    """the number of registration changes (PRgeneration)"""
     aptpl: bool
-    """whether they survive a restart of the host"""
+    """whether the registrations survive a reboot of the server"""
     type: str | None
     """the type of the persistent reservation; null if there is none"""
     reserved_by: str | None
-    """the initiator port that has reserved the disk in the old way, with RESERVE"""
+    """the initiator port that holds a SCSI-2 reservation (RESERVE)"""
     registrations: list[RegistrationReport]
 
 
 class Activity(TypedDict):
-    """What a disk or a session has done. Subclasses would not inherit docstrings of its values."""
+    """The I/O statistics of a disk or session. Uses `Field`, as docstrings are not inherited."""
 
     total: Annotated[
         dict[str, float],
         Field(
-            description="counters since the server or the session started. `waited_s` is how long"
-            " all commands took that could not finish at once, for example because they waited for"
-            " the disk. `received_bytes` and `sent_bytes` are those on the network, with headers;"
-            " only Linux counts them"
+            description="counters since the server or session started. `waited_s` is the total"
+            " duration of the commands that did not complete immediately, for example because they"
+            " waited for the disk. `received_bytes` and `sent_bytes` count network traffic with"
+            " headers, and are available on Linux only"
         ),
     ]
     per_second: Annotated[
         dict[str, float],
-        Field(description="the same counters, over the last two to four seconds"),
+        Field(description="the same counters as rates, over the last two to four seconds"),
     ]
     latency_s: Annotated[
         float | None,
-        Field(description="the average time of a command meanwhile; null if there was none"),
+        Field(description="the average command latency in that period; null if it was idle"),
     ]
 
 
 @_described
 class DiskReport(Activity):
-    """A disk that is served, or should be."""
+    """A configured disk."""
 
     name: str
     path: str
     read_only: bool
     size_bytes: int
     problem: str | None
-    """why it does not work, or why its data is in danger; null if all is well"""
+    """why the disk is unusable or its data is at risk; null if it is healthy"""
     ready: bool
-    """whether hosts can use it"""
+    """whether initiators can use it"""
     max_iops: int | None
     max_throughput: int | None
     """in bytes per second"""
     allocated_bytes: int | None
-    """the space that its file takes, up to ten seconds ago"""
+    """the space that it occupies on the server, updated every ten seconds"""
     available_bytes: int | None
-    """the free space of its file system, or what its `space_limit` leaves"""
+    """the free space on its file system, or the remainder of its `space_limit`"""
     reservations: ReservationReport
     left_registrations: list[str]
-    """initiator ports without a session whose initiator is back with another ISID; their
-    registrations keep it from writing"""
+    """stale registrations: initiator ports whose initiator has reconnected with a different ISID
+    and is now unable to write"""
 
 
 @_described
@@ -139,24 +139,24 @@ class SessionReport(Activity):
 
     initiator: str
     initiator_port: str
-    """its name and its ISID"""
+    """the initiator name and ISID"""
     target: str
     known_luns: list[LunReport]
-    """where it has a disk, or had one: no other disk gets these LUNs during the session"""
+    """the LUNs that this session has or had; they are not reused for other disks while it lasts"""
     started: str
     address: str
-    """of the initiator"""
+    """the initiator's address and port"""
     portal: str
-    """the address of the server that it uses"""
+    """the portal to which it is connected"""
     parameters: dict[str, str | int | bool | None]
-    """what the login agreed on, by the keys of RFC 7143; lengths are bytes"""
+    """the negotiated parameters (RFC 7143 section 13); lengths are in bytes"""
     in_flight: int
-    """how many commands are not answered yet"""
+    """the number of outstanding commands"""
 
 
 @_described
 class StepReport(TypedDict):
-    """What an initiator did in a failover."""
+    """One step of a failover."""
 
     time: str
     step: str
@@ -164,12 +164,12 @@ class StepReport(TypedDict):
     initiator: str
 
 
-_Ends = TypedDict("_Ends", {"from": str, "to": str | None})  # `from` is a word of Python
+_Ends = TypedDict("_Ends", {"from": str, "to": str | None})  # `from` is a Python keyword
 
 
 @_described
 class FailoverReport(_Ends):
-    """A disk goes from one initiator to another. `to` is null while nobody knows which one."""
+    """A failover of a disk between initiators. `to` is null until the new owner is known."""
 
     disk: str
     steps: list[StepReport]
@@ -180,12 +180,12 @@ class FailoverReport(_Ends):
 
 @_open
 class FaultReport(TypedDict):
-    """A fault on purpose, with the options that it was added with."""
+    """An injected fault, with the options that it was created with."""
 
     fault: int
     """its number"""
     commands: int
-    """how many commands it has hit"""
+    """the number of commands that it has affected"""
 
 
 class DemoNode(TypedDict):
@@ -200,7 +200,7 @@ class DemoNode(TypedDict):
 
 
 class DemoEvent(TypedDict):
-    """Something that a node of the demo did. `text` goes on after its name."""
+    """An action of a demo node. `text` continues a sentence that starts with the node's name."""
 
     at_s: float
     node: str
@@ -218,46 +218,46 @@ class DemoAction(TypedDict):
 
 @_described
 class DemoReport(TypedDict):
-    """The play of `pyiscsi-target demo failover --web`."""
+    """The state of `pyiscsi-target demo failover --web`."""
 
     seed: int
-    """decides what goes wrong"""
+    """the random seed that selects the failures"""
     nodes: list[DemoNode]
     owner: str | None
     """the node that has reserved the disk"""
     story: list[DemoEvent]
     actions: list[DemoAction]
     outcome: list[str] | None
-    """what came of it, in lines; null until the play is over"""
+    """the result as lines of text; null until the demo has finished"""
 
 
 @_described
 class ProblemReport(TypedDict):
-    """Something that needs somebody, and what to do about it."""
+    """An alert and its remedy."""
 
     kind: str
     """such as `disk_full`; the metric `pyiscsi_problems` counts each kind"""
     disk: str | None
     initiator: str | None
     initiator_port: str | None
-    """whose registration is left"""
+    """the initiator port of a stale registration"""
     address: str | None
-    """where an initiator was refused: its own"""
+    """the initiator's address"""
     target: str | None
-    """that it asked for"""
+    """the target of a denied login"""
     needs_password: bool
-    """whether it was refused because it sent no password"""
+    """whether the login was denied because it offered no CHAP secret"""
     text: str
     """what is wrong, in sentences"""
     remedy: str
     """what to do, in sentences"""
     command: str | None
-    """a line for a shell that does it"""
+    """a shell command that applies the remedy"""
 
 
 @_described
 class GatewayReport(TypedDict):
-    """One of two gateways."""
+    """One gateway of a high-availability pair."""
 
     name: str
     state: str
@@ -267,12 +267,12 @@ class GatewayReport(TypedDict):
 
 @_described
 class RestartReport(TypedDict):
-    """What happens if the server stops, or its machine restarts."""
+    """The effects of stopping or rebooting the server."""
 
     lines: list[str]
-    """who notices it, and what does not survive, in sentences"""
+    """which initiators are affected and what will not survive, in sentences"""
     harmful: list[str]
-    """what would be lost although hosts use it; empty if you may go ahead"""
+    """data in use that would be lost; empty if it is safe to stop"""
 
 
 @_described
@@ -280,29 +280,29 @@ class StatusReport(TypedDict):
     """The state of the server."""
 
     time: str
-    """when this was made"""
+    """when the report was generated"""
     server: ServerReport
     problems: list[ProblemReport]
-    """all that is wrong; empty if all is well"""
+    """all current alerts; empty if the server is healthy"""
     summary: list[ProblemReport]
-    """the same for people: what one host or one file system causes for many disks is one entry,
-    whose `disk` is null"""
+    """the same alerts merged by cause, for display; `disk` is null in an entry that covers several
+    disks"""
     if_stopped: RestartReport
     gateways: list[GatewayReport]
-    """both, if this is one of [two gateways](two-gateways.md)"""
+    """both gateways, if this server is part of a [pair](high-availability.md)"""
     targets: list[TargetReport]
     disks: list[DiskReport]
     sessions: list[SessionReport]
     aliases: dict[str, str]
-    """what hosts call themselves, by the names of their initiators; Linux sends its host name"""
+    """initiator aliases by initiator name; Linux sends its host name"""
     missing: list[str]
-    """initiators without a session that the config names, or that are registered"""
+    """initiators that are named in the config or registered on a disk, but not connected"""
     failovers: list[FailoverReport]
     """the last 20 of all disks, newest last"""
     faults: list[FaultReport]
     allows_faults: bool
-    """whether the web page may add faults"""
+    """whether the web UI may inject faults"""
     demo: NotRequired[DemoReport]
     """only in a demo"""
     events: list[Event]
-    """the last events of the log, oldest first"""
+    """the most recent log events, oldest first"""

@@ -1,4 +1,4 @@
-"""Tells systemd that the server is ready (sd_notify(3))."""
+"""Notifies systemd that the server is ready (sd_notify(3))."""
 
 import contextlib
 import os
@@ -7,7 +7,7 @@ import sys
 
 
 def notify_ready() -> None:
-    """Let `systemctl start`, and services that start after this one, continue.
+    """Report readiness, so that `systemctl start` returns and dependent units start.
 
     Does nothing if the process was not started by a unit with `Type=notify`.
     """

@@ -1,4 +1,4 @@
-"""What `init --from` does: take over the disks, targets and passwords of ceph-iscsi."""
+"""`init --from`: import the disks, targets and CHAP secrets of ceph-iscsi."""
 
 import logging
 import shlex
@@ -19,7 +19,7 @@ _USER = "admin"
 
 
 def take_over_from(source: str, config: Path, portals: Sequence[str]) -> None:
-    """Write `config`, and print what differs and what is left to do. Raises ExpectedError."""
+    """Write `config`, and print the differences and remaining steps. Raises ExpectedError."""
     require_unused(config)
     in_ceph = source.startswith(_IN_CEPH)
     gateways = _from_cluster(source) if in_ceph else read_gateways(Path(source))
@@ -32,15 +32,15 @@ def take_over_from(source: str, config: Path, portals: Sequence[str]) -> None:
     for file, user in done.missing.items():
         tell(
             logging.WARNING,
-            f"- the password of {user} is encrypted; write it into {file}, and run:"
+            f'- the CHAP secret of "{user}" is encrypted; write it to {file}, and run:'
             f" {shlex.join(['chmod', '600', str(file)])}",
         )
-    say("Stop the gateways before this server starts. Then run:")
+    say("Stop the ceph-iscsi gateways, then run:")
     say(shlex.join(["pyiscsi-target", "serve", str(config)]))
 
 
 def _from_cluster(source: str) -> Gateways:
-    """Read the object from `rbd:POOL`, with the cluster's usual configuration and user."""
+    """Read the object from `rbd:POOL`, using the default Ceph configuration and user."""
     from ..storage.ceph.library import Cluster
 
     pool_name, _, name = source.removeprefix(_IN_CEPH).partition("/")
@@ -57,9 +57,9 @@ def _from_cluster(source: str) -> Gateways:
 
 
 def _ask(user: str, purpose: str) -> str | None:
-    question = f"Password of {user} ({purpose}), or nothing to write it into a file later"
+    question = f'CHAP secret of "{user}" ({purpose}), or leave empty to add it later'
     while True:
         answer: str = click.prompt(question, default="", show_default=False, hide_input=True)
         if not answer or len(answer.encode()) >= MIN_SECRET_BYTES:
             return answer or None
-        say(f"a password has at least {MIN_SECRET_BYTES} characters", err=True)
+        say(f"a CHAP secret must have at least {MIN_SECRET_BYTES} characters", err=True)

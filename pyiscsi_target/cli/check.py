@@ -1,4 +1,4 @@
-"""`pyiscsi-target check`: check a config file, and whether this host can serve it."""
+"""`pyiscsi-target check`: validate a config file, and check that this machine can serve it."""
 
 import logging
 import os
@@ -26,7 +26,7 @@ from .output import say
 
 
 class HostError(ConfigError):
-    """The config is valid, but this host cannot serve all of it now."""
+    """The config is valid, but this machine cannot currently serve all of it."""
 
     exit_status = 1
 
@@ -36,17 +36,17 @@ class HostError(ConfigError):
 @click.option(
     "--config-only",
     is_flag=True,
-    help="Only check the file, not this host: for CI, where the disks are not.",
+    help="Check only the file, not the disks and ports (for example, in CI).",
 )
 def check(config: Path, config_only: bool) -> None:
-    """Check CONFIG, and whether this host could serve it now. Nothing is started or changed.
+    """Validate CONFIG and check that this machine can serve it. Changes nothing.
 
-    Reports all problems at once: mistakes in the file, or else everything that would keep the
-    server from starting or a disk from being ready. Run it as the user that runs the server. Disks
-    and ports that the running server of CONFIG uses are no problem.
+    Reports all errors in the file. If there are none, reports everything that would prevent the
+    server from starting or a disk from becoming ready. Run it as the user that runs the server. It
+    is safe to run while the server is running.
 
-    Exit status: 0 if all of CONFIG can be served (there may be warnings), 1 if not on this host
-    now, 2 if CONFIG has errors.
+    Exit status: 0 if CONFIG can be served (there may be warnings), 1 if it is valid but this
+    machine cannot currently serve it, 2 if CONFIG has errors.
     """
     loaded = load_config(config)
     for warning in warnings_of(loaded, config):
@@ -71,28 +71,28 @@ def check(config: Path, config_only: bool) -> None:
 
 
 def check_host(config: Config, path: Path) -> None:
-    """Raise HostError if this host cannot serve all of `config`, which was read from `path`."""
+    """Raise HostError if this machine cannot serve all of `config`, which was read from `path`."""
     if problems := _host_problems(config, path):
         raise HostError(path, problems)
 
 
 def _host_problems(config: Config, path: Path) -> list[Problem]:
-    # Without a handler, Python prints the log on stderr. The problems say the same.
+    # Without a handler, Python would print the log to stderr and duplicate the reported problems.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
     return warnings_of(config, path, partial(host_problems, base_dir=folder_of(path)))
 
 
 def _copies(config: Config) -> Iterator[Message]:
-    """Whether the disks may have the identities of others."""
+    """Warn if the state was copied, so that the disks may share their WWNs with the originals."""
     server = config.server
     store = DryRunStore(server.state_dir)
     why = why_copied(store, config.disks, this_machine(), moves=server.moves)
     if why is not None:
-        yield ("server", "state_dir"), f"has the identities of the disks, but {why}; {REMEDY}"
+        yield ("server", "state_dir"), f"holds the disks' serial numbers, but {why}; {REMEDY}"
 
 
 def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:
-    """The missing images. A server creates those that are no problem."""
+    """Describe the missing images that the server will create."""
     for name, disk in config.disks.items():
         image = image_path(disk.path, base_dir)
         if image is not None and not os.path.exists(image):
@@ -102,11 +102,11 @@ def _new_images(config: Config, base_dir: Path) -> Iterator[Message]:
 
 
 def _incomplete(config: Config, base_dir: Path) -> Iterator[Message]:
-    """The raw disks whose end seems to be missing."""
+    """Warn about raw images that appear to be truncated."""
     for name, disk in config.disks.items():
         image = image_path(disk.path, base_dir)
         if image is not None and disk.image_format is ImageFormat.RAW:
-            with suppress(OSError):  # that is a problem already
+            with suppress(OSError):  # already reported as a problem
                 if (why := why_incomplete(image, disk.block_size)) is not None:
                     yield ("disks", name), f"{image}: {why}"
 

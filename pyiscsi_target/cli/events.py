@@ -1,4 +1,4 @@
-"""`pyiscsi-target events`: what the running server has logged lately."""
+"""`pyiscsi-target events`: show the running server's recent log events."""
 
 import contextlib
 import time
@@ -17,19 +17,19 @@ FOLLOW_INTERVAL_S = 0.5
 
 @click.command()
 @config_argument
-@click.option("--follow", is_flag=True, help="Go on with new events until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="Print a JSON object per line.")
+@click.option("--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def events(config: Path, follow: bool, as_json: bool) -> None:
-    """Show the last events of the server of CONFIG, as in its log.
+    """Show the running server's recent log events.
 
-    Exit status: 0 on success, 1 if the server does not run or has stopped, 2 if CONFIG has errors.
+    Exit status: 0 on success, 1 if the server is not running or stops, 2 if CONFIG has errors.
     """
     directory = load_config(config).server.state_dir
     spell = (JsonFormatter() if as_json else KeyValueFormatter()).spell
     last = 0
     with contextlib.suppress(KeyboardInterrupt):
         while True:
-            # Each time a new request: a connection that stays open could hold up the server's end.
+            # Poll, because a connection that stays open could delay the server's shutdown.
             for event in ask(directory, "events", after=last)["events"]:
                 last = event.pop("number")
                 say(spell(event))

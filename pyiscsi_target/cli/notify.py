@@ -1,4 +1,4 @@
-"""`pyiscsi-target notify`: try the program that tells of problems."""
+"""`pyiscsi-target notify`: send a test notification."""
 
 from pathlib import Path
 
@@ -13,16 +13,17 @@ from .output import say
 @click.command()
 @config_argument
 def notify(config: Path) -> None:
-    """Let the server of CONFIG run the program of `on_problem` now, with a message for a test.
+    """Send a test notification through the `on_problem` program.
 
-    The server runs it, so this also finds out whether its service may do that.
+    The running server starts the program, so this also tests the permissions of its service.
 
-    Exit status: 0 on success, 1 if the program failed or no server runs, 2 if CONFIG has errors.
+    Exit status: 0 on success, 1 if the program failed or the server is not running, 2 if CONFIG has
+    errors.
     """
     server = load_config(config).server
     program = [*server.on_problem]
     answer = ask(server.state_dir, "test_message", program=program)
-    output = f": {answer['output']}" if answer["output"] else ""
+    name, output = program[0].partition(" ")[0], f": {answer['output']}" if answer["output"] else ""
     if answer["status"]:
-        raise ControlError(f"{program[0]} failed with exit status {answer['status']}{output}")
-    say(f"{program[0]} has got a message{output}")
+        raise ControlError(f"{name} failed with exit status {answer['status']}{output}")
+    say(f"Sent a test notification through {name}{output}")

@@ -1,4 +1,4 @@
-"""`pyiscsi-target reload`: let the running server read its config file again."""
+"""`pyiscsi-target reload`: apply config changes to the running server."""
 
 import sys
 from pathlib import Path
@@ -20,18 +20,18 @@ EXIT_REFUSED = 1
 @click.option(
     "--dry-run",
     is_flag=True,
-    help="Only print what would change, and what would keep it from working.",
+    help="Show what would change and what would fail, without applying it.",
 )
-@click.option("--force", is_flag=True, help="Also remove or exchange disks that hosts use.")
+@click.option("--force", is_flag=True, help="Remove or replace disks even if they are in use.")
 @json_option
 def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
-    """Let the server that was started with CONFIG read the file again, and print what changes.
+    """Apply changes in CONFIG to the running server, and print them.
 
-    The server applies all changes or none. Sessions that they do not concern are not interrupted.
-    Initiators that are not admitted any more are asked to log out.
+    The server applies all changes or none. Unaffected sessions are not interrupted. Initiators that
+    are no longer allowed are asked to log out.
 
-    Exit status: 0 if the config is applied, 1 if not, 2 if CONFIG has errors. With --dry-run, 1 if
-    this host cannot serve all of CONFIG.
+    Exit status: 0 if the config was applied, 1 if not, 2 if CONFIG has errors. With --dry-run, 1 if
+    this machine cannot serve everything in CONFIG.
     """
     loaded = load_config(config)
     state_dir = loaded.server.state_dir
@@ -64,7 +64,7 @@ def _print(answer: Json, config: Path, *, dry_run: bool) -> None:
     elif answer["applied"]:
         say("applied")
     elif not dry_run:
-        say("not applied: the server continues with the old config", err=True)
+        say("not applied: the server is still using the previous config", err=True)
 
 
 def _problems(plain: list[Json]) -> list[Problem]:

@@ -1,4 +1,4 @@
-"""`pyiscsi-target status`: who uses which disk, who owns it, and who is missing."""
+"""`pyiscsi-target status`: show disks, reservation owners, sessions and alerts."""
 
 import contextlib
 import re
@@ -20,21 +20,21 @@ from .fault import describe
 from .output import json_option, local_time, plain, print_table, say_json
 
 WATCH_INTERVAL_S = 2.0
-SLOW_S = 0.05  # an average latency that hard disks only have with too much work
+SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
 _EVENTS = 5
 _DRAWN = re.compile(r"([0-9a-f]+:)?[0-9a-f]{6,}")
 
 
 @click.command()
 @config_argument
-@click.option("--watch", is_flag=True, help="Show it again every 2 seconds, until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh every 2 seconds until Ctrl-C.")
 @json_option
 def status(config: Path, watch: bool, as_json: bool) -> None:
-    """Show what the server of CONFIG does now: disks, their owners, sessions and last events.
+    """Show the running server's disks, reservation owners, sessions, alerts and recent events.
 
-    --json has more: the page "Values and metrics" of the documentation describes it.
+    --json includes more detail; see docs/metrics.md.
 
-    Exit status: 0 on success, 1 if the server does not run, 2 if CONFIG has errors.
+    Exit status: 0 on success, 1 if the server is not running, 2 if CONFIG has errors.
     """
     directory = load_config(config).server.state_dir
     console = Console()
@@ -44,7 +44,7 @@ def status(config: Path, watch: bool, as_json: bool) -> None:
             if as_json:
                 say_json(report)
             else:
-                with console:  # all at once, or it would flicker
+                with console:  # buffer the output to avoid flicker
                     if watch:
                         console.clear()
                     print_status(report, console)
@@ -54,9 +54,9 @@ def status(config: Path, watch: bool, as_json: bool) -> None:
 
 
 def print_status(report: Json, console: Console) -> None:
-    """Print what matters to a person, in 80 columns.
+    """Print the report for an 80-column terminal.
 
-    A server that still runs an older version has no `summary`, `if_stopped` or `ready`.
+    Reports from older servers lack `summary`, `if_stopped` and `ready`.
     """
     names = _short_names(report)
 
@@ -65,18 +65,23 @@ def print_status(report: Json, console: Console) -> None:
 
     for one in report.get("gateways", ()):
         line(f"Gateway {one['name']} ({', '.join(one['portals'])}): {one['state']}")
-    if report["disks"] or not report.get("gateways"):
+    if report["disks"]:
         _print_disks(report["disks"], names, console)
+    elif not report.get("gateways"):
+        line("No disks are configured.")
     line()
+    for target in report["targets"]:
+        if not target.get("enabled", True):
+            line(f'Target "{names[target["name"]]}" is disabled.')
     if report["sessions"]:
         _print_sessions(report["sessions"], names, console)
     else:
-        line("Nobody is connected.")
+        line("No initiators are connected.")
     if report["missing"]:
         line(f"Not connected: {', '.join(names[name] for name in report['missing'])}")
     restart: Json | None = report.get("if_stopped")
     if restart is not None and report["sessions"]:
-        line(" ".join(restart["lines"][1:]))  # without who is connected: that is in the table
+        line(" ".join(restart["lines"][1:]))  # the first line repeats the session table
     line()
     for problem in report["summary"] if "summary" in report else report.get("problems", ()):
         text, name = f"{problem['text']} {problem['remedy']}", problem["initiator"]
@@ -86,7 +91,7 @@ def print_status(report: Json, console: Console) -> None:
     for failover in {one["disk"]: one for one in report["failovers"]}.values():
         line(_failover(failover, names))
     for fault in report["faults"]:
-        line(f"Fault {fault['fault']} on purpose: {describe(fault)}")
+        line(f"Injected fault {fault['fault']}: {describe(fault)}")
     for event in report["events"][-_EVENTS:]:
         console.print(plain(_event(event, names)), no_wrap=True, overflow="ellipsis")
 
@@ -119,12 +124,12 @@ def _print_disks(disks: list[Json], names: Mapping[str, str], console: Console) 
 
 
 def _nodes(registrations: Iterable[Json], names: Mapping[str, str]) -> str:
-    """The nodes that have registered, each once. A node may have several paths."""
+    """List the registered nodes, each once even if it has several paths."""
     connected: dict[str, bool] = {}
     for one in registrations:
         node = names[one["initiator"]]
         connected[node] = connected.get(node, False) or one["connected"]
-    return ", ".join(node if here else f"{node} (gone)" for node, here in connected.items())
+    return ", ".join(node if here else f"{node} (offline)" for node, here in connected.items())
 
 
 def _size(size_bytes: int | None) -> str:
@@ -187,9 +192,9 @@ def _initiator(port: str) -> str:
 
 
 def _short_names(report: Json) -> dict[str, str]:
-    """Short names of initiators and targets: `node1` for `iqn.2026-11.example:node1.lab.example`.
+    """Map names to short names, such as `node1` for `iqn.2026-11.example:node1.lab.example`.
 
-    Names that would be the same stay longer. Hosts with a random name have that of the machine.
+    Names stay longer where they would be ambiguous. A randomly generated name becomes its alias.
     """
     names = set(report["missing"]) | {target["name"] for target in report["targets"]}
     names |= {session["initiator"] for session in report["sessions"]}
@@ -205,7 +210,7 @@ def _short_names(report: Json) -> dict[str, str]:
         count = Counter(shorter.values())
         short |= {name: text for name, text in shorter.items() if text and count[text] == 1}
     short = {name: short.get(name, name) for name in names}
-    # iscsi-iname draws names like `01:5f2b3c8a9d1`. Nobody else's name may be claimed.
+    # iscsi-iname generates names like `01:5f2b3c8a9d1`. An alias must not mimic another name.
     aliases = {name: alias for name, alias in report.get("aliases", {}).items() if name in names}
     count = Counter([*short.values(), *aliases.values()])
     drawn = {name for name, text in short.items() if _DRAWN.fullmatch(text)}
@@ -214,11 +219,11 @@ def _short_names(report: Json) -> dict[str, str]:
 
 def _failover(failover: Json, names: Mapping[str, str]) -> str:
     gap_s = failover["gap_s"]
-    gap = f"{gap_s:.1f} s without writes" if gap_s is not None else "which has not written yet"
+    gap = f"{gap_s:.1f} s without writes" if gap_s is not None else "no writes yet"
     old, new = names[failover["from"]], failover["to"]
     if new is None:
         time = local_time(failover["steps"][0]["time"])
-        return f"{failover['disk']}: {old} has lost the disk or is gone; no writes since {time}"
+        return f"{failover['disk']}: {old} lost the disk or disconnected; no writes since {time}"
     time = local_time(failover["steps"][-1]["time"])
     return f"{failover['disk']}: failover at {time} from {old} to {names[new]}, {gap}"
 

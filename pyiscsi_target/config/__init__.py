@@ -1,1 +1,1 @@
-"""The configuration file: read, checked, explained and edited."""
+"""The configuration file: its model, validation, error messages, warnings and editing."""

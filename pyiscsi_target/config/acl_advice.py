@@ -1,7 +1,7 @@
-"""Warnings about entries of `initiators` that can never match, or match something else.
+"""Warnings about entries of `initiators` that never match, or match more or less than intended.
 
-They were accepted before, so they are no errors. Where only one meaning is possible, the model has
-corrected them already.
+Released versions accept these entries, so they cannot be errors. Where the intent is unambiguous,
+the model has already corrected them.
 """
 
 import ipaddress
@@ -15,28 +15,28 @@ from .model import InitiatorRule, TargetConfig, is_pattern
 from .name_patterns import can_match
 from .values import Endpoint, Network
 
-# `*` after a dot is usual as a pattern for dates and domains, and further right for host names.
+# `.*` after the date or a partial domain is a normal glob. Further right, it looks like a regex.
 _LIKE_REGEX = re.compile(r"(iqn\.[0-9-]+(\.[^.:]+){2,}|.*:.*)\.\*")
 _PLAIN = InitiatorRule(name="*")
-_SUBNET_BITS = {4: 8, 6: 64}  # which are 0 in the address of most networks
+_SUBNET_BITS = {4: 8, 6: 64}  # the low bits that are zero in most network addresses
 
 
 def advise_admission(
     path: KeyPath, target: TargetConfig, portals: Sequence[Endpoint]
 ) -> Iterator[Message]:
-    """`path`: of the target. `portals`: where its initiators arrive."""
+    """Yield warnings about the ACL of the target at key `path`."""
     if not target.initiators:
-        yield path, "admits no initiators; add initiators = ['iqn...']"
-    wide: list[InitiatorRule] = []  # those that may match what comes later
-    special: list[InitiatorRule] = []  # those of them that give initiators something of their own
+        yield path, "allows no initiators; add initiators = ['iqn...']"
+    wide: list[InitiatorRule] = []  # patterns and networks, which may shadow later rules
+    special: list[InitiatorRule] = []  # those among them with their own LUNs, CHAP or limits
     for index, rule in enumerate(target.initiators):
         where = (*path, "initiators", index)
-        if rule.name is not None and (doubt := _doubt_name(rule.name)) is not None:
-            yield where, doubt
+        if rule.name is not None and (warning := _name_warning(rule.name)) is not None:
+            yield where, warning
         if rule.address is not None:
-            doubt = _doubt_address(rule.address, portals)
-            if doubt is not None:
-                yield where, doubt
+            warning = _address_warning(rule.address, portals)
+            if warning is not None:
+                yield where, warning
         is_special = not _is_alike(rule, _PLAIN)
         first = next((one for one in (wide if is_special else special) if _covers(one, rule)), None)
         if first is not None and not _is_alike(first, rule):
@@ -49,7 +49,7 @@ def advise_admission(
                 special.append(rule)
 
 
-def _doubt_name(name: str) -> str | None:
+def _name_warning(name: str) -> str | None:
     if not is_pattern(name):
         prohibited = iscsi_names.prohibited_characters(name)
         if not prohibited:
@@ -65,29 +65,29 @@ def _doubt_name(name: str) -> str | None:
         )
     if _LIKE_REGEX.fullmatch(name):
         return (
-            f"admits only names that go on with a dot; write '{name[:-2]}*' for all that begin so,"
-            f" or '{name[:-1]}?*' if you mean the dot"
+            f"matches only names that continue with a dot; write '{name[:-2]}*' to match any"
+            f" suffix, or '{name[:-1]}?*' if the dot is intended"
         )
     return None
 
 
-def _doubt_address(network: Network, portals: Sequence[Endpoint]) -> str | None:
+def _address_warning(network: Network, portals: Sequence[Endpoint]) -> str | None:
     first, is_one = network.network_address, network.num_addresses == 1
     if is_one and first.is_unspecified:
-        return f"is the address of no host; for all hosts, write '{first}/0'"
+        return f"matches no initiator; to allow every address, write '{first}/0'"
     if first.is_multicast:
-        return "is the address of no host; write the one that the initiator has"
+        return "is a multicast address; write the initiator's own address"
     bits = _SUBNET_BITS[first.version]
     if is_one and int(first) % (1 << bits) == 0:
         length = first.max_prefixlen - bits
-        return f"looks like the address of a network; for its hosts, write '{first}/{length}'"
+        return f"looks like a network address; to allow the network, write '{first}/{length}'"
     if all(ipaddress.ip_address(portal.host).version != first.version for portal in portals):
-        return f"admits nobody, because no portal has IPv{first.version}"
+        return f"matches no initiator, because no portal uses IPv{first.version}"
     return None
 
 
 def _covers(wide: InitiatorRule, rule: InitiatorRule) -> bool:
-    """Whether all initiators of the rule match the other one, as far as that is plain to see."""
+    """Return True if `wide` evidently matches every initiator that `rule` matches."""
     is_plain = rule.name is not None and not is_pattern(rule.name)
     if wide.name not in (None, "*", rule.name) and not (
         is_plain and fnmatchcase(str(rule.name), wide.name)
@@ -100,6 +100,6 @@ def _covers(wide: InitiatorRule, rule: InitiatorRule) -> bool:
 
 
 def _is_alike(one: InitiatorRule, other: InitiatorRule) -> bool:
-    """Whether both give initiators the same."""
+    """Return whether two rules grant the same LUNs, credentials and limits."""
     keys = InitiatorRule.model_fields.keys() - {"name", "address"}
     return all(getattr(one, key) == getattr(other, key) for key in keys)

@@ -1,8 +1,8 @@
-"""To whom the addresses in `advertise` are told.
+"""Which initiators receive the addresses in `advertise`.
 
-Hosts that arrive over loopback are programs on this host, or are forwarded by an SSH tunnel or by
-QEMU's user networking. Nothing tells the two apart, unless all portals are on loopback: then
-`advertise` has no other meaning than for forwarded hosts.
+A loopback connection comes from a local program, or is forwarded by an SSH tunnel or QEMU's user
+networking. The two cannot be distinguished, so they receive `advertise` only if all portals are on
+loopback, in which case it can only be meant for forwarded initiators.
 """
 
 import ipaddress
@@ -12,7 +12,7 @@ from .messages import Message
 from .model import ServerConfig
 from .values import Endpoint
 
-_FORWARDER_OF_QEMU = "10.0.2.2"  # this host, for a guest with user networking
+_QEMU_HOST = "10.0.2.2"  # the host, as seen by a guest with user networking
 
 
 def all_on_loopback(portals: Iterable[Endpoint]) -> bool:
@@ -24,14 +24,14 @@ def _is_loopback(endpoint: Endpoint) -> bool:
 
 
 def unheard_addresses(server: ServerConfig) -> Iterator[Message]:
-    """Warn of addresses that only forwarded hosts can use, if these are not told them."""
+    """Warn about addresses that only forwarded initiators can use, but that they never receive."""
     if all_on_loopback(server.portals):
         return
     for index, address in enumerate(server.advertise):
-        if _is_loopback(address) or address.host == _FORWARDER_OF_QEMU:
+        if _is_loopback(address) or address.host == _QEMU_HOST:
             yield (
                 ("server", "advertise", index),
-                f"{address} has no effect: hosts that arrive over loopback are told the address"
-                " that they have reached, unless all portals are on loopback. For forwarded hosts"
-                " alone, set portals = ['127.0.0.1:3260']",
+                f"{address} has no effect: initiators that connect over loopback are given the"
+                " address that they connected to, unless all portals are on loopback. To serve only"
+                " forwarded initiators, set portals = ['127.0.0.1:3260']",
             )

@@ -1,12 +1,14 @@
-"""Warnings about a valid config: settings that were probably not intended."""
+"""Warnings about settings that are valid but probably unintended."""
 
 import os
 import shlex
+import shutil
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from ..storage.create import ImageFormat
 from ..storage.vhd.format import DYNAMIC_MAX_BYTES
+from . import iscsi_names
 from .acl_advice import advise_admission
 from .advertising import unheard_addresses
 from .messages import KeyPath, Message
@@ -15,22 +17,24 @@ from .values import (
     MAX_WINDOWS_SECRET_BYTES,
     MIN_SECRET_BYTES,
     Secret,
-    doubt,
     doubt_disk_size,
+    doubt,
     doubt_throughput,
 )
 
-_DOUBTS: Mapping[str | int, Callable[[object], str | None]] = {
+_SHELL_OPERATORS = frozenset({"|", ">", ">>", "<", "&&", "||", "2>&1"})
+_VALUE_CHECKS: Mapping[str | int, Callable[[object], str | None]] = {
     "size": doubt_disk_size,
     "max_throughput": doubt_throughput,
 }
 
 
 def advise(config: Config) -> Iterator[Message]:
-    """Warnings, each with its key. Reads the permissions of secret files."""
+    """Yield warnings with their keys. Checks the permissions of secret files and programs."""
     if not config.targets:
-        yield (), 'has no targets, so nothing is served; add a [targets."iqn..."] section'
+        yield (), "has no targets yet; create one in the web UI or with `pyiscsi-target target add`"
     yield from unheard_addresses(config.server)
+    yield from _notification_program(config.server.on_problem)
     yield from _authentication(("server", "discovery"), config.server.discovery)
     for name, target in config.targets.items():
         path = ("targets", name)
@@ -41,17 +45,79 @@ def advise(config: Config) -> Iterator[Message]:
         yield from _luns(path, target)
     yield from _unused_disks(config)
     yield from _large_vhds(config)
+    yield from _cached_despite_failover(config)
 
 
-def advise_values(data: Any, path: KeyPath = ()) -> Iterator[Message]:
-    """Warnings about values that may mean something else than they seem to. `data`: parsed TOML."""
+def advise_values(data: dict[str, Any]) -> Iterator[Message]:
+    """Yield warnings about how values are written, which only the parsed TOML (`data`) reveals."""
+    yield from _ambiguous_values(data, ())
+    for name, target in data.get("targets", {}).items():
+        if (normal := iscsi_names.normalise(name)) != name:
+            yield (
+                ("targets", name),
+                f'is served as "{normal}", because iSCSI names are lower case (RFC 3722). If'
+                " iscsiadm has a record with the old spelling, delete it and run discovery again"
+                " (docs/migration.md); then write the name in lower case here",
+            )
+        for index, rule in enumerate(target.get("initiators", ())):
+            text = rule.get("name", "") if isinstance(rule, dict) else rule
+            for pattern in iscsi_names.copied_names(text) if ":.*" in text else ():
+                if pattern.endswith(":.*"):
+                    yield (
+                        ("targets", name, "initiators", index),
+                        f"allows every initiator whose name begins with '{pattern[:-2]}', but"
+                        f" matched none in older versions; write '{pattern[:-2]}*' if that is"
+                        " intended, or remove it",
+                    )
+
+
+def _ambiguous_values(data: Any, path: KeyPath) -> Iterator[Message]:
     pairs = data.items() if isinstance(data, dict) else enumerate(data)
     for key, value in pairs:
         here = (*path, key)
         if isinstance(value, dict | list):
-            yield from advise_values(value, here)
-        elif key in _DOUBTS and (why := _DOUBTS[key](value)) is not None:
+            yield from _ambiguous_values(value, here)
+        elif key in _VALUE_CHECKS and (why := _VALUE_CHECKS[key](value)) is not None:
             yield here, why
+
+
+def _notification_program(words: tuple[str, ...]) -> Iterator[Message]:
+    """Warn if `on_problem` cannot run. Never quotes arguments, which may hold a webhook URL."""
+    if not words:
+        return
+    key, program = ("server", "on_problem"), words[0]
+    if shutil.which(program) is None:
+        if os.path.isfile(program) and os.path.dirname(program):
+            yield key, f"is not executable; run: {shlex.join(['chmod', '+x', program])}"
+        elif " " in program:
+            yield (
+                key,
+                "is not an existing program; write each argument as a separate string, like"
+                ' ["mail", "-s", "alert", "root"]',
+            )
+        elif os.path.dirname(program):
+            yield key, f"{program} does not exist, so notifications will fail; correct the path"
+        else:
+            yield (
+                key,
+                f'"{program}" is not in PATH, so notifications will fail; install it, or write'
+                f' "./{program}" for a file next to the config',
+            )
+    for index, word in enumerate(words[1:], start=1):
+        if word in _SHELL_OPERATORS or word.startswith("~/"):
+            yield (*key, index), 'is passed literally, without a shell; use ["sh", "-c", "..."]'
+        elif word.startswith(("./", "../")):
+            yield (*key, index), "depends on the server's working directory; use an absolute path"
+
+
+def _cached_despite_failover(config: Config) -> Iterator[Message]:
+    for name, disk in config.disks.items() if config.server.moves else ():
+        if disk.write_cache and not (disk.read_only or disk.is_volatile):
+            yield (
+                ("disks", name, "write_cache"),
+                "loses acknowledged writes at a failover (moves = true), and initiators do not"
+                " notice; remove it",
+            )
 
 
 def _luns(path: KeyPath, target: TargetConfig) -> Iterator[Message]:
@@ -64,7 +130,11 @@ def _luns(path: KeyPath, target: TargetConfig) -> Iterator[Message]:
     needs_default = any(rule.luns is None for rule in target.initiators)
     for where, luns in maps:
         if luns and 0 not in luns:
-            yield where, "has no LUN 0, which Windows needs; give one disk the LUN 0"
+            yield (
+                where,
+                "has no LUN 0, which Windows needs but Linux does not; add a disk as LUN 0 for"
+                " Windows. Do not renumber LUNs that are in use, such as tgt's, which start at 1",
+            )
         if not luns and (where != (*path, "luns") or needs_default):
             yield where, "is empty, so these initiators see no disks; add LUNs"
 
@@ -74,7 +144,7 @@ def _large_vhds(config: Config) -> Iterator[Message]:
         if disk.image_format is ImageFormat.VHD and (disk.size_bytes or 0) > DYNAMIC_MAX_BYTES:
             yield (
                 ("disks", name, "size"),
-                f"is more than Hyper-V and QEMU open in a VHD ({DYNAMIC_MAX_BYTES >> 30} GiB);"
+                f"exceeds the VHD limit of Hyper-V and QEMU ({DYNAMIC_MAX_BYTES >> 30} GiB);"
                 " use a .vhdx image",
             )
 
@@ -89,7 +159,7 @@ def _unused_disks(config: Config) -> Iterator[Message]:
         if name not in used:
             yield (
                 ("disks", name),
-                "is not used by any target; add it to some luns, or remove it",
+                "is not used by any target; add it to a target's luns, or remove it",
             )
 
 
@@ -123,7 +193,7 @@ def _check_secret(secret: Secret) -> Iterator[str]:
 
 
 def _shared_mode(secret: Secret) -> int:
-    """The permissions of the file if it is accessible to other users, else 0."""
+    """Return the file's mode if other users can access it, or else 0."""
     if os.name != "posix":
         return 0
     try:

@@ -1,4 +1,4 @@
-"""The keys about CHAP, which [server] and the targets share."""
+"""The CHAP keys, which discovery, targets and initiator rules share."""
 
 from typing import Annotated
 
@@ -9,10 +9,10 @@ from .section import Section
 
 
 class ChapConfig(Section):
-    """`chap` and `mutual_chap`: the name and secret of one side (RFC 7143 section 12.1.3)."""
+    """`chap` and `mutual_chap`: one side's user name and secret (RFC 7143 section 12.1.3)."""
 
     user: str = Field(
-        min_length=1, max_length=255, examples=["cluster"], description="The CHAP name."
+        min_length=1, max_length=255, examples=["cluster"], description="The CHAP user name."
     )
     secret: SecretFile = Field(
         alias="secret_file",
@@ -25,7 +25,7 @@ class ChapConfig(Section):
         return f"{self.user} ({self.secret.path})"
 
 
-# One table stands for a list of one. An empty list is a mistake: it would turn CHAP off.
+# A single table is shorthand for a list of one. An empty list is rejected: it would disable CHAP.
 ChapList = Annotated[
     tuple[ChapConfig, ...],
     BeforeValidator(lambda value: value if isinstance(value, tuple) else (value,)),
@@ -38,13 +38,13 @@ class Authentication(Section):
 
     chap: ChapList = Field(
         default=(),
-        description="The name and secret with which initiators must log in. In a list, each one is"
-        " valid. Not set: no CHAP.",
+        description="The user name and secret that initiators must present. If this is a list, any"
+        " entry is accepted. Default: no CHAP.",
     )
     mutual_chap: ChapConfig | None = Field(
         default=None,
-        description="The name and secret with which the target answers initiators that ask for"
-        " mutual CHAP. Needs `chap`, and another secret.",
+        description="The user name and secret with which the target authenticates itself to"
+        " initiators that request mutual CHAP. Requires `chap`, with a different secret.",
     )
 
     @field_validator("chap")
@@ -66,7 +66,7 @@ class Authentication(Section):
             return None
         if info.data.get("chap", ...) == ():
             raise ValueError(
-                "needs chap as well; add chap, since initiators must log in with CHAP first"
+                "needs chap as well, because initiators must authenticate first; add chap"
             )
         context.mutual_secrets.add(mutual.secret.reveal())
         _refuse_shared_secret(mutual, context.one_way_secrets, "chap")

@@ -1,13 +1,13 @@
-"""Read the stored configuration of ceph-iscsi, in all its versions.
+"""Parses the stored configuration of ceph-iscsi, in all of its format versions.
 
-It is the object `gateway.conf` in a pool, as JSON. Its `version` counts changes of the format:
+The configuration is the JSON object `gateway.conf` in a pool. Its `version` identifies the format:
 
-    up to 3    one target: its name and addresses are in `gateways`, its `clients` beside that
-    4 to 7     `targets`; the name and password of a client are one text, `chap`
-    8 to 10    they have keys of their own
-    11         the disks of a target have LUNs, and an open target can have a password
+    up to 3    one target, with its name and addresses in `gateways` and its `clients` at top level
+    4 to 7     `targets`; a client's user name and secret are a single string, `chap`
+    8 to 10    the user name and secret have separate keys
+    11         a target's disks have LUNs, and a target without an ACL can use CHAP
 
-A password may be encrypted with a key of the gateways. Then only they can read it.
+A secret may be encrypted with the gateways' key, in which case only they can read it.
 """
 
 import json
@@ -22,23 +22,22 @@ from ..util.regular_file import open_regular
 from .load import ConfigError, config_error
 
 NEWEST_VERSION = 11
-MAX_BYTES = 16 << 20  # some thousand clients need 2 MB
-# tcmu-runner, which shows the images of this kind to hosts, is the only one that ceph-iscsi has.
-# SUSE had a kernel module besides.
+MAX_BYTES = 16 << 20  # a few thousand clients take 2 MB
+# The only backstore in upstream ceph-iscsi. SUSE also shipped a kernel backstore.
 TCMU_RUNNER = "user:rbd"
 
-# ceph-iscsi accepts passwords of 12 to 16 characters. Encrypted ones have 172 or more.
+# ceph-iscsi accepts secrets of 12 to 16 characters. Encrypted ones have 172 or more.
 _PASSWORD_MAX = 64
 
 Key = tuple[str, ...]
 T = TypeVar("T")
-# Returns the password of a user, or None. The second argument says what it is for.
+# Takes a user name and a description of its use. Returns the CHAP secret, or None.
 AskPassword = Callable[[str, str], str | None]
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """The CHAP name and password of one side."""
+    """One side's CHAP user name and secret."""
 
     user: str
     password: str = field(repr=False)
@@ -47,7 +46,7 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class Logins:
-    """How an initiator logs in, and how the target answers if it asks for mutual CHAP."""
+    """The initiator's credentials, and the target's for mutual CHAP."""
 
     initiator: Login | None = None
     target: Login | None = None
@@ -55,7 +54,7 @@ class Logins:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A disk. `wwn` is its serial number; empty: it has none."""
+    """An RBD image. `wwn` is its serial number, which may be empty."""
 
     pool: str
     image: str
@@ -77,9 +76,9 @@ class Client:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A target. If it `is_open`, everybody may use it, with its own `luns` and `logins`.
+    """A target. If it `is_open`, it has no ACL, and its own `luns` and `logins` apply to everyone.
 
-    `controls` are settings that differ from those of ceph-iscsi.
+    `controls` holds the settings that differ from ceph-iscsi's defaults.
     """
 
     name: str
@@ -92,14 +91,14 @@ class Target:
 
     @property
     def images(self) -> Iterator[Image]:
-        """The disks that somebody can use, in the order of their LUNs. May repeat them."""
+        """The images that any initiator can access, in LUN order and possibly repeated."""
         for luns in [self.luns] if self.is_open else [client.luns for client in self.clients]:
             yield from (luns[lun] for lun in sorted(luns))
 
 
 @dataclass(frozen=True, slots=True)
 class Gateways:
-    """The whole configuration."""
+    """The complete ceph-iscsi configuration."""
 
     version: int
     images: tuple[Image, ...]
@@ -107,7 +106,7 @@ class Gateways:
     discovery: Logins
 
     def with_passwords(self, ask: AskPassword) -> "Gateways":
-        """The same with the passwords that `ask` knows, in place of encrypted ones."""
+        """Return a copy with encrypted secrets replaced by those that `ask` provides."""
 
         def known(login: Login | None, owner: str) -> Login | None:
             if login is None or not login.is_encrypted:
@@ -143,15 +142,15 @@ def read_gateways(path: Path) -> Gateways:
 
 
 def parse_gateways(content: bytes, source: Path) -> Gateways:
-    """Read the content of the object. Raises ConfigError, with `source` as the name of the file."""
+    """Parse the object's content. Raises ConfigError, with `source` as the file name."""
     if len(content) > MAX_BYTES:
-        raise config_error(source, (), f"has more than {MAX_BYTES >> 20} MiB; it is something else")
+        raise config_error(source, (), f"is larger than {MAX_BYTES >> 20} MiB; check the file name")
     if not content.strip():
         raise config_error(
             source,
             (),
-            "is empty, so nothing was configured there; look for gateway.conf in the pool that"
-            " /etc/ceph/iscsi-gateway.cfg names",
+            "is empty; look for gateway.conf in the pool that /etc/ceph/iscsi-gateway.cfg"
+            " specifies",
         )
     try:
         document = json.loads(content)
@@ -164,13 +163,11 @@ def parse_gateways(content: bytes, source: Path) -> Gateways:
 
 
 class _Table:
-    """A table of the document, which knows its place for messages."""
+    """A JSON object with its key path, for error messages."""
 
     def __init__(self, content: object, key: Key, source: Path) -> None:
         if not isinstance(content, dict):
-            raise config_error(
-                source, key, "is not a table, as ceph-iscsi writes it; the file is damaged"
-            )
+            raise config_error(source, key, "is not a JSON object; the file is damaged")
         self.content: dict[str, Any] = content
         self._key = key
         self.source = source
@@ -182,19 +179,19 @@ class _Table:
         return config_error(self.source, (*self._key, key), message)
 
     def get(self, key: str, kind: type[T], default: T | None = None) -> T:
-        """Raises ConfigError if the value is of another kind, or missing without a `default`."""
+        """Return a value. Raises ConfigError if its type is wrong, or it is required and absent."""
         value = self.content.get(key, default)
         if isinstance(value, kind) and not (kind is int and isinstance(value, bool)):
             return value
-        problem = "is missing" if value is None else f"is not of the type {kind.__name__}"
-        raise self.wrong(key, f"{problem}; the file is damaged, or no configuration of ceph-iscsi")
+        problem = "is missing" if value is None else f"is not of type {kind.__name__}"
+        raise self.wrong(key, f"{problem}; the file is damaged or not a ceph-iscsi configuration")
 
     def table(self, key: str) -> "_Table":
-        """The table of this name, which may be missing."""
+        """Return a nested table, which is empty if the key is missing."""
         return _Table(self.content.get(key, {}), (*self._key, key), self.source)
 
     def tables(self) -> Iterator[tuple[str, "_Table"]]:
-        """All tables in it. Some versions have a time stamp beside them."""
+        """Yield the nested tables, skipping the timestamps that some versions store among them."""
         for key, value in self.content.items():
             if not isinstance(value, str | int | list):
                 yield key, self.table(key)
@@ -248,7 +245,7 @@ def _target(name: str, target: _Table, images: Mapping[str, Image]) -> Target:
 
 
 def _own_luns(target: _Table, images: Mapping[str, Image]) -> Mapping[int, Image]:
-    """The LUNs of an open target. Before version 11, they were in alphabetical order."""
+    """Return the LUNs of a target without an ACL. Before version 11, they were alphabetical."""
     disks = target.content.get("disks", {})
     if not isinstance(disks, list):
         return _luns(target.table("disks"), images)
@@ -260,14 +257,14 @@ def _luns(luns: _Table, images: Mapping[str, Image]) -> Mapping[int, Image]:
     for key, entry in luns.tables():
         lun = entry.get("lun_id", int)
         if lun in found:
-            raise luns.wrong(key, f"has the LUN {lun}, as {found[lun]} has; the file is damaged")
+            raise luns.wrong(key, f"has the same LUN ({lun}) as {found[lun]}; the file is damaged")
         found[lun] = _image(key, luns, images)
     return found
 
 
-def _image(key: str, place: _Table, images: Mapping[str, Image]) -> Image:
+def _image(key: str, table: _Table, images: Mapping[str, Image]) -> Image:
     if key not in images:
-        raise place.wrong(key, "is not in `disks`; the file is damaged")
+        raise table.wrong(key, "is not in `disks`; the file is damaged")
     return images[key]
 
 
@@ -282,13 +279,13 @@ def _login(auth: _Table, prefix: str, old_key: str) -> Login | None:
         user, _, password = auth.get(old_key, str, "").partition("/")
     if not user or not password:
         return None
-    # The API of the gateways can decrypt passwords, and leaves this key as it is.
+    # The gateways' API can return decrypted secrets without changing this flag.
     may_be_encrypted = auth.get(f"{prefix}password_encryption_enabled", bool, True)
     is_encrypted = may_be_encrypted and len(password) > _PASSWORD_MAX
     return Login(user, password, is_encrypted)
 
 
 def naa_of(wwn: str) -> str:
-    """The NAA name that hosts see: OpenFabrics' identifier and 25 digits of the serial number."""
+    """Return the WWN that LIO derives: the OpenFabrics OUI and 25 digits of the serial number."""
     digits = re.sub(r"[^0-9a-f]", "", wwn.lower())[:25]
     return f"naa.6001405{digits:0<25}"

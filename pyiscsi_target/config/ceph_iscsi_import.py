@@ -1,7 +1,7 @@
-"""Write a config for the disks and targets of ceph-iscsi, so that hosts see the same disks.
+"""Converts a ceph-iscsi configuration into a config under which initiators see the same disks.
 
-Hosts know a disk by its names, and find it at its target and LUN. All of them stay. What cannot be
-carried over is in `notes`, each with what to do.
+Serial numbers, WWNs, target names and LUNs are all preserved. Anything that cannot be converted is
+listed in `notes`, with instructions.
 """
 
 import re
@@ -36,29 +36,29 @@ from .create import (
 from .edit import disk_name
 from .load import config_error
 
-# What tcmu-runner says in its INQUIRY data (`tcmu_emulate_std_inquiry`).
+# The INQUIRY data of tcmu-runner (`tcmu_emulate_std_inquiry`).
 _TCMU_RUNNER_DISK = {"vendor": "LIO-ORG", "product": "TCMU device", "revision": "0002"}
 
 
 @dataclass(slots=True)
 class TakenOver:
-    """What was written. The config is not valid before all `missing` files are there."""
+    """The result of an import. The config is not valid until all `missing` files exist."""
 
     notes: list[str] = field(default_factory=list)
-    missing: dict[Path, str] = field(default_factory=dict)  # files for passwords, and their users
+    missing: dict[Path, str] = field(default_factory=dict)  # secret files, with their user names
 
 
 def take_over(gateways: Gateways, path: Path, portals: Iterable[str] = ()) -> TakenOver:
-    """Write a config, and a file for each password beside it, except for encrypted ones.
+    """Write a config, and next to it a file for each CHAP secret that is not encrypted.
 
-    Raises ConfigError or StorageError if a file exists or cannot be written, or if the config would
-    not be valid. Then nothing is written.
+    Raises ConfigError or StorageError, and writes nothing, if a file exists or cannot be written,
+    or if the config would be invalid.
     """
     done = TakenOver()
     secrets = _SecretFiles(path)
     targets = list(_served(gateways, done.notes))
     if not targets:
-        message = "is not written: there is no target at which a host could use a disk"
+        message = "was not written: no target has a disk that an initiator can access"
         raise config_error(path, (), message)
     secrets.forbid_for_targets(targets, gateways.discovery)
     images = list(dict.fromkeys(image for target in targets for image in target.images))
@@ -68,7 +68,7 @@ def take_over(gateways: Gateways, path: Path, portals: Iterable[str] = ()) -> Ta
     ).rstrip("\n")
     text = "".join(
         (
-            "# The disks and targets of ceph-iscsi, with the names that hosts know them by.\n",
+            "# Imported from ceph-iscsi, with the same target names, LUNs and WWNs.\n",
             server,
             *_discovery(gateways.discovery, secrets),
             "\n\n",
@@ -87,34 +87,34 @@ def _general_notes(
 ) -> Iterator[str]:
     if gateways.version > NEWEST_VERSION:
         yield (
-            f"the configuration has the version {gateways.version}, and this program knows only"
-            f" {NEWEST_VERSION}; compare the config with what gwcli shows"
+            f"the configuration has format version {gateways.version}, but the newest supported"
+            f" one is {NEWEST_VERSION}; compare the result with the output of gwcli"
         )
     served = set(images)
     if unused := [f"rbd:{image}" for image in gateways.images if image not in served]:
         yield (
-            f"left out, because no host can use them: {', '.join(unused)}; to serve one, use"
+            f"skipped because no initiator can access them: {', '.join(unused)}; to serve one, use"
             " `disk attach`"
         )
     if addresses := dict.fromkeys(one for target in targets for one in target.addresses):
         yield (
-            f"hosts look for their disks at {', '.join(addresses)}; give this machine one of these"
-            " addresses, or log the hosts in at its own"
+            f"initiators connect to {', '.join(addresses)}; assign one of these addresses to this"
+            " server, or point the initiators to its address"
         )
 
 
 def _served(gateways: Gateways, notes: list[str]) -> Iterator[Target]:
-    """The targets with the clients that could use them."""
+    """Yield the usable targets, each with only the clients that could log in."""
     for target in gateways.targets:
         needs_password = any(client.logins.initiator for client in target.clients)
         clients = []
         for client in target.clients:
             if not client.luns:
-                notes.append(f"{client.name} has no disks at {target.name}, and is not admitted")
+                notes.append(f"{client.name} has no disks on {target.name}, and was skipped")
             elif needs_password and client.logins.initiator is None:
                 notes.append(
-                    f"{client.name} is not admitted to {target.name}: it has no password there,"
-                    " while others have, so the gateways refused it, too"
+                    f"{client.name} is not allowed on {target.name}: unlike the other initiators it"
+                    " has no CHAP secret, so ceph-iscsi also denied it"
                 )
             else:
                 clients.append(client)
@@ -122,11 +122,11 @@ def _served(gateways: Gateways, notes: list[str]) -> Iterator[Target]:
         if any(served.images):
             yield served
         else:
-            notes.append(f"{target.name} is left out: no host can use a disk there")
+            notes.append(f"{target.name} was skipped: no initiator can access a disk on it")
 
 
 def _disk_names(images: Iterable[Image]) -> dict[Image, str]:
-    """A name for each disk: that of its image, if no other pool has one of this name."""
+    """Name each disk after its image, adding the pool name if the image name is taken."""
     names: dict[Image, str] = {}
     taken: set[str] = set()
     for image in images:
@@ -145,15 +145,15 @@ def _disk(name: str, image: Image, notes: list[str]) -> str:
         keys |= _TCMU_RUNNER_DISK
     else:
         notes.append(
-            f"disk {name} had the backstore {image.backstore}, which has another vendor and"
-            " product; read them on a host with sg_inq, and add `vendor`, `product` and `revision`"
+            f'disk "{name}" used the backstore {image.backstore}, which reports a different vendor'
+            " and product; read them with sg_inq, and add `vendor`, `product` and `revision`"
         )
     if image.wwn:
         keys |= {"serial": image.wwn, "naa": naa_of(image.wwn)}
     else:
         notes.append(
-            f"disk {name} has no `wwn` there; read its names on a host with sg_vpd, and add"
-            " `serial` and `naa`, or hosts take it for a new disk"
+            f'disk "{name}" has no `wwn` in ceph-iscsi; read its identifiers with sg_vpd, and add'
+            " `serial` and `naa`, or initiators will see a new disk"
         )
     lines = "".join(f"{key} = {toml(value)}\n" for key, value in keys.items())
     return f"[disks.{tomlkit.key(name).as_string()}]\n{lines}\n"
@@ -161,7 +161,7 @@ def _disk(name: str, image: Image, notes: list[str]) -> str:
 
 def _discovery(logins: Logins, secrets: "_SecretFiles") -> Iterator[str]:
     if chap := ", ".join(secrets.chap(logins, "discovery")):
-        yield f"\n# The password for discovery\ndiscovery = {{ {chap} }}"
+        yield f"\n# CHAP for discovery\ndiscovery = {{ {chap} }}"
 
 
 def _target(
@@ -170,8 +170,8 @@ def _target(
     if target.controls:
         controls = ", ".join(f"{key} = {value}" for key, value in target.controls.items())
         notes.append(
-            f"{target.name} had settings of its own ({controls}); hosts should not need them here;"
-            " if one does, see `limits`"
+            f"{target.name} had custom settings ({controls}), which were not imported; if an"
+            " initiator needs them, see `limits`"
         )
     header = f"[targets.{toml(target.name)}]\n"
     if target.is_open:
@@ -210,7 +210,7 @@ def _luns(luns: Mapping[int, Image], names: Mapping[Image, str]) -> str:
 
 
 class _SecretFiles:
-    """A file for each password. `content` has None where the user must write it."""
+    """Assigns a file to each secret. `content` is None for those that the user must write."""
 
     def __init__(self, config: Path) -> None:
         self._config = config
@@ -221,23 +221,23 @@ class _SecretFiles:
         self._forbidden: set[str] = set()
 
     def forbid_for_targets(self, targets: Iterable[Target], discovery: Logins) -> None:
-        """A password with which initiators log in must not prove the target (RFC 7143 9.2.1)."""
+        """Record the initiators' secrets, which targets must not reuse (RFC 7143 9.2.1)."""
         every = [discovery]
         for target in targets:
             every += [target.logins, *(client.logins for client in target.clients)]
         self._forbidden = {one.initiator.password for one in every if one.initiator is not None}
 
     def chap(self, logins: Logins, owner: str) -> list[str]:
-        """The keys `chap` and `mutual_chap`, as far as there are any."""
+        """Return the TOML lines for `chap` and `mutual_chap`, where they apply."""
         if logins.initiator is None:
             return []
         keys = [f"chap = {self._entry(logins.initiator, 'chap')}"]
         mutual = logins.target
         if mutual is not None and mutual.password in self._forbidden:
             self.notes.append(
-                f"{owner} has no mutual CHAP any more: its password for the target also logs"
-                " initiators in, which iSCSI forbids; use another one for `mutual_chap`, here and"
-                " on the host"
+                f"mutual CHAP was turned off for {owner}: its secret also authenticates initiators,"
+                " which iSCSI forbids; set a different secret for `mutual_chap`, here and on the"
+                " initiator"
             )
         elif mutual is not None:
             keys.append(f"mutual_chap = {self._entry(mutual, 'mutual')}")

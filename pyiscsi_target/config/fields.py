@@ -1,7 +1,7 @@
-"""Types of the keys of a config file: how their values are read and checked.
+"""The types of the config keys, with their parsers and validators.
 
-A check that needs more than the value (names of disks, secrets of other tables) finds it in the
-`LoadContext`. The functions raise ValueError with a message like those of `values`.
+A validator that needs more than the value, such as the disk names or other tables' secrets, gets it
+from the `LoadContext`. Validators raise ValueError with a message in the format of `values`.
 """
 
 import ipaddress
@@ -43,15 +43,15 @@ from .values import (
 )
 
 MAX_SPACE_WARNING_BYTES = 1 << 50  # the mode page's count has 32 bits
-BACKSLASH_HINT = "write paths with backslashes in single quotes"  # "C:\new" has a line end
-MAX_NAME_BYTES = 255  # of a file or folder, on all usual file systems
+BACKSLASH_HINT = "write paths with backslashes in single quotes"  # "C:\new" contains a newline
+MAX_NAME_BYTES = 255  # for a file name, on all common file systems
 WEB_PORT = 9860
-MAX_LUN = (1 << 14) - 1  # of flat space addressing, which LUNs above 255 have (SAM-6 clause 4.7)
+MAX_LUN = (1 << 14) - 1  # LUNs above 255 use flat space addressing (SAM-6 clause 4.7)
 
 
 @dataclass(slots=True)
 class LoadContext:
-    """What a value needs to know beyond itself while a file is read."""
+    """State that the validators share while one file is being loaded."""
 
     base_dir: Path
     disk_names: frozenset[str] = frozenset()
@@ -72,13 +72,25 @@ def _as_text(value: object) -> str:
 
 
 def _read_path(value: object, info: ValidationInfo) -> Path:
-    """A path of the file: relative ones start at the config file's own directory."""
+    """Parse a path. A relative path starts at the config file's directory."""
     text = _as_path(value)
     with _known_home():
         path = context_of(info).base_dir / Path(text).expanduser()
     if not os.path.lexists(path):
         check_meaning(text)
     return path
+
+
+def _resolve_program(words: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+    """Resolve the program's path like other paths. A bare name is left to the PATH search."""
+    if not words or not re.match(r"[^\s/\\]*[/\\]", words[0]):
+        return words
+    # The real path, so that the server and `notify` agree however the config was specified.
+    base_dir = Path(os.path.realpath(context_of(info).base_dir))
+    program = base_dir / os.path.expanduser(words[0])
+    if os.path.isabs(words[0]) or (os.path.exists(words[0]) and not os.path.exists(program)):
+        return words  # older versions started at the working directory
+    return str(program), *words[1:]
 
 
 def _read_disk_path(value: object, info: ValidationInfo) -> str:
@@ -122,7 +134,7 @@ def _read_secret_file(value: object, info: ValidationInfo) -> Secret:
 def _read_web_address(value: object) -> Endpoint | None:
     if isinstance(value, bool):
         if value:
-            raise ValueError(f"is no address; write '127.0.0.1:{WEB_PORT}', or false for no page")
+            raise ValueError(f"is not an address; write '127.0.0.1:{WEB_PORT}', or false")
         return None
     return parse_endpoint(_as_text(value), WEB_PORT)
 
@@ -179,7 +191,7 @@ def normalise_naa(value: str) -> str:
 
 
 def normalise_eui64(value: str) -> str:
-    """Return an EUI-64 as `eui.` and 16 lower-case digits. Accepts the spellings of common tools."""
+    """Return an EUI-64 as `eui.` and 16 lower-case digits. Accepts common spellings."""
     # udev and multipath put the designator type, 2, in front of the digits.
     match = re.fullmatch(r"(?:eui\.|0x|(?:scsi-)?2)?([0-9a-f]{16})", value.strip().lower())
     if match is None:
@@ -188,7 +200,7 @@ def normalise_eui64(value: str) -> str:
 
 
 class Effect(Enum):
-    """What a change of a key needs, if a reload alone does not apply it."""
+    """The disruption that changing a key requires. Unmarked keys take effect on reload."""
 
     REOPENS = "the disk is closed and opened again"
     RESTARTS = "the server must be restarted"
@@ -200,7 +212,7 @@ Restarts = Annotated[T, Effect.RESTARTS]
 
 
 def keys_with(effect: Effect, model: type[BaseModel]) -> Iterator[str]:
-    """The keys of a table that have this mark."""
+    """Yield the keys of a table that are marked with this effect."""
     return (key for key, field in model.model_fields.items() if effect in field.metadata)
 
 
@@ -211,6 +223,9 @@ DiskName = Annotated[str, AfterValidator(_check_disk_name)]
 LunNumber = Annotated[int, BeforeValidator(_read_lun_number)]
 LunMap = Annotated[dict[LunNumber, DiskName], AfterValidator(_check_lun_map)]
 ConfigPath = Annotated[Path, BeforeValidator(_read_path)]
+Program = Annotated[
+    tuple[Annotated[str, Field(min_length=1)], ...], AfterValidator(_resolve_program)
+]
 CephUser = Annotated[
     str, Field(min_length=1), AfterValidator(lambda name: name.removeprefix("client."))
 ]
@@ -238,8 +253,8 @@ MaxThroughput = Annotated[
     Throughput | None,
     Field(
         examples=["50 MiB/s"],
-        description="Maximum data per second, reads and writes together, such as `50 MiB/s`. `Mb/s`"
-        " and `Gb/s`, spelled just so, count bits.",
+        description="Maximum combined read and write throughput, such as `50 MiB/s`. `Mb/s` and"
+        " `Gb/s` (with a lower-case b) are bits per second.",
     ),
 ]
 Digest = Literal["off", "offered", "required"]

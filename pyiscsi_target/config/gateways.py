@@ -1,7 +1,7 @@
-"""Two servers with one config and the same disks in Ceph, of which one is active.
+"""The config of a gateway pair: two servers that share Ceph disks, one active and one standby.
 
-Both read the same file. Each finds out which of the two it is by the addresses of its host. If both
-run on one host, the environment variable says it.
+Both read the same file, and each identifies itself by its own IP addresses. If both run on one
+machine, an environment variable selects the gateway.
 """
 
 import os
@@ -15,13 +15,13 @@ from .own_addresses import has_address
 OWN_NAME = "PYISCSI_TARGET_GATEWAY"
 PING_INTERVAL_S = 3.0
 NO_GATEWAY = (
-    "this host has the addresses of none of the gateways, or of both; correct their portals, or set"
-    f" the variable {OWN_NAME} to the name of this gateway"
+    "this machine's addresses match neither gateway, or both; correct their portals, or set the"
+    f" environment variable {OWN_NAME} to the name of this gateway"
 )
 
 
 def own_gateway(gateways: Mapping[str, GatewayConfig]) -> str | None:
-    """The name of the gateway that this host is. None: neither, or both."""
+    """Return the name of the local gateway, or None if neither or both match."""
     if (name := os.environ.get(OWN_NAME)) is not None:
         return name if name in gateways else None
     own = [name for name, gateway in gateways.items() if _has_addresses(gateway)]
@@ -29,14 +29,14 @@ def own_gateway(gateways: Mapping[str, GatewayConfig]) -> str | None:
 
 
 def _has_addresses(gateway: GatewayConfig) -> bool:
-    """Whether this host has an address of the gateway. Others may not be up yet."""
+    """Return whether any of the gateway's addresses is local. The others may not be up yet."""
     return any(has_address(portal.host) for portal in gateway.portals)
 
 
 def as_gateway(config: Config) -> Config:
-    """The config with the portals of this gateway, if it is one.
+    """Return the config with the local gateway's portals, if this server is a gateway.
 
-    A gateway has to know soon that it reaches no host any more, so it pings them more often.
+    A gateway must quickly notice that it has lost all initiators, so it also pings them more often.
     """
     name = own_gateway(config.gateways) if config.gateways else None
     if name is None:
@@ -49,37 +49,37 @@ def as_gateway(config: Config) -> Config:
 
 
 def wrong_gateways(config: Config) -> Iterator[Message]:
-    """What keeps two gateways from serving this config."""
+    """Yield the errors that prevent a gateway pair from serving this config."""
     gateways = config.gateways
     if not gateways:
         return
     if len(gateways) != 2:
         yield (
             ("gateways",),
-            f"has {len(gateways)} of them; two gateways share the disks",
+            f"must define exactly two gateways, not {len(gateways)}",
         )
         return
     if not config.disks:
-        yield ("gateways",), "needs disks, which the two share; add them under [disks]"
+        yield ("gateways",), "needs disks to share; add them under [disks]"
     if "portals" in config.server.model_fields_set:
         yield ("server", "portals"), "each gateway has its own portals; remove these"
     (one, first), (other, second) = gateways.items()
     if len(first.portals) != len(second.portals):
-        yield ("gateways", other, "portals"), f"needs as many addresses as those of gateway {one!r}"
+        yield ("gateways", other, "portals"), f'needs as many addresses as gateway "{one}"'
     for portal in second.portals:
         if portal in first.portals:
-            yield ("gateways", other, "portals"), f"{portal} is also a portal of gateway {one!r}"
+            yield ("gateways", other, "portals"), f'{portal} is also a portal of gateway "{one}"'
     for name, gateway in gateways.items():
         for portal in gateway.portals:
             if not portal.port or portal.host in ("0.0.0.0", "::"):
                 yield (
                     ("gateways", name, "portals"),
-                    f"{portal} is no address that the other gateway can send hosts to",
+                    f"{portal} cannot be the target of a redirect; use a specific address and port",
                 )
     for name, disk in config.disks.items():
         if not schemes.is_in_ceph(disk.path):
             yield (
                 ("disks", name, "path"),
-                "is not in Ceph, where two gateways can share disks; use rbd:POOL/IMAGE, or remove"
-                " [gateways]",
+                "is not a Ceph image, so the gateways cannot share it; use rbd:POOL/IMAGE, or"
+                " remove [gateways]",
             )

@@ -11,7 +11,7 @@ EXAMPLE_IQN = "iqn.2026-11.lab.example:host"
 PLACEHOLDERS = frozenset(f"iqn.1991-05.com.microsoft:node{n}.lab.example" for n in (1, 2))
 PREFIXES = ("iqn.", "eui.", "naa.")
 
-# Names have no wildcards, so that a name is never taken for a pattern.
+# Wildcards are excluded, so that a name is never mistaken for a pattern.
 _FORMS = {
     "iqn.": (
         re.compile(r"iqn\.\d{4}-(0[1-9]|1[0-2])(\.[^.:\s*?[]+)+(:[^\s*?[]+)?"),
@@ -24,7 +24,7 @@ _FORMS = {
     ),
 }
 
-# RFC 3722 section 5: of ASCII, only these; of the rest, none of these tables of RFC 3454.
+# RFC 3722 section 5: the allowed ASCII characters, and the prohibited tables of RFC 3454.
 _ALLOWED_ASCII = frozenset("-.:0123456789abcdefghijklmnopqrstuvwxyz")
 _PROHIBITED = (
     stringprep.in_table_c11_c12,
@@ -45,9 +45,9 @@ _IDEOGRAPHIC_FULL_STOP = "\u3002"
 
 
 def normalise(name: str) -> str:
-    """The name as it is compared: lower case and NFKC (RFC 3722 sections 3 and 4).
+    """Normalize a name for comparison: lower case and NFKC (RFC 3722 sections 3 and 4).
 
-    Accepts any text, also a name that is not valid.
+    Accepts any text, including invalid names.
     """
     if name.isascii():  # nearly all names; the tables below would slow logins down
         return name.lower()
@@ -56,10 +56,9 @@ def normalise(name: str) -> str:
 
 
 def copied_names(text: str) -> list[str]:
-    """The names in a text that somebody copied, such as a line of `initiatorname.iscsi`.
+    """Extract the names from pasted text, such as a line of `initiatorname.iscsi`.
 
-    Names have no blanks, quotes or commas, so these only stand around or between them. They have no
-    invisible characters either.
+    Names never contain spaces, quotes, commas or invisible characters, so these are dropped.
     """
     text = _KEY.sub("", "".join(c for c in text if unicodedata.category(c) != "Cf"))
     is_set = "[" in text  # in a pattern, a comma may be in brackets
@@ -68,7 +67,7 @@ def copied_names(text: str) -> list[str]:
 
 
 def check_form(name: str) -> str:
-    """The normalised name, if it has a format of section 4.2.7. Raises ValueError."""
+    """Validate the format (section 4.2.7) and return the normalized name. Raises ValueError."""
     name = normalise(name)
     if len(name.encode("utf-8", "replace")) > MAX_NAME_BYTES:
         raise ValueError(f"is longer than {MAX_NAME_BYTES} bytes; shorten it")
@@ -82,7 +81,7 @@ def check_form(name: str) -> str:
 
 
 def check_name(name: str) -> str:
-    """The normalised name, if its format and all its characters are valid. Raises ValueError."""
+    """Like `check_form`, but also reject prohibited characters."""
     name = check_form(name)
     prohibited = prohibited_characters(name)
     if prohibited:
@@ -94,7 +93,7 @@ def check_name(name: str) -> str:
 
 
 def prohibited_characters(name: str) -> str:
-    """The characters of a normalised name that RFC 3722 section 5 prohibits, each once."""
+    """Return the distinct characters of a normalized name that RFC 3722 section 5 prohibits."""
     return "".join(dict.fromkeys(c for c in name if _is_prohibited(c)))
 
 

@@ -1,6 +1,6 @@
-"""Read and check a config file: every mistake at once, with line, key, value and a hint.
+"""Loads and validates a config file, reporting every error with its line, key, value and a hint.
 
-Never changes a file and starts nothing.
+Loading has no side effects.
 """
 
 import os
@@ -44,7 +44,7 @@ _IDENTIFIERS: Mapping[str, tuple[str, Callable[[str], str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """An error in a config file, or a warning. `line` counts from 1; None: the whole file."""
+    """A config error or warning. `line` starts at 1, or is None for the whole file."""
 
     line: int | None
     key: str
@@ -52,12 +52,12 @@ class Problem:
 
     def describe(self, path: Path) -> str:
         """Format as `file:line: key: message`."""
-        place = f"{path}:{self.line}" if self.line is not None else str(path)
-        return f"{place}: {self.key}: {self.message}" if self.key else f"{place}: {self.message}"
+        where = f"{path}:{self.line}" if self.line is not None else str(path)
+        return f"{where}: {self.key}: {self.message}" if self.key else f"{where}: {self.message}"
 
 
 class ConfigError(ExpectedError):
-    """The config cannot be used. `problems` has all its mistakes in the order of lines."""
+    """The config is invalid. `problems` lists all errors in line order."""
 
     exit_status = 2
 
@@ -72,12 +72,12 @@ class ConfigError(ExpectedError):
 
 
 def config_error(path: Path, key: KeyPath, message: str) -> ConfigError:
-    """A single mistake, without its line. `key`: empty for the whole file."""
+    """Return a single error without a line number. An empty `key` means the whole file."""
     return ConfigError(path, [Problem(None, spell(key), message)])
 
 
 def load_config(path: Path) -> Config:
-    """Read a config file. Raises ConfigError with all its mistakes."""
+    """Load a config file. Raises ConfigError with all of its errors."""
     text = _read_text(path)
     try:
         return _load(path, text)
@@ -107,7 +107,7 @@ def _load(path: Path, text: str) -> Config:
 
 
 def _causes(errors: Sequence[ErrorDetails]) -> Iterator[ErrorDetails]:
-    """Without lists that only seem to be empty, because their entries have mistakes."""
+    """Omit "list is empty" errors that arise only because the list's entries are invalid."""
     for error in errors:
         path = error["loc"]
         if error["type"] != "too_short" or not any(
@@ -117,7 +117,7 @@ def _causes(errors: Sequence[ErrorDetails]) -> Iterator[ErrorDetails]:
 
 
 def disk_files(path: Path) -> set[str]:
-    """The files of the disks in a config, also if it has mistakes. Raises ConfigError."""
+    """Return the disk files of a config, even if it has invalid keys. Raises ConfigError."""
     disks = _tables(_parse(path, _read_text(path)).get("disks"))
     files = (_file_of(disk.get("path"), folder_of(path)) for _, disk in disks)
     return {file for file in files if file is not None}
@@ -126,9 +126,9 @@ def disk_files(path: Path) -> set[str]:
 def warnings_of(
     config: Config, path: Path, advisor: Callable[[Config], Iterable[Message]] | None = None
 ) -> list[Problem]:
-    """What `advisor` says about a valid config. `path`: the file that `config` was read from.
+    """Return the messages of `advisor` about a valid config, with their line numbers in `path`.
 
-    By default, these are the doubts about its settings, and about how their values are written.
+    By default, these are the warnings about its settings and about how values are written.
     """
     text = _read_text(path)
     data = _parse(path, text)
@@ -138,7 +138,7 @@ def warnings_of(
 
 
 def _as_written(path: KeyPath, written: Mapping[str, str]) -> KeyPath:
-    """The path with the name of the target as it is in the file, not normalised."""
+    """Replace the normalized target name in a key path with its spelling in the file."""
     if len(path) > 1 and path[0] == "targets":
         return (path[0], written.get(str(path[1]), path[1]), *path[2:])
     return path
@@ -156,7 +156,7 @@ def _locate(text: str, messages: list[Message]) -> list[Problem]:
 
 
 def read_content(path: Path) -> bytes:
-    """The first bytes of a config, one more than it may have. Raises OSError."""
+    """Read a config, up to one byte more than the size limit. Raises OSError."""
     if is_pipe(path):
         return read_pipe(path, MAX_CONFIG_BYTES + 1)
     with open_regular(path) as file:
@@ -179,10 +179,10 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        why, place, where = str(error).partition(" (at ")
+        why, has_position, where = str(error).partition(" (at ")
         found = re.search(r"line (\d+)", where)
         line = int(found[1]) if found else text.rstrip().count("\n") + 1
-        detail = f" ({where.removesuffix(')')})" if place else ""
+        detail = f" ({where.removesuffix(')')})" if has_position else ""
         written = text.split("\n")[line - 1]
         if "'\\'" in why:
             detail += f"; {BACKSLASH_HINT}"
@@ -196,7 +196,7 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
 
 
 def _long_number(text: str) -> Problem:
-    """Python limits the length of numbers, and tomllib does not tell the line of a longer one."""
+    """Locate a number that exceeds Python's digit limit, for which tomllib reports no line."""
     digits = sys.get_int_max_str_digits()
     found = re.search(rf"[0-9_]{{{digits + 1},}}", text)
     line = text.count("\n", 0, found.start()) + 1 if found else None
@@ -211,7 +211,7 @@ def _with_tuples(value: Any) -> Any:
 
 
 def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]:
-    """Check that disks and targets differ. Uses the raw data, to work beside other mistakes."""
+    """Report duplicate files, identifiers and names. Uses the raw data, which may have errors."""
     disks, targets = _tables(data.get("disks")), _tables(data.get("targets"))
     files = [
         (name, _file_of(disk.get("path"), base_dir))
@@ -221,7 +221,7 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
     for name, first in _repeated(files):
         yield (
             ("disks", name, "path"),
-            f"is also the file of disk {first!r}; give each disk its own file",
+            f'is also the file of disk "{first}"; give each disk its own file',
         )
     for key, (noun, parse) in _IDENTIFIERS.items():
         for name, first in _repeated((name, _parsed(parse, disk.get(key))) for name, disk in disks):
@@ -231,7 +231,7 @@ def _check_duplicates(data: dict[str, Any], base_dir: Path) -> Iterator[Message]
                 " treat the two as the same disk",
             )
     for name, first in _repeated([(name, iscsi_names.normalise(name)) for name, _ in targets]):
-        yield ("targets", name), f"is the same name as {first!r}; rename one of them"
+        yield ("targets", name), f'is the same name as "{first}"; rename one of them'
 
 
 def _file_of(path: object, base_dir: Path) -> str | None:
@@ -251,7 +251,7 @@ def _parsed(parse: Callable[[str], str], value: object) -> str | None:
 
 
 def _repeated(values: Iterable[tuple[str, object]]) -> Iterator[tuple[str, str]]:
-    """Find repeated values. Gives (name, first name with the same value); None does not count."""
+    """Yield (name, first name with the same value) for each repeated value, ignoring None."""
     owners: dict[str, str] = {}
     for name, value in values:
         if isinstance(value, str) and owners.setdefault(value, name) != name:

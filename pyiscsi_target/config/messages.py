@@ -1,7 +1,7 @@
-"""Error messages about a config file: the line of a key, its spelling, and what is wrong with it.
+"""Config error messages: the line of a key, its TOML spelling, and what is wrong with it.
 
-`KeyLines` finds lines in any TOML document. `explain` turns an error of pydantic into the words of
-somebody who edits the file.
+`KeyLines` finds line numbers in any TOML document. `explain` translates a pydantic error into a
+message for the person who edits the file.
 """
 
 import contextlib
@@ -48,12 +48,12 @@ _WORDS: Mapping[str, str] = {
 _UNQUOTED = frozenset(_WORDS[kind] for kind in ("bool_type", "int_type", "float_type"))
 _BARE = re.compile(r"true|false|[+-]?[0-9]+(?:\.[0-9]+)?")
 
-# The values of these keys are never shown: a secret may be there by mistake.
+# The values of these keys are never shown, because a secret may have been entered there.
 _SECRET_KEYS = frozenset({"chap", "mutual_chap"})
 
 
 def explain(detail: ErrorDetails, data: object) -> Message:
-    """The key that an error of pydantic is about, and a message. `data`: the parsed document."""
+    """Return the key and message for a pydantic error. `data` is the parsed document."""
     path = _as_in_file(tuple(part for part in detail["loc"] if part != "[key]"), data)
     kind = detail["type"]
     if kind == "extra_forbidden":
@@ -65,7 +65,9 @@ def explain(detail: ErrorDetails, data: object) -> Message:
     if kind == "value_error":
         message = str(context["error"])
     else:
-        message = _WORDS.get(kind, detail["msg"]).format_map(context)
+        message = _WORDS.get(kind, "is not valid here; see docs/configuration.md").format_map(
+            context
+        )
     return path, _with_value(message, path, data, is_key="[key]" in detail["loc"])
 
 
@@ -75,16 +77,16 @@ _BARE_VALUE = re.compile(r"""[^=#"']*=\s*([^\s#"'\[{][^#]*?)\s*(?:#.*)?""")
 
 
 def invisible_hint(line: str) -> str:
-    """What to do about a line that is not valid TOML because of what nobody can see there."""
+    """Return a hint if a line of invalid TOML contains an invisible character."""
     for letter in _IN_QUOTES.sub("", line):
         if letter not in " \t" and (letter.isspace() or unicodedata.category(letter) == "Cf"):
             name = unicodedata.name(letter, "a control character").lower()
-            return f"; it has an invisible character ({name}, U+{ord(letter):04X}): type it again"
+            return f"; it has an invisible character ({name}, U+{ord(letter):04X}): retype it"
     return ""
 
 
 def toml_hint(line: str) -> str:
-    """What to do about a line that is not valid TOML, if its cause is a usual one."""
+    """Return a hint if a line of invalid TOML has a common syntax error."""
     if any(letter in line for letter in _CURLY):
         return "; it has curly quotes: write straight ones (\" or ')"
     found = _BARE_VALUE.fullmatch(line)
@@ -99,7 +101,7 @@ def toml_hint(line: str) -> str:
 
 
 def _as_in_file(path: KeyPath, data: Any) -> KeyPath:
-    """The path without the index 0 of a table that stands for a list."""
+    """Drop the index 0 from the path where a single table is shorthand for a list."""
     written: KeyPath = ()
     for part in path:
         if isinstance(part, int) and not isinstance(data, list):
@@ -111,14 +113,14 @@ def _as_in_file(path: KeyPath, data: Any) -> KeyPath:
 
 
 def _as_key(path: KeyPath) -> KeyPath:
-    """The path with the name of the key (`size`); pydantic may give that of the field instead."""
+    """Replace a field name (`size_bytes`), which pydantic may report, with its key (`size`)."""
     model = _model_at(path[:-1])
     field = model.model_fields.get(str(path[-1])) if model and path else None
     return (*path[:-1], field.alias) if field and field.alias else path
 
 
 def _existing(path: KeyPath, data: Any) -> KeyPath:
-    """The part of `path` that is in the file (a string may stand for a whole table)."""
+    """Return the part of `path` that is in the file, where a string may replace a table."""
     for depth, part in enumerate(path):
         if isinstance(data, dict | list):
             try:
@@ -131,7 +133,7 @@ def _existing(path: KeyPath, data: Any) -> KeyPath:
 
 
 def _with_value(message: str, path: KeyPath, data: Any, *, is_key: bool) -> str:
-    """The message with the wrong value in brackets."""
+    """Insert the offending value into the message, in parentheses."""
     if is_key or _SECRET_KEYS & set(path):
         return message
     for part in path:
@@ -152,7 +154,7 @@ def _unknown_key(path: KeyPath) -> str:
     near = get_close_matches(str(path[-1]), known, n=1, cutoff=0.5)
     if near:
         return f"is not a known key; did you mean {near[0]!r}?"
-    return f"is not a known key; known here: {', '.join(known)}"
+    return f"is not a known key; valid keys here: {', '.join(known)}"
 
 
 def _example(path: KeyPath) -> str:
@@ -161,7 +163,7 @@ def _example(path: KeyPath) -> str:
 
 
 def _keys_at(path: KeyPath) -> dict[str, Any]:
-    """The keys that the table at `path` may have, with their fields."""
+    """Return the valid keys of the table at `path`, with their fields."""
     model = _model_at(path)
     return _fields(model) if model is not None else {}
 
@@ -177,7 +179,7 @@ def _model_at(path: KeyPath) -> type[BaseModel] | None:
 
 
 def _model_in(annotation: Any) -> type[BaseModel] | None:
-    """The model M in an annotation such as M, M | None, tuple[M, ...] or dict[str, M]."""
+    """Return the model M in an annotation such as M, M | None, tuple[M, ...] or dict[str, M]."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     return next((model for arg in get_args(annotation) if (model := _model_in(arg))), None)
@@ -191,7 +193,7 @@ def _fields(model: type[BaseModel]) -> dict[str, Any]:
 
 
 def spell(path: KeyPath) -> str:
-    """The path as it is written in TOML: targets."iqn.x:y".initiators[0]."""
+    """Format a key path as in TOML: targets."iqn.x:y".initiators[0]."""
     text = ""
     for part in path:
         if isinstance(part, int):
@@ -207,7 +209,7 @@ def _spell_key(key: str) -> str:
 
 
 def spell_value(value: object) -> str:
-    """The value on one line, shortened, with control characters escaped."""
+    """Format a value on one line, shortened and with control characters escaped."""
     if isinstance(value, int) and value.bit_length() > 64:
         text = hex(value)  # Python limits the length of decimal numbers
     else:
@@ -223,7 +225,7 @@ def shorten(text: str, length: int) -> str:
 
 # Lines
 
-_Mark = tuple[KeyPath, int]  # the key that it marks, and how many line ends it replaces
+_Mark = tuple[KeyPath, int]  # the marked key, and the number of newlines that the mark replaces
 _Marker = Callable[[Any, KeyPath, list[_Mark]], None]
 
 _DELIMITER = "\N{OBJECT REPLACEMENT CHARACTER}"
@@ -234,9 +236,9 @@ _BLOCKS = (Table, AoT, OutOfOrderTableProxy, tomlkit.TOMLDocument)
 class KeyLines:
     """The line of every key and list entry in a TOML document.
 
-    TOML libraries do not tell lines. But tomlkit writes a document back exactly as it was, so this
-    class replaces the values by marks, writes the document, and looks on which lines the marks are.
-    That works for every syntax of TOML (tables, dotted keys, inline tables, arrays).
+    TOML libraries do not report line numbers, but tomlkit preserves a document's layout. This class
+    replaces each value with a mark, renders the document, and finds the marks in the output. That
+    works for all TOML syntax: tables, dotted keys, inline tables and arrays.
     """
 
     def __init__(self, text: str) -> None:
@@ -262,7 +264,7 @@ class KeyLines:
             end = found.end()
 
     def line_of(self, path: KeyPath) -> int | None:
-        """The line of `path` (from 1), or of the nearest table around it that has a line."""
+        """Return the 1-based line of `path`, or of the nearest enclosing table that has one."""
         while path and path not in self._lines:
             path = path[:-1]
         return self._lines.get(path)
@@ -280,7 +282,7 @@ def _mark(path: KeyPath, marks: list[_Mark], replaced: object = None) -> str:
 
 
 def _mark_block(container: Any, path: KeyPath, marks: list[_Mark]) -> None:
-    """Mark the headers of tables, and their keys, with whole values."""
+    """Mark table headers and their keys, treating each value as a unit."""
     for key, item in _children(container):
         here = (*path, key)
         if not isinstance(item, _BLOCKS):
@@ -292,7 +294,7 @@ def _mark_block(container: Any, path: KeyPath, marks: list[_Mark]) -> None:
 
 
 def _mark_inside(container: Any, path: KeyPath, marks: list[_Mark]) -> None:
-    """Mark what is inside arrays and inline tables."""
+    """Mark the items inside arrays and inline tables."""
     for key, item in _children(container):
         if isinstance(item, Mapping | list) and item:
             _mark_inside(item, (*path, key), marks)

@@ -1,14 +1,14 @@
-"""The keys of a config file: types, ranges, defaults and descriptions, each stated here once.
+"""The config keys: their types, ranges, defaults and descriptions.
 
-Each model checks one table; `fields` has the types of the keys. An error message has the form "what
-is wrong; what to do"; `config.load` adds file, line, key and value.
+Each model validates one TOML table, using the types in `fields`. Error messages have the form "what
+is wrong; what to do", and `config.load` adds the file, line, key and value.
 """
 
 import ipaddress
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import (
     Field,
@@ -46,6 +46,7 @@ from .fields import (
     NaaName,
     Portal,
     PrintableAscii,
+    Program,
     Reopens,
     Restarts,
     SectionName,
@@ -67,74 +68,75 @@ class ServerConfig(Section):
     portals: tuple[Portal, ...] = Field(
         default=(Endpoint("0.0.0.0", ISCSI_PORT), Endpoint("::", ISCSI_PORT)),
         min_length=1,
-        description="Addresses to listen on, IPv6 in brackets. The host needs one of them when the"
-        " server starts, which listens at the others as soon as they exist. Port 0 chooses a free"
-        " port.",
+        description="Addresses to listen on, with IPv6 addresses in brackets. At least one must"
+        " exist at startup; the server listens on the others as soon as they appear. Port 0 selects"
+        " a free port.",
     )
     advertise: tuple[Portal, ...] = Field(
         default=(),
-        description="Addresses at which initiators reach the server, if it has"
-        " [two networks](multipath.md), or is behind NAT, such as in a Docker network. Discovery"
-        " names them in place of `portals`.",
+        description="Addresses that discovery returns instead of `portals`. Set this for"
+        " [multipath](connecting.md) over two networks, or if the server is behind NAT, as in a"
+        " Docker network.",
     )
     state_dir: Restarts[ConfigPath] = Field(
         default="state",
         validate_default=True,
-        description="Directory for what must survive a restart: identities of disks, persistent"
-        " reservations, port numbers. It is created only below the directory of the config file;"
-        " elsewhere it must exist.",
+        description="Directory for persistent state: serial numbers and WWNs, persistent"
+        " reservations, and port numbers. It is created automatically only if it is inside the"
+        " config file's directory.",
     )
     moves: bool = Field(
         default=False,
-        description="Two machines serve this folder in turn, as with [DRBD](two-machines.md). Then"
-        " `write_cache` is `false` by default, so that no answered write is lost when the other"
-        " machine takes over. Reservations stay, too.",
+        description="Set this if the directory fails over between two servers, as with"
+        " [DRBD](high-availability.md). `write_cache` then defaults to `false`, so that a failover"
+        " loses no acknowledged write. Reservations also survive the failover.",
     )
     ceph_conf: Restarts[ConfigPath | None] = Field(
         default=None,
         examples=["/etc/ceph/ceph.conf"],
-        description="The configuration of the Ceph cluster that has the [images](ceph.md) of"
-        " `rbd:`. Not set: the one that the command `rbd` uses.",
+        description="The Ceph configuration file for [`rbd:` disks](high-availability.md). Default:"
+        " the file that the `rbd` command uses.",
     )
     ceph_user: Restarts[CephUser] = Field(
         default="admin",
         examples=["iscsi"],
-        description="The name of the server in that cluster, without `client.`",
+        description="The Ceph user name, without the `client.` prefix.",
     )
     ceph_object: Restarts[str] = Field(
         default="pyiscsi-target",
         min_length=1,
         max_length=255,
-        description="The object in each pool that has the identities and reservations of the images"
-        " there. It belongs to one server at a time, so servers with different images in one pool"
-        " need different names.",
+        description="The name of the object in each pool that stores the serial numbers and"
+        " reservations of its images. Only one server can own it at a time, so servers that use"
+        " different images in the same pool need different names.",
     )
     parent_folders: tuple[ConfigPath, ...] = Field(
         default=(),
-        description="Directories in which `.vhd` and `.vhdx` images may have their parents, besides"
-        " their own directory.",
+        description="Additional directories that may contain the parents of `.vhd` and `.vhdx`"
+        " images. An image's own directory is always allowed.",
     )
     web: Restarts[WebAddress] = Field(
         default=Endpoint("127.0.0.1", WEB_PORT),
-        description="Address and port of the [web page](web.md), which also has the metrics for"
-        " Prometheus. `false`: none.",
+        description="Address and port of the [web UI](monitoring.md), which also serves the"
+        " Prometheus metrics. `false` disables it.",
     )
     metrics: Restarts[WebAddress] = Field(
         default=None,
         examples=["0.0.0.0:9861"],
-        description="An address that serves only the metrics for Prometheus, without a token. It"
-        " may be that of the web page.",
+        description="An address that serves the Prometheus metrics without a token. It may be the"
+        " same as `web`.",
     )
     backup_folder: ConfigPath | None = Field(
         default=None,
         examples=["/srv/backups"],
-        description="The folder to which the web page may [back up](backup.md) all disks.",
+        description="The destination directory for [backups](backup.md) started from the web UI.",
     )
-    on_problem: tuple[Annotated[str, Field(min_length=1)], ...] = Field(
+    on_problem: Program = Field(
         default=(),
-        examples=[["/usr/local/bin/tell-me"]],
-        description="A program and its arguments, to [tell you](watching.md) when a problem"
-        " begins or ends. It runs as the user of the server, without a shell.",
+        examples=[["/usr/local/bin/notify-admins"]],
+        description="A program and its arguments, run to [notify you](monitoring.md) when an alert"
+        " is raised or clears. It runs as the server's user, without a shell. A relative path such"
+        " as `./notify` starts at the config file's directory; a bare name is looked up in `PATH`.",
     )
     discovery: Authentication = Field(
         default=Authentication(),
@@ -143,16 +145,16 @@ class ServerConfig(Section):
     memory_limit: Restarts[Size | None] = Field(
         default=None,
         examples=["1 GiB"],
-        description="Memory for the data that all sessions have in transit, at least `64 MiB`."
-        " Commands wait while it is used up. One disk gets at most half. Not set: half of the"
-        " memory of the host or container, at most 1 GiB.",
+        description="Memory for the in-flight data of all sessions, at least `64 MiB`. Commands"
+        " wait when it is exhausted, and one disk can use at most half of it. Default: half of the"
+        " machine's or container's memory, up to 1 GiB.",
     )
     max_connections: int | None = Field(
         default=None,
         ge=1,
         le=65535,
-        description="Maximum number of TCP connections. Not set: as many as the limit on open files"
-        " allows, at most 4096.",
+        description="Maximum number of TCP connections. Default: as many as the open file limit"
+        " allows, up to 4096.",
     )
     max_connections_per_address: int = Field(
         default=512, ge=1, le=65535, description="Maximum number of TCP connections per address."
@@ -161,10 +163,10 @@ class ServerConfig(Section):
         default=100,
         ge=0,
         le=1000,
-        description="Microseconds that the server looks for the next command before it sleeps. This"
-        " helps initiators with few commands in flight, and costs an idle server nothing. It looks"
-        " up to five times as long for the end of a commit and what follows it. `0`: off."
-        " Always off with less than two processors.",
+        description="Microseconds to busy-poll for the next command before sleeping. This reduces"
+        " latency at low queue depths, and uses no CPU on an idle server. The server polls up to"
+        " five times as long for a flush to complete and for the command that follows it. `0`"
+        " disables polling, which is always off with fewer than two CPUs.",
     )
     login_timeout_s: float = Field(
         default=15.0, ge=0.1, le=600, description="Seconds that a login may take."
@@ -173,14 +175,14 @@ class ServerConfig(Section):
         default=30.0,
         ge=0.1,
         le=86400,
-        description="Seconds of silence after which the server pings an initiator. One of two"
-        " gateways does so after 3 seconds by default.",
+        description="Seconds of inactivity before the server pings an initiator (NOP-In). In a"
+        " gateway pair, the default is 3.",
     )
     ping_timeout_s: float = Field(
         default=15.0,
         ge=0.1,
         le=86400,
-        description="Seconds that an initiator has to answer a ping before its session is closed.",
+        description="Seconds to wait for a ping response before closing the session.",
     )
     drain_timeout_s: float = Field(
         default=10.0,
@@ -211,14 +213,14 @@ class ServerConfig(Section):
         for address in addresses:
             if not address.port or ipaddress.ip_address(address.host).is_unspecified:
                 raise ValueError(
-                    f"has {address}, which no initiator can connect to; use the "
-                    "address and port of the host or router in front of this server"
+                    f"contains {address}, which no initiator can connect to; use the "
+                    "address and port at which initiators reach this server"
                 )
         return addresses
 
 
 def _require_file(info: ValidationInfo) -> None:
-    """Raise ValueError if the disk has no file to which a key could apply."""
+    """Raise ValueError unless the disk is backed by a file."""
     kind = schemes.kind_of(info.data.get("path", ""))
     if kind is not schemes.FILE:
         raise ValueError(f"has no effect on {kind.name}; remove it")
@@ -229,12 +231,12 @@ class DiskConfig(Section):
 
     path: Reopens[DiskPath] = Field(
         examples=["disks/data.img"],
-        description="A file (a `.vhd` or `.vhdx` image; every other name is a raw disk), a block"
-        " device, `rbd:POOL/IMAGE` for an [image in Ceph](ceph.md), or `ram:` for a disk in memory"
-        " that is lost when the server stops.",
+        description="A file, a block device, `rbd:POOL/IMAGE` for a [Ceph image]"
+        "(high-availability.md), or `ram:` for a RAM disk that is lost when the server stops. A"
+        " file is a raw image unless its name ends in `.vhd` or `.vhdx`.",
     )
     format: Reopens[Literal["raw", "vhd", "vhdx"] | None] = Field(
-        default=None, description="Format of the file. Not set: the name of the file decides."
+        default=None, description="The image format. Default: determined by the file extension."
     )
     block_size: Reopens[Literal[512, 4096]] = Field(
         default=512,
@@ -244,37 +246,37 @@ class DiskConfig(Section):
         default=None,
         ge=512,
         le=1024 * 1024,
-        description="The size in bytes to which hosts should align. Not set: what the storage"
-        " reports, but at most 4096, because SQL Server and ESXi refuse more.",
+        description="The physical sector size in bytes, to which initiators align. Default: the"
+        " size that the storage reports, up to 4096, because SQL Server and ESXi reject more.",
     )
     size_bytes: DiskSize | None = Field(
         default=None,
         alias="size",
         validate_default=True,
-        description="Size of the disk. Needed to create a file, and for `ram:`. A larger value"
-        " makes the disk grow at the next reload or start. To make it smaller, use `disk resize`.",
+        description="The disk size. Required to create a file, and for `ram:`. Increasing it"
+        " expands the disk at the next reload or start. To shrink a disk, use `disk resize`.",
     )
     kind: Literal["fixed", "dynamic"] = Field(
         default="dynamic",
         validate_default=False,
-        description="How a missing file is created: `dynamic` grows as it is written, `fixed`"
-        " allocates all space at once.",
+        description="How a missing file is created: `dynamic` grows as it is written, and `fixed`"
+        " allocates all space up front.",
     )
     data_pool: str | None = Field(
         default=None,
         min_length=1,
         examples=["erasure-coded"],
-        description="The pool for the data of a missing image in Ceph, if it is not the pool in"
-        " `path`. It may be erasure-coded.",
+        description="A separate pool, which may be erasure-coded, for the data of a Ceph image that"
+        " the server creates.",
     )
     differencing_of: Reopens[ConfigPath | None] = Field(
         default=None,
         examples=["golden.vhdx"],
-        description="Parent image. The disk begins as a copy of this `.vhd` or `.vhdx` and stores"
-        " only its own changes. Its file is created if it is missing. Many disks may share one"
-        " parent, which must not change.",
+        description="A parent `.vhd` or `.vhdx` image. The disk starts with the parent's content"
+        " and stores only its own changes, in a file that is created if it is missing. Many disks"
+        " may share one parent, which must not be modified.",
     )
-    read_only: Reopens[bool] = Field(default=False, description="Refuse all writes.")
+    read_only: Reopens[bool] = Field(default=False, description="Reject all writes.")
     discard_on_exit: Reopens[bool] = Field(
         default=False,
         description="Discard all writes when the server stops. The file never changes, so several"
@@ -286,24 +288,24 @@ class DiskConfig(Section):
     )
     multi_writer: bool = Field(
         default=False,
-        description="Hosts may write at the same time without a reservation, as `sbd` and cluster"
-        " file systems do (GFS2, OCFS2, VMFS). `false`: the log warns of it.",
+        description="Set this if initiators write concurrently without a reservation, as `sbd` and"
+        " cluster file systems (GFS2, OCFS2, VMFS) do. Otherwise, such writes raise an alert.",
     )
     write_cache: bool = Field(
         default=True,
-        description="Report a write cache. If the server's machine loses its power, hosts lose what"
-        " they had not flushed. A host that restarts, too, knows that; one that goes on does not"
-        " notice, but [`status` names it](disk-problems.md#the-servers-machine-has-lost-its-power)."
-        " `false`: a write is on stable storage before it is answered, which takes longer."
-        " Choose it if hosts go on while the server is away. It is the default with `moves`.",
+        description="Enable write-back caching. If the server loses power, writes that were not"
+        " flushed are lost. An initiator that stays up does not notice this, but the server"
+        " [raises an alert](troubleshooting.md). `false` selects write-through: each write reaches"
+        " stable storage before it is acknowledged, which is slower. Use that if initiators keep"
+        " running while the server is down. With `moves`, the default is `false`.",
     )
     thin: bool = Field(
         default=True, description="Thin provisioning: UNMAP (trim) frees the space of blocks."
     )
     copy_offload: bool = Field(
         default=True,
-        description="Hosts may let this disk copy data by itself, and to and from other disks of"
-        " their session (EXTENDED COPY, VAAI). `false`: they read and write it.",
+        description="Allow initiators to offload copies within this disk and between the disks of a"
+        " session (EXTENDED COPY, VAAI).",
     )
     space_limit: Reopens[Size | None] = Field(
         default=None,
@@ -314,9 +316,9 @@ class DiskConfig(Section):
     space_warning: SpaceWarning | None = Field(
         default=None,
         examples=["20 GiB"],
-        description="Warn initiators of a thin disk when its file system, or its `space_limit`, has"
-        " less free space than this. `0`: never. Not set: a tenth of the disk, at least 1 GiB, if"
-        " the disk can still grow by more than the free space.",
+        description="Warn the initiators of a thin disk when the free space on its file system, or"
+        " under its `space_limit`, falls below this value. `0` disables the warning. Default: 10%"
+        " of the disk size, at least 1 GiB, and only if the disk could outgrow the free space.",
     )
     max_iops: MaxIops = None
     max_throughput: MaxThroughput = None
@@ -324,34 +326,34 @@ class DiskConfig(Section):
         default=None,
         min_length=1,
         max_length=VENDOR_LENGTH,
-        description="Vendor in INQUIRY data, up to 8 characters. Not set: that of this program.",
+        description="The vendor in INQUIRY data, up to 8 characters. Default: `PYISCSI`.",
     )
     product: Reopens[PrintableAscii | None] = Field(
         default=None,
         min_length=1,
         max_length=PRODUCT_LENGTH,
-        description="Product in INQUIRY data, up to 16 characters. Not set: that of this program.",
+        description="The product in INQUIRY data, up to 16 characters. Default: `Virtual Disk`.",
     )
     revision: Reopens[PrintableAscii | None] = Field(
         default=None,
         min_length=1,
         max_length=REVISION_LENGTH,
-        description="Revision of the product in INQUIRY data, up to 4 characters. Not set: that of"
-        " this program.",
+        description="The product revision in INQUIRY data, up to 4 characters. Default: `0001`.",
     )
     serial: Reopens[PrintableAscii | None] = Field(
         default=None,
         min_length=1,
         max_length=SERIAL_MAXIMUM_LENGTH,
-        description="Serial number, up to 64 characters. Not set: a random one, stored in"
+        description="The serial number, up to 64 characters. Default: generated once and stored in"
         " `state_dir`.",
     )
 
     naa: Reopens[NaaName | None] = Field(
         default=None,
         examples=["naa.6001405f2a3b4c5d6e7f8091a2b3c4d5"],
-        description="The NAA name that the disk had on another target, so that hosts keep its"
-        " device path (`/dev/disk/by-id/wwn-0x...`). Not set: a random one, stored in `state_dir`.",
+        description="The WWN (NAA designator) that the disk had on another target, so that its"
+        " `/dev/disk/by-id/wwn-0x...` path stays the same. Default: generated once and stored in"
+        " `state_dir`.",
     )
     eui64: Reopens[Eui64 | None] = Field(
         default=None,
@@ -370,7 +372,7 @@ class DiskConfig(Section):
     )
 
     def parent_folders(self, allowed: Iterable[Path]) -> tuple[Path, ...]:
-        """Folders for the parents of its image: those `allowed` to all, and the golden image's."""
+        """Return the directories to search for parents: `allowed`, and that of its own parent."""
         named = () if self.differencing_of is None else folders_of(self.differencing_of)
         return (*allowed, *named)
 
@@ -380,7 +382,7 @@ class DiskConfig(Section):
 
     @property
     def image_format(self) -> ImageFormat:
-        """What `format` says, or else the name of the file."""
+        """The configured `format`, or else the one that the file extension implies."""
         return _image_format(self.format, self.path)
 
     @field_validator("format")
@@ -402,7 +404,7 @@ class DiskConfig(Section):
     @classmethod
     def _of_new_image(cls, pool: str | None, info: ValidationInfo) -> str | None:
         if pool is not None and not schemes.is_in_ceph(info.data.get("path", "")):
-            raise ValueError("is for images in Ceph only; remove it")
+            raise ValueError("applies only to Ceph images; remove it")
         if pool is not None and info.data.get("size_bytes") is None:
             raise ValueError("is only used to create the image; add size, or remove data_pool")
         return pool
@@ -413,12 +415,12 @@ class DiskConfig(Section):
         if parent is None:
             return None
         if info.data.get("size_bytes") is not None:
-            raise ValueError("gives the disk the size of its parent; remove size and kind")
+            raise ValueError("makes the disk inherit its parent's size; remove size and kind")
         path = info.data.get("path", "")
         formats = {format_of(Path(path)), _image_format(info.data.get("format"), path)}
         formats.add(format_of(parent))
         if len(formats) > 1 or ImageFormat.RAW in formats:
-            raise ValueError("has another format than path; use two .vhdx files or two .vhd files")
+            raise ValueError("must have the same format as path; use two .vhdx or two .vhd files")
         return parent
 
     @field_validator("discard_on_exit")
@@ -457,7 +459,7 @@ class DiskConfig(Section):
     def _whole_blocks(cls, size_bytes: int | None, info: ValidationInfo) -> int | None:
         path, block = info.data.get("path", ""), info.data.get("block_size", 512)
         if size_bytes is None and schemes.is_volatile(path):
-            raise ValueError("is missing; a disk in memory needs it: add size = '1 GiB'")
+            raise ValueError("is missing, but a RAM disk needs one; add size = '1 GiB'")
         if size_bytes is not None and size_bytes % block:
             rounded = -(-size_bytes // block) * block
             raise ValueError(f"is not a multiple of the block size {block}; use {rounded}")
@@ -472,32 +474,32 @@ def _image_format(named: str | None, path: str) -> ImageFormat:
 
 
 class InitiatorRule(Authentication):
-    """An entry of `initiators`: which initiators it admits, and what they see.
+    """An entry of `initiators`: the initiators that it allows, and the LUNs that they see.
 
-    In the file a string stands for a rule with only a name or an address.
+    In the file, a string is shorthand for a rule with only a name or an address.
     """
 
     name: str | None = Field(
         default=None,
         min_length=1,
-        description="Name of the initiator, or a pattern with `*`, `?` and `[...]`.",
+        description="An initiator name, or a pattern with `*`, `?` and `[...]`.",
     )
     address: AddressRule | None = Field(
         default=None, description="Address or network that the initiator connects from."
     )
     luns: LunMap | None = Field(
         default=None,
-        description="LUN map for these initiators. Not set: the `luns` of the target.",
+        description="The LUN map for these initiators. Default: the target's `luns`.",
     )
     chap: ChapList = Field(
         default=(),
-        description="The name and secret with which these initiators must log in. Not set: those of"
-        " the target.",
+        description="The CHAP user name and secret for these initiators. Default: the target's"
+        " `chap`.",
     )
     mutual_chap: ChapConfig | None = Field(
         default=None,
-        description="The name and secret with which the target answers these initiators. Needs a"
-        " `chap` of their own.",
+        description="The user name and secret with which the target authenticates itself to these"
+        " initiators. Requires `chap` in the same entry.",
     )
     max_iops: MaxIops = None
     max_throughput: MaxThroughput = None
@@ -509,7 +511,7 @@ class InitiatorRule(Authentication):
             return value
         copied = iscsi_names.copied_names(value)
         if len(copied) > 1 and not is_pattern(value):
-            raise ValueError("has several names; write each one in quotes of its own")
+            raise ValueError("contains several names; quote each one separately")
         value = copied[0] if copied else value
         if value[:4].lower() in iscsi_names.PREFIXES:
             return {"name": value}
@@ -551,12 +553,12 @@ class InitiatorRule(Authentication):
 
 
 def is_pattern(name: str) -> bool:
-    """Whether the name has shell-style wildcards; no valid iSCSI name holds one of these."""
+    """Return whether the name has shell-style wildcards, which no valid iSCSI name contains."""
     return any(wildcard in name for wildcard in "*?[")
 
 
 def _is_rule(text: str) -> bool:
-    """Whether the text can be an entry of `initiators`."""
+    """Return whether the text is a valid entry of `initiators`."""
     try:
         InitiatorRule.model_validate(text)
     except ValueError:
@@ -565,7 +567,7 @@ def _is_rule(text: str) -> bool:
 
 
 def _is_network(text: str) -> bool:
-    """Whether this is an address in brackets, and no pattern."""
+    """Return whether the text is an address, whose brackets would otherwise suggest a pattern."""
     try:
         parse_network(text)
     except ValueError:
@@ -577,10 +579,10 @@ def _check_pattern(pattern: str) -> str:
     literal = next(i for i, character in enumerate(pattern) if character in "*?[")
     if not any(prefix[:literal] == pattern[:literal][:4] for prefix in iscsi_names.PREFIXES):
         raise ValueError(
-            "matches no iSCSI name, since they begin with iqn., eui. or naa.; "
+            "matches no iSCSI name, because they all begin with iqn., eui. or naa.; "
             "use a pattern like 'iqn.1991-05.com.microsoft:*'"
         )
-    # No name goes on with a dot after its colon: this is the `.*` of a regular expression.
+    # No name has a dot right after the colon, so this is the `.*` of a regular expression.
     return re.sub(r":\.\*$", ":*", pattern)
 
 
@@ -594,18 +596,18 @@ class TargetConfig(Authentication):
     )
     luns: LunMap = Field(
         default={},
-        description="The disks: LUN number (0 to 16383) = name of the disk. Windows needs a"
-        " LUN 0, and sees none above 255.",
+        description="Maps LUNs (0 to 16383) to disk names. Windows requires LUN 0, and does not see"
+        " LUNs above 255.",
     )
     initiators: tuple[InitiatorRule, ...] = Field(
         default=(),
-        description="Who is admitted; nobody by default. The first entry that matches decides.",
+        description="The allowed initiators; all others are denied. The first match applies.",
     )
     alias: str | None = Field(
         default=None,
         min_length=1,
         max_length=255,
-        description="A description for people, which some initiators show.",
+        description="A descriptive name, which some initiators display.",
     )
     header_digest: Digest = Field(
         default="offered",
@@ -615,13 +617,13 @@ class TargetConfig(Authentication):
         default="offered", description="CRC32C of data: `off`, `offered` or `required`."
     )
     limits: TargetLimits = Field(
-        default=TargetLimits(), description="What the target offers in a login."
+        default=TargetLimits(), description="Negotiated session parameters and session limits."
     )
 
     @field_validator("initiators", mode="before")
     @classmethod
     def _one_each(cls, rules: Any) -> Any:
-        """Several patterns in one text are several rules."""
+        """Split a string that contains several patterns into separate rules."""
         if not isinstance(rules, tuple):
             return rules
         separate: list[Any] = []
@@ -635,12 +637,12 @@ class TargetConfig(Authentication):
     @classmethod
     def _one_line(cls, alias: str | None) -> str | None:
         if alias is not None and any(letter < " " for letter in alias):
-            raise ValueError("contains a control character; remove it")  # it would end the key
+            raise ValueError("contains a control character; remove it")  # NUL ends a login key
         return alias
 
     @property
     def all_luns(self) -> list[tuple[int, str]]:
-        """All pairs of a LUN and its disk, those of single initiators included."""
+        """All (LUN, disk) pairs, including those in per-initiator maps."""
         maps = [self.luns, *(rule.luns for rule in self.initiators if rule.luns)]
         return sorted({pair for luns in maps for pair in luns.items()})
 
@@ -651,18 +653,19 @@ class TargetConfig(Authentication):
 
 
 class GatewayConfig(Section):
-    """[gateways.NAME]: one of two servers that have the same disks in Ceph."""
+    """[gateways.NAME]: one of a pair of servers that share Ceph disks."""
 
     portals: tuple[Portal, ...] = Field(
         min_length=1,
         examples=["192.0.2.1:3260"],
-        description="Addresses to listen on, in place of `portals` in [server]. The other gateway"
-        " needs as many, in the same order: each sends hosts to the address in the same place.",
+        description="Addresses to listen on, instead of `portals` in [server]. Both gateways need"
+        " the same number in the same order, because each redirects logins to the matching address"
+        " of the other.",
     )
 
 
 class Config(Section):
-    """A whole config file."""
+    """A complete config file."""
 
     server: ServerConfig = Field(default={}, validate_default=True)
     disks: dict[SectionName, DiskConfig] = Field(default={})
@@ -681,7 +684,7 @@ class Config(Section):
     def _without_cache_if_moved(
         cls, disks: dict[str, DiskConfig], info: ValidationInfo
     ) -> dict[str, DiskConfig]:
-        """The other machine gets only what is on stable storage, and hosts do not notice."""
+        """Default to write-through with `moves`, because a failover silently drops cached data."""
         server = info.data.get("server")
         if not isinstance(server, ServerConfig) or not server.moves:
             return disks

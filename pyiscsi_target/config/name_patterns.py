@@ -1,7 +1,8 @@
-"""Whether a pattern for initiator names can match any name.
+"""Determines whether an initiator name pattern can match any valid name.
 
-Names have few forms (RFC 7143 section 4.2.7), so many a pattern that looks right admits nobody:
-`[2001:db8::7]`, `eui.*:host`, or a regular expression. Pattern and form are followed side by side.
+Names have only a few formats (RFC 7143 section 4.2.7), so a plausible pattern may match nothing:
+`[2001:db8::7]`, `eui.*:host`, or a regular expression. Each format is simulated as a
+nondeterministic automaton, with the pattern as its input.
 """
 
 import re
@@ -11,10 +12,10 @@ from fnmatch import fnmatchcase
 from .iscsi_names import check_name
 
 _DIGITS, _HEX = "0123456789", "0123456789abcdef"
-_IN_LABEL = "abcdefghijklmnopqrstuvwxyz0123456789-_"  # some hosts have `_`, though it is prohibited
+_IN_LABEL = "abcdefghijklmnopqrstuvwxyz0123456789-_"  # `_` is prohibited, but some hosts use it
 _IN_DOMAIN, _IN_REST = _IN_LABEL + ".", _IN_LABEL + ".:"
 
-# Each entry is one character out of these. In a list, it stands for any number of them.
+# A string matches one of its characters. A string in a list matches any number of them.
 _Form = Sequence[str | list[str]]
 _DATES: tuple[_Form, ...] = tuple(
     (*"iqn.", *[_DIGITS] * 4, "-", *month) for month in (("0", "123456789"), ("1", "012"))
@@ -28,44 +29,44 @@ _FORMS: tuple[_Form, ...] = (
     (*"naa.", *[_HEX] * 32),
 )
 
-_PART = re.compile(r"\*|\[!?\]?[^\]]*\]|.", re.DOTALL)  # as `fnmatch` reads a pattern
+_PART = re.compile(r"\*|\[!?\]?[^\]]*\]|.", re.DOTALL)  # tokenizes a pattern as `fnmatch` does
 
 
 def can_match(pattern: str) -> bool:
-    """Whether there may be an initiator whose normalised name matches the pattern."""
+    """Return whether any valid normalized name matches the pattern."""
     try:
-        check_name(pattern.replace("*", "1"))  # the usual case, and a quick one
+        check_name(pattern.replace("*", "1"))  # a shortcut for the common case
     except ValueError:
         return any(_meets(_PART.findall(pattern), form) for form in _FORMS)
     return True
 
 
 def _meets(pattern: Sequence[str], form: _Form) -> bool:
-    """Whether a name of this form matches. Follows all places of the form at once."""
-    places = _reach(form, [0])
+    """Return whether a name of this format matches, tracking all possible positions in it."""
+    positions = _reach(form, [0])
     for part in pattern:
-        if not places:
+        if not positions:
             return False
         if part == "*":
-            places = {*range(min(places), len(form) + 1)}
+            positions = {*range(min(positions), len(form) + 1)}
             continue
         after = set()
-        for place in places - {len(form)}:
-            wanted = form[place]
+        for position in positions - {len(form)}:
+            wanted = form[position]
             if _fits(part, wanted[0] if isinstance(wanted, list) else wanted):
-                after.add(place if isinstance(wanted, list) else place + 1)
-        places = _reach(form, after)
-    return len(form) in places
+                after.add(position if isinstance(wanted, list) else position + 1)
+        positions = _reach(form, after)
+    return len(form) in positions
 
 
-def _reach(form: _Form, places: Iterable[int]) -> set[int]:
-    """These places, and those behind a list, which may stand for nothing."""
+def _reach(form: _Form, positions: Iterable[int]) -> set[int]:
+    """Return these positions, plus those reached by skipping repeats, which may be empty."""
     reached = set()
-    for place in places:
-        reached.add(place)
-        while place < len(form) and isinstance(form[place], list):
-            place += 1
-            reached.add(place)
+    for position in positions:
+        reached.add(position)
+        while position < len(form) and isinstance(form[position], list):
+            position += 1
+            reached.add(position)
     return reached
 
 

@@ -1,4 +1,4 @@
-"""Which addresses this host has now. They come and go with cables, DHCP and virtual machines."""
+"""Tests whether an IP address is currently local. Addresses change with link state and DHCP."""
 
 import errno
 import ipaddress
@@ -6,8 +6,8 @@ import socket
 from pathlib import Path
 from typing import Any
 
-# Linux lists each IPv6 address with flags, of which two matter. Another host may have the address,
-# so it cannot be used until that is known, a second or two after it was set.
+# Linux lists each IPv6 address with its flags. A new address is tentative, and cannot be used, for
+# the second or two that duplicate address detection takes.
 _IPV6_ADDRESSES = Path("/proc/net/if_inet6")
 _TENTATIVE, _DUPLICATE = 0x40, 0x08
 
@@ -15,24 +15,24 @@ _MISSING = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENODEV)
 
 
 def resolve(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
-    """The family and the address for `bind`, with the interface behind `%`. Raises OSError."""
+    """Return the family and address for `bind`, including a `%` zone. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, 0, socket.AI_NUMERICHOST)
     return family, found[0][4]
 
 
 def is_missing(error: OSError) -> bool:
-    """Whether `bind` or `resolve` failed because the host does not have the address, or not yet."""
+    """Return whether `bind` or `resolve` failed because the address is not local, or not yet."""
     return isinstance(error, socket.gaierror) or error.errno in _MISSING
 
 
 def has_address(host: str) -> bool:
-    """Whether this host has the address. It may be tentative."""
+    """Return whether the address is local, even if it is still tentative."""
     return is_usable(host) or is_tentative(host)
 
 
 def is_usable(host: str) -> bool:
-    """Whether a server can listen at the address now."""
+    """Return whether a socket can bind to the address now."""
     try:
         family, address = resolve(host, 0)
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -43,7 +43,7 @@ def is_usable(host: str) -> bool:
 
 
 def is_tentative(host: str) -> bool:
-    """Whether this is an IPv6 address that can be used in a moment."""
+    """Return whether this is a local IPv6 address that is in duplicate address detection."""
     address = ipaddress.ip_address(host.partition("%")[0])
     if address.version == 4:
         return False

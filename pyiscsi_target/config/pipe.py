@@ -1,4 +1,4 @@
-"""Configs that come through a pipe, as with `serve <(envsubst < lab.tmpl)`."""
+"""Configs that are read from a pipe, as with `serve <(envsubst < lab.tmpl)`."""
 
 import errno
 import os
@@ -17,19 +17,19 @@ def is_pipe(path: Path) -> bool:
 
 
 def folder_of(config: Path) -> Path:
-    """The folder where the relative paths in a config begin. For a pipe it is the current one."""
+    """Return the base directory for a config's relative paths: for a pipe, the current one."""
     return Path.cwd() if is_pipe(config) else config.absolute().parent
 
 
 @cache
 def read_pipe(path: Path, max_bytes: int) -> bytes:
-    """The content, which can be read only once, so it is kept. Raises OSError.
+    """Read a pipe, and cache the content because it can be read only once. Raises OSError.
 
-    Waits until somebody has begun to write, but not for ever.
+    Waits up to `TIMEOUT_S` for the writer to start.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     with open(descriptor, "rb") as file:
         if not select.select([file], [], [], TIMEOUT_S)[0]:
-            raise TimeoutError(errno.ETIMEDOUT, "nobody writes to this pipe", str(path))
+            raise TimeoutError(errno.ETIMEDOUT, "nothing was written to this pipe", str(path))
         os.set_blocking(descriptor, True)
         return file.read(max_bytes)

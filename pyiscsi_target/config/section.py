@@ -1,9 +1,9 @@
-"""What all tables of a config file have in common."""
+"""The base class of all config tables."""
 
 from pydantic import BaseModel, ConfigDict
 
 
 class Section(BaseModel):
-    """A table: unknown keys are errors, values are not converted, and nothing changes later."""
+    """An immutable table that rejects unknown keys and does not coerce types."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, hide_input_in_errors=True)

@@ -12,7 +12,7 @@ _OFFERED = EngineLimits()
 
 
 class TargetLimits(Section):
-    """[targets."NAME".limits]: what the target offers in a login (RFC 7143 section 13)."""
+    """[targets."NAME".limits]: the parameters offered at login (RFC 7143 section 13)."""
 
     max_recv_data_segment_length: Size = Field(
         default=_OFFERED.max_recv_data_segment_length,
@@ -20,35 +20,38 @@ class TargetLimits(Section):
     )
     max_burst_length: Size = Field(
         default=_OFFERED.max_burst_length,
-        description="Most data of one sequence: of Data-In PDUs, or of what one R2T asks for.",
+        description="Maximum data in one Data-In sequence, or requested by one R2T.",
     )
     first_burst_length: Size = Field(
         default=_OFFERED.first_burst_length,
-        description="Most data that an initiator may send with a command before the first R2T.",
+        description="Maximum unsolicited data that an initiator may send with a command.",
     )
     max_outstanding_r2t: int = Field(
         default=_OFFERED.max_outstanding_r2t,
         ge=1,
         le=65535,
-        description="Maximum number of open R2Ts (requests for data) per command.",
+        description="Maximum number of outstanding R2Ts (requests for data) per command.",
     )
     initial_r2t: bool = Field(
         default=_OFFERED.initial_r2t,
-        description="`true`: initiators wait for an R2T before they send Data-Out PDUs.",
+        description="Require initiators to wait for an R2T before they send Data-Out PDUs.",
     )
     immediate_data: bool = Field(
         default=_OFFERED.immediate_data,
-        description="`false`: initiators send no data in the PDU of the command.",
+        description="Allow initiators to send write data in the command PDU.",
     )
     max_sessions: int = Field(
         default=256,
         ge=1,
         le=65535,
-        description="Maximum number of sessions on this target. Not set: one initiator gets at most"
-        " half of them.",
+        description="Maximum number of sessions on this target. Unless it is set explicitly, one"
+        " initiator can use at most half of them.",
     )
     queue_depth: int = Field(
-        default=128, ge=1, le=4096, description="Maximum number of open commands per session."
+        default=128,
+        ge=1,
+        le=4096,
+        description="Maximum number of outstanding commands per session.",
     )
 
     @field_validator("max_recv_data_segment_length", "max_burst_length", "first_burst_length")

@@ -1,4 +1,4 @@
-"""Values of a config file that have a syntax of their own: sizes, endpoints, networks, secrets.
+"""Parsers for config values with their own syntax: sizes, endpoints, networks and secrets.
 
 The functions raise ValueError with a message of the form "what is wrong; what to do". The caller
 adds file, line and key.
@@ -16,9 +16,9 @@ from ..iscsi.constants import ISCSI_PORT
 from ..util.os_errors import reason
 from ..util.user_text import TextFileError, nonblank_lines, read_text
 
-_ROUND_BYTES = 4096  # whole blocks for every disk
-_FEW_BYTES = 1 << 20  # a disk that is smaller was probably meant to be another one
-MAX_SIZE_BYTES = (1 << 63) - 1  # what an offset in a file can be
+_ROUND_BYTES = 4096  # a multiple of every supported block size
+_FEW_BYTES = 1 << 20  # a smaller disk size probably lacks its unit
+MAX_SIZE_BYTES = (1 << 63) - 1  # the largest file offset
 _SIZE = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([A-Za-z]*)")
 _LETTERS = "KMGTP"
 _BINARY = {letter: 1024**power for power, letter in enumerate(_LETTERS, start=1)}
@@ -31,7 +31,7 @@ _UNITS = {
     **{f"{letter.lower()}b": 1000**power for power, letter in enumerate(_LETTERS, start=1)},
 }
 
-# What people write in other places, and what it is here
+# Digit grouping and unit names that are not accepted, but are recognized to suggest a correction
 _GROUPS = re.compile(r"[0-9]{1,3}(?:([\s.,'\u2019_])[0-9]{3})(?:\1[0-9]{3})*(?![0-9])")
 _WORDS = {
     re.compile(r"([kmgtp])(?:io|[ieo]bi(?:byte|octet)s?)", re.IGNORECASE): "iB",
@@ -43,7 +43,7 @@ _WORDS = {
 
 
 def parse_size(value: object) -> int:
-    """The number of bytes in 10737418240, "10 GiB", "10G" (both binary) or "10 GB" (decimal)."""
+    """Parse a size in bytes: 10737418240, "10 GiB", "10G" (both binary) or "10 GB" (decimal)."""
     if isinstance(value, int) and not isinstance(value, bool):
         size_bytes = value
     else:
@@ -56,7 +56,7 @@ def parse_size(value: object) -> int:
         if re.search(r",[0-9]{3}$", match[1]):
             whole, point = match[1].replace(",", ""), match[1].replace(",", ".")
             raise ValueError(
-                f"has a comma with two meanings; write '{whole} {match[2]}' or '{point} {match[2]}'"
+                f"has an ambiguous comma; write '{whole} {match[2]}' or '{point} {match[2]}'"
             )
         exact = Decimal(match[1].replace(",", ".")) * factor
         size_bytes = math.ceil(min(exact, MAX_SIZE_BYTES + 1))
@@ -68,7 +68,7 @@ def parse_size(value: object) -> int:
 
 
 def _as_size(text: str) -> str | None:
-    """How to write "1 000 GB", "20 Go" or "20 gigabytes" here. None: nobody knows what it means."""
+    """Suggest a valid spelling for "1 000 GB", "20 Go" or "20 gigabytes", if there is one."""
     text = text.strip()
     if groups := _GROUPS.match(text):
         text = re.sub("[^0-9]", "", groups[0]) + text[groups.end() :]
@@ -83,9 +83,9 @@ def _as_size(text: str) -> str | None:
 
 
 def parse_disk_size(value: object, block_bytes: int = 512) -> int:
-    """The size of a disk. "500 MB" and "1.1 GiB" are rounded up to whole blocks.
+    """Parse a disk size, rounding values such as "500 MB" and "1.1 GiB" up to whole blocks.
 
-    A number of bytes is exact. So is what has whole blocks already: the disk may exist.
+    Byte counts and sizes that are already whole blocks are kept, because the disk may exist.
     """
     size_bytes = parse_size(value)
     if _has_unit(value):
@@ -97,11 +97,11 @@ def parse_disk_size(value: object, block_bytes: int = 512) -> int:
 
 
 def doubt_disk_size(value: object) -> str | None:
-    """Why a valid size of a disk was probably not meant."""
+    """Return a warning if a valid disk size probably lacks its unit."""
     if _has_unit(value) or (size_bytes := parse_size(value)) >= _FEW_BYTES:
         return None
     return (
-        f"has no unit, so the disk has only {format_size(size_bytes)}; write '{size_bytes} MiB' or"
+        f"has no unit, so the disk is only {format_size(size_bytes)}; write '{size_bytes} MiB' or"
         f" '{size_bytes} GiB' if you meant that"
     )
 
@@ -123,20 +123,20 @@ def _has_unit(value: object) -> bool:
 
 
 def format_size(size_bytes: int) -> str:
-    """The size as a person would write it: '10 GiB', '1.5 GiB', '513 B'."""
+    """Format a size for display: '10 GiB', '1.5 GiB', '513 B'."""
     for letter, factor in reversed(_BINARY.items()):
         if size_bytes >= factor:
             return f"{size_bytes / factor:.1f}".removesuffix(".0") + f" {letter}iB"
     return f"{size_bytes} B"
 
 
-_IN_BITS = ("Mb/s", "Gb/s")  # spelled just so, as for networks
+_IN_BITS = ("Mb/s", "Gb/s")  # case-sensitive, as in networking
 _PER_SECOND = re.compile(r"\s*(?:/\s*s(?:ec(?:ond)?)?|p/?s)")
 _BITS = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([kKMGT])(?:b|bits?)")
 
 
 def parse_throughput(value: object) -> int:
-    """The number of bytes per second in "50 MiB/s" or, in bits, "400 Mb/s"."""
+    """Parse "50 MiB/s" or, in bits, "400 Mb/s" into bytes per second."""
     text = value.strip() if isinstance(value, str) else ""
     try:
         if not text.endswith("/s"):
@@ -144,23 +144,23 @@ def parse_throughput(value: object) -> int:
         amount = parse_size(text.removesuffix("/s"))
     except ValueError:
         better = _in_bytes(text) or "50 MiB/s"
-        raise ValueError(f"is not a throughput; write one like {better!r}") from None
+        raise ValueError(f"is not a throughput; write a value like {better!r}") from None
     return -(-amount // 8) if text.endswith(_IN_BITS) else amount
 
 
 def doubt_throughput(value: object) -> str | None:
-    """Why a valid throughput may be another one than was meant."""
+    """Return a warning if a valid throughput is in bits, which may be unintended."""
     text = value.strip() if isinstance(value, str) else ""
     if not text.endswith(_IN_BITS):
         return None
     return (
-        f"counts bits, which older versions took for bytes; write {_in_bytes(text)!r}, or"
-        f" {text.replace('b/s', 'B/s')!r} for the limit that it was there"
+        f"is in bits, but older versions read it as bytes; write {_in_bytes(text)!r}, or"
+        f" {text.replace('b/s', 'B/s')!r} to keep the previous limit"
     )
 
 
 def _in_bytes(text: str) -> str | None:
-    """How to write "400 Mbit/s", "50 MBps" or "50 MB" in bytes per second. None: nobody knows."""
+    """Suggest a spelling in bytes per second for "400 Mbit/s", "50 MBps" or "50 MB"."""
     amount = _PER_SECOND.sub("", text.strip())
     if bits := _BITS.fullmatch(amount):
         return f"{float(bits[1].replace(',', '.')) / 8:.12g} {bits[2].upper()}B/s"
@@ -173,18 +173,18 @@ _SECONDS = {"ms": 0.001, "s": 1, "min": 60}
 
 
 def parse_duration(text: str) -> float:
-    """The number of seconds in "200ms", "1.5s" or "10 min"."""
+    """Parse "200ms", "1.5s" or "10 min" into seconds."""
     match = _DURATION.fullmatch(text.strip())
     if match is None and _DURATION.fullmatch(point := text.strip().replace(",", ".")):
         raise ValueError(f"has a decimal comma; write {point!r}")
     if match is None:
-        raise ValueError("is not a duration; write one like '200ms', '30s' or '5min'")
+        raise ValueError("is not a duration; write a value like '200ms', '30s' or '5min'")
     return float(match[1]) * _SECONDS[match[2]]
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """A numeric address and a TCP port to listen on; port 0 takes a free one."""
+    """A numeric address and a TCP port to listen on. Port 0 selects a free port."""
 
     host: str
     port: int
@@ -194,9 +194,9 @@ class Endpoint:
 
 
 def parse_endpoint(text: str, default_port: int | None = None) -> Endpoint:
-    """Read `192.0.2.1:3260`, `[2001:db8::1]:3260` or `[fe80::1%eth0]:3260`.
+    """Parse `192.0.2.1:3260`, `[2001:db8::1]:3260` or `[fe80::1%eth0]:3260`.
 
-    The port may be missing only if there is a default. `localhost` stands for 127.0.0.1.
+    The port is optional if there is a default. `localhost` means 127.0.0.1.
     """
     example = "0.0.0.0:3260" if default_port == ISCSI_PORT else f"127.0.0.1:{default_port or 9860}"
     wanted = f"write an address and a port, like '{example}'"
@@ -217,7 +217,7 @@ def parse_endpoint(text: str, default_port: int | None = None) -> Endpoint:
     except ValueError:
         if re.fullmatch(r"[A-Za-z][A-Za-z0-9.-]*", host):
             raise ValueError(
-                f"has a name in place of a numeric address; {wanted}, or the address of {host}"
+                f"has a host name instead of a numeric address; {wanted}, or the address of {host}"
             ) from None
         raise ValueError(f"is not a numeric address with a port; {wanted}") from None
     if (address.version == 6) != bool(bracketed):
@@ -228,11 +228,11 @@ def parse_endpoint(text: str, default_port: int | None = None) -> Endpoint:
 
 
 def _require_one(text: str, what: str) -> None:
-    """Raise ValueError if several things are in one text."""
+    """Raise ValueError if the string contains several addresses."""
     parts = re.split(r"[\s,;]+", text.strip().strip(",;"))
     if len(parts) > 1 and all(re.search("[0-9][.:]|::", part) for part in parts):
         raise ValueError(
-            f"has more than one {what}; write a list with each one in quotes of its own, like"
+            f"has more than one {what}; write a list and quote each one separately, like"
             f" [{', '.join(map(repr, parts))}]"
         )
 
@@ -255,9 +255,9 @@ _BRACKETS = re.compile(r"\[([^\]]*:[^\]]*)\](?::[0-9]+)?(/[0-9]+)?")
 
 
 def parse_network(text: str) -> Network:
-    """Read an address or a network: `192.0.2.7`, `192.0.2.0/24`, `2001:db8::/32`.
+    """Parse an address or a network: `192.0.2.7`, `192.0.2.0/24`, `2001:db8::/32`.
 
-    An IPv6 address may be in brackets, also with the port that belongs to them elsewhere.
+    An IPv6 address may be in brackets, and a port after the brackets is ignored.
     """
     _require_one(text, "address or network")
     if bracketed := _BRACKETS.fullmatch(text):
@@ -276,7 +276,7 @@ def parse_network(text: str) -> Network:
 
 
 def _without_mapping(network: Network) -> Network:
-    """`::ffff:192.0.2.7` as IPv4, which is how its host comes."""
+    """Convert `::ffff:192.0.2.7` to IPv4, because peer addresses are converted the same way."""
     first = network.network_address
     mapped = first.ipv4_mapped if isinstance(first, ipaddress.IPv6Address) else None
     if mapped is None or network.prefixlen < 96:
@@ -291,7 +291,7 @@ _QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 
 
 def read_secret(path: Path) -> bytes:
-    """The content of a file without its last line end. Error messages never quote it."""
+    """Read a secret from a one-line file. Error messages never quote the content."""
     try:
         lines = nonblank_lines(read_text(path, MAX_SECRET_FILE_BYTES, errors="surrogateescape"))
     except OSError as error:
@@ -305,32 +305,33 @@ def read_secret(path: Path) -> bytes:
     secret = "".join(lines).encode("utf-8", "surrogateescape")
     if len(secret) < MIN_SECRET_BYTES:
         raise ValueError(
-            f"{path} contains a secret of {len(secret)} bytes; "
-            f"use {MIN_SECRET_BYTES} to {MAX_WINDOWS_SECRET_BYTES} (RFC 7143 requires 96 bits)"
+            f"{path} contains a secret of {len(secret)} bytes, but RFC 7143 requires at least"
+            f" {MIN_SECRET_BYTES}; use {MIN_SECRET_BYTES} to {MAX_WINDOWS_SECRET_BYTES} characters,"
+            " here and on the initiators, even if another target accepted fewer"
         )
     return secret
 
 
 def doubt(text: str, what: str) -> str | None:
-    """What initiators would have to send, too, and was probably not meant: `what` is the text."""
+    """Return a warning if a name or secret (`what`) has stray spaces, quotes or control codes."""
     for where, letter in (("ends", text[-1]), ("begins", text[0])):
         if letter.isspace():
-            blank = "a tab" if letter == "\t" else "a blank"
+            blank = "a tab" if letter == "\t" else "a space"
             return (
-                f"{where} with {blank}, which counts as a part of the {what}; remove it, unless the"
-                " initiators have it, too"
+                f"{where} with {blank}, which is treated as part of the {what}; remove it, unless"
+                " the initiators include it too"
             )
     if text[0] in _QUOTES and text[-1] in _QUOTES:
-        return f"has quotes around the {what}, which count as a part of it; remove them"
+        return f"has quotes around the {what}, which are treated as part of it; remove them"
     for letter in text:
         if unicodedata.category(letter) in ("Cc", "Cf"):
             name = "a tab" if letter == "\t" else f"an invisible character (U+{ord(letter):04X})"
-            return f"contains {name}, which counts as a part of the {what}; write it again"
+            return f"contains {name}, which is treated as part of the {what}; retype it"
     return None
 
 
 class Secret:
-    """A CHAP secret and its file. Only `reveal` shows the secret, so it cannot get into a log."""
+    """A CHAP secret and its file. Only `reveal` returns the value, which keeps it out of logs."""
 
     __slots__ = ("_value", "path")
 
@@ -342,7 +343,7 @@ class Secret:
         return self._value
 
     def doubt(self) -> str | None:
-        """What is in the file and was probably not meant to belong to the secret."""
+        """Return a warning if the secret contains characters that are probably unintended."""
         return doubt(self._value.decode("utf-8", "replace"), "secret")
 
     def __eq__(self, other: object) -> bool:

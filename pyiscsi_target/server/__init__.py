@@ -1,1 +1,1 @@
-"""Sockets, access control and persisted state: joins the iSCSI engine to the SCSI device server."""
+"""The data path: portals, connections, sessions, access control and reloading."""

@@ -1,4 +1,4 @@
-"""What other hosts see of this one: its networks and its address."""
+"""The server's own networks, and the address at which other machines reach it."""
 
 import os
 import socket
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import ifaddr
 
-_FAR_AWAY = {  # for each wildcard address, one that only a default route leads to
+_REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default route matches
     "0.0.0.0": (socket.AF_INET, "192.0.2.1"),
     "::": (socket.AF_INET6, "2001:db8::1"),
 }
@@ -17,7 +17,7 @@ _PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16
 
 
 def private_networks() -> list[str]:
-    """The networks with private addresses that this host is in, and the host itself."""
+    """Return the loopback networks and the private networks that this machine is on."""
     networks = {
         str(interface.network): None
         for interface in _interfaces()
@@ -27,8 +27,8 @@ def private_networks() -> list[str]:
 
 
 def address(wildcard: str) -> str:
-    """The address of this host for others, where a server listens on `0.0.0.0` or `::`."""
-    family, remote = _FAR_AWAY[wildcard]
+    """Return the address that clients should use for a listener on `0.0.0.0` or `::`."""
+    family, remote = _REMOTE_ADDRESSES[wildcard]
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         try:
             probe.connect((remote, 9))  # sends nothing: the kernel only chooses a route
@@ -52,6 +52,6 @@ def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:
 
 
 def in_container() -> bool:
-    """Whether this process runs in a container, where others may be behind NAT."""
+    """Return whether this process runs in a container, and so may be behind NAT."""
     marks = (Path("/.dockerenv"), Path("/run/.containerenv"))  # of Docker and of Podman
     return "KUBERNETES_SERVICE_HOST" in os.environ or any(mark.exists() for mark in marks)

@@ -1,10 +1,10 @@
-"""Which server an initiator logs in to, if several servers have the same targets.
+"""Defers or redirects logins to targets that another server may be serving.
 
-Such a server sets `RunningConfig.find_target`. A login to a target then waits until that function
-says where the target is. This blocks nothing else, and lasts `login_timeout_s` at most. Like every
-connection without a session, a waiting one is closed if others need its place.
+If `RunningConfig.find_target` is set, a login waits until that function locates the target. This
+blocks nothing else, and is limited by `login_timeout_s`. Like any connection without a session, a
+waiting one is closed if the connection limit is reached.
 
-Only admitted initiators get so far. Discovery needs no disks, so every server answers it itself.
+Only allowed initiators get this far. Discovery needs no disks, so every server handles it locally.
 """
 
 import asyncio
@@ -19,15 +19,15 @@ from ..iscsi.target.login import LoginError, TargetMoved
 from ..log import log_event
 from .portal import Peer
 
-# Takes the name of the target and who wants it. Returns the address at which this peer must log in,
-# or None if this server serves the target. It may wait for that, and may raise LoginError.
+# Takes the login and its peer. Returns the address to redirect to, or None if this server serves
+# the target. It may wait, and may raise LoginError.
 FindTarget = Callable[[LoginHeld, Peer], Awaitable[Endpoint | None]]
 
 _log = logging.getLogger(__name__)
 
 
 class HeldConnection(Protocol):
-    """A connection whose login is held."""
+    """A connection whose login is deferred."""
 
     peer: Peer
 
@@ -35,18 +35,18 @@ class HeldConnection(Protocol):
 
 
 class HeldLogins:
-    """The logins that wait for an answer of `find_target`."""
+    """The logins that are waiting for `find_target`."""
 
     def __init__(self) -> None:
         self._waiting: dict[HeldConnection, asyncio.Task[None]] = {}
 
     def add(self, event: LoginHeld, connection: HeldConnection, find_target: FindTarget) -> None:
-        """Continue the login, or refuse it, when the function has answered."""
+        """Continue or reject the login when `find_target` returns."""
         answering = self._answer(event, connection, find_target)
         self._waiting[connection] = asyncio.create_task(answering)
 
     def remove(self, connection: HeldConnection) -> None:
-        """The connection is closed."""
+        """Stop waiting, because the connection has closed."""
         if (waiting := self._waiting.pop(connection, None)) is not None:
             waiting.cancel()
 
@@ -64,5 +64,5 @@ class HeldLogins:
         else:
             if endpoint is not None:
                 refusal = TargetMoved(str(endpoint))
-        del self._waiting[connection]  # or closing the connection would cancel this
+        del self._waiting[connection]  # so that closing the connection does not cancel this task
         connection.continue_login(refusal)

@@ -17,35 +17,35 @@ from ..util.tasks import periodically
 from .access.acl import parse_address
 from .identity.port_numbers import distinct_keys
 
-BACKLOG = 1024  # when it is full, the kernel drops new connections
-ACCEPTS_PER_WAKE_UP = 4  # each takes half a millisecond, during which sessions wait
+BACKLOG = 1024  # the kernel drops new connections when the backlog is full
+ACCEPTS_PER_WAKE_UP = 4  # each takes 0.5 ms, during which sessions wait
 ACCEPT_RETRY_S = 1.0
-LOOK_S = 2.0  # between two looks at the addresses of this host
-TENTATIVE_LOOKS, TENTATIVE_LOOK_S = 50, 0.1
+REFRESH_S = 2.0  # between checks of the local addresses
+TENTATIVE_POLLS, TENTATIVE_POLL_S = 50, 0.1
 
 # With SO_REUSEADDR, Windows would let another program take the port away from the server.
 _BIND_OPTION: int = getattr(socket, "SO_EXCLUSIVEADDRUSE", socket.SO_REUSEADDR)
 
-# Linux' IP_FREEBIND and IPV6_FREEBIND, which the module `socket` lacks
+# Linux's IP_FREEBIND and IPV6_FREEBIND, which the `socket` module lacks
 _FREEBIND = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
 
 _HINTS = {
-    errno.EMFILE: "; raise the limit on open files: each disk needs two (ulimit -n, LimitNOFILE=)",
+    errno.EMFILE: "; raise the open file limit: each disk needs two (ulimit -n, LimitNOFILE=)",
     errno.EADDRINUSE: "; stop the program that uses it, or choose another port: `portals` in the"
     " config, or --portal",
 }
-_MISSING_HINT = "; use one that it has, or 0.0.0.0 for all"
-_LATER = "; the server listens there as soon as it does"
+_MISSING_HINT = "; use a local address, or 0.0.0.0 for all of them"
+_LATER = "; the server will listen on it as soon as it appears"
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Portal:
-    """A bound portal, which is a portal group of its own.
+    """A bound portal. Each portal forms its own portal group.
 
-    With one group for all portals, an initiator that uses the same ISID on two portals would
-    replace its own first session. For each target, a portal group is a SCSI target port.
+    If all portals shared a group, an initiator that uses the same ISID on two portals would replace
+    its own first session. For each target, a portal group is a SCSI target port.
     """
 
     endpoint: Endpoint
@@ -69,7 +69,7 @@ OnConnection = Callable[[socket.socket, Peer], None]
 
 
 class PortalError(Exception):
-    """Portals cannot be opened. The message names them. `refused`: each with its reason."""
+    """Some portals cannot be opened. `refused` maps each of them to the reason."""
 
     def __init__(
         self, message: str, refused: Mapping[Endpoint, str] = MappingProxyType({})
@@ -81,9 +81,9 @@ class PortalError(Exception):
 def bind(
     endpoint: Endpoint, leaving: Iterable[socket.socket] = (), *, may_be_missing: bool = False
 ) -> socket.socket:
-    """Open a listening socket. It may overlap with sockets that are `leaving`. Raises OSError.
+    """Open a listening socket, which may overlap the `leaving` ones. Raises OSError.
 
-    `may_be_missing`: on Linux, the host may get the address later.
+    With `may_be_missing`, on Linux, the address need not exist yet.
     """
     family, address = resolve(endpoint.host, endpoint.port)
     listening = socket.socket(family, socket.SOCK_STREAM)
@@ -105,7 +105,7 @@ def bind(
 
 @contextmanager
 def _sharing_port(sockets: Sequence[socket.socket]) -> Iterator[None]:
-    """Let these sockets overlap, such as 0.0.0.0:3260 and 192.0.2.1:3260, if the system can."""
+    """Let sockets overlap during the block, such as 0.0.0.0:3260 and 192.0.2.1:3260."""
     option = getattr(socket, "SO_REUSEPORT", None)
     if option is None or len(sockets) < 2:
         yield
@@ -114,23 +114,20 @@ def _sharing_port(sockets: Sequence[socket.socket]) -> Iterator[None]:
         for one in sockets:
             one.setsockopt(socket.SOL_SOCKET, option, 1)
         yield
-    finally:  # or other processes could use the port, too
+    finally:  # otherwise other processes could share the port
         for one in sockets:
             one.setsockopt(socket.SOL_SOCKET, option, 0)
 
 
 class Portals:
-    """The portals of the server: `prepare` binds new ones, and `change` uses them.
+    """The server's portals: `prepare` binds new ones, and `change` starts using them.
 
-    A host may get some of its addresses late, and lose them for a while. `watch` follows that.
-
-    `open`: those that hosts can reach, in the order of the config. It stays the same list.
-    `missing`: the others, each with the reason.
+    Local addresses can appear late or disappear for a while, which `watch` tracks.
     """
 
     def __init__(self) -> None:
-        self.open: list[Portal] = []
-        self.missing: dict[Endpoint, str] = {}
+        self.open: list[Portal] = []  # the reachable ones in config order, updated in place
+        self.missing: dict[Endpoint, str] = {}  # the others, with the reason
         self._wanted: dict[str, Portal] = {}  # by endpoint, see `distinct_keys`
         self.listeners: dict[str, PortalListener] = {}
         self._prepared: dict[str, socket.socket] = {}
@@ -138,10 +135,10 @@ class Portals:
         self._closed = False
 
     def prepare(self, endpoints: Sequence[Endpoint]) -> dict[Endpoint, str]:
-        """Bind those that are not bound yet.
+        """Bind the endpoints that are not bound yet.
 
-        Returns new ones whose address this host does not have, with the reasons. Raises PortalError
-        if another program has a port, or if hosts could reach none. Then none of them is bound.
+        Returns the new ones whose address is not local, with the reasons. Raises PortalError, and
+        binds nothing, if another program uses a port or if no portal would be reachable.
         """
         self._require_open()
         wanted = dict(zip(distinct_keys(endpoints), endpoints, strict=True))
@@ -169,7 +166,7 @@ class Portals:
         return {endpoint: why for endpoint, why in wrong.items() if endpoint.host != "::"}
 
     def discard(self) -> None:
-        """Close what `prepare` has bound."""
+        """Close the sockets that `prepare` has bound."""
         while self._prepared:
             self._prepared.popitem()[1].close()
 
@@ -195,23 +192,23 @@ class Portals:
                 self._listen(key, self._prepared.pop(key))
         wanted = {portal.endpoint for portal in self._wanted.values()}
         self.missing = {one: why for one, why in self.missing.items() if one in wanted}
-        self.look()
+        self.refresh()
         return self.open
 
     async def wait_for_tentative(self, endpoints: Iterable[Endpoint]) -> None:
-        """Wait if all addresses that this host has are too new to be used, as after its start."""
+        """Wait while the only local addresses are tentative, as they are right after boot."""
         hosts = {endpoint.host for endpoint in endpoints}
-        for _ in range(TENTATIVE_LOOKS):
+        for _ in range(TENTATIVE_POLLS):
             if any(map(is_usable, hosts)) or not any(map(is_tentative, hosts)):
                 return
-            await asyncio.sleep(TENTATIVE_LOOK_S)
+            await asyncio.sleep(TENTATIVE_POLL_S)
 
     async def watch(self) -> None:
-        """Look at the addresses of this host, until cancelled."""
-        await periodically(self.look, LOOK_S)
+        """Track the local addresses until cancelled."""
+        await periodically(self.refresh, REFRESH_S)
 
-    def look(self) -> None:
-        """Listen at addresses that have come, and no more at those that have gone."""
+    def refresh(self) -> None:
+        """Listen on addresses that have appeared, and close those that have disappeared."""
         if self._closed:
             return
         for key, portal in self._wanted.items():
@@ -243,7 +240,7 @@ class Portals:
             log_event(_log, logging.WARNING, "portal_missing", portal=endpoint, reason=reason)
 
     def close(self) -> None:
-        """Accept no more connections, for good. Idempotent."""
+        """Permanently stop accepting connections. Idempotent."""
         self._closed = True
         self.discard()
         while self.listeners:
@@ -256,14 +253,14 @@ class Portals:
 
 def _reason(endpoint: Endpoint, error: OSError) -> str:
     if is_missing(error) and endpoint.host == "::":
-        return "this host has no IPv6"
+        return "IPv6 is not available on this machine"
     if is_missing(error):
-        return "this host does not have the address"
+        return "this machine does not have the address"
     return f"{error.strerror or error}{_HINTS.get(error.errno or 0, '')}"
 
 
 def bound_endpoint(endpoint: Endpoint, listening: socket.socket) -> Endpoint:
-    """The endpoint with its real port, in place of port 0."""
+    """Return the endpoint with the port that was actually bound, which matters for port 0."""
     return Endpoint(endpoint.host, listening.getsockname()[1])
 
 
@@ -283,7 +280,7 @@ class PortalListener:
         self._loop.add_reader(listening, self._accept)
 
     def has_address(self) -> bool:
-        """Whether the host still has the address, on the same interface."""
+        """Return whether the address still exists, on the same interface."""
         _, port, *interface = self.socket.getsockname()
         try:
             now = resolve(self.portal.endpoint.host, port)[1][2:]
@@ -316,7 +313,7 @@ class PortalListener:
                 accepted.setblocking(False)
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 self._on_connection(accepted, peer)
-            except OSError:  # the peer is already gone
+            except OSError:  # the peer has already disconnected
                 accepted.close()
 
     def _retry(self) -> None:

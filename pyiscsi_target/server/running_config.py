@@ -1,7 +1,6 @@
-"""What the server serves now: the config, and what was made from it.
+"""The running configuration: the loaded config and the objects derived from it.
 
-There is one such object, and all parts of the server look things up in it. So a reload changes
-everything in one step.
+All parts of the server read from this single object, so a reload takes effect atomically.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -20,13 +19,13 @@ from .portal import Portal
 
 
 class RunningConfig:
-    """`units` are the disks by name, and `devices` the targets by name.
+    """`units` maps names to disks, and `devices` maps names to targets.
 
-    `ports` has the relative target ports by target name and portal group tag.
+    `ports` maps a target name and portal group tag to a relative target port ID.
     """
 
     def __init__(self, config: Config, units: Mapping[str, LogicalUnit]) -> None:
-        """`units` may still be empty. Call `change` when the disks are there."""
+        """`units` may still be empty. Call `change` once the disks are open."""
         self.config = config
         self.targets = ConfiguredTargets(config)
         self.units = units
@@ -34,11 +33,11 @@ class RunningConfig:
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
         self.refusals = Refusals()
-        self.find_target: FindTarget | None = None  # None: all targets are here
+        self.find_target: FindTarget | None = None  # None if all targets are served here
         self.on_news: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
-        self.twins: Mapping[int, Endpoint] = {}  # of the other gateway, by portal group tag
+        self.twins: Mapping[int, Endpoint] = {}  # the other gateway's portals, by group tag
         self.ports: Mapping[tuple[str, int], int] = {}
-        # By target and initiator; the nexuses keep them
+        # By target and initiator. The nexuses hold the strong references.
         self._rate_limits: WeakValueDictionary[tuple[str, str], RateLimit] = WeakValueDictionary()
 
     def change(
@@ -48,9 +47,9 @@ class RunningConfig:
         ports: Mapping[tuple[str, int], int],
         exchanged: Mapping[str, LunDisks],
     ) -> None:
-        """Serve the targets of this config from now on. Open sessions stay as they are.
+        """Switch to the targets of this config. Existing sessions are not changed.
 
-        `exchanged` are the disks at LUNs that had others before, by target.
+        `exchanged` has, for each target, the LUNs that were previously mapped to other disks.
         """
         self.config = config
         self.targets = ConfiguredTargets(config)
@@ -85,9 +84,9 @@ class RunningConfig:
     def rate_limit_for(
         self, target_name: str, initiator_name: str, address: str
     ) -> RateLimit | None:
-        """The limit that an initiator has on a target: one for all its sessions and disks there.
+        """Return an initiator's rate limit, which all its sessions and disks on a target share.
 
-        If its sessions match rules with different limits, the last call decides for all.
+        If its sessions match rules with different limits, the most recent call applies to all.
         """
         rule = self.targets.rule_for(target_name, initiator_name, address)
         key = target_name, initiator_name
@@ -99,7 +98,7 @@ class RunningConfig:
         return limit
 
     def lift_rate_limits(self) -> None:
-        """Let all commands begin that wait for a limit, and limit none any more."""
+        """Remove all rate limits, and release the commands that they are throttling."""
         for unit in self.units.values():
             unit.rate_limits.change(None, None, of_initiators=False)
         for limit in self._rate_limits.values():
@@ -108,7 +107,7 @@ class RunningConfig:
     def luns_for(
         self, target_name: str, initiator_name: str, address: str
     ) -> dict[int, LogicalUnit] | None:
-        """The LUN map of an initiator. None: no such target, or the initiator is not admitted."""
+        """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
         admitted = self.targets.admit(target_name, initiator_name, address)
         if admitted is None:
             return None

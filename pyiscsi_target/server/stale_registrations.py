@@ -1,8 +1,8 @@
-"""Finds registrations that an initiator has left behind.
+"""Detects stale registrations, which an initiator leaves behind when its ISID changes.
 
-A registration belongs to an initiator port: the name of the initiator and the ISID of its session.
-If the initiator comes back with another ISID, it counts as another port. Its old registration
-stays, and can keep it from writing.
+A registration belongs to an initiator port, which is an initiator name plus an ISID. An initiator
+that reconnects with a different ISID is a different port. Its old registration remains, and can
+prevent it from writing.
 """
 
 import logging
@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 def left_registrations(unit: LogicalUnit) -> list[str]:
-    """The initiator ports without a session whose initiator is back and may not write."""
+    """Return the registered ports whose initiator is connected on another and cannot write."""
     if unit.unrestricted is None:
         return []
     nexuses = unit.attentions.nexuses
@@ -33,7 +33,7 @@ def left_registrations(unit: LogicalUnit) -> list[str]:
 
 
 def warn_of_left_registrations(nexus: Nexus) -> None:
-    """Log those of one initiator. `nexus`: its session, which has just begun or ended."""
+    """Log the stale registrations of an initiator whose session has just started or ended."""
     initiator = device_name(nexus.initiator_port_name)
     for unit in set(nexus.luns.values()):
         for port in left_registrations(unit):
@@ -44,7 +44,7 @@ def warn_of_left_registrations(nexus: Nexus) -> None:
                     "registration_left",
                     disk=unit.name,
                     port=port,
-                    hint="the initiator has come back with another ISID, and its old registration"
-                    " keeps it from writing. If it does not solve that itself, remove it:"
+                    hint="the initiator reconnected with a different ISID, and its stale"
+                    " registration prevents it from writing. If it does not recover, run:"
                     f" pyiscsi-target reservations CONFIG --purge {shlex.quote(port)}",
                 )

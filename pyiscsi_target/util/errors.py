@@ -1,10 +1,10 @@
-"""The errors that a user can do something about."""
+"""Base classes for errors that the user can act on."""
 
 from collections.abc import Sequence
 
 
 class ExpectedError(Exception):
-    """Its message says what is wrong. A command that ends with it prints no traceback."""
+    """An error that a command reports by its message alone, without a traceback."""
 
     exit_status = 1
 
@@ -14,6 +14,6 @@ class ExpectedError(Exception):
 
 
 class UsageError(ExpectedError):
-    """What the user asks for is not possible, whatever the state of the server."""
+    """The request is invalid, regardless of the server's state."""
 
     exit_status = 2

@@ -7,17 +7,17 @@ from pathlib import Path
 
 from .similar_names import SimilarNames
 
-VOLUME = "PYISCSI_TARGET_VOLUME"  # set by the Dockerfile: where the user has to mount a folder
+VOLUME = "PYISCSI_TARGET_VOLUME"  # set by the Dockerfile: the mount point of the data directory
 
 
 def reason(error: OSError) -> str:
-    """The reason, with a hint if a folder is not mounted or belongs to another user."""
+    """Describe an error, with a hint if a volume is not mounted or belongs to another user."""
     text = error.strerror or (os.strerror(error.errno) if error.errno else str(error))
     if error.errno not in (errno.ENOENT, errno.EACCES, errno.EROFS) or not error.filename:
         return text
     volume = os.environ.get(VOLUME)
     if volume and not os.path.ismount(volume):
-        return f"{text}; no folder is mounted: use `docker run --volume FOLDER:{volume}`"
+        return f"{text}; no volume is mounted: use `docker run --volume DIRECTORY:{volume}`"
     if error.errno == errno.ENOENT:
         similar = next(SimilarNames().of(Path(os.fsdecode(error.filename))), None)
         return text if similar is None else f"{text}, but there is {str(similar)!r}"
@@ -28,12 +28,12 @@ def _other_owner(filename: str | bytes) -> str:
     if sys.platform == "win32":
         return ""
     path = Path(os.fsdecode(filename)).absolute()
-    # If the file is missing, its folder decides.
-    place = next(place for place in (path, *path.parents) if os.access(place, os.F_OK))
-    own, owner = os.getuid(), place.stat().st_uid
+    # If the file is missing, the nearest existing directory determines access.
+    nearest = next(one for one in (path, *path.parents) if os.access(one, os.F_OK))
+    own, owner = os.getuid(), nearest.stat().st_uid
     if own == owner:
         return ""
     return (
-        f"; {place} belongs to user {owner}, and this program runs as user {own}:"
+        f"; {nearest} belongs to user {owner}, but this program runs as user {own}:"
         f" run it as user {owner}, or change the owner"
     )

@@ -1,4 +1,4 @@
-"""Make text from outside safe to print: names from initiators, targets and disk images."""
+"""Escapes untrusted text for display, such as names from initiators, targets and disk images."""
 
 
 def one_line(text: object) -> str:

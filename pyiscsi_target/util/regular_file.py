@@ -1,4 +1,4 @@
-"""Open files whose path comes from an operator: configs and secrets."""
+"""Opens user-specified files, such as configs and secrets, without blocking on special files."""
 
 import errno
 import os

@@ -47,7 +47,7 @@ class BackgroundTasks:
 
 async def periodically(
     callback: Callable[[], object],
-    interval_s: float | Callable[[], float] | None,
+    interval_s: float | Callable[[], float | None] | None,
     *,
     immediately: bool = False,
     wake: asyncio.Event | None = None,

@@ -188,7 +188,7 @@ async def test_addresses_come_and_go():
             ip("address add fe80::1/64 dev veth0 nodad")
             ip("link set veth0 up")
             ip("link set veth1 up")
-            portals.look()
+            portals.refresh()
             assert listening_at(portals) == hosts
             assert not portals.missing
             assert [portal.group_tag for portal in portals.open] == [1, 2, 3, 4]
@@ -196,7 +196,7 @@ async def test_addresses_come_and_go():
                 socket.create_connection((endpoint.host, endpoint.port)).close()
             ip("link delete veth0")
             ip("link add other type veth peer name another")  # takes the number of the old one
-            portals.look()
+            portals.refresh()
             assert listening_at(portals) == hosts[:1]
             ip("link delete other")
 
@@ -212,7 +212,7 @@ async def test_no_address_at_all():
         portals.prepare(endpoints)
         portals.change(endpoints, [1, 2], lambda accepted, _: accepted.close())
         ip("address delete 192.0.2.1/24 dev lo")
-        portals.look()
+        portals.refresh()
         assert not portals.open
         assert portals.prepare(endpoints) == {}
         with pytest.raises(PortalError, match="use one that it has"):
@@ -228,11 +228,11 @@ async def test_a_port_in_use_at_a_new_address():
         portals.change(endpoints, [1, 2], lambda accepted, _: accepted.close())
         ip("address add 192.0.2.1/24 dev lo")
         with socket.create_server(("192.0.2.1", 3260)):
-            portals.look()
+            portals.refresh()
             assert "stop the program" in portals.missing[endpoints[1]]
             with pytest.raises(PortalError, match="in use"):
                 Portals().prepare([Endpoint("127.0.0.1", 0), endpoints[1]])
-        portals.look()
+        portals.refresh()
         assert listening_at(portals) == ["127.0.0.1", "192.0.2.1"]
 
 

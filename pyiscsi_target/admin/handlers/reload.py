@@ -1,9 +1,8 @@
-"""The request `reload`: read the config file again, and serve what it says now.
+"""The `reload` request: read the config file again and apply it.
 
-The answer has the `changes`, whether they are `applied`, and what keeps them from it: `problems` of
-the file, or `harmful` changes, which need `force`. `errors` are about what does not
-work yet, such as disks that hang. Everything is also logged, because a signal asks for a reload,
-too.
+The response lists the `changes`, whether they were `applied`, and what prevented that: `problems`
+in the file, or `harmful` changes, which need `force`. `errors` lists what is not working yet, such
+as hung disks. Everything is also logged, because a reload triggered by a signal has no client.
 """
 
 import logging
@@ -30,11 +29,10 @@ _log = logging.getLogger(__name__)
 
 
 async def answer_reload(request: Json, file: Path, reloader: Reloader) -> Json:
-    """`request`: `config` (the file that the operator means), `dry_run` and `force`.
+    """Reload the config. Raises ControlError on failure, in which case nothing has changed.
 
-    With `dry_run`, `candidate` can be a file that would replace the config.
-
-    Raises ControlError if something fails. Then nothing has changed.
+    The request has `config` (the file that the operator means), `dry_run` and `force`. With
+    `dry_run`, `candidate` may specify a file to evaluate instead of the config.
     """
     _require_same_file(request.get("config"), file)
     dry_run, force = bool(request.get("dry_run")), bool(request.get("force"))
@@ -67,13 +65,13 @@ async def answer_reload(request: Json, file: Path, reloader: Reloader) -> Json:
 
 
 def _require_same_file(wanted: object, file: Path) -> None:
-    with suppress(OSError):  # a missing file is an error of its own
+    with suppress(OSError):  # a missing file is reported when it is loaded
         if wanted is not None and not os.path.samefile(str(wanted), file):
             raise ControlError(f"the server was started with {file}, not with {wanted}")
 
 
 async def _locate(messages: Sequence[Message], config: Config, file: Path) -> list[Problem]:
-    """The messages with their lines in the file."""
+    """Add line numbers to the messages."""
     if not messages:
         return []
     return await run_in_thread(partial(warnings_of, config, file, lambda _: messages))

@@ -1,1 +1,1 @@
-"""What the server tells about itself: its state now, what it has done lately, its last events."""
+"""Monitoring of the running server: the status report, alerts, history and recent events."""

@@ -1,11 +1,12 @@
-"""Tells the operator of problems, by the program that `on_problem` in the config names.
+"""Sends alert notifications through the program configured as `on_problem`.
 
-What happens within a few seconds is one message, and there is at most one a minute. So neither a
-host that held many disks nor a stranger who tries to log in all night sends hundreds. The program
-runs in a thread and for a limited time, so the server never waits for it.
+Alerts that arrive within a few seconds share one notification, and at most one is sent per minute,
+so neither a node with many disks nor repeated denied logins cause a flood. A failed notification is
+retried with exponential backoff. The program runs in a thread with a timeout, so the server never
+waits for it.
 
-Hosts choose their names. So a message is data for the program: its standard input is a mail, and
-its environment has the same text for other uses. Nothing of it is an argument.
+Notifications contain names that initiators choose. They are therefore passed as data, never as
+arguments: as an email on standard input, and as text in the environment.
 """
 
 import asyncio
@@ -16,95 +17,125 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from email.message import EmailMessage
 from email.policy import SMTP
 from email.utils import formatdate, make_msgid
 from functools import partial
+from threading import Thread
 
 from ...log import log_event
 from ...util.printable import one_line
+from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
 from ..schema import Event
 from .problem import Problem, summary
 
-COLLECT_S = 5.0  # what follows within this time is in the same message
-INTERVAL_S = 60.0  # between two messages
+COLLECT_S = 5.0  # alerts within this time share a notification
+INTERVAL_S = 60.0  # minimum time between two notifications
+RETRY_MAX_S = 3600.0
 TIMEOUT_S = 60.0  # for the program
-ENTRIES_MAX = 20  # in a message
-KEPT_MAX = 1000  # problems that wait for the next message
+ENTRIES_MAX = 20  # per notification
+KEPT_MAX = 1000  # alerts that wait for the next notification
 _SUBJECT_LENGTH = 120
 _OUTPUT_LENGTH = 500
+_OUTPUT_GRACE_S = 1.0  # after the program exits; a background child may keep its pipe open
+_FAILED = "notification_failed"
 
 _log = logging.getLogger(__name__)
 
 
-class Messages:
-    """Collects what there is to tell, and runs the program."""
+class Notifier:
+    """Collects new and resolved alerts, and runs the notification program."""
 
     def __init__(self, program: Callable[[], Sequence[str]]) -> None:
-        """`program`: gives it with its arguments, or nothing if nobody wants messages."""
+        """`program` returns the current command line, which is empty if none is configured."""
         self._program = program
         self._begun: list[Problem] = []
         self._ended: list[Problem] = []
         self._takeovers: dict[tuple[str, str], list[str]] = {}  # disks by old and new owner
-        self._has_news = asyncio.Event()
+        self._pending = asyncio.Event()
         self._processes: set[subprocess.Popen[bytes]] = set()
+        self._undelivered: list[str] = []  # entries of failed notifications, newest first
+        self._failure = ""  # why they are undelivered
+        self._backoff_s: float | None = None
 
     def add(
         self, begun: Iterable[Problem], ended: Iterable[Problem], events: Iterable[Event]
     ) -> None:
-        """`events`: what was logged meanwhile."""
+        """Queue alerts that began or ended, and the failovers among the new log `events`."""
         if not self._program():
             return
-        for news, problems in ((self._begun, begun), (self._ended, ended)):
-            news.extend(problems)
-            del news[KEPT_MAX:]
+        for queue, problems in ((self._begun, begun), (self._ended, ended)):
+            queue.extend(one for one in problems if one.kind != _FAILED)
+            del queue[KEPT_MAX:]
         for event in events:
             if event["event"] == "failover":
                 ends = str(event["from"]), str(event["to"])
-                self._takeovers.setdefault(ends, []).append(f"disk {event['disk']}")
+                self._takeovers.setdefault(ends, []).append(f'disk "{event["disk"]}"')
             elif event["event"] == "active" and event.get("instead_of"):
-                ends = f"gateway {event['instead_of']}", f"Gateway {event['gateway']}"
+                ends = f'gateway "{event["instead_of"]}"', f'Gateway "{event["gateway"]}"'
                 self._takeovers.setdefault(ends, []).append("all disks")
         if self._begun or self._ended or self._takeovers:
-            self._has_news.set()
+            self._pending.set()
+
+    def problems(self, test_command: str) -> Iterator[Problem]:
+        """Yield an alert while notifications cannot be delivered."""
+        if self._undelivered and self._program():
+            yield Problem(
+                _FAILED,
+                f"Notifications cannot be delivered: {self._failure.removesuffix('.')}.",
+                "The server keeps retrying. Fix the on_problem program, then test it:",
+                test_command,
+            )
 
     async def run(self) -> None:
-        """Tell of everything that is added, until cancelled."""
+        """Deliver notifications until cancelled."""
         try:
-            while True:
-                await self._has_news.wait()
-                await asyncio.sleep(COLLECT_S)
-                entries, program = self._take(), self._program()
-                if program:
-                    status, output = await self._tell(program, entries)
-                    if status:
-                        reason = f"{program[0]}: {output or f'exit status {status}'}"
-                        log_event(_log, logging.WARNING, "not_told", reason=reason)
-                await asyncio.sleep(INTERVAL_S)
+            await periodically(self._deliver, lambda: self._backoff_s, wake=self._pending)
         finally:
             for process in list(self._processes):
                 _kill(process)
 
-    async def answer_test(self, request: Json) -> Json:
-        """Send a message now. Gives the exit `status` of the program, and its `output`.
+    async def _deliver(self) -> None:
+        await asyncio.sleep(COLLECT_S)
+        new, program = self._take(), self._program()
+        entries = [*new, *self._undelivered] if program else []
+        status, output = await self._send(program, entries) if entries else (0, "")
+        if status:
+            # A command line written as one string may contain a webhook URL.
+            name = program[0].partition(" ")[0]
+            self._failure = f"{name}: {output or f'exit status {status}'}"
+            log_event(_log, logging.WARNING, "not_told", reason=self._failure)
+            since = time.strftime("%Y-%m-%d %H:%M %Z")
+            self._undelivered[:0] = [f"Delayed since {since}: {entry}" for entry in new]
+            del self._undelivered[KEPT_MAX:]
+            last_s = self._backoff_s
+            self._backoff_s = 0.0 if last_s is None else min(2 * last_s + INTERVAL_S, RETRY_MAX_S)
+        else:
+            self._undelivered, self._backoff_s = [], None
+        await asyncio.sleep(INTERVAL_S)
 
-        `program`: what the config has now. It only runs if the server has the same.
+    async def answer_test(self, request: Json) -> Json:
+        """Send a test notification, and return the program's exit `status` and `output`.
+
+        The request carries the `program` from the config file, which must match the server's.
         """
         program = self._program()
         if [*program] != request["program"]:
-            raise ControlError("on_problem has changed; reload the config, and try again")
+            raise ControlError("on_problem has changed; reload the config and try again")
         if not program:
-            raise ControlError("the config has no on_problem; add it under [server]")
-        text = "This is a test. The server can tell you of problems."
-        status, output = await self._tell(program, [text])
+            raise ControlError("on_problem is not set; add it under [server]")
+        status, output = await self._send(program, ["This is a test. Notifications are working."])
+        if not status and self._undelivered:
+            self._pending.set()
         return {"status": status, "output": output}
 
     def _take(self) -> list[str]:
-        """The entries of the next message."""
+        """Empty the queues, and return their content as the entries of a notification."""
         entries = [
             f"{new} has taken over {', '.join(what[:ENTRIES_MAX])} from {old}."
             for (old, new), what in self._takeovers.items()
@@ -112,16 +143,19 @@ class Messages:
         for one in summary(self._begun):
             command = f"\n  {one_line(one.command)}" if one.command else ""
             entries.append(f"{one_line(one.text)} {one_line(one.remedy)}{command}")
-        entries += [f"This has ended: {one_line(one.text)}" for one in summary(self._ended)]
+        entries += [f"Resolved: {one_line(one.text)}" for one in summary(self._ended)]
         self._begun, self._ended, self._takeovers = [], [], {}
-        self._has_news.clear()
+        self._pending.clear()
         return entries
 
-    async def _tell(self, program: Sequence[str], entries: Sequence[str]) -> tuple[int, str]:
-        return await run_in_thread(partial(self._run, program, entries))
+    async def _send(self, program: Sequence[str], entries: Sequence[str]) -> tuple[int, str]:
+        try:
+            return await run_in_thread(partial(self._run, program, entries))
+        except RuntimeError as error:  # no thread can be started
+            return 126, str(error)
 
     def _run(self, program: Sequence[str], entries: Sequence[str]) -> tuple[int, str]:
-        """The exit status, and what the program has printed. Blocking."""
+        """Run the program, and return its exit status and the end of its output. Blocking."""
         mail, text = _mail(entries)
         as_json = json.dumps({"text": text}, ensure_ascii=False)
         try:
@@ -134,22 +168,42 @@ class Messages:
                 start_new_session=True,
             )
         except (OSError, ValueError) as error:
-            return 127, one_line(error)
+            return 127, one_line(getattr(error, "strerror", None) or error)
         self._processes.add(process)
-        with process:
-            try:
-                output, _ = process.communicate(mail, TIMEOUT_S)
-            except subprocess.TimeoutExpired:
+        output = bytearray()
+        try:
+            pipes = Thread(target=_communicate, args=(process, mail, output), daemon=True)
+            pipes.start()
+            process.wait(TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            return 124, f"was terminated because it took longer than {TIMEOUT_S:.0f} s"
+        finally:
+            if process.returncode is None:
                 _kill(process)
-                return 124, f"was ended, because it took longer than {TIMEOUT_S:.0f} s"
-            finally:
-                self._processes.discard(process)
-        printed = one_line(output.decode(errors="replace").strip())
+                process.wait()
+            self._processes.discard(process)
+        pipes.join(_OUTPUT_GRACE_S)
+        printed = one_line(bytes(output).decode(errors="replace").strip())
         return process.returncode, printed[-_OUTPUT_LENGTH:]
 
 
+def _communicate(process: subprocess.Popen[bytes], mail: bytes, output: bytearray) -> None:
+    """Write the program's input, then collect the end of its output until the pipe closes.
+
+    Background children inherit the pipe. It stays open for them, or they would get SIGPIPE.
+    """
+    assert process.stdin is not None
+    assert process.stdout is not None
+    with suppress(OSError), process.stdin:  # the program need not read its input
+        process.stdin.write(mail)
+    with process.stdout:
+        while part := os.read(process.stdout.fileno(), 65536):
+            output += part
+            del output[: -4 * _OUTPUT_LENGTH]
+
+
 def _mail(entries: Sequence[str]) -> tuple[bytes, str]:
-    """The message as a mail, and as text."""
+    """Format a notification as an email and as plain text."""
     shown = [*entries[:ENTRIES_MAX]]
     if len(entries) > ENTRIES_MAX:
         shown.append(f"And {len(entries) - ENTRIES_MAX} more: see `pyiscsi-target status`.")
@@ -168,7 +222,7 @@ def _mail(entries: Sequence[str]) -> tuple[bytes, str]:
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """End the program and what it has started."""
+    """Kill the program and its children."""
     with suppress(ProcessLookupError, PermissionError):
         if sys.platform == "win32":
             process.kill()

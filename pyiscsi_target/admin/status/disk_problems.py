@@ -1,5 +1,6 @@
-"""What is wrong with a disk, or with its reservations."""
+"""Alerts about disks and their reservations."""
 
+import time
 from collections.abc import Collection, Iterator
 
 from ...config.values import format_size
@@ -12,12 +13,13 @@ from ..command_line import command_line
 from .problem import Problem
 from .rescue import rescue
 
-FULL_BYTES = 1 << 20  # with less space than this, writes fail
-LOW_SPACE = 0.05  # of the size; configs/alerts.yml has the same
+FULL_BYTES = 1 << 20  # with less free space than this, writes fail
+LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
+ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
 
 
 class DiskProblems:
-    """Finds the problems of disks. `config_file`: for commands in remedies."""
+    """Detects the alerts about disks. `config_file` appears in suggested commands."""
 
     def __init__(self, service: RunningConfig, config_file: str) -> None:
         self._service = service
@@ -27,10 +29,12 @@ class DiskProblems:
         return command_line(command, self._config_file, *words)
 
     def of(self, disk: ServedDisk) -> Iterator[Problem]:
-        """The problems of one disk, the worst one first."""
+        """Yield the alerts of one disk, the most severe first."""
         yield from self._readiness(disk)
         yield from self._local_writers(disk)
-        yield from self._space(disk)
+        space = [*self._space(disk)]
+        yield from self._io_errors(disk, is_full=any(one.kind == "disk_full" for one in space))
+        yield from space
         yield from self._unreserved_writers(disk)
         yield from self._left_registrations(disk)
         yield from self._absent_holder(disk)
@@ -40,26 +44,28 @@ class DiskProblems:
         if disk.why_not_ready is not None:
             yield Problem(
                 "disk_not_ready",
-                f"Disk {name} does not work: {disk.why_not_ready.removesuffix('.')}.",
-                "It is served when it can be opened. After a change of the config, reload it:",
+                f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
+                "It will come online as soon as it can be opened. If you change the config, reload"
+                " it:",
                 self._command("reload"),
                 disk=name,
                 harm=disk.why_not_ready,
+                cause=_without_file_name(disk.why_not_ready, disk),
             )
         if disk.hangs:
             yield Problem(
                 "disk_hangs",
-                f"Disk {name} does not answer.",
-                f"Its commands wait until the storage of {disk.path or name} answers."
-                " Other disks go on.",
+                f'Disk "{name}" is not responding.',
+                f"Its commands are waiting for {_storage_of(disk)}. Disks on other storage are not"
+                " affected.",
                 disk=name,
-                harm="it does not answer",
+                harm="it is not responding",
             )
         if disk.unit.reservations.lost:
             yield Problem(
                 "reservations_lost",
-                f"The reservations of disk {name} are lost, so nobody may use it.",
-                "Stop all its hosts but one, and serve it without reservations:",
+                f'The reservations of disk "{name}" are lost, so all access to it is blocked.',
+                "Shut down all of its nodes but one, then bring it online without reservations:",
                 self._command("reservations", "--clear-lost", name),
                 disk=name,
                 harm="its reservations are lost",
@@ -68,8 +74,8 @@ class DiskProblems:
             remedy, command = rescue(disk, self._config_file)
             yield Problem(
                 "disk_file_lost",
-                f"The file of disk {name} was moved, replaced or deleted, and hosts still write to"
-                " the old one.",
+                f'The file of disk "{name}" was moved, replaced or deleted, and initiators are'
+                " still writing to the old file.",
                 remedy,
                 command,
                 disk=name,
@@ -80,14 +86,32 @@ class DiskProblems:
         if disk.why_not_ready is None and harm is not None:
             yield Problem(
                 "image_harmed",
-                f"Disk {name} works, but could not be opened again: {harm.removesuffix('.')}.",
-                "Do that before the server restarts.",
+                f'Disk "{name}" is online, but cannot be reopened: {harm.removesuffix(".")}.',
+                "Fix this before the server restarts.",
                 disk=name,
                 harm=harm,
             )
 
+    def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Problem]:
+        """Yield an alert for failed I/O, unless another alert already explains it."""
+        failure = getattr(disk.unit, "last_failure", None)
+        if failure is None or disk.why_not_ready is not None:
+            return
+        reason, is_permanent, time_s = failure
+        remedy = f"Check the kernel log, and the health and free space of {_storage_of(disk)}."
+        if is_permanent:
+            harm = "every flush fails"
+            text = f'Every flush of disk "{disk.name}" fails, and recent writes may be lost'
+            remedy += " Then restart the server, and check the file systems on the initiators."
+        elif time.time() - time_s < ERRORS_S and not (is_full or disk.is_file_lost):
+            harm = None
+            text = f'Disk "{disk.name}" had I/O errors in the last 10 minutes'
+        else:
+            return
+        yield Problem("disk_errors", f"{text}: {reason}.", remedy, disk=disk.name, harm=harm)
+
     def _space(self, disk: ServedDisk) -> Iterator[Problem]:
-        """Not if the file has all its space already."""
+        """Yield an alert for low free space, unless the file is fully allocated."""
         free_bytes, used_bytes = disk.available_bytes, disk.allocated_bytes
         size_bytes = disk.unit.store.size_bytes
         if (
@@ -96,39 +120,39 @@ class DiskProblems:
             or free_bytes is None
             or (
                 free_bytes >= max(FULL_BYTES, LOW_SPACE * size_bytes)
-                and not disk.unit.space_is_low  # hosts were warned
+                and not disk.unit.space_is_low  # initiators have been warned
             )
             or (used_bytes or 0) >= size_bytes
         ):
             return
         limit = ", or raise its space_limit" if disk.config.space_limit else ""
-        # One entry for all images of a folder: see `summary`
+        # The remedy is the same for all images in a directory, so `summary` merges them.
         where = f"on the file system of {disk.path.parent}" if disk.path else "in the Ceph cluster"
-        remedy = f"Free space {where}{limit}."
+        remedy = f"Free up space {where}{limit}."
         if free_bytes < FULL_BYTES:
-            text = f"No space is left for disk {disk.name}: its writes fail."
+            text = f'No space is left for disk "{disk.name}", so writes fail.'
             harm = "no space is left, so writes fail"
             yield Problem("disk_full", text, remedy, disk=disk.name, harm=harm)
         else:
             text = (
-                f"Disk {disk.name} can grow by only {format_size(free_bytes)}. Without space,"
-                " writes fail."
+                f'Disk "{disk.name}" can grow by only {format_size(free_bytes)}. Writes will fail'
+                " when the space runs out."
             )
             yield Problem("disk_nearly_full", text, remedy, disk=disk.name)
 
     def _local_writers(self, disk: ServedDisk) -> Iterator[Problem]:
-        """Whether this machine writes to the image of a disk, too, such as by `mount -o loop`."""
+        """Yield an alert if the server itself also uses the image, as with `mount -o loop`."""
         use = disk.used_here
         if disk.why_not_ready is None and use is not None:
             advice = f" Then {use.advice}." if use.advice else ""
             yield Problem(
                 "used_here",
-                f"Disk {disk.name} is served, but also in use on this machine: {use.text}."
-                " Two writers destroy most file systems.",
-                f"End that as root, then check the file system on its host.{advice}",
+                f'Disk "{disk.name}" is also in use on the server: {use.text}.'
+                " Two writers corrupt most file systems.",
+                f"Stop the local use as root, then check the file system on the initiator.{advice}",
                 use.command or None,
                 disk=disk.name,
-                harm=f"it is also in use on this machine: {use.text}",
+                harm=f"it is also in use on the server: {use.text}",
             )
 
     # Nodes
@@ -141,10 +165,10 @@ class DiskProblems:
             return
         yield Problem(
             "two_writers",
-            f"{' and '.join(hosts)} have written to disk {disk.name}, and both are still connected."
-            " That destroys most file systems.",
-            "Disconnect all but one. If the disk is made for several hosts, set multi_writer = true"
-            " in its config, and reload it:",
+            f'{" and ".join(hosts)} have written to disk "{disk.name}" without a reservation, and'
+            " are still connected. This corrupts most file systems.",
+            "Disconnect all but one. If the disk holds a cluster file system, set"
+            " multi_writer = true for it and reload the config:",
             self._command("reload"),
             disk=disk.name,
             harm="several hosts write to it without a reservation",
@@ -155,9 +179,9 @@ class DiskProblems:
             initiator = device_name(port)
             yield Problem(
                 "registration_left",
-                f"{initiator} is back with another ISID, and its old registration keeps it from"
-                f" writing to disk {disk.name}.",
-                "Remove that registration:",
+                f"{initiator} reconnected with a different ISID, and its stale registration"
+                f' prevents it from writing to disk "{disk.name}".',
+                "Remove the stale registration:",
                 self._command("reservations", "--purge", port),
                 disk=disk.name,
                 initiator=initiator,
@@ -165,7 +189,7 @@ class DiskProblems:
             )
 
     def _absent_holder(self, disk: ServedDisk) -> Iterator[Problem]:
-        """Who has reserved the disk without being there."""
+        """Yield an alert if the reservation holder is disconnected or no longer allowed."""
         state = disk.unit.reservations
         if state.reservation is None:
             return
@@ -178,9 +202,9 @@ class DiskProblems:
             holder = min(holders)
             yield Problem(
                 "holder_gone",
-                f"{holder} has reserved disk {disk.name}, but is not connected. That can keep other"
-                " hosts from writing.",
-                "Start that host, or let a cluster move the disk. If the host stays away, remove"
+                f'{holder} holds the reservation on disk "{disk.name}", but is not connected.'
+                " Other nodes may be unable to write.",
+                "Start that node, or let the cluster fail over. If the node will not return, remove"
                 " its registrations from all disks:",
                 self._command("reservations", "--purge", holder),
                 disk=disk.name,
@@ -188,17 +212,29 @@ class DiskProblems:
             )
 
 
+def _storage_of(disk: ServedDisk) -> str:
+    """Describe what the disk is stored on, in the same words for all disks that share it."""
+    if disk.path is None:
+        return "the backing storage"
+    return str(disk.path) if disk.device is not None else f"the storage behind {disk.path.parent}"
+
+
+def _without_file_name(reason: str, disk: ServedDisk) -> str:
+    """Return what a reason has in common with those of other disks in the same directory."""
+    return reason if disk.path is None else reason.replace(str(disk.path), str(disk.path.parent))
+
+
 def held_by_removed(
     holders: Collection[str], disk: str, targets: ConfiguredTargets, config_file: str
 ) -> Problem | None:
-    """The problem if none of those who have reserved the disk may use it any more."""
+    """Return an alert if none of the reservation holders is allowed to use the disk any more."""
     if not holders or any(targets.may_use(holder, disk) for holder in holders):
         return None
     holder = min(holders)
     return Problem(
         "holder_removed",
-        f"{holder} may not use disk {disk} any more, but has reserved it. That can keep other hosts"
-        " from writing.",
+        f'{holder} is no longer allowed to use disk "{disk}", but still holds its reservation.'
+        " Other nodes may be unable to write.",
         "Remove its registrations from all disks:",
         command_line("reservations", config_file, "--purge", holder),
         disk=disk,

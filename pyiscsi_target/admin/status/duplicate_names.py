@@ -1,11 +1,11 @@
-"""Notices hosts that share one name, such as clones of one machine.
+"""Detects hosts that share an initiator name, such as clones of one virtual machine.
 
-Clones have one initiator name and one ISID, so for every target they are one initiator port, which
-has one session at most (RFC 7143 section 6.3.5). Each login of one host ends the session of the
-other, and that one logs in again.
+Clones have the same name and ISID, so a target sees them as one initiator port, which can have only
+one session (RFC 7143 section 6.3.5). Each login closes the other host's session, and that host then
+logs in again.
 
-A host that comes back from another address replaces its session, too. But then the old address
-stays away, or returns once. So it takes `RETURNS_MIN` returns to be noticed.
+A host that changes its address also replaces its session, but the old address reappears once at
+most. An alert therefore requires `RETURNS_MIN` returns to an earlier address.
 """
 
 from collections.abc import Iterable
@@ -14,21 +14,21 @@ from ...scsi.transport_ids import device_name
 from ...server.sessions import Session, SessionKey
 
 RETURNS_MIN = 2  # from a to b, back to a, and back to b
-WINDOW_S = 120.0  # for these changes; hosts come back within seconds
-CHANGES_KEPT = 12  # of one port, so that a few clones are noticed
-ABSENT_KEPT = 256  # ports without a session: they may be between two
+WINDOW_S = 120.0  # for those changes; initiators reconnect within seconds
+CHANGES_KEPT = 12  # per port: enough to detect several clones
+ABSENT_KEPT = 256  # ports without a session, which may be about to reconnect
 
 
 class SharedNames:
-    """Remembers from which addresses each initiator port came lately."""
+    """Tracks the recent source addresses of each initiator port."""
 
     def __init__(self) -> None:
-        # When each address was seen first, oldest first
+        # The time and address of each change, oldest first
         self._addresses: dict[SessionKey, list[tuple[float, str]]] = {}
-        self._now_s = 0.0  # of the last look
+        self._now_s = 0.0  # of the last update
 
-    def look(self, sessions: Iterable[Session], now_s: float) -> None:
-        """Compare the sessions with those of the last look. Called every second."""
+    def update(self, sessions: Iterable[Session], now_s: float) -> None:
+        """Record the address of each session. Called every second."""
         self._now_s = now_s
         present = set()
         for session in sessions:
@@ -43,7 +43,7 @@ class SharedNames:
                 del self._addresses[key]
 
     def current(self) -> dict[str, list[str]]:
-        """The names that several hosts share now, each with their addresses."""
+        """Return the names that several hosts currently share, each with their addresses."""
         shared = {}
         for (port, _, _), seen in self._addresses.items():
             if len(seen) <= RETURNS_MIN:

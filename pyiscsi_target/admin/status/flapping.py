@@ -1,8 +1,8 @@
-"""Notices hosts whose network fails again and again, although each new login works.
+"""Detects initiators whose connections fail repeatedly, although every login succeeds.
 
-A wrong MTU does that: small packets arrive, and large ones do not. So a host logs in, its first
-larger read hangs, it gives up and logs in again. The kernel knows of it: the host goes on sending,
-but never acknowledges the data.
+An MTU mismatch has this effect: small packets arrive and large ones do not. The initiator logs in,
+its first large read hangs, and it reconnects. The kernel's TCP state reveals this, because the
+initiator keeps sending but never acknowledges the data.
 """
 
 import ipaddress
@@ -15,11 +15,11 @@ from ...server.connection import Connection
 from ...server.sessions import Session
 from ...server.transport.tcp_info import TcpState
 
-WINDOW_S = 600.0  # how long a fault counts
-TIMEOUTS_MIN = 3  # of TCP in a row, which takes a second or two
+WINDOW_S = 600.0  # how long a failure counts
+TIMEOUTS_MIN = 3  # consecutive TCP retransmission timeouts, which take a second or two
 LOSSES_MIN = 3
-SILENCE_S = 4.0  # hosts that log in again on purpose were heard just before
-PROOF_BYTES = 1 << 20  # a host that has received so much receives large packets
+SILENCE_S = 4.0  # an initiator that reconnects deliberately is silent for less than this
+PROOF_BYTES = 1 << 20  # acknowledging this much proves that large packets arrive
 HOSTS_KEPT = 256
 
 # How connections end that nobody wanted to end. Many programs end theirs without a logout.
@@ -34,7 +34,7 @@ _HEADERS_LENGTH = {4: 28, 6: 48}  # of IP and ICMP
 
 @dataclass(slots=True)
 class UnsteadyHost:
-    """What happened to a host lately, by the clock of the event loop."""
+    """The recent failures of one path to an initiator. Times are event loop times."""
 
     initiator: str
     address: str
@@ -44,7 +44,7 @@ class UnsteadyHost:
 
     @property
     def ping(self) -> str | None:
-        """The command of Linux that sends a full packet. None: its length is not known."""
+        """The Linux command that sends a full-size packet, or None if that size is unknown."""
         if self.packet_length is None:
             return None
         version = ipaddress.ip_address(self.address.partition("%")[0]).version
@@ -52,7 +52,7 @@ class UnsteadyHost:
         return shlex.join(["ping", "-M", "do", "-s", str(length), self.address])
 
     def forget(self, before_s: float) -> bool:
-        """Forget what is older. Returns whether that was all."""
+        """Drop the failures before `before_s`. Return True if none remain."""
         if self.hung_at_s is not None and self.hung_at_s < before_s:
             self.hung_at_s = None
         while self.lost_at_s and self.lost_at_s[0] < before_s:
@@ -62,28 +62,24 @@ class UnsteadyHost:
 
 @dataclass(slots=True)
 class _Traffic:
-    """Of a session, until the last look.
-
-    `received_bytes`: when packets began to be lost. `heard_after`: how many timeouts there had been
-    when the host was first heard since then.
-    """
+    """The TCP activity of a session as of the last update."""
 
     state: TcpState
     heard_at_s: float
-    received_bytes: int
-    heard_after: int | None = None
+    received_bytes: int  # when packet loss began
+    heard_after: int | None = None  # the timeout count when data first arrived after that
 
 
 class UnsteadyHosts:
-    """Remembers the hosts by name and address."""
+    """Tracks connection failures by initiator name and address."""
 
     def __init__(self) -> None:
         self._hosts: dict[tuple[str, str], UnsteadyHost] = {}
         self._traffic: dict[Hashable, _Traffic] = {}
-        self._now_s = 0.0  # of the last look
+        self._now_s = 0.0  # of the last update
 
-    def look(self, sessions: Iterable[tuple[Session, Connection]], now_s: float) -> None:
-        """Compare what the kernel says with the last look. Called every second."""
+    def update(self, sessions: Iterable[tuple[Session, Connection]], now_s: float) -> None:
+        """Compare each connection's TCP state with the previous one. Called every second."""
         self._now_s = now_s
         before, self._traffic = self._traffic, {}
         for session, connection in sessions:
@@ -105,7 +101,7 @@ class UnsteadyHosts:
         elif traffic.heard_after is None and state.received_bytes > traffic.received_bytes:
             traffic.heard_after = state.timeouts
         traffic.state = state
-        is_there = state.overtaken > 0 or (  # small packets arrive, or some were lost again later
+        is_there = state.overtaken > 0 or (  # small packets get through while others time out
             traffic.heard_after is not None and state.timeouts > traffic.heard_after
         )
         if is_there and state.unacknowledged and state.timeouts >= TIMEOUTS_MIN:
@@ -117,9 +113,9 @@ class UnsteadyHosts:
             known.hung_at_s = None
 
     def closed(self, session: Session, connection: Connection, reason: str) -> None:
-        """A session has ended without a logout."""
+        """Record a session that ended without a logout."""
         traffic = self._traffic.get(_key(session))
-        is_replaced = (  # the host logs in again before the server knows that it was gone
+        is_replaced = (  # the initiator reconnected before the server noticed the failure
             reason == "reinstated"
             and traffic is not None
             and self._now_s - traffic.heard_at_s >= SILENCE_S
@@ -137,14 +133,14 @@ class UnsteadyHosts:
         return self._hosts.setdefault(key, UnsteadyHost(*key))
 
     def __iter__(self) -> Iterator[UnsteadyHost]:
-        """The hosts whose network does not work."""
+        """Iterate over the initiators with an unstable network path."""
         for host in self._hosts.values():
             if host.hung_at_s is not None or len(host.lost_at_s) >= LOSSES_MIN:
                 yield host
 
 
 def _name_and_address(session: Session, connection: Connection) -> tuple[str, str]:
-    """With the interface, if the address needs one."""
+    """Return the initiator name and address, including the zone of a link-local address."""
     interface = "".join(connection.peer.local_address.partition("%")[1:])
     return session.agreement.initiator_name, session.address + interface
 

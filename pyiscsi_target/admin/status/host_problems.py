@@ -1,4 +1,4 @@
-"""What is wrong with hosts: with their names, their network and their logins."""
+"""Alerts about initiators: lost writes, duplicate names, unstable networks and denied logins."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,38 +19,38 @@ from .flapping import UnsteadyHosts
 from .lost_writes import LostWrites
 from .problem import Problem
 
-REFUSED_S = 3600.0  # how long a refused initiator is a problem: later it was a stranger
+REFUSED_S = 3600.0  # an alert for a denied login clears this long after the last attempt
 
 _NEW_NAME = (
-    "Log them out, and give each host a name of its own. On Linux, write InitiatorName= and what"
-    " iscsi-iname prints to /etc/iscsi/initiatorname.iscsi, and restart iscsid. On Windows, use"
-    " Set-InitiatorPort, or the tab Configuration of iscsicpl.exe. Then admit the new names."
+    "Log them out, and give each host a unique name. On Linux, set InitiatorName= in"
+    " /etc/iscsi/initiatorname.iscsi to the output of iscsi-iname, and restart iscsid. On Windows,"
+    " use Set-InitiatorPort or the Configuration tab of iscsicpl.exe. Then allow the new names."
 )
 
 _MORE_SESSIONS = (
-    "It is admitted, but this limit keeps it out. End sessions that no host needs, or raise the"
-    " limit in the config, and reload it."
+    "The initiator is allowed, but the session limit has been reached. Close unused sessions, or"
+    " raise the limit in the config and reload it."
 )
 
 
 class HostProblems:
-    """Finds the problems of hosts. `config_file`: for commands in remedies."""
+    """Detects the alerts about initiators. `config_file` appears in suggested commands."""
 
     def __init__(self, service: RunningConfig, config_file: str) -> None:
         self._service = service
-        # Why a target has no room for a session of an initiator at an address, if it has none
+        # Takes a target, an initiator and an address. Returns the session limit that it would hit.
         self.why_full: Callable[[str, str, str], str | None] = lambda *_: None
         self._config_file = config_file
         self.names = SharedNames()
         self.unsteady = UnsteadyHosts()
         self.lost_writes: LostWrites | None = None
 
-    def look(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
-        """Compare the sessions with those of the last look. Called every second."""
-        self.names.look((session for session, _ in sessions), now_s)
-        self.unsteady.look(sessions, now_s)
+    def update(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
+        """Record the current sessions. Called every second."""
+        self.names.update((session for session, _ in sessions), now_s)
+        self.unsteady.update(sessions, now_s)
         if self.lost_writes is not None:
-            self.lost_writes.look((session for session, _ in sessions), now_s)
+            self.lost_writes.update((session for session, _ in sessions), now_s)
 
     def find(self) -> Iterator[Problem]:
         yield from self._lost_writes()
@@ -65,10 +65,10 @@ class HostProblems:
         for initiator in self.lost_writes or ():
             yield Problem(
                 "writes_lost",
-                f"{initiator} may have lost its last writes: it was connected when the server's"
-                " machine lost its power.",
-                "Unless it was restarted since, restart it or check its file systems. Then tell the"
-                " server so:",
+                f"{initiator} may have lost recent writes, because it was connected when the server"
+                " lost power.",
+                "Unless it has been restarted since, restart it or check its file systems. Then"
+                " clear this alert:",
                 self._command("reservations", "--clear-lost", initiator),
                 initiator=initiator,
             )
@@ -77,30 +77,28 @@ class HostProblems:
         for initiator, addresses in self.names.current().items():
             yield Problem(
                 "name_shared",
-                f"The hosts {' and '.join(addresses)} have the same name, {initiator}, so they end"
-                " each other's sessions, and no reservation keeps them apart. One may be a copy of"
-                " the other.",
+                f"The hosts {' and '.join(addresses)} use the same initiator name, {initiator}."
+                " They disconnect each other, and reservations cannot fence one from the other."
+                " One may be a clone.",
                 _NEW_NAME,
                 initiator=initiator,
             )
 
     def _unsteady_hosts(self) -> Iterator[Problem]:
-        shared = self.names.current()  # which end each other's sessions
+        shared = self.names.current()  # these disconnect each other, and have their own alert
         for host in self.unsteady:
             who = f"{host.initiator} at {host.address}"
             if host.hung_at_s is not None:
                 text = (
-                    f"Packets of {host.packet_length} bytes do not reach {who}. So its larger reads"
-                    " hang, and it logs in again and again."
+                    f"Packets of {host.packet_length} bytes do not reach {who}, so large reads"
+                    " hang and it reconnects repeatedly."
                 )
-                remedy = (
-                    "Correct the MTU of all interfaces and switches in between, until this works:"
-                )
+                remedy = "Correct the MTU of every interface and switch until this ping succeeds:"
             elif host.initiator not in shared:
-                text = f"{who} was gone {len(host.lost_at_s)} times in the last 10 minutes."
-                remedy = "Check the cables, the switches and the MTU in between."
+                text = f"{who} lost its connection {len(host.lost_at_s)} times in 10 minutes."
+                remedy = "Check the cables, switches and MTU along the path."
                 if host.ping is not None:
-                    remedy += " Full packets must arrive:"
+                    remedy += " Test with full-size packets:"
             else:
                 continue
             yield Problem(
@@ -110,10 +108,11 @@ class HostProblems:
                 host.ping,
                 initiator=host.initiator,
                 address=host.address,
+                cause=host.address,
             )
 
     def _refused(self) -> Iterator[Problem]:
-        """The initiators that were refused lately, and would be refused again."""
+        """Yield the recently denied logins that would still be denied."""
         since, targets = iso_time(time.time() - REFUSED_S), self._service.config.targets
         for refusal in self._service.refusals:
             if refusal.time < since:
@@ -122,7 +121,8 @@ class HostProblems:
             if remedy is not None:
                 yield Problem(
                     "initiator_refused",
-                    f"{refusal.initiator} at {refusal.address} was refused: {refusal.reason}.",
+                    f"Access denied for {refusal.initiator} at {refusal.address}:"
+                    f" {refusal.reason}.",
                     remedy,
                     command,
                     initiator=refusal.initiator,
@@ -132,7 +132,7 @@ class HostProblems:
                 )
 
     def _admission(self, refusal: Refusal) -> tuple[str | None, str | None]:
-        """The remedy and the command for a refused initiator. Both are None if it may come now."""
+        """Return the remedy and command for a denied login, or two Nones if it is resolved."""
         config = self._service.config
         if refusal.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
             target = normalise(refusal.target)
@@ -141,35 +141,42 @@ class HostProblems:
         if refusal.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
             return _password_remedy(refusal, self._service.targets), None
         if refusal.status == LoginStatus.NOT_FOUND.name.lower():
-            return f"Enter a name of a target on that host: {', '.join(config.targets)}.", None
+            if not config.targets:
+                return "This server has no targets yet. Create one first.", None
+            return (
+                f"Configure the initiator with a valid target: {', '.join(config.targets)}.",
+                None,
+            )
         seen = self._service.targets.allowing_targets(refusal.initiator, refusal.address)
         if refusal.target in seen or (seen and refusal.target not in config.targets):
             return None, None
         try:
             name = check_form(refusal.initiator)
         except ValueError as error:
-            return f"Change the name of the initiator on that host: it {error}.", None
-        return "If you know it, admit it:", self._command("allow", name, *_target(config, refusal))
+            return f"Change the initiator name on that host: it {error}.", None
+        if not config.targets:
+            return "Create a target first, then allow the initiator.", None
+        return "To allow it:", self._command("allow", name, *_target(config, refusal))
 
 
 def _password_remedy(refusal: Refusal, targets: ConfiguredTargets) -> str | None:
-    """None: the target has got a password since then, or has none any more."""
+    """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
     needed = targets.authentication(refusal.target, refusal.initiator, refusal.address)
     chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
     if refusal.reason == NEEDS_NO_PASSWORD:
-        return "On that host, turn CHAP off for this target." if chap is None else None
+        return "Turn off CHAP for this target on the initiator." if chap is None else None
     if needed is None:
-        return "On that host, enter the user and the password for discovery."
+        return "Enter the CHAP user name and secret for discovery on the initiator."
     if chap is None:
         return None
     return (
-        f"On that host, enter the user {chap.user} and its password, which is in"
-        f" {chap.secret.path} on this server."
+        f'On the initiator, enter the CHAP user name "{chap.user}" and the secret from'
+        f" {chap.secret.path} on the server."
     )
 
 
 def _target(config: Config, refusal: Refusal) -> list[str]:
-    """The option that `allow` needs if there are several targets."""
+    """Return the `--target` option, which `allow` needs if there are several targets."""
     if len(config.targets) < 2:
         return []
     return ["--target", refusal.target if refusal.target in config.targets else "TARGET"]

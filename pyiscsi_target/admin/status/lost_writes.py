@@ -1,11 +1,11 @@
-"""Finds hosts that may have lost writes, because the server's machine has lost its power.
+"""Detects initiators that may have lost writes because the server lost power.
 
-With a write cache, answered writes may only be in the memory of this machine. A host that goes on
-while the machine restarts does not notice that they are gone: its next flush succeeds. So the
-server stores who is connected, with the boot id of the kernel. When it has closed its disks, it
-stores that nobody is. Who is stored with another boot id was connected when the power failed.
+With a write cache, acknowledged writes may exist only in the server's memory. An initiator that
+stays up while the server reboots does not notice the loss, because its next flush succeeds. The
+server therefore stores the connected initiators together with the kernel's boot ID, and clears the
+list after closing its disks. A list with a different boot ID dates from a power failure.
 
-The boot id of the reservations says less: with `moves`, another one is no loss of power.
+The boot ID stored with the reservations is not enough: with `moves`, it also changes at a failover.
 """
 
 import asyncio
@@ -23,18 +23,18 @@ from ...util.threads import run_in_thread
 from ..control import Json
 
 DOCUMENT = "hosts"
-KEPT_S = 60.0  # after the end of a session: by then, Linux has written what was cached
+KEPT_S = 60.0  # after a session ends; by then, Linux has written back its cached data
 REPORTED_S = 24 * 3600.0
-HOSTS_MAX = 1000  # that are stored: hosts choose their names
+HOSTS_MAX = 1000  # bounds the stored list, because initiators choose their own names
 
 _log = logging.getLogger(__name__)
 
 
 class LostWrites:
-    """Remembers who has used disks with a write cache lately. Finds nothing without a boot id."""
+    """Tracks the recent users of disks with a write cache. Inactive without a boot ID."""
 
     def __init__(self, store: StateStore, disks: ServedDisks) -> None:
-        """Blocking."""
+        """Load the stored list. Blocking."""
         self._store, self._disks = store, disks
         self._boot_id = read_boot_id()
         self._document: Document = {"boot_id": self._boot_id, "hosts": [], "lost": {}}
@@ -44,8 +44,8 @@ class LostWrites:
             log_event(_log, logging.WARNING, "hosts_not_known", reason=error)
         hosts: list[str] = self._document["hosts"]
         self._used_at_s: dict[str, float] = {}  # by initiator
-        self._lost_at: dict[str, float] = {**self._document["lost"]}  # when a server found that
-        if self._document["boot_id"] == self._boot_id:  # the last server was killed
+        self._lost_at: dict[str, float] = {**self._document["lost"]}  # time of detection
+        if self._document["boot_id"] == self._boot_id:  # the previous process was killed
             self._used_at_s = dict.fromkeys(hosts, time.monotonic())
         else:
             self._lost_at.update(dict.fromkeys(hosts, time.time()))
@@ -53,11 +53,11 @@ class LostWrites:
         self._changed = asyncio.Event()
 
     def __iter__(self) -> Iterator[str]:
-        """The initiators that are back, and may have lost writes."""
+        """Iterate over the initiators that have reconnected and may have lost writes."""
         return iter(sorted(self._returned & self._lost_at.keys()))
 
-    def look(self, sessions: Iterable[Session], now_s: float) -> None:
-        """Find out who is connected. Called every second."""
+    def update(self, sessions: Iterable[Session], now_s: float) -> None:
+        """Record the connected initiators. Called every second."""
         cached = {
             disk.unit
             for disk in self._disks.by_name.values()
@@ -78,18 +78,18 @@ class LostWrites:
             self._changed.set()
 
     async def run(self) -> None:
-        """Store who is connected when that has changed, until cancelled."""
+        """Save the list whenever it changes, until cancelled."""
         await periodically(self._save, None, wake=self._changed)
 
     async def end(self) -> None:
-        """The disks are closed, so all writes are on them."""
+        """Clear the list. Call this after the disks have been flushed and closed."""
         if self._document["hosts"]:
             self._document = {**self._document, "hosts": []}
             await self._save()
 
     async def _save(self) -> None:
         def save() -> None:
-            with self._store.alone(DOCUMENT):  # whoever comes last saves the newest one
+            with self._store.alone(DOCUMENT):  # so the last writer saves the newest version
                 self._store.save(DOCUMENT, self._document)
 
         try:
@@ -98,7 +98,7 @@ class LostWrites:
             log_event(_log, logging.WARNING, "hosts_not_stored", reason=error)
 
     async def answer_checked(self, request: Json) -> Json:
-        """The `initiator` was restarted or checked. Gives whether it was `reported`."""
+        """Clear the alert of an `initiator`, and return whether one was `reported`."""
         return {"reported": self._lost_at.pop(str(request.get("initiator")), None) is not None}
 
 

@@ -1,7 +1,7 @@
-"""What a problem is, and which kinds there are.
+"""The alert record (`Problem`), and the table of alert kinds.
 
-A new kind needs a row in `KINDS`, and a function that finds it. Everybody who shows problems shows
-them all, so nothing else has to change.
+A new kind needs a row in `KINDS` and a function that detects it. `status`, the web UI, the metrics
+and the notifications all show every kind, so nothing else has to change.
 """
 
 from collections.abc import Iterable
@@ -9,31 +9,27 @@ from dataclasses import dataclass, replace
 
 from ..schema import ProblemReport
 
-NAMES_SHOWN = 5  # of disks in one entry
-PASSING_S = 30.0  # problems that often end by themselves are logged after this time
+NAMES_SHOWN = 5  # disks listed in one summary entry
+PASSING_S = 30.0  # delay before logging an alert that often clears by itself
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """How the log tells of a kind of problems.
+    """How alerts of one kind are logged and summarized."""
 
-    `begins`, `ends`: whether events of their own say that already. `settles_s`: how long a problem
-    must last, or be away, before that is logged. `spreads`: whether one cause can make many
-    disks have it, which are one entry then (see `summary`).
-    """
-
-    begins: bool = False
-    ends: bool = False
-    settles_s: float = 0.0
-    spreads: bool = False
+    begins: bool = False  # a dedicated log event already reports the start
+    ends: bool = False  # a dedicated log event already reports the end
+    settles_s: float = 0.0  # how long the alert must be present, or absent, before that is logged
+    spreads: bool = False  # one cause can affect many disks, which `summary` merges
 
 
 # fmt: off
-# The worst first
+# In order of severity
 KINDS: dict[str, Kind] = {
-    "disk_not_ready":    Kind(begins=True, ends=True),  # disk_not_ready, disk_back
+    "disk_not_ready":    Kind(begins=True, ends=True, spreads=True),  # and disk_back
     "reservations_lost": Kind(begins=True, ends=True),  # and lost_reservations_cleared
-    "disk_hangs":        Kind(begins=True, ends=True),  # and disk_answers
+    "disk_hangs":        Kind(begins=True, ends=True, spreads=True),  # and disk_answers
+    "disk_errors":       Kind(begins=True, spreads=True),  # disk_error
     "disk_file_lost":    Kind(begins=True),
     "image_harmed":      Kind(begins=True),
     "used_here":         Kind(),
@@ -48,10 +44,11 @@ KINDS: dict[str, Kind] = {
     "disk_nearly_full":  Kind(settles_s=PASSING_S, spreads=True),
     "backup_failed":     Kind(),
     "backup_late":       Kind(),
+    "notification_failed": Kind(begins=True),  # not_told
     "name_shared":       Kind(),
     "host_unsteady":     Kind(),
     "registration_left": Kind(begins=True, spreads=True),
-    "holder_gone":       Kind(settles_s=PASSING_S, spreads=True),  # or a host restarts
+    "holder_gone":       Kind(settles_s=PASSING_S, spreads=True),  # the node may be rebooting
     "holder_removed":    Kind(spreads=True),
     "initiator_refused": Kind(begins=True, ends=True),  # login_denied or discovery_empty; login
 }
@@ -60,24 +57,20 @@ KINDS: dict[str, Kind] = {
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something that needs somebody. `text` and `remedy` are sentences.
-
-    `command`: a line for a shell that helps. `harm`: why a disk does not work or its data is in
-    danger, in a few words. `port`: whose registration is left. `address`, `target`,
-    `needs_password`: of a refused initiator.
-    """
+    """An alert: a condition that needs the operator's attention, and its remedy."""
 
     kind: str
-    text: str
-    remedy: str
-    command: str | None = None
+    text: str  # complete sentences
+    remedy: str  # complete sentences
+    command: str | None = None  # a shell command that applies the remedy
     disk: str | None = None
     initiator: str | None = None
-    port: str | None = None
-    harm: str | None = None
-    address: str | None = None
-    target: str | None = None
-    needs_password: bool = False
+    port: str | None = None  # the initiator port of a stale registration
+    harm: str | None = None  # a short phrase: why the disk is unusable or its data is at risk
+    address: str | None = None  # of the initiator
+    target: str | None = None  # of a denied login
+    needs_password: bool = False  # the login was denied because it offered no CHAP secret
+    cause: str | None = None  # separates alerts that have the same kind and remedy
 
     def report(self) -> ProblemReport:
         return {
@@ -95,18 +88,25 @@ class Problem:
 
 
 def summary(problems: Iterable[Problem]) -> list[Problem]:
-    """The same problems for people: one entry for what has one cause and one remedy."""
+    """Merge alerts that have the same cause and remedy into one entry each."""
     entries: dict[object, list[Problem]] = {}
     for one in problems:
-        cause = one.kind, one.initiator, one.port, one.remedy, one.command
-        entries.setdefault(cause if KINDS[one.kind].spreads else id(one), []).append(one)
-    return [_together(*same) for same in entries.values()]
+        key: object = id(one)
+        if one.kind == "initiator_refused":  # discovery and logins, over any number of paths
+            key = one.kind, one.initiator
+        elif KINDS[one.kind].spreads:
+            key = one.kind, one.initiator, one.port, one.remedy, one.command, one.cause
+        entries.setdefault(key, []).append(one)
+    return [_merged(same) for same in entries.values()]
 
 
-def _together(first: Problem, *others: Problem) -> Problem:
+def _merged(same: list[Problem]) -> Problem:
+    first, *others = same
     if not others:
         return first
-    names = [str(one.disk) for one in others]
+    if first.disk is None:  # denied logins: the latest one, preferably at a known target
+        return max(reversed(same), key=lambda one: one.target is not None)
+    names = [f'"{one.disk}"' for one in others]
     if len(names) > NAMES_SHOWN:
-        names[NAMES_SHOWN:] = [f"{len(names) - NAMES_SHOWN} more"]
-    return replace(first, disk=None, text=f"{first.text} The same holds for: {', '.join(names)}.")
+        names[NAMES_SHOWN:] = [f"and {len(names) - NAMES_SHOWN} more"]
+    return replace(first, disk=None, text=f"{first.text} Also affected: {', '.join(names)}.")

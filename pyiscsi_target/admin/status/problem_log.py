@@ -1,4 +1,4 @@
-"""Logs each problem once when it begins, and once when it ends."""
+"""Logs each alert once when it is raised, and once when it clears."""
 
 import logging
 from collections.abc import Iterable
@@ -9,7 +9,7 @@ from .problem import KINDS, Problem
 
 _log = logging.getLogger(__name__)
 
-_Key = tuple[str, str | None, str | None]
+_Key = tuple[str, str | None, str | None, str | None]  # kind, disk, initiator, cause
 
 
 @dataclass(slots=True)
@@ -21,9 +21,9 @@ class _Seen:
 
 
 class ProblemLog:
-    """Remembers the problems that there were, so that nothing is logged twice.
+    """Tracks the active alerts, so that none is logged twice.
 
-    A problem that is away for less than `settles_s` of its kind has not ended.
+    An alert clears only after it has been absent for the `settles_s` of its kind.
     """
 
     def __init__(self) -> None:
@@ -32,10 +32,12 @@ class ProblemLog:
     def update(
         self, problems: Iterable[Problem], now_s: float
     ) -> tuple[list[Problem], list[Problem]]:
-        """Returns those that begin, and those that end. `problems`: all that there are now."""
+        """Take all current alerts, and return those that were raised and those that cleared."""
         begun, ended = [], []
         for problem in problems:
-            key = problem.kind, problem.disk, problem.initiator
+            # The cause of a disk's alert may change while the alert lasts.
+            cause = None if problem.disk else problem.cause
+            key = problem.kind, problem.disk, problem.initiator, cause
             seen = self._seen.setdefault(key, _Seen(problem, now_s, now_s))
             seen.last_s = now_s
             kind = KINDS[problem.kind]
@@ -45,7 +47,7 @@ class ProblemLog:
                 if not kind.begins:
                     _log_beginning(problem)
         for key, seen in list(self._seen.items()):
-            name, disk, initiator = key
+            name, disk, initiator, _ = key
             kind, away_s = KINDS[name], now_s - seen.last_s
             if away_s == 0 or away_s < kind.settles_s:
                 continue

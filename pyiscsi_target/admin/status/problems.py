@@ -1,7 +1,4 @@
-"""The one list of what is wrong: for `status`, the web page, the metrics and the log.
-
-Each problem comes with its remedy.
-"""
+"""Builds the single list of alerts that `status`, the web UI, the metrics and the log share."""
 
 import time
 from collections.abc import Iterator
@@ -14,16 +11,17 @@ from ...server.portal import Portals
 from ...server.reload.deferred_targets import LateTargets
 from ...server.running_config import RunningConfig
 from ..command_line import command_line
+from .alerts import Notifier
 from .disk_problems import DiskProblems
 from .host_problems import HostProblems
 from .last_backups import LastBackups
 from .problem import KINDS, Problem
 
-_ORDER = {kind: place for place, kind in enumerate(KINDS)}
+_ORDER = {kind: index for index, kind in enumerate(KINDS)}
 
 
 class Problems:
-    """Finds the problems of the server."""
+    """Detects the server's alerts."""
 
     def __init__(
         self, service: RunningConfig, disks: ServedDisks, config_file: Path | None
@@ -32,22 +30,24 @@ class Problems:
         self._config_file = str(config_file.absolute()) if config_file else "CONFIG"
         self._of_disks = DiskProblems(service, self._config_file)
         self.of_hosts = HostProblems(service, self._config_file)
+        self.notifier = Notifier(lambda: service.config.server.on_problem)
         self.portals: Portals | None = None
-        self.gateway: Gateway | None = None  # if this server is one of two
-        self.late: LateTargets | None = None  # if Ceph did not answer at the start
-        self.backups: LastBackups | None = None  # once they are read
+        self.gateway: Gateway | None = None  # set if this server is one of a gateway pair
+        self.late: LateTargets | None = None  # set if Ceph did not respond at startup
+        self.backups: LastBackups | None = None  # set once the backup history is loaded
 
     def find(self) -> list[Problem]:
-        """All that there are now, in the order of `KINDS`."""
+        """Return the current alerts, in the order of `KINDS`."""
         found = [one for disk in self._disks.by_name.values() for one in self._of_disks.of(disk)]
         found += [*self._ceph(), *self._missing_portals(), *self._gateways(), *self.of_hosts.find()]
+        found += self.notifier.problems(self._command("notify"))
         is_standby = self.gateway is not None and not self.gateway.is_active
-        if self.backups is not None and not is_standby:  # the other gateway is backed up
+        if self.backups is not None and not is_standby:  # backups run on the active gateway
             found += self.backups.problems(self._config_file, time.time())
         return sorted(found, key=lambda problem: _ORDER[problem.kind])
 
     def harm(self, disk: ServedDisk) -> str | None:
-        """Why a disk does not work, or why its data is in danger. None: all is well."""
+        """Return why a disk is unusable or its data is at risk, or None if it is healthy."""
         return next((one.harm for one in self._of_disks.of(disk) if one.harm is not None), None)
 
     def _command(self, command: str, *words: str) -> str:
@@ -60,8 +60,8 @@ class Problems:
         if reason is not None:
             yield Problem(
                 "ceph_silent",
-                f"Disks in Ceph are not served: {reason.removesuffix('.')}.",
-                "Hosts wait. The server tries again until that is mended.",
+                f"Ceph disks are unavailable: {reason.removesuffix('.')}.",
+                "Logins to their targets are on hold, and the server keeps retrying.",
             )
 
     def _missing_portals(self) -> Iterator[Problem]:
@@ -69,44 +69,45 @@ class Problems:
             if portal.host != "::":
                 yield Problem(
                     "portal_missing",
-                    f"Hosts do not reach the server at {portal}: {reason}.",
-                    "It listens there as soon as it can. Check the cable and the settings of that"
-                    " network, or correct portals in the config.",
+                    f"Portal {portal} is unavailable: {reason}.",
+                    "The server will listen on it as soon as it can. Check the cable and the"
+                    " network settings, or correct portals in the config.",
+                    cause=str(portal),
                 )
 
     def _gateways(self) -> Iterator[Problem]:
-        """What is wrong if this server is one of two."""
+        """Yield the alerts of a gateway pair."""
         if self.gateway is None:
             return
         state, other = self.gateway.state(), self.gateway.other
         if state.differs is not None and state.differs.key:
             if state.differs.is_harmful:
-                harm = " So the standby does not take over."
+                harm = " The standby will not take over."
             elif state.differs.key.endswith("secret_file"):
-                harm = " After a takeover, hosts could not log in."
+                harm = " After a failover, initiators will be unable to log in."
             else:
                 harm = ""
             yield Problem(
                 "gateways_differ",
                 f"The configs of the two gateways differ in {state.differs.key}.{harm}",
-                "Copy the right file to both machines, and reload both:",
+                "Copy the correct file to both gateways, then reload both:",
                 self._command("reload"),
             )
         if state.states[other] == "silent":
             is_refusing = state.differs is not None and state.differs.is_harmful
             yield Problem(
                 "gateway_silent",
-                f"Gateway {other} does not answer.",
-                "Start it, or look at its log. If its machine is lost, and the config here is the"
-                " right one, let this gateway have the disks:"
+                f'Gateway "{other}" is not responding.',
+                "Start it, or check its log. If it has failed permanently and the local config is"
+                " correct, move the disks to this gateway:"
                 if is_refusing
-                else "Start it, or look at its log. Without it, nobody takes over.",
+                else "Start it, or check its log. Failover is not possible without it.",
                 self._command("move", "--force") if is_refusing else None,
             )
         if state.cut_off:
             yield Problem(
                 "gateway_cut_off",
-                f"These hosts do not reach gateway {other}, which has the disks:"
+                f'These initiators cannot reach the active gateway "{other}":'
                 f" {', '.join(state.cut_off)}.",
                 "Check the network between them. To move the disks to this gateway, run:",
                 self._command("move"),

@@ -1,7 +1,7 @@
-"""Counters of disks and sessions, and how fast they grow.
+"""Per-second rates of the disk and session counters.
 
-All counters are read every `INTERVAL_S`. So a request gets rates at once, over the last one or two
-intervals.
+All counters are sampled every `INTERVAL_S`, so a request gets rates immediately, averaged over the
+last one or two intervals.
 """
 
 from collections.abc import Callable, Hashable, Mapping
@@ -10,13 +10,13 @@ from ...scsi.logical_unit import LogicalUnit
 from ..schema import Activity
 
 INTERVAL_S = 2.0
-_EARLY_S = 0.5  # a timer may come a little too early
+_EARLY_S = 0.5  # tolerance for a timer that fires early
 
 Counters = dict[str, float]
 
 
 def disk_counters(unit: LogicalUnit) -> Counters:
-    """What a disk has done since the server started."""
+    """Return a disk's counters since the server started."""
     counted = unit.statistics
     return {
         "read_commands": counted.read_commands,
@@ -31,19 +31,19 @@ def disk_counters(unit: LogicalUnit) -> Counters:
 
 
 class Rates:
-    """Remembers the last two samples. `read` returns the counters of each disk and session."""
+    """Keeps the last two samples. `read` returns the counters of each disk and session."""
 
     def __init__(self, read: Callable[[], Mapping[Hashable, Counters]], now_s: float) -> None:
         self._read = read
         self._before = self._last = now_s, read()
 
     def sample(self, now_s: float) -> None:
-        """Does nothing if the last one is not old enough."""
+        """Take a sample, unless the last one is too recent."""
         if now_s - self._last[0] >= INTERVAL_S - _EARLY_S:
             self._before, self._last = self._last, (now_s, self._read())
 
     def describe(self, key: Hashable, counters: Counters, now_s: float) -> Activity:
-        """What the owner of the `counters` has done. `key`: as in what `read` returns."""
+        """Return totals, rates and latency. `key` identifies the counters, as in `read`."""
         since_s, before = self._before
         elapsed_s = max(now_s - since_s, INTERVAL_S)
         earlier = before.get(key, {})

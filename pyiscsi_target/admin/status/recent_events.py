@@ -1,4 +1,4 @@
-"""The last events of the log, for commands and pages that show them."""
+"""A buffer of recent log events, for the `events` command and the web UI."""
 
 import logging
 from collections import deque
@@ -13,7 +13,7 @@ _logger = logging.getLogger(__package__.partition(".")[0])
 
 
 class RecentEvents(logging.Handler):
-    """Keeps the events that this package logs, and numbers them."""
+    """Numbers and retains the events that this package logs."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -32,9 +32,9 @@ class RecentEvents(logging.Handler):
         self._events.append({"number": self._count, **fields_of(record)})
 
     def later_than(self, number: int) -> list[Event]:
-        """The events after the one with this number, oldest first.
+        """Return the events after the one with this number, oldest first.
 
-        All events if there is no such number yet: then it comes from an earlier server.
+        A number that has not been reached yet is from before a restart, and returns all events.
         """
         self.acquire()  # other threads log too
         try:
@@ -47,6 +47,6 @@ class RecentEvents(logging.Handler):
         return self.later_than(max(0, self._count - count))
 
     async def answer(self, request: Json) -> Json:
-        """The events after number `after`. Clients that follow the log repeat this request."""
+        """Return the events after number `after`. Clients poll this to follow the log."""
         after = request.get("after")
         return {"events": self.later_than(after if isinstance(after, int) else 0)}

@@ -1,6 +1,6 @@
-"""How to get back the file of a disk that was moved or deleted while it is served.
+"""Recovery instructions for a disk whose file was moved or deleted while it was being served.
 
-Linux keeps a deleted file as long as a process has it open, and others can copy it from there.
+Linux keeps a deleted file for as long as a process has it open, and it can be copied from /proc.
 """
 
 import os
@@ -8,17 +8,17 @@ import os
 from ...disks.disk import ServedDisk
 from ..command_line import command_line, quote
 
-_DELETED = " (deleted)"  # what proc(5) adds to the name
+_DELETED = " (deleted)"  # the suffix that proc(5) adds to the link
 
 
 def rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
-    """The remedy, and the command for it if there is one."""
+    """Return the remedy, and its shell command if there is one."""
     path, descriptor = disk.path, disk.store and disk.store.locked_fd
     try:
         now = os.readlink(f"/proc/self/fd/{descriptor}")
-    except OSError:  # another system, or a disk that is read-only
+    except OSError:  # not Linux, or the disk is read-only
         return (
-            f"Move it back to {path}, or copy the data from a host before the server stops.",
+            f"Move it back to {path}, or copy the data from an initiator before the server stops.",
             None,
         )
     old = quote(str(path))
@@ -27,12 +27,12 @@ def rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
     copy = f"cp -p /proc/{os.getpid()}/fd/{descriptor}"
     if disk.is_replaced:
         return (
-            f"Something else is at {path} now. Shut the hosts of this disk down, and save its data"
-            " before the server stops:",
+            f"A different file is now at {path}. Shut down the initiators of this disk, and save"
+            " its data before the server stops:",
             f"{copy} {quote(f'{path}.rescued')}",
         )
     return (
-        "Do not stop the server: it still has the data. Shut the hosts of this disk down, copy the"
-        " file back, and let the server use the copy:",
+        "Do not stop the server, because it has the only copy of the data. Shut down the"
+        " initiators of this disk, then copy the file back and switch the server to the copy:",
         f"{copy} {old} && {command_line('reload', config_file, '--force')}",
     )

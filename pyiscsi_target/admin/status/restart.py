@@ -1,4 +1,4 @@
-"""What happens if the server stops, or its machine restarts: for `stop --dry-run` and `status`."""
+"""Describes the effects of stopping or rebooting the server, for `stop --dry-run` and `status`."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -6,7 +6,7 @@ from ...storage.schemes import is_volatile
 from ..schema import DiskReport, GatewayReport, RestartReport
 from .problem import Problem
 
-# What a new start would not find any more. Hosts still use it.
+# With these alerts, data that initiators are using would not be available after a restart.
 _LOST_BY_STOP = ("disk_file_lost", "image_harmed")
 
 
@@ -16,7 +16,7 @@ def if_stopped(
     gateways: Sequence[GatewayReport],
     problems: Iterable[Problem],
 ) -> RestartReport:
-    """`hosts`: those that are connected. `problems`: all that there are."""
+    """Return the effects of a stop, given the connected initiators and all current alerts."""
     return {
         "lines": [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)],
         "harmful": [f"{one.text} {one.remedy}" for one in problems if one.kind in _LOST_BY_STOP],
@@ -27,24 +27,24 @@ def _hosts(
     hosts: Sequence[str], disks: Sequence[DiskReport], gateways: Sequence[GatewayReport]
 ) -> Iterator[str]:
     if not hosts:
-        yield "Nobody is connected."
+        yield "No initiators are connected."
         return
     reserved = {host: ", ".join(_reserved_by(host, disks)) for host in hosts}
     named = [f"{host} (has reserved {of})" if of else host for host, of in reserved.items()]
-    many = "1 host is" if len(hosts) == 1 else f"{len(hosts)} hosts are"
+    many = "1 initiator is" if len(hosts) == 1 else f"{len(hosts)} initiators are"
     yield f"{many} connected: {', '.join(named)}."
     if any(one["state"] == "standby" for one in gateways):
-        yield "If this gateway stops, the other one takes over."
+        yield "If this gateway stops, the other one will take over."
     else:
         yield (
-            "While the server is stopped, hosts wait: Linux for 2 minutes and Windows for 1 minute,"
-            " unless they are set otherwise. Then their programs get errors."
+            "If the server stops, initiators will wait before they fail I/O: by default, 2 minutes"
+            " on Linux and 1 minute on Windows."
         )
 
 
 def _reserved_by(host: str, disks: Sequence[DiskReport]) -> list[str]:
     return [
-        disk["name"]
+        f'"{disk["name"]}"'
         for disk in disks
         if (disk["reservations"]["reserved_by"] or "").partition(",")[0] == host
         or any(
@@ -55,26 +55,26 @@ def _reserved_by(host: str, disks: Sequence[DiskReport]) -> list[str]:
 
 
 def _reservations(disks: Sequence[DiskReport]) -> Iterator[str]:
-    """Those that hosts do not find again."""
-    old = [disk["name"] for disk in disks if disk["reservations"]["reserved_by"]]
+    """Describe the reservations that would not survive."""
+    old = [f'"{disk["name"]}"' for disk in disks if disk["reservations"]["reserved_by"]]
     if old:
         yield (
-            f"The reservations of {', '.join(old)} end when the server stops, because their hosts"
-            " have made them in the old way (RESERVE)."
+            f"The reservations on {', '.join(old)} will be released when the server stops, because"
+            " they are not persistent (SCSI-2 RESERVE)."
         )
     lost = [
-        disk["name"]
+        f'"{disk["name"]}"'
         for disk in disks
         if disk["reservations"]["registrations"] and not disk["reservations"]["aptpl"]
     ]
     if lost:
         yield (
-            f"The reservations of {', '.join(lost)} survive a restart of the server, but not of its"
-            " machine: their hosts did not ask for that (APTPL). A cluster makes them again."
+            f"The reservations on {', '.join(lost)} will survive a restart of the service but not a"
+            " reboot, because the initiators did not set APTPL. A cluster recreates them."
         )
 
 
 def _memory(disks: Sequence[DiskReport]) -> Iterator[str]:
-    volatile = [disk["name"] for disk in disks if is_volatile(disk["path"])]
+    volatile = [f'"{disk["name"]}"' for disk in disks if is_volatile(disk["path"])]
     if volatile:
-        yield f"The data of {', '.join(volatile)} is lost, because it is in memory."
+        yield f"The data on {', '.join(volatile)} will be lost, because it is held in memory."

@@ -1,6 +1,6 @@
-"""What each disk did lately, for graphs: every second for minutes, in coarser steps for a day.
+"""Disk activity history for graphs: per second for five minutes, and in coarser steps for a day.
 
-All of it takes a few MB, however many disks there are: with many busy ones, it goes back less far.
+The history takes a few MB regardless of the number of disks. With many busy disks it is shorter.
 """
 
 import math
@@ -12,18 +12,18 @@ from dataclasses import dataclass
 from ...scsi.logical_unit import LogicalUnit
 from ..control import Json
 
-KEPT = 300  # of the samples that clients get every second
-SENT_VALUES_MAX = 5000  # of disks in one answer: more would hold up the event loop
-KEPT_VALUES_MAX = 100_000  # of disks in one span, with 28 bytes each
+KEPT = 300  # per-second samples
+SENT_VALUES_MAX = 5000  # disk entries per response; more would stall the event loop
+KEPT_VALUES_MAX = 100_000  # disk entries per span, at 28 bytes each
 
 _Counters = tuple[int, int, int, int, int, float]
-_FIELDS = 5  # of a disk in a sample
+_FIELDS = 5  # values per disk in a sample
 _IDLE: list[float | None] = [0, 0, 0, 0, None]
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """How far a graph goes back. The server samples every second, so `step` is in seconds."""
+    """The range of a graph: `kept` samples that are `step` seconds apart."""
 
     step: int
     kept: int
@@ -42,7 +42,7 @@ class Samples:
         self._spans = {name: _Samples(span, counters, now_s) for name, span in SPANS.items()}
 
     def add(self, now_s: float, time_s: float) -> None:
-        """`now_s`: by the clock of the event loop. `time_s`: in seconds since 1970."""
+        """Take a sample. `now_s` is the event loop time, and `time_s` the Unix time."""
         self._count += 1
         counters = self._read()
         for samples in self._spans.values():
@@ -50,15 +50,15 @@ class Samples:
                 samples.add(counters, now_s, time_s)
 
     def later_than(self, time_s: float) -> list[Json]:
-        """What all disks did in the seconds after this time, or in all: it may be long ago, or the
-        clock was set back.
+        """Return the per-second samples of all disks after the sample taken at `time_s`.
 
-        Without the oldest ones if they are too many for one answer.
+        If there is no such sample, because it has expired or the clock was set back, return all of
+        them. The oldest are omitted if the response would be too large.
         """
         return self._spans["minutes"].later_than(time_s)
 
     def of_disk(self, disk: str, span: str) -> Json:
-        """What one disk did in each step of a span, oldest first: the time, and the values."""
+        """Return the time and values of each sample of one disk in a span, oldest first."""
         samples = self._spans[span]
         return {"step_s": samples.span.step, "samples": [*samples.of_disk(disk)]}
 
@@ -78,7 +78,7 @@ class Samples:
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """The disks that did something, and `_FIELDS` values of each. A latency may be NaN."""
+    """The active disks, with `_FIELDS` values for each. A latency may be NaN."""
 
     time_s: float
     disks: tuple[str, ...]
@@ -99,7 +99,7 @@ class _Samples:
     def __init__(self, span: Span, counters: Mapping[str, _Counters], now_s: float) -> None:
         self.span = span
         self._kept: deque[_Sample] = deque()
-        self._values = 0  # of disks, in all samples
+        self._values = 0  # disk entries in all samples
         self._before, self._read_at_s = counters, now_s
 
     def add(self, counters: Mapping[str, _Counters], now_s: float, time_s: float) -> None:
@@ -112,7 +112,7 @@ class _Samples:
                 values.extend(_rates(before, now, elapsed_s))
         self._before, self._read_at_s = counters, now_s
         disks = tuple(busy)
-        if self._kept and self._kept[-1].disks == disks:  # one tuple for many samples
+        if self._kept and self._kept[-1].disks == disks:  # share one tuple among many samples
             disks = self._kept[-1].disks
         self._kept.append(_Sample(round(time_s, 3), disks, values))
         self._values += len(disks)
@@ -137,7 +137,7 @@ class _Samples:
 
 
 def _rates(before: _Counters, now: _Counters, elapsed_s: float) -> Iterator[float]:
-    """Reads, writes, bytes read and bytes written, each per second, and the average latency."""
+    """Yield reads, writes, bytes read and bytes written per second, then the average latency."""
     commands, *rest, waited_s = (new - old for new, old in zip(now, before, strict=True))
     yield from (count / elapsed_s for count in rest)
     yield waited_s / commands if commands else math.nan

@@ -1,4 +1,4 @@
-"""Reports the state of the running server: for `status`, for scripts, for the web page."""
+"""Builds the status report of the running server, for `status`, scripts and the web UI."""
 
 import asyncio
 import os
@@ -39,7 +39,6 @@ from ..schema import (
     SessionReport,
     StatusReport,
 )
-from .alerts import Messages
 from .problem import summary
 from .problem_log import ProblemLog
 from .problems import Problems
@@ -50,12 +49,12 @@ from .samples import SPANS, Samples
 
 ALIASES_KEPT = 1000
 ALIAS_LENGTH = 64
-EVENTS = 20  # in a report; `events` has more
+EVENTS = 20  # per report; the `events` request returns more
 _PARAMETERS = [field.name for field in fields(Parameters)]
 
 
 class ServerStatus:
-    """Reads the state of the server anew for each report, so a reload needs no change here."""
+    """Reads the server's state afresh for each report, so a reload needs no update here."""
 
     def __init__(
         self,
@@ -66,7 +65,7 @@ class ServerStatus:
         faults: ActiveFaults,
         config_file: Path | None = None,
     ) -> None:
-        """`config_file`: for commands in the remedies of problems."""
+        """`config_file` appears in the commands that alerts suggest."""
         self._service = service
         self._connections = connections
         self._disks = disks
@@ -76,11 +75,10 @@ class ServerStatus:
         self.problems.of_hosts.why_full = connections.sessions.why_full
         connections.on_lost = self.problems.of_hosts.unsteady.closed
         self._problem_log = ProblemLog()
-        self._aliases: dict[str, str] = {}  # also of hosts that are gone
+        self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
-        self.messages = Messages(lambda: service.config.server.on_problem)
-        self._last_event = 0  # that `messages` got
-        self.web: str | None = None  # the address of the page
+        self._last_event = 0  # the number of the last event passed to the notifier
+        self.web: str | None = None  # the URL of the web UI
         self.allows_faults = False
         is_file = config_file is not None and not is_pipe(config_file)
         self._config_file = str(config_file) if is_file else None
@@ -88,25 +86,25 @@ class ServerStatus:
         self._started_s = time.time()
         self._name = socket.gethostname()
         self._loop = asyncio.get_running_loop()
-        self.problems.of_hosts.look([], self._loop.time())  # hosts may be lost before the next look
+        self.problems.of_hosts.update([], self._loop.time())  # a session may drop before `measure`
         self.loop_lag = Durations()
         self.samples = Samples(disks.units, self._loop.time())
         self._rates = Rates(self._counters, self._loop.time())
 
     def measure(self, lag_s: float) -> None:
-        """Called every second. `lag_s`: how much too late."""
+        """Sample the counters and update the alerts. Called every second, `lag_s` late."""
         now_s = self._loop.time()
         self.loop_lag.add(lag_s)
         self.samples.add(now_s, time.time())
         self._rates.sample(now_s)
         sessions = [*self._sessions()]
         self._learn_aliases(session for session, _ in sessions)
-        self.problems.of_hosts.look(sessions, now_s)
+        self.problems.of_hosts.update(sessions, now_s)
         begun, ended = self._problem_log.update(self.problems.find(), now_s)
         events = self._events.later_than(self._last_event)
         if events:
             self._last_event = int(str(events[-1]["number"]))
-        self.messages.add(begun, ended, events)
+        self.problems.notifier.add(begun, ended, events)
 
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
@@ -128,7 +126,7 @@ class ServerStatus:
         return counted
 
     def _sessions(self) -> Iterable[tuple[Session, Connection]]:
-        """The sessions on targets, with their connections."""
+        """Yield the normal (not discovery) sessions with their connections."""
         for session in self._connections.sessions.by_tsih.values():
             if session.nexus is not None and isinstance(session.connection, Connection):
                 yield session, session.connection
@@ -139,10 +137,7 @@ class ServerStatus:
         return {**self.report()}
 
     async def answer_live(self, request: Json) -> Json:
-        """The `status`, and the `samples` that are later than the time `after`.
-
-        `busy_s`: how long it took to collect them.
-        """
+        """Return the `status`, the `samples` since the time `after`, and the time this took."""
         began_s = time.perf_counter()
         after = request.get("after")
         samples = self.samples.later_than(after if isinstance(after, int | float) else 0.0)
@@ -150,7 +145,7 @@ class ServerStatus:
         return {**answer, "busy_s": time.perf_counter() - began_s}
 
     async def answer_history(self, request: Json) -> Json:
-        """What a `disk` did in each `step_s` of a `span`. `samples`: as in `answer_live`."""
+        """Return the `samples` of a `disk` over a `span`, one for each `step_s`."""
         disk, span = str(request.get("disk")), str(request.get("span"))
         if disk not in self._disks.by_name:
             raise unknown_disk(disk, self._disks.by_name)
@@ -159,7 +154,7 @@ class ServerStatus:
         return self.samples.of_disk(disk, span)
 
     def report(self) -> StatusReport:
-        """The whole answer."""
+        """Return the complete status report."""
         now_s = self._loop.time()
         sessions, problems = list(self._sessions()), self.problems.find()
         gateways = self._gateways()
@@ -255,7 +250,7 @@ class ServerStatus:
 
     def _missing(self, connected: set[str]) -> list[str]:
         if self.problems.gateway is not None and not self.problems.gateway.is_active:
-            return []  # they are at the other gateway
+            return []  # they are connected to the other gateway
         config, offline = self._service.config, self._service.offline
         named = {
             rule.name

@@ -1,6 +1,6 @@
 """Access control: which initiators may use which targets, and which disks they see there.
 
-Denies by default: a target without matching rule admits nobody. Works on config values only.
+Access is denied unless a rule matches. This module works on config values only.
 """
 
 import ipaddress
@@ -17,7 +17,7 @@ from .acl_index import RuleIndex
 
 LunMap = Mapping[int, str]
 
-# What a digest setting offers (RFC 7143 section 13.1). The initiator chooses.
+# The values offered for each digest setting (RFC 7143 section 13.1). The initiator chooses.
 _DIGEST_OFFERS: Mapping[Digest, str] = {
     "off": NONE,
     "offered": f"{CRC32C},{NONE}",
@@ -26,18 +26,18 @@ _DIGEST_OFFERS: Mapping[Digest, str] = {
 
 
 class Acl:
-    """The rules of one target. The first that matches decides."""
+    """The rules of one target. The first match applies."""
 
     def __init__(self, target: TargetConfig) -> None:
         self._rules = RuleIndex(target.initiators)
         self._target = target
 
     def rule_for(self, name: str, address: Address | None) -> InitiatorRule | None:
-        """The rule that admits an initiator, by its normalised name."""
+        """Return the rule that allows an initiator, given its normalized name."""
         return self._rules.first(name, address)
 
     def luns_of(self, rule: InitiatorRule) -> LunMap:
-        """What initiators see that this rule admits: LUN number -> disk name."""
+        """Return the LUN map (LUN to disk name) that a rule grants."""
         return self._target.luns if rule.luns is None else rule.luns
 
     def may_use(self, name: str, disk: str) -> bool:
@@ -45,7 +45,7 @@ class Acl:
 
 
 def parse_address(text: str) -> Address | None:
-    """The address of a peer. IPv4 addresses that are mapped to IPv6 become IPv4 again."""
+    """Parse a peer address, converting IPv4-mapped IPv6 addresses to IPv4."""
     try:
         address = ipaddress.ip_address(text)
     except ValueError:
@@ -62,7 +62,7 @@ class ConfiguredTargets:
         self._acls = {name: Acl(target) for name, target in config.targets.items()}
 
     def get(self, target_name: str) -> TargetConfig | None:
-        """The target of this name; upper and lower case are the same."""
+        """Return the target with this name, ignoring case."""
         return self._targets.get(iscsi_names.normalise(target_name))
 
     def admit(self, target_name: str, initiator_name: str, address: str) -> LunMap | None:
@@ -74,7 +74,7 @@ class ConfiguredTargets:
         return self._acls[name].luns_of(rule)
 
     def rule_for(self, target_name: str, initiator_name: str, address: str) -> InitiatorRule | None:
-        """The rule that admits an initiator. None: as for `admit`."""
+        """Return the rule that allows an initiator on a target, even on a disabled one."""
         acl = self._acls.get(iscsi_names.normalise(target_name))
         if acl is None:
             return None
@@ -83,15 +83,12 @@ class ConfiguredTargets:
     def authentication(
         self, target_name: str, initiator_name: str, address: str
     ) -> Authentication | None:
-        """What an initiator needs for a login: its own password, or that of the target.
-
-        None: there is no such target.
-        """
+        """Return the initiator's own CHAP settings or the target's, or None if it is unknown."""
         rule = self.rule_for(target_name, initiator_name, address)
         return rule if rule is not None and rule.chap else self.get(target_name)
 
     def may_use(self, initiator_name: str, disk: str) -> bool:
-        """Whether the initiator is admitted to the disk, from whichever address."""
+        """Return whether any rule gives the initiator access to the disk, from any address."""
         name = iscsi_names.normalise(initiator_name)
         return any(acl.may_use(name, disk) for acl in self._acls.values())
 
@@ -109,7 +106,7 @@ class ConfiguredTargets:
 
 
 def credentials(authentication: Authentication) -> tuple[Credentials, ...]:
-    """The CHAP credentials that are valid for a login. Empty: no CHAP."""
+    """Return the CHAP credentials that a login may use. Without CHAP, there are none."""
     mutual = authentication.mutual_chap
     return tuple(
         Credentials(
@@ -124,7 +121,7 @@ def credentials(authentication: Authentication) -> tuple[Credentials, ...]:
 
 
 def engine_limits(target: TargetConfig) -> EngineLimits:
-    """What the target offers in a login."""
+    """Return the parameters that the target offers at login."""
     limits = target.limits
     return EngineLimits(
         header_digest=_DIGEST_OFFERS[target.header_digest],

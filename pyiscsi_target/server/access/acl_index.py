@@ -1,7 +1,7 @@
-"""Finds the rules that admit an initiator, without a search through all rules of a target.
+"""An index that finds the rules for an initiator without scanning the whole ACL.
 
-A rule is filed under its name, its network, or the beginning or end of its pattern, whichever few
-other rules have. So a login takes as long with 90,000 names as with one.
+A rule is indexed by its exact name, its network, or the longer of its pattern's literal prefix and
+suffix. A login therefore takes no longer with 90,000 names than with one.
 """
 
 import ipaddress
@@ -19,7 +19,7 @@ _WILDCARDS = re.compile(r"[*?\[\]]")
 
 
 class RuleIndex:
-    """The rules of one target. The order of the file is kept."""
+    """The rules of one target. Lookups respect their order in the file."""
 
     def __init__(self, rules: Sequence[InitiatorRule]) -> None:
         self._rules = rules
@@ -39,19 +39,19 @@ class RuleIndex:
                     self._beginnings.setdefault(parts[0], []).append(number)
                 else:
                     self._ends.setdefault(parts[-1], []).append(number)
-        # Only these can match, and they are few.
+        # Lookups try only these lengths, of which there are few.
         self._beginning_lengths = frozenset(map(len, self._beginnings))
         self._end_lengths = frozenset(map(len, self._ends))
         self._prefix_lengths = frozenset((version, length) for version, length, _ in self._networks)
 
     def first(self, name: str, address: Address | None) -> InitiatorRule | None:
-        """The first rule that matches a normalised name and an address."""
+        """Return the first rule that matches a normalized name and an address."""
         numbers = sorted(chain(*self._by_name(name), *self._by_address(address)))
         rules = (self._rules[number] for number in numbers)
         return next((rule for rule in rules if _matches(rule, name, address)), None)
 
     def of_name(self, name: str) -> Iterator[InitiatorRule]:
-        """All rules that match a normalised name, from whichever address."""
+        """Yield all rules that match a normalized name, regardless of address."""
         for number in chain(*self._by_name(name), *self._networks.values()):
             rule = self._rules[number]
             if rule.name is None or _name_matches(rule.name, name):

@@ -9,10 +9,10 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
-# For state files, disks that are opened again, snapshots, the control socket and metrics.
+# For state files, reopened disks, snapshots, the control socket and metrics.
 RESERVED = 128
-_OF_SERVER = 32  # with a few hosts
-_OF_FILE = 2  # for an image: its data, and its lock
+_OF_SERVER = 32  # the server itself, with a few initiators
+_OF_FILE = 2  # per image: its data and its lock
 CONNECTIONS_MAX = 4096
 SELECT_MAX = 512  # sockets that an event loop can watch on Windows
 _OPEN = "/dev/fd"
@@ -23,13 +23,13 @@ def raise_limit() -> None:
     if resource is None:
         return
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # macOS refuses this if the hard limit is infinite.
+    # macOS rejects this if the hard limit is infinite.
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def room_for_connections(connections: int) -> int:
-    """The possible number of connections. `connections`: how many there are now."""
+    """Return the total number of connections that fit, given the number now open."""
     if resource is None:
         return SELECT_MAX - RESERVED
     if not os.path.isdir(_OPEN):
@@ -42,7 +42,7 @@ def room_for_connections(connections: int) -> int:
 
 
 def too_few_for(files: int) -> str | None:
-    """Why a server cannot have so many images open, with their hosts. None: it can."""
+    """Return why the hard limit is too low to serve this many images, or None if it suffices."""
     if resource is None:
         return None
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -50,12 +50,12 @@ def too_few_for(files: int) -> str | None:
     if limit == resource.RLIM_INFINITY or needed <= limit:
         return None
     return (
-        f"need {needed} open files, and this user may have {limit}; allow {needed + RESERVED} or"
-        " more: ulimit -Hn, LimitNOFILE= of systemd, or --ulimit nofile= of docker"
+        f"{files} disks need {needed} open files, but the limit is {limit}; raise it to at least"
+        f" {needed + RESERVED} (ulimit -Hn, systemd's LimitNOFILE= or docker's --ulimit nofile=)"
     )
 
 
 def _open_descriptors() -> int:
-    """How many this process has. Linux knows their number since 6.2, others have to list them."""
+    """Count this process's descriptors. Linux 6.2 and later report the count without a listing."""
     known = os.stat(_OPEN).st_size if sys.platform == "linux" else 0
     return known or len(os.listdir(_OPEN))

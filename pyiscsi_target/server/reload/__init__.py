@@ -1,1 +1,1 @@
-"""Another config for the running server: the plan, and how it is applied."""
+"""Reloading the config of a running server: planning the changes, and applying them."""

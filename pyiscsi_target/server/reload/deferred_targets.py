@@ -1,8 +1,8 @@
-"""Targets with disks in Ceph whose state is not known when the server starts.
+"""Defers the targets whose Ceph disks have no readable state at startup.
 
-The cluster or a pool does not answer, a pool is gone, or the state of an image is elsewhere. So
-nobody knows the identities and the reservations of these disks. Hosts that log in to such a target
-wait, as they do while a server restarts. All other targets are served meanwhile.
+The cluster or pool may be unreachable, the pool may have been deleted, or an image's state may be
+stored elsewhere. The WWNs and reservations of those disks are then unknown, so logins to their
+targets wait, as they would during a restart. All other targets are served in the meantime.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 async def serve_most(config: Config, serve: Callable[[Config], Awaitable[object]]) -> str | None:
-    """Serve all of the config that can be served now. Returns why that is not all."""
+    """Serve as much of the config as possible. Returns why the rest is deferred, or None."""
     reason = None
     while True:
         try:
@@ -41,15 +41,15 @@ async def serve_most(config: Config, serve: Callable[[Config], Awaitable[object]
 
 
 def without_pool(pool: tuple[str, ...] | None, config: Config) -> Config:
-    """The config without the disks in a pool, and without their targets. `pool`: see `NoPool`."""
-    place = pool or ()
+    """Return the config without the disks in a pool (see `NoPool`) and without their targets."""
+    prefix = pool or ()
     images = {
         name: name_in_ceph(Path(without_filters(disk.path))) for name, disk in config.disks.items()
     }
     lost = {
         name
         for name, image in images.items()
-        if image is not None and place == (image.pool, image.namespace, image.image)[: len(place)]
+        if image is not None and prefix == (image.pool, image.namespace, image.image)[: len(prefix)]
     }
     disks = {name: disk for name, disk in config.disks.items() if name not in lost}
     targets = {name: one for name, one in config.targets.items() if not one.disks & lost}
@@ -57,14 +57,14 @@ def without_pool(pool: tuple[str, ...] | None, config: Config) -> Config:
 
 
 class LateTargets:
-    """Serves the whole config as soon as that is possible. `reason`: why it is not."""
+    """Retries until the whole config is served. `reason` is what currently prevents that."""
 
     def __init__(self, config: Config, reason: str, make_reloader: Callable[[], Reloader]) -> None:
         self.reason: str | None = reason
         self._config = config
         self._make_reloader = make_reloader
         self._service = make_reloader().service
-        self._changed = asyncio.Event()  # replaced whenever more is served
+        self._changed = asyncio.Event()  # set and replaced whenever more targets are served
         self._note_served()
         self._service.find_target = self._find_target
         log_event(
@@ -73,12 +73,12 @@ class LateTargets:
             "waiting_for_ceph",
             reason=reason,
             disks=", ".join(sorted(config.disks.keys() - self._served.disks.keys())),
-            hint="hosts that log in to their targets wait, and the server tries again",
+            hint="logins to their targets are on hold, and the server keeps retrying",
         )
 
     def _note_served(self) -> None:
         self._served = self._service.config
-        self._service.targets = ConfiguredTargets(self._config)  # hosts find all of them
+        self._service.targets = ConfiguredTargets(self._config)  # discovery lists all of them
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -88,7 +88,7 @@ class LateTargets:
         return None
 
     async def run(self) -> None:
-        """Try again until the config is served, or another one after a reload."""
+        """Retry until the config is fully served, or a reload has replaced it."""
         await periodically(self._retry, RETRY_S)
         self._service.find_target = None
         self._changed.set()
@@ -106,7 +106,7 @@ class LateTargets:
     async def _try(self, reloader: Reloader) -> None:
         async def apply(config: Config) -> None:
             if config.disks.keys() != self._served.disks.keys():
-                # A reload alone would open all of them or none.
+                # A plain reload would open either all of them or none.
                 await reloader.disks.open_missing(config)
                 await reloader.apply(config, force=True)
 

@@ -1,7 +1,7 @@
-"""What a reload would change, as a value that can be printed and tested.
+"""Computes what a reload would change, as a value that can be printed and tested.
 
-Configs are compared as values. A change takes effect at once, unless its key has a mark (`Effect`)
-in the model.
+Configs are compared by value. A change takes effect immediately, unless the model marks its key
+with an `Effect`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,7 +21,7 @@ from ..access.acl import ConfiguredTargets
 
 @dataclass(frozen=True, slots=True)
 class OpenSession:
-    """A session on a target. `luns` are the names of its disks, `lost_luns` those it had before."""
+    """A session on a target. `luns` maps LUNs to disk names, and `lost_luns` the former ones."""
 
     initiator: str
     address: str
@@ -32,17 +32,17 @@ class OpenSession:
 
 @dataclass(frozen=True, slots=True)
 class DiskUse:
-    """A disk that is served. `size_bytes` is None if it is not ready."""
+    """The current use of a served disk. `size_bytes` is None if it is not ready."""
 
     size_bytes: int | None
     initiators: tuple[str, ...] = ()
     reserved: bool = False
-    is_replaced: bool = False  # another file is at its path now
+    is_replaced: bool = False  # a different file is now at its path
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One difference. `details` says what changes, `sessions` who notices it and how."""
+    """One difference. `details` describes it, and `sessions` lists the affected initiators."""
 
     action: Literal["added", "changed", "removed"]
     what: str
@@ -52,7 +52,7 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What changes. `impossible`: why it cannot. `harmful`: why the operator must insist on it."""
+    """The changes, and their obstacles: `impossible` ones, and `harmful` ones that need force."""
 
     changes: tuple[Change, ...]
     impossible: tuple[Message, ...] = ()
@@ -62,7 +62,7 @@ class Plan:
 def make_plan(
     before: Config, after: Config, disks: Mapping[str, DiskUse], sessions: Iterable[OpenSession]
 ) -> Plan:
-    """`disks` and `sessions`: what is served now, by the config `before`."""
+    """Compare two configs, given the disks and sessions that are being served under `before`."""
     targets = ConfiguredTargets(after)
     fates = [
         (one, fate(one, targets.admit(one.target, one.initiator, one.address))) for one in sessions
@@ -82,19 +82,19 @@ def make_plan(
 
 
 class Fate(Enum):
-    """What becomes of a session. The value is for people."""
+    """The effect of a reload on a session. The value appears in messages."""
 
     STAYS = ""
-    GETS_LUNS = "gets other LUNs"
+    GETS_LUNS = "gets a new LUN map"
     ENDS = "must log out"
-    LOGS_IN_AGAIN = "must log in again, because a LUN is another disk"
+    LOGS_IN_AGAIN = "must log in again, because a LUN maps to a different disk"
 
 
 def fate(session: OpenSession, after: Mapping[int, str] | None) -> Fate:
-    """What becomes of a session whose LUN map changes. None: it is not admitted any more.
+    """Return the effect of a new LUN map on a session. `after` is None if access is revoked.
 
-    A LUN never becomes another disk in a session, also not if it was gone meanwhile: writes that
-    are on their way would reach it.
+    Within a session, a LUN never changes to a different disk, even if it was unmapped in between,
+    because writes in flight would reach the wrong disk.
     """
     if after is None:
         return Fate.ENDS
@@ -114,8 +114,8 @@ def _exchanged(fates: _Fates) -> Iterator[Message]:
         if its_fate is Fate.LOGS_IN_AGAIN:
             yield (
                 ("targets", session.target, "luns"),
-                f"gives {session.initiator} another disk at a LUN that it uses or has used,"
-                " which it may not notice; use another LUN, log out there, or use --force",
+                f"maps a different disk to a LUN that {session.initiator} uses or has used, which"
+                " it may not notice; use another LUN, log the initiator out, or use --force",
             )
 
 
@@ -137,10 +137,10 @@ def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Itera
             continue
         details = differences(before.disks[name], disk)
         if disks[name].is_replaced:
-            details = (*details, f"{disk.path} is another file now")
+            details = (*details, f"{disk.path} is now a different file")
         if details:
             if _is_exchanged(before, disk, name, disks[name]):
-                details = (*details, "closes it and opens it again")
+                details = (*details, "requires reopening the disk")
             yield Change("changed", f"disk {name}", details, disks[name].initiators)
 
 
@@ -160,11 +160,11 @@ def _targets(before: Config, after: Config, fates: _Fates) -> Iterator[Change]:
             yield Change("changed", f"target {name}", details, sessions)
 
 
-SECRETIVE = {"on_problem"}  # the address of a webhook is a password
+SECRETIVE = {"on_problem"}  # a webhook URL is a credential
 
 
 def differences(before: BaseModel, after: BaseModel) -> tuple[str, ...]:
-    """What differs between two tables of the config, for people. Shows no secrets."""
+    """Describe the differences between two config tables, without revealing secrets."""
     return tuple(
         f"{field.alias or key}"
         + ("" if key in SECRETIVE else _difference(getattr(before, key), getattr(after, key)))
@@ -190,18 +190,20 @@ def _difference(before: Any, after: Any) -> str:
 def _value(value: object) -> str:
     if isinstance(value, int) and value >= 1 << 20:  # only sizes are that large
         return format_size(value)
+    if isinstance(value, bool):
+        return str(value).lower()
     return "not set" if value is None else str(value)
 
 
-# Reasons against it
+# Obstacles
 
 
 def _fixed(before: Config, after: Config) -> Iterator[Message]:
     for key in keys_with(Effect.RESTARTS, ServerConfig):
         if getattr(before.server, key) != getattr(after.server, key):
-            yield ("server", key), "cannot change while the server runs; restart the server"
+            yield ("server", key), "cannot change while the server is running; restart the server"
     if before.gateways != after.gateways:
-        yield ("gateways",), "cannot change while the server runs; restart both gateways"
+        yield ("gateways",), "cannot change while the server is running; restart both gateways"
 
 
 def _smaller(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iterator[Message]:
@@ -216,7 +218,7 @@ def _smaller(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Ite
         ):
             yield (
                 ("disks", name, "size"),
-                f"is smaller than the disk, which has {use.size_bytes} bytes; to make it smaller"
+                f"is smaller than the disk's current {use.size_bytes} bytes; to shrink the disk,"
                 f" run: pyiscsi-target disk resize {name} {disk.size_bytes} --config CONFIG",
             )
 
@@ -227,10 +229,10 @@ def _in_use(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iter
         is_ready = use.size_bytes is not None
         if disk is not None and not (is_ready and _is_exchanged(before, disk, name, use)):
             continue
-        does = "would be removed" if disk is None else "would be exchanged"
+        does = "would be removed" if disk is None else "would be replaced"
         if use.initiators:
             who = ", ".join(use.initiators)
-            yield ("disks", name), f"{does}, but {who} uses it; log out there, or use --force"
+            yield ("disks", name), f"{does}, but is in use by {who}; log out first, or use --force"
         elif use.reserved:
             yield ("disks", name), f"{does}, but is reserved; release it, or use --force"
 

@@ -1,12 +1,12 @@
-"""Applies another config to the running server: all of it, or nothing.
+"""Applies a new config to the running server atomically.
 
-1. Prepare all that can fail: bind ports, open disks, store identities and port numbers. The server
-   still serves the old config. If anything fails, that is undone.
-2. Change everything in one step of the event loop, so nobody ever sees half of it.
-3. End what is gone: sessions, commands, disks. If a disk hangs, that goes on after the reload.
-4. Let disks grow.
+1. Prepare everything that can fail: bind ports, open disks, store WWNs and port numbers. The old
+   config is still being served, and any failure rolls this step back.
+2. Switch over in one event loop iteration, so that no partial state is ever visible.
+3. Close the removed sessions, commands and disks. If a disk hangs, this outlasts the reload.
+4. Expand disks.
 
-Sessions that a change does not concern are not touched.
+Unaffected sessions are not touched.
 """
 
 import asyncio
@@ -31,19 +31,19 @@ from ..running_config import RunningConfig
 from ..sessions import Session
 from .plan import DiskUse, Fate, OpenSession, Plan, fate, make_plan
 
-END_TIMEOUT_S = 15.0  # for the commands that the new config does not allow
+END_TIMEOUT_S = 15.0  # for running commands that the new config no longer allows
 
 
 class HarmfulReload(Exception):
-    """Hosts use what the reload would remove. `plan` says what, and nothing has changed."""
+    """The reload would remove something that is in use (see `plan`). Nothing has changed."""
 
     def __init__(self, plan: Plan) -> None:
-        super().__init__("hosts use what would be removed")
+        super().__init__("the reload would remove something that initiators are using")
         self.plan = plan
 
 
 class PortAndLunIds(NamedTuple):
-    """What hosts know the parts of a config by. `luns`: those that get another disk."""
+    """Portal group tags, relative target port IDs and remapped LUNs."""
 
     tags: list[int]  # of the portals
     ports: Mapping[tuple[str, int], int]
@@ -51,21 +51,18 @@ class PortAndLunIds(NamedTuple):
 
     @classmethod
     def of(cls, config: Config, state: StateStore) -> Self:
-        """Those of a config. New ones are stored first. Blocking. Raises StateError."""
+        """Return the IDs for a config, storing new ones first. Blocking. Raises StateError."""
         tags = portal_tags(config, state)
         ports = number_ports(list(config.targets), tags, state)
         return cls(tags, ports, remember_luns(config, state))
 
 
 class _Served(NamedTuple):
-    """What is served before a reload: the config, with the sizes that disks have got since.
+    """The state before a reload."""
 
-    `sizes_bytes`: of the disks that are ready. `replaced`: disks with another file at their path.
-    """
-
-    config: Config
-    sizes_bytes: Mapping[str, int]
-    replaced: frozenset[str]
+    config: Config  # with each disk's current size
+    sizes_bytes: Mapping[str, int]  # of the disks that are ready
+    replaced: frozenset[str]  # the disks whose path now leads to a different file
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +76,7 @@ class Reloader:
     state: StateStore
 
     async def plan(self, config: Config) -> Plan:
-        """What changes if this config is served."""
+        """Return the changes that applying this config would make."""
         await self.disks.look()
         return self._plan(self._served(), config)
 
@@ -106,27 +103,27 @@ class Reloader:
         )
 
     async def apply(self, config: Config, *, force: bool) -> list[str]:
-        """Serve this config. Returns what does not work yet: disks that hang or cannot grow, and
-        addresses that this host does not have.
+        """Apply a config, and return what is not working yet.
 
-        Raises HarmfulReload, PortalError, StorageError or StateError if nothing has changed.
+        That may be hung disks, disks that cannot be expanded, and missing addresses. Raises
+        HarmfulReload, PortalError, StorageError or StateError, in which case nothing has changed.
         """
         served = self._served()
         changes = DiskChanges(self.disks, config)
         try:
             missing = self.portals.prepare(config.server.portals)
             async with changes.prepared():
-                plan = self._plan(served, config)  # hosts may have logged in meanwhile
+                plan = self._plan(served, config)  # initiators may have logged in meanwhile
                 if plan.harmful and not force:
                     raise HarmfulReload(plan)
-                # Not earlier: this forgets numbers of removed targets, to which reservations refer.
+                # Do this last: it frees the port IDs of removed targets, which reservations use.
                 tags, ports, luns = await run_in_thread(
                     partial(PortAndLunIds.of, config, self.state)
                 )
                 accept = self.connections.accept
                 portals = self.portals.change(config.server.portals, tags, accept)
                 changes.apply()
-                # Their writes that wait or are on their way belong to the old file.
+                # Queued and in-flight writes to these disks were meant for the old file.
                 exchanged = {unit for unit in changes.reopened() if unit.name in served.sizes_bytes}
                 self.connections.drop_users(exchanged, "a disk has been exchanged")
                 self.service.change(config, portals, ports, luns)
@@ -139,8 +136,8 @@ class Reloader:
                 await asyncio.shield(self.disks.end(self._end(ending, leaving, changes)))
         except TimeoutError:
             errors.append(
-                "commands that the new config does not allow still wait for a disk that hangs, and"
-                " may write to it"
+                "commands that the new config no longer allows are still waiting for a hung disk,"
+                " and may yet write to it"
             )
         return errors + await changes.grow()
 
@@ -150,7 +147,7 @@ class Reloader:
         leaving: list[tuple[Nexus, set[LogicalUnit]]],
         changes: DiskChanges,
     ) -> None:
-        """Return when nothing runs any more that the new config does not allow."""
+        """Wait until everything that the new config disallows has ended."""
         await asyncio.gather(
             self.connections.end_sessions(ending, "the config has changed"),
             *(leave(units, nexus) for nexus, units in leaving),
@@ -160,7 +157,7 @@ class Reloader:
     def _change_sessions(self) -> tuple[list[Session], list[tuple[Nexus, set[LogicalUnit]]]]:
         """Give sessions their new LUNs and rate limits.
 
-        Returns the sessions that must end, and the disks that others have lost.
+        Returns the sessions that must end, and the disks that each remaining nexus has lost.
         """
         ending, leaving = [], []
         for session in self.connections.sessions.by_key.values():
@@ -176,7 +173,7 @@ class Reloader:
             for unit in set(nexus.luns.values()) - units:
                 unit.taken_from(nexus)
             if luns is None or its_fate is Fate.LOGS_IN_AGAIN:
-                # Until it has logged out, it can use what it keeps.
+                # It may use its remaining disks until it has logged out.
                 nexus.luns = {lun: unit for lun, unit in nexus.luns.items() if unit in units}
                 ending.append(session)
             elif its_fate is Fate.GETS_LUNS:
@@ -201,7 +198,7 @@ def _open_session(session: Session, nexus: Nexus) -> OpenSession:
 
 
 def _seen(nexus: Nexus, luns: Mapping[int, LogicalUnit]) -> dict[int, LogicalUnit]:
-    """The disks that the initiator may have looked at."""
+    """Return the LUNs that the initiator may already have discovered."""
     return {lun: unit for lun, unit in luns.items() if nexus not in unit.attentions.unseen}
 
 

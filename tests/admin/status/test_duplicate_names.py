@@ -23,7 +23,7 @@ def seen(addresses, step_s=1.0):
     """What is noticed when the session comes from these addresses, one letter each."""
     names = SharedNames()
     for number, address in enumerate(addresses):
-        names.look([OneSession(address)] if address != " " else [], number * step_s)
+        names.update([OneSession(address)] if address != " " else [], number * step_s)
     return names.current()
 
 
@@ -47,9 +47,9 @@ def test_changes_of_a_whole_day_do_not_count():
 def test_it_ends_when_one_host_has_another_name():
     names = SharedNames()
     for now_s, address in enumerate("ababab"):
-        names.look([OneSession(address)], now_s)
+        names.update([OneSession(address)], now_s)
     assert names.current()
-    names.look([OneSession("b")], 6 + WINDOW_S)
+    names.update([OneSession("b")], 6 + WINDOW_S)
     assert not names.current()
 
 
@@ -57,7 +57,7 @@ def test_it_remembers_a_limited_number_of_ports():
     names = SharedNames()
     here = OneSession("a")
     for number in range(5 * ABSENT_KEPT):
-        names.look([here, OneSession("a", f"{number:012x}")], number)
+        names.update([here, OneSession("a", f"{number:012x}")], number)
     assert len(names._addresses) <= 2 + 2 * ABSENT_KEPT
     assert here.key in names._addresses
 

@@ -30,10 +30,10 @@ class Host:
         peer = SimpleNamespace(local_address=local_address)
         self._connection: Any = SimpleNamespace(peer=peer, tcp_state=lambda: self._state)
 
-    def look(self, *, timeouts=0, overtaken=0, sent=0, received=0):
+    def update(self, *, timeouts=0, overtaken=0, sent=0, received=0):
         self._state = TcpState(timeouts, 9000, 2 * bool(timeouts), overtaken, sent, received)
         self.now_s += 1
-        self.hosts.look([(self._session, self._connection)], self.now_s)
+        self.hosts.update([(self._session, self._connection)], self.now_s)
 
     def lose(self, reason):
         self.hosts.closed(self._session, self._connection, reason)
@@ -46,15 +46,15 @@ class Host:
 def test_a_host_that_talks_but_gets_no_data():
     host = Host("fe80::2", "fe80::1%eth1")
     for timeouts in range(5):
-        host.look(timeouts=timeouts, received=100)
+        host.update(timeouts=timeouts, received=100)
     assert not host.problems(), "it may have lost its power"
-    host.look(timeouts=5, received=148)
+    host.update(timeouts=5, received=148)
     assert not host.problems(), "it was frozen, and TCP has not tried again since"
-    host.look(timeouts=6, received=148)
+    host.update(timeouts=6, received=148)
     assert host.problems() == ["ping -M do -s 8952 fe80::2%eth1"]
-    host.look(sent=5000, received=200)  # its next login
+    host.update(sent=5000, received=200)  # its next login
     assert host.problems()
-    host.look(sent=2 << 20, received=300)
+    host.update(sent=2 << 20, received=300)
     assert not host.problems(), "it gets its data now"
 
 
@@ -63,7 +63,7 @@ def test_a_host_that_gets_only_the_last_packet():
     host = Host()
     for timeouts in (1, 2, 3):
         assert not host.problems()
-        host.look(timeouts=timeouts, overtaken=1, received=100)
+        host.update(timeouts=timeouts, overtaken=1, received=100)
     assert host.problems()
 
 
@@ -75,11 +75,11 @@ def test_a_host_that_is_gone_again_and_again(reason):
     for _ in range(3):
         assert not host.problems()
         for _ in range(6):
-            host.look(received=100)
+            host.update(received=100)
         host.lose(reason)
     assert host.problems() == ["ping -M do -s 8972 192.0.2.2"]
     host.now_s += WINDOW_S
-    host.look()
+    host.update()
     assert not host.problems()
 
 
@@ -88,7 +88,7 @@ def test_programs_that_end_their_connections(reason):
     """Many do so without a logout."""
     host = Host()
     for number in range(20):
-        host.look(received=number)
+        host.update(received=number)
         host.lose(reason)
     assert not host.problems()
 
