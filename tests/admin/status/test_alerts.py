@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.status import alerts
-from pyiscsi_target.admin.status.alerts import Messages
+from pyiscsi_target.admin.status.alerts import Notifier
 from pyiscsi_target.admin.status.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
@@ -44,7 +44,7 @@ async def test_one_cause_is_one_entry_of_one_message(tmp_path):
     took: Any = {"event": "failover", "from": "a", "to": "b", "disk": "data"}
     full = Problem("disk_full", "No space.", "Free some.", disk="data")
     async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
-        news = live.app.status.messages
+        news = live.app.status.problems.notifier
         news.add([gone("one"), gone("two")], [full], [took])
         await live.until(lambda: (tmp_path / "mail").exists() and not news._processes)
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
@@ -75,13 +75,13 @@ async def test_a_program_that_hangs_is_ended(monkeypatch):
     """With what it has started. The server goes on meanwhile."""
     monkeypatch.setattr(alerts, "TIMEOUT_S", 0.2)
     program = ["sh", "-c", "sleep 1000 & sleep 1000"]
-    answer = await Messages(lambda: program).answer_test({"program": program})
+    answer = await Notifier(lambda: program).answer_test({"program": program})
     assert answer["status"]
     assert "took longer" in answer["output"]
 
 
 async def test_a_program_that_is_missing():
     program = ["/missing/program"]
-    answer = await Messages(lambda: program).answer_test({"program": program})
+    answer = await Notifier(lambda: program).answer_test({"program": program})
     assert answer["status"]
     assert "No such file" in answer["output"]
