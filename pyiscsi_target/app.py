@@ -25,6 +25,7 @@ from .admin.status.last_backups import LastBackups
 from .admin.status.lost_writes import LostWrites
 from .admin.status.recent_events import RecentEvents
 from .admin.status.server_status import ServerStatus
+from .backup.offline_lock import preempting_offline_backup
 from .config.gateways import NO_GATEWAY, own_gateway
 from .config.iscsi_names import normalise
 from .config.load import ConfigError, load_config
@@ -109,6 +110,9 @@ class Application:
             },
             **self.faults.handlers(),
             "backup_ended": self._on_active_gateway(lambda request: self._backups.answer(request)),
+            "backup_began": self._on_active_gateway(
+                lambda request: self._backups.answer_began(request)
+            ),
             "connect": partial(answer_connect, self.service),
             "corrupt": self._corrupt,
             "dismiss_denied_login": self._dismiss_denied_login,
@@ -142,7 +146,9 @@ class Application:
         try:
             self._failover = self._join_pair()
             async with self._disks.changing:  # excludes reloads
-                config, state = self.service.config, self._open_state()
+                config = self.service.config
+                async with preempting_offline_backup(config.server.state_dir):
+                    state = self._open_state()
                 why_deferred = None if self._failover is not None else await self._open_disks(state)
                 await self._portals.wait_for_tentative(config.server.portals)
                 self._backups = await run_in_thread(partial(LastBackups, state.local))

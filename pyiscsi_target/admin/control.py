@@ -302,6 +302,12 @@ class Incoming:
             line += self._connection.recv(found.find(b"\n") + 1 or len(found))
         return line
 
+    def send(self, data: Buffer) -> None:
+        """Send data to a server that expects some after its answer."""
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._wait_for(partial(self._connection.send, rest)) :]
+
     def fill(self, into: memoryview) -> None:
         while into:
             into = into[self._wait_for(partial(self._connection.recv_into, into)) :]

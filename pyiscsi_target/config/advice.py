@@ -17,8 +17,8 @@ from .values import (
     MAX_WINDOWS_SECRET_BYTES,
     MIN_SECRET_BYTES,
     Secret,
-    doubt_disk_size,
     doubt,
+    doubt_disk_size,
     doubt_throughput,
 )
 

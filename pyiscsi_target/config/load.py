@@ -103,6 +103,7 @@ def _load(path: Path, text: str) -> Config:
         messages += wrong_gateways(config)
     if messages:
         raise ConfigError(path, _locate(text, messages))
+    config.source.text = text
     return as_gateway(config)
 
 

@@ -6,52 +6,37 @@ is wrong; what to do", and `config.load` adds the file, line, key and value.
 
 import ipaddress
 import re
-from collections.abc import Iterable
-from pathlib import Path
-from typing import Any, Literal, Self
+from dataclasses import dataclass, field
+from typing import Any, Self
 
 from pydantic import (
     Field,
+    PrivateAttr,
     ValidationInfo,
     field_validator,
     model_validator,
 )
 
 from ..iscsi.constants import ISCSI_PORT
-from ..scsi.identifiers import (
-    PRODUCT_LENGTH,
-    REVISION_LENGTH,
-    SERIAL_MAXIMUM_LENGTH,
-    VENDOR_LENGTH,
-)
-from ..storage import schemes
-from ..storage.blocks.chain import folders_of
-from ..storage.create import ImageFormat, format_of
 from . import iscsi_names
 from .authentication import Authentication as Authentication
 from .authentication import ChapConfig as ChapConfig
 from .authentication import ChapList
+from .disk import DiskConfig as DiskConfig
 from .fields import (
     WEB_PORT,
     AddressRule,
     CephUser,
     ConfigPath,
     Digest,
-    DiskPath,
-    DiskSize,
-    Eui64,
     LunMap,
     MaxIops,
     MaxThroughput,
-    NaaName,
     Portal,
-    PrintableAscii,
     Program,
-    Reopens,
     Restarts,
     SectionName,
     Size,
-    SpaceWarning,
     TargetName,
     WebAddress,
 )
@@ -217,260 +202,6 @@ class ServerConfig(Section):
                     "address and port at which initiators reach this server"
                 )
         return addresses
-
-
-def _require_file(info: ValidationInfo) -> None:
-    """Raise ValueError unless the disk is backed by a file."""
-    kind = schemes.kind_of(info.data.get("path", ""))
-    if kind is not schemes.FILE:
-        raise ValueError(f"has no effect on {kind.name}; remove it")
-
-
-class DiskConfig(Section):
-    """[disks.NAME]: one logical unit and where its data is stored."""
-
-    path: Reopens[DiskPath] = Field(
-        examples=["disks/data.img"],
-        description="A file, a block device, `rbd:POOL/IMAGE` for a [Ceph image]"
-        "(high-availability.md), or `ram:` for a RAM disk that is lost when the server stops. A"
-        " file is a raw image unless its name ends in `.vhd` or `.vhdx`.",
-    )
-    format: Reopens[Literal["raw", "vhd", "vhdx"] | None] = Field(
-        default=None, description="The image format. Default: determined by the file extension."
-    )
-    block_size: Reopens[Literal[512, 4096]] = Field(
-        default=512,
-        description="Logical block size in bytes. Do not change it on a disk that has data.",
-    )
-    physical_block_size: int | None = Field(
-        default=None,
-        ge=512,
-        le=1024 * 1024,
-        description="The physical sector size in bytes, to which initiators align. Default: the"
-        " size that the storage reports, up to 4096, because SQL Server and ESXi reject more.",
-    )
-    size_bytes: DiskSize | None = Field(
-        default=None,
-        alias="size",
-        validate_default=True,
-        description="The disk size. Required to create a file, and for `ram:`. Increasing it"
-        " expands the disk at the next reload or start. To shrink a disk, use `disk resize`.",
-    )
-    kind: Literal["fixed", "dynamic"] = Field(
-        default="dynamic",
-        validate_default=False,
-        description="How a missing file is created: `dynamic` grows as it is written, and `fixed`"
-        " allocates all space up front.",
-    )
-    data_pool: str | None = Field(
-        default=None,
-        min_length=1,
-        examples=["erasure-coded"],
-        description="A separate pool, which may be erasure-coded, for the data of a Ceph image that"
-        " the server creates.",
-    )
-    differencing_of: Reopens[ConfigPath | None] = Field(
-        default=None,
-        examples=["golden.vhdx"],
-        description="A parent `.vhd` or `.vhdx` image. The disk starts with the parent's content"
-        " and stores only its own changes, in a file that is created if it is missing. Many disks"
-        " may share one parent, which must not be modified.",
-    )
-    read_only: Reopens[bool] = Field(default=False, description="Reject all writes.")
-    discard_on_exit: Reopens[bool] = Field(
-        default=False,
-        description="Discard all writes when the server stops. The file never changes, so several"
-        " disks may share it.",
-    )
-    removable: bool = Field(
-        default=False,
-        description="Report a removable medium, which initiators may eject and load.",
-    )
-    multi_writer: bool = Field(
-        default=False,
-        description="Set this if initiators write concurrently without a reservation, as `sbd` and"
-        " cluster file systems (GFS2, OCFS2, VMFS) do. Otherwise, such writes raise an alert.",
-    )
-    write_cache: bool = Field(
-        default=True,
-        description="Enable write-back caching. If the server loses power, writes that were not"
-        " flushed are lost. An initiator that stays up does not notice this, but the server"
-        " [raises an alert](troubleshooting.md). `false` selects write-through: each write reaches"
-        " stable storage before it is acknowledged, which is slower. Use that if initiators keep"
-        " running while the server is down. With `moves`, the default is `false`.",
-    )
-    thin: bool = Field(
-        default=True, description="Thin provisioning: UNMAP (trim) frees the space of blocks."
-    )
-    copy_offload: bool = Field(
-        default=True,
-        description="Allow initiators to offload copies within this disk and between the disks of a"
-        " session (EXTENDED COPY, VAAI).",
-    )
-    space_limit: Reopens[Size | None] = Field(
-        default=None,
-        examples=["20 GiB"],
-        description="Maximum size of a `.vhd` or `.vhdx` file. Writes that need more fail as if the"
-        " file system were full.",
-    )
-    space_warning: SpaceWarning | None = Field(
-        default=None,
-        examples=["20 GiB"],
-        description="Warn the initiators of a thin disk when the free space on its file system, or"
-        " under its `space_limit`, falls below this value. `0` disables the warning. Default: 10%"
-        " of the disk size, at least 1 GiB, and only if the disk could outgrow the free space.",
-    )
-    max_iops: MaxIops = None
-    max_throughput: MaxThroughput = None
-    vendor: Reopens[PrintableAscii | None] = Field(
-        default=None,
-        min_length=1,
-        max_length=VENDOR_LENGTH,
-        description="The vendor in INQUIRY data, up to 8 characters. Default: `PYISCSI`.",
-    )
-    product: Reopens[PrintableAscii | None] = Field(
-        default=None,
-        min_length=1,
-        max_length=PRODUCT_LENGTH,
-        description="The product in INQUIRY data, up to 16 characters. Default: `Virtual Disk`.",
-    )
-    revision: Reopens[PrintableAscii | None] = Field(
-        default=None,
-        min_length=1,
-        max_length=REVISION_LENGTH,
-        description="The product revision in INQUIRY data, up to 4 characters. Default: `0001`.",
-    )
-    serial: Reopens[PrintableAscii | None] = Field(
-        default=None,
-        min_length=1,
-        max_length=SERIAL_MAXIMUM_LENGTH,
-        description="The serial number, up to 64 characters. Default: generated once and stored in"
-        " `state_dir`.",
-    )
-
-    naa: Reopens[NaaName | None] = Field(
-        default=None,
-        examples=["naa.6001405f2a3b4c5d6e7f8091a2b3c4d5"],
-        description="The WWN (NAA designator) that the disk had on another target, so that its"
-        " `/dev/disk/by-id/wwn-0x...` path stays the same. Default: generated once and stored in"
-        " `state_dir`.",
-    )
-    eui64: Reopens[Eui64 | None] = Field(
-        default=None,
-        examples=["eui.3766663562363837"],
-        description="The EUI-64 that the disk had on another target, such as SCST. Unless `naa` is"
-        " also set, the disk reports no WWN, because initiators would prefer it to the EUI-64.",
-    )
-    t10_id: Reopens[PrintableAscii | None] = Field(
-        default=None,
-        min_length=VENDOR_LENGTH + 1,
-        max_length=VENDOR_LENGTH + PRODUCT_LENGTH + SERIAL_MAXIMUM_LENGTH,
-        examples=["FREEBSD MYDEVID   0"],
-        description="The T10 vendor ID designator that the disk had on another target, such as"
-        " FreeBSD's: the vendor padded to 8 characters, then the device ID, including all spaces."
-        " The disk then reports a WWN or an EUI-64 only if `naa` or `eui64` is also set.",
-    )
-
-    def parent_folders(self, allowed: Iterable[Path]) -> tuple[Path, ...]:
-        """Return the directories to search for parents: `allowed`, and that of its own parent."""
-        named = () if self.differencing_of is None else folders_of(self.differencing_of)
-        return (*allowed, *named)
-
-    @property
-    def is_volatile(self) -> bool:
-        return self.discard_on_exit or schemes.is_volatile(self.path)
-
-    @property
-    def image_format(self) -> ImageFormat:
-        """The configured `format`, or else the one that the file extension implies."""
-        return _image_format(self.format, self.path)
-
-    @field_validator("format")
-    @classmethod
-    def _of_a_file(cls, image_format: str | None, info: ValidationInfo) -> str | None:
-        if image_format:
-            _require_file(info)
-        return image_format
-
-    @field_validator("kind")
-    @classmethod
-    def _kind_of_new_file(cls, kind: str, info: ValidationInfo) -> str:
-        _require_file(info)
-        if info.data.get("size_bytes") is None:
-            raise ValueError("is only used to create the file; add size, or remove kind")
-        return kind
-
-    @field_validator("data_pool")
-    @classmethod
-    def _of_new_image(cls, pool: str | None, info: ValidationInfo) -> str | None:
-        if pool is not None and not schemes.is_in_ceph(info.data.get("path", "")):
-            raise ValueError("applies only to Ceph images; remove it")
-        if pool is not None and info.data.get("size_bytes") is None:
-            raise ValueError("is only used to create the image; add size, or remove data_pool")
-        return pool
-
-    @field_validator("differencing_of")
-    @classmethod
-    def _of_the_same_format(cls, parent: Path | None, info: ValidationInfo) -> Path | None:
-        if parent is None:
-            return None
-        if info.data.get("size_bytes") is not None:
-            raise ValueError("makes the disk inherit its parent's size; remove size and kind")
-        path = info.data.get("path", "")
-        formats = {format_of(Path(path)), _image_format(info.data.get("format"), path)}
-        formats.add(format_of(parent))
-        if len(formats) > 1 or ImageFormat.RAW in formats:
-            raise ValueError("must have the same format as path; use two .vhdx or two .vhd files")
-        return parent
-
-    @field_validator("discard_on_exit")
-    @classmethod
-    def _something_to_discard(cls, discards: bool, info: ValidationInfo) -> bool:
-        if discards and info.data.get("read_only"):
-            raise ValueError("has no effect on a read-only disk; remove it or read_only")
-        if discards:
-            _require_file(info)
-        return discards
-
-    @field_validator("space_limit")
-    @classmethod
-    def _of_what_grows(cls, limit_bytes: int | None, info: ValidationInfo) -> int | None:
-        if limit_bytes is None:
-            return None
-        path = info.data.get("path", "")
-        if _image_format(info.data.get("format"), path) is ImageFormat.RAW:
-            raise ValueError("works with .vhd and .vhdx images only; remove it")
-        if info.data.get("discard_on_exit") or info.data.get("read_only"):
-            raise ValueError("has no effect with read_only or discard_on_exit; remove it")
-        return limit_bytes
-
-    @field_validator("physical_block_size")
-    @classmethod
-    def _physical_holds_logical(cls, physical: int | None, info: ValidationInfo) -> int | None:
-        logical = info.data.get("block_size", 512)
-        if physical is not None and (physical < logical or physical & (physical - 1)):
-            raise ValueError(
-                f"is not a power of two, or less than block_size; use {max(logical, 4096)}"
-            )
-        return physical
-
-    @field_validator("size_bytes")
-    @classmethod
-    def _whole_blocks(cls, size_bytes: int | None, info: ValidationInfo) -> int | None:
-        path, block = info.data.get("path", ""), info.data.get("block_size", 512)
-        if size_bytes is None and schemes.is_volatile(path):
-            raise ValueError("is missing, but a RAM disk needs one; add size = '1 GiB'")
-        if size_bytes is not None and size_bytes % block:
-            rounded = -(-size_bytes // block) * block
-            raise ValueError(f"is not a multiple of the block size {block}; use {rounded}")
-        return size_bytes
-
-
-def _image_format(named: str | None, path: str) -> ImageFormat:
-    if named:
-        return ImageFormat[named.upper()]
-    file = schemes.image_path(path, Path())
-    return ImageFormat.RAW if file is None else format_of(file)
 
 
 class InitiatorRule(Authentication):
@@ -664,6 +395,13 @@ class GatewayConfig(Section):
     )
 
 
+@dataclass
+class Source:
+    """The text that a config was loaded from. It is ignored when configs are compared."""
+
+    text: str = field(default="", compare=False, repr=False)
+
+
 class Config(Section):
     """A complete config file."""
 
@@ -671,6 +409,12 @@ class Config(Section):
     disks: dict[SectionName, DiskConfig] = Field(default={})
     targets: dict[TargetName, TargetConfig] = Field(default={})
     gateways: dict[SectionName, GatewayConfig] = Field(default={})
+    _source: Source = PrivateAttr(default_factory=Source)
+
+    @property
+    def source(self) -> Source:
+        """The text of the file, which a backup of a running server stores."""
+        return self._source
 
     @property
     def offline_disks(self) -> set[str]:

@@ -7,6 +7,7 @@ import pytest
 from pyiscsi_target.config.values import (
     Endpoint,
     Secret,
+    doubt_throughput,
     format_size,
     parse_disk_size,
     parse_endpoint,
@@ -14,7 +15,6 @@ from pyiscsi_target.config.values import (
     parse_size,
     parse_throughput,
     read_secret,
-    doubt_throughput,
 )
 from pyiscsi_target.iscsi.constants import ISCSI_PORT
 
