@@ -2,7 +2,8 @@
 
     python -m tests.releases.names [SOURCE] > tests/releases/VERSION/names.txt
 
-`SOURCE` is a checkout of the release; by default it is this one. Commands and their options, the
+`SOURCE` is a checkout of the release; by default it is this one. Names that another release already
+lists are omitted. Commands and their options, the
 keys of a config file, Python names and their parameters come from the code. All others come from a
 server that runs: what JSON contains, metrics, log events and the API of the web page.
 
@@ -37,6 +38,11 @@ def names(source=ROOT):
         *_events(source),
         *server_names(source),
     }
+
+
+def released_names():
+    files = Path(__file__).parent.glob("*/names.txt")
+    return set().union(*(from_text(file.read_text()) for file in files))
 
 
 def broken(before, now):
@@ -148,7 +154,7 @@ def _kinds(annotation):
 
 
 def _python_names():
-    for module_name in ("pyiscsi_target", "pyiscsi_target.client"):
+    for module_name in ("pyiscsi_target", "pyiscsi_target.client", "pyiscsi_target.validate"):
         module = importlib.import_module(module_name)
         for name in getattr(module, "__all__", ["__version__"]):
             yield from _python_name(getattr(module, name), f"python {module_name}.{name}")
@@ -228,4 +234,4 @@ def _events(source):
 if __name__ == "__main__":
     checkout = Path(sys.argv[1]).resolve() if len(sys.argv) > 1 else ROOT
     sys.path.insert(0, str(checkout))
-    print(as_text(names(checkout)), end="")
+    print(as_text(names(checkout) - released_names()), end="")

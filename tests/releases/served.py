@@ -4,7 +4,7 @@
 
 `SOURCE` is a checkout of the release, with which this serves disks of every kind to two nodes. They
 write, register and reserve. Then its folder goes into `served.tar.xz`, and what a host has seen at
-the end into `seen.json`.
+the end into `seen.json`. A backup of that state goes into `backup.tar.xz`.
 """
 
 import asyncio
@@ -50,9 +50,12 @@ def record(source, release):
             disk = ["vhdx", "--config", config]
             run_tool([*program, "disk", "snapshot", "before", *disk], env=env)
             seen = asyncio.run(look(portals))
+            if (source / "pyiscsi_target/backup").is_dir():
+                with tempfile.TemporaryDirectory() as backups:
+                    run_tool([*program, "backup", config, Path(backups, "backups")], env=env)
+                    _pack(Path(backups, "backups"), release / "backup.tar.xz")
             assert server.stop() == 0
-        with tarfile.open(release / "served.tar.xz", "w:xz", preset=9) as archive:
-            archive.add(folder, ".", filter=_plain)
+        _pack(folder, release / "served.tar.xz")
     disks = (f"{json.dumps(name)}: {json.dumps(found)}" for name, found in seen.items())
     (release / "seen.json").write_text("{\n" + ",\n".join(disks) + "\n}\n", encoding="utf-8")
 
@@ -73,8 +76,15 @@ def write_config(folder):
     return config
 
 
+def _pack(folder, file):
+    with tarfile.open(file, "w:xz", preset=6) as archive:
+        archive.add(folder, ".", filter=_plain)
+
+
 def _plain(entry):
-    """Files and folders, without what is only for a server that runs."""
+    """Keep files and directories, except the web UI's tokens."""
+    if entry.name.endswith("token"):
+        return None
     entry.uid = entry.gid = entry.mtime = 0
     entry.uname = entry.gname = ""
     return entry if entry.isfile() or entry.isdir() else None

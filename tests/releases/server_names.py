@@ -175,6 +175,9 @@ def _page(address):
             api = json.load(answer)
     except HTTPError:  # this address has only the metrics
         return
+    for name, schema in api.get("components", {}).get("schemas", {}).items():
+        yield f"schema {name}: "
+        yield from (f"schema {name}: {key}" for key in schema.get("properties", ()))
     for path, methods in api["paths"].items():
         for method, operation in methods.items():
             yield from _operation(operation, f"url {method.upper()} {path}", api)

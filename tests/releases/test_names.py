@@ -1,18 +1,12 @@
 """What was written against a released version keeps working: no name disappears."""
 
-from pathlib import Path
-
 import pytest
 
-from tests.releases.names import as_text, broken, from_text, names
-
-# Of an older release, only the names that the next one does not list
-RELEASES = sorted(Path(__file__).parent.glob("*/names.txt"))
+from tests.releases.names import as_text, broken, from_text, names, released_names
 
 
 def test_no_name_of_a_release_has_disappeared():
-    released = set().union(*(from_text(file.read_text()) for file in RELEASES))
-    if missing := broken(released, from_text(as_text(names()))):
+    if missing := broken(released_names(), from_text(as_text(names()))):
         advice = "Keep each old name beside the new one, with a warning that says the new one:"
         pytest.fail("\n".join([advice, *missing]), pytrace=False)
 
