@@ -1,8 +1,7 @@
-"""A server for a Python program: `pyiscsi_target.serve`.
+"""`pyiscsi_target.serve`: runs a server from a Python program.
 
-`async with` runs it in the event loop of the program. `with` runs it in a process of its own: an
-initiator in C may hold Python's global lock while it waits, and a server in another thread could
-never answer it.
+`async with` runs the server in the program's event loop. `with` runs it in a child process, because
+an initiator written in C may hold the GIL while it waits, which would block a server thread.
 """
 
 import asyncio
@@ -40,13 +39,13 @@ TARGET = "iqn.2026-11.org.pyiscsi-target:disks"
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A running server. `urls` has each LUN, in the form that libiscsi and QEMU take."""
+    """A running server. `urls` lists its LUNs in the format that libiscsi and QEMU accept."""
 
     portal: str
     urls: tuple[str, ...]
     _ask: Callable[..., Json] = field(repr=False)
-    _config: Path | None = field(default=None, repr=False)  # None: it does not say what is served
-    _loop: asyncio.AbstractEventLoop | None = field(default=None, repr=False)  # of the server
+    _config: Path | None = field(default=None, repr=False)  # None if defaults override it
+    _loop: asyncio.AbstractEventLoop | None = field(default=None, repr=False)  # the server's
 
     @property
     def url(self) -> str:
@@ -54,65 +53,65 @@ class Target:
         return self.urls[0]
 
     def reservations(self) -> list[dict[str, Any]]:
-        """The registrations and the reservation of each disk.
+        """Return the registrations and the reservation of each disk.
 
-        They look like the `disks` of `pyiscsi-target reservations --json`.
+        The format is that of `disks` in `pyiscsi-target reservations --json`.
         """
         disks: list[dict[str, Any]] = self._ask("reservations")["disks"]
         return disks
 
     def do(self, action: str, *, dry_run: bool = False, **arguments: object) -> dict[str, Any]:
-        """Do what a command does: `target.do("grow", disk="disk0", size="2 GiB")`.
+        """Run an administrative action: `target.do("grow", disk="disk0", size="2 GiB")`.
 
-        The actions and their arguments are those of the web page's API. With `dry_run`, nothing
-        changes. Returns the `lines` that the command prints, `warnings`, and `errors` of what did
-        not work afterwards. A dry run returns the `changes`, and what would be `harmful`.
+        The actions and their arguments are those of the HTTP API. The result contains the `lines`
+        that the command would print, `warnings`, and `errors` that occurred after the change was
+        applied. A `dry_run` changes nothing, and returns the planned `changes` and, in `harmful`,
+        the reasons why `force` is required. Raises ValueError if the action is rejected.
 
-        This blocks. With `async with`, use `await asyncio.to_thread(target.do, ...)`. Raises
-        ValueError if it is refused.
+        This call blocks. Inside `async with`, use `await asyncio.to_thread(target.do, ...)`.
 
-        If a config file is served, it changes, too. Then it must set `portals`, `state_dir` and
-        `drain_timeout_s`, or have a fixed port.
+        If a config file is being served, the action modifies it. The file must then have a fixed
+        port, or set `portals`, `state_dir` and `drain_timeout_s`.
         """
         with suppress(RuntimeError):
             if asyncio.get_running_loop() is self._loop:
-                raise ValueError("the server needs this thread: use asyncio.to_thread(target.do)")
+                raise ValueError("this would block the server; use asyncio.to_thread(target.do)")
         if self._config is None:
-            raise ValueError("the config must set portals, state_dir and drain_timeout_s for this")
-        told: list[str] = []
-        site = ActionContext(
-            self._config, dry_run=dry_run, tell=lambda level, text: told.append(text)
+            raise ValueError("actions require portals, state_dir and drain_timeout_s in the config")
+        warnings: list[str] = []
+        context = ActionContext(
+            self._config, dry_run=dry_run, tell=lambda level, text: warnings.append(text)
         )
         try:
-            outcome = action_of({"action": action, **arguments}).run(site)
+            outcome = action_of({"action": action, **arguments}).run(context)
         except ExpectedError as error:
             raise ValueError(str(error)) from error
         return {
             "lines": list(outcome.lines),
-            "warnings": told,
+            "warnings": warnings,
             "errors": list(outcome.errors),
             "changes": list(outcome.changes),
             "harmful": list(outcome.harmful),
         }
 
     def drop(self) -> None:
-        """Close all connections, as if the network had failed. Initiators can come back."""
+        """Drop all connections to simulate a network failure. Initiators can reconnect."""
         self._ask("drop")
 
     def corrupt(self) -> int:
-        """Send a wrong data digest once on each connection. Returns on how many."""
+        """Send one bad data digest on each connection, and return the number of connections."""
         corrupted: int = self._ask("corrupt")["corrupted"]
         return corrupted
 
     def freeze(self, initiator: str) -> ExitStack:
-        """Let a node be as if it had lost its power: `with target.freeze("iqn..."):`"""
+        """Simulate a node that has lost power: `with target.freeze("iqn..."):`"""
         return self.fault(freeze=True, initiator=initiator)
 
     def fault(self, **options: str | int | bool) -> ExitStack:
-        """Make disks slow or failing on purpose: `with target.fault(error="medium"):`
+        """Inject latency or errors: `with target.fault(error="medium"):`
 
         `options` are those of `pyiscsi-target fault add`; `--for` is called `duration`. Without
-        `with`, the fault lasts as long as the server. Raises ValueError.
+        `with`, the fault lasts until the server stops. Raises ValueError.
         """
         try:
             number = self._ask("add_fault", options=options)["fault"]
@@ -125,14 +124,14 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What to serve: the arguments of `serve`."""
+    """The arguments of `serve`."""
 
     paths: Sequence[str] = ("ram:",)
     size: str | int = "1 GiB"
 
 
 class Serving:
-    """What `serve` returns: the server runs during a `with` or `async with` block."""
+    """The result of `serve`. The server runs for the duration of a `with` or `async with` block."""
 
     def __init__(self, request: Request) -> None:
         self._in_loop = _serve_in_loop(request)
@@ -154,13 +153,13 @@ class Serving:
 def serve(*paths: str | Path, size: str | int = "1 GiB") -> Serving:
     """Serve disks during a block: `with serve() as target:`, or `async with` in a coroutine.
 
-    `paths`: a config file, or the disks of LUN 0, 1 and so on: images, block devices, or
-    `ram:` for a disk in memory, which is the default.
-    `size`: of disks in memory, and of images that do not exist yet.
+    `paths` is either a config file, or the disks for LUN 0, 1 and so on: image files, block
+    devices, or `ram:` for a RAM disk (the default). `size` applies to RAM disks and to images that
+    do not exist yet.
 
-    The server listens on a free port of 127.0.0.1. At the end it does not wait for initiators, and
-    forgets reservations and the identities of disks. A config file can change each of these. If its
-    `portals` have a fixed port, it is served as by the command `serve`.
+    The server listens on a free port of 127.0.0.1. When the block ends, it stops without waiting
+    for initiators, and discards reservations and disk identities. A config file can override each
+    of these defaults. If its `portals` have a fixed port, it is served as by the `serve` command.
 
     Entering the block raises StartError if a disk cannot be served.
     """
@@ -174,12 +173,12 @@ def serve(*paths: str | Path, size: str | int = "1 GiB") -> Serving:
 async def _serve_in_loop(request: Request) -> AsyncIterator[Target]:
     async with _running(request) as (app, config):
         overview, loop = app.overview(), asyncio.get_running_loop()
-        yield Target(overview.portals[0], overview.urls, partial(_answer, app), config, loop)
+        yield Target(overview.portals[0], overview.urls, partial(_handle_now, app), config, loop)
 
 
 @asynccontextmanager
 async def _running(request: Request) -> AsyncIterator[tuple[Application, Path | None]]:
-    """A server, and its config if that says all that is served."""
+    """Run a server. Yield it with its config file, or with None if defaults override the file."""
     with TemporaryDirectory(prefix="pyiscsi-target-") as folder:
         try:
             app, config = _application(request, Path(folder))
@@ -196,18 +195,18 @@ async def _running(request: Request) -> AsyncIterator[tuple[Application, Path | 
                 await _finish(asyncio.create_task(app.drain()))
 
 
-def _answer(app: Application, request: str, **arguments: object) -> Json:
-    """What the control socket would answer. The handlers of these requests wait for nothing."""
+def _handle_now(app: Application, request: str, **arguments: object) -> Json:
+    """Call a control request handler synchronously. The handler must not suspend."""
     answering = app.handlers[request](arguments).__await__()
     try:
         next(answering)
     except StopIteration as answer:
         return cast(Json, answer.value)
-    raise AssertionError(f"the request {request!r} has to wait")
+    raise AssertionError(f"the request {request!r} cannot be handled synchronously")
 
 
 async def _finish(task: asyncio.Task[None]) -> None:
-    """Wait until `task` has ended, also if this is cancelled, so that its disks can be closed."""
+    """Wait for `task` even if the caller is cancelled, so that its disks can be closed."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
         try:
@@ -220,11 +219,11 @@ async def _finish(task: asyncio.Task[None]) -> None:
 
 
 def _application(request: Request, folder: Path) -> tuple[Application, Path | None]:
-    """`folder` is for what is lost at the end. Raises ConfigError, StartError."""
+    """Build the server, with its temporary files in `folder`. Raises ConfigError, StartError."""
     path, base_dir = Path(request.paths[0]), Path.cwd()
     if any(is_config(Path(path)) for path in request.paths):
         if len(request.paths) > 1:
-            raise StartError("a config file is served alone, without other files")
+            raise StartError("specify either one config file or disk images, not both")
         base_dir = folder_of(path)
     else:
         path = folder / "config.toml"
@@ -248,10 +247,10 @@ def _config_text(request: Request, folder: Path) -> str:
 
 
 def _with_defaults(config: Config, folder: Path) -> Config:
-    """The config with the defaults of a temporary server, unless it has a fixed port."""
+    """Apply a temporary server's defaults to the config, unless it has a fixed port."""
     server, given = config.server, config.server.model_fields_set
     if "portals" in given and any(portal.port for portal in server.portals):
-        return config  # hosts come back to this port, and must find their reservations
+        return config  # initiators will reconnect to this port and expect their reservations
     defaults = {"portals": (Endpoint("127.0.0.1", 0),), "state_dir": folder, "drain_timeout_s": 0}
     unset = {key: defaults[key] for key in defaults.keys() - given}
     return config.model_copy(update={"server": server.model_copy(update=unset)})
@@ -261,10 +260,10 @@ def _with_defaults(config: Config, folder: Path) -> Config:
 
 
 class ServerProcess:
-    """Runs one server after the other in one process, because starting a process takes longer.
+    """Runs consecutive servers in one child process, to avoid the cost of starting a new one.
 
-    Lines of JSON start and stop them; everything else goes through their control sockets. The
-    process ends with this one, also if that is killed.
+    JSON lines on a pipe start and stop the servers; all other requests use their control sockets.
+    The child exits with its parent, even if the parent is killed.
     """
 
     def __init__(self) -> None:
@@ -277,7 +276,7 @@ class ServerProcess:
             command = [sys.executable, "-m", __name__]
             self._process = Popen(command, stdin=PIPE, stdout=PIPE, encoding="utf-8")
         process = self._process
-        started = self._tell(asdict(request))
+        started = self._send(asdict(request))
         if "error" in started:
             raise StartError(started["error"])
         try:
@@ -286,10 +285,10 @@ class ServerProcess:
             yield Target(started["portal"], tuple(started["urls"]), asks, config)
         finally:
             if self._process is process:
-                self._tell("stop")
+                self._send("stop")
 
-    def _tell(self, request: object) -> Any:
-        """Send a line and return the answer. After an error, the process is not used again."""
+    def _send(self, request: object) -> Any:
+        """Send a request and return the response. Any error terminates the child process."""
         assert self._process is not None
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -298,7 +297,7 @@ class ServerProcess:
                 print(json.dumps(request), file=self._process.stdin, flush=True)
             answer = self._process.stdout.readline()
             if not answer:
-                raise RuntimeError("the process of the iSCSI target has ended")
+                raise RuntimeError("the iSCSI target process has exited")
             return json.loads(answer)
         except BaseException:
             self._process.kill()
@@ -306,7 +305,7 @@ class ServerProcess:
             raise
 
     def close(self) -> None:
-        """End the process. Idempotent."""
+        """Stop the child process. Idempotent."""
         if self._process is not None:
             self._process.communicate("null\n")
             self._process = None
@@ -319,7 +318,7 @@ def _serve_in_process(request: Request) -> Iterator[Target]:
 
 
 async def _serve_parent() -> None:
-    """The other side of `ServerProcess`. Returns at the request `null`, or if the parent ends."""
+    """Run the child side of `ServerProcess` until the parent sends `null` or exits."""
 
     async def next_request() -> Any:
         return json.loads(await asyncio.to_thread(sys.stdin.readline) or "null")
@@ -330,8 +329,12 @@ async def _serve_parent() -> None:
     while arguments := await next_request():
         try:
             async with _running(Request(**arguments)) as (app, config):
-                overview, place = app.overview(), str(app.service.config.server.state_dir)
-                where = {"portal": overview.portals[0], "urls": overview.urls, "state_dir": place}
+                overview, state_dir = app.overview(), str(app.service.config.server.state_dir)
+                where = {
+                    "portal": overview.portals[0],
+                    "urls": overview.urls,
+                    "state_dir": state_dir,
+                }
                 answer({**where, "config": config and str(config.absolute())})
                 request = await next_request()
         except StartError as error:
@@ -343,7 +346,7 @@ async def _serve_parent() -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the parent too, which decides
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     log.configure("kv", logging.WARNING)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         runner.run(_serve_parent())

@@ -1,4 +1,4 @@
-"""The pytest fixture `iscsi_target`. pytest always loads this module, so it loads no other."""
+"""The pytest fixture `iscsi_target`. pytest always loads this module, so its imports are lazy."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -20,7 +20,7 @@ def _iscsi_server_process() -> "Iterator[ServerProcess]":
 
 @pytest.fixture
 def iscsi_target(_iscsi_server_process: "ServerProcess") -> "Iterator[Target]":
-    """An iSCSI target for one test, with an empty disk of 1 GiB: `iscsi_target.url`."""
+    """An iSCSI target for one test, with an empty 1 GiB disk: `iscsi_target.url`."""
     from .embedded import Request
 
     with _iscsi_server_process.serve(Request()) as target:

@@ -1,20 +1,20 @@
-"""Lines to paste into a shell."""
+"""Formats commands that users can paste into a shell."""
 
 import os
 import shlex
 
 
 def command_line(*words: str) -> str:
-    r"""The command `pyiscsi-target` with these words, whatever characters they have.
+    r"""Return a `pyiscsi-target` command with these arguments, safely quoted.
 
-    Characters that a terminal would act on, or not show, are escaped: `$'\x1b'`. bash, zsh and
-    POSIX shells from 2024 on read that.
+    Control and invisible characters are escaped as in `$'\x1b'`, which bash, zsh and POSIX.1-2024
+    shells understand.
     """
     return " ".join(map(quote, ("pyiscsi-target", *words)))
 
 
 def quote(word: str) -> str:
-    """The word for a shell."""
+    """Quote one word for a shell."""
     if word.isprintable():
         return shlex.quote(word)
     return f"$'{''.join(map(_escape, word))}'"

@@ -1,7 +1,7 @@
-"""Tells whether a file that somebody names is a config or a disk.
+"""Determines whether a path refers to a config file or to a disk image.
 
-Hosts write the content of disks. So content alone never makes a disk a config: a name that ends
-like that of an image, and a file that was served before, are always disks.
+Initiators control the content of disks, so content alone never makes a file a config: a file with
+an image suffix, or one that has been served before, is always a disk.
 """
 
 import os
@@ -18,25 +18,25 @@ from ..storage.schemes import image_path
 from ..storage.text_file import is_text_file
 
 SUFFIX = ".toml"
-_SUFFIXES = (SUFFIX, ".conf", ".cfg", ".config")
+CONFIG_SUFFIXES = (SUFFIX, ".conf", ".cfg", ".config")
 
 
 def is_config(path: Path) -> bool:
-    """Whether `path` is a config, perhaps one with mistakes. Blocking."""
+    """Return whether `path` is a config file, valid or not. Blocking."""
     if path.suffix.lower() == SUFFIX or is_pipe(path):
         return True
     return is_text_file(path) and not _is_served(path)
 
 
 def _is_served(path: Path) -> bool:
-    """Whether a config or a state directory, in its folder or in one above it, has this disk."""
+    """Return whether a config or state directory next to or above `path` lists it as a disk."""
     file = os.path.realpath(path)
-    for folder in path.absolute().parents:
-        for config in _configs_in(folder):
+    for directory in path.absolute().parents:
+        for config in _configs_in(directory):
             with suppress(ConfigError):
                 if not config.samefile(path) and file in disk_files(config):
                     return True
-        for document in folder.glob(f"*/{DOCUMENT}.json"):
+        for document in directory.glob(f"*/{DOCUMENT}.json"):
             with suppress(StateError):
                 if any(KnownDisks(document.parent).names_of(path)):
                     return True
@@ -44,23 +44,23 @@ def _is_served(path: Path) -> bool:
 
 
 def configs_with(images: Sequence[Path]) -> Iterator[tuple[Path, Config]]:
-    """The configs beside the first image that have one of the images."""
+    """Yield the configs in the first image's directory that use any of the images."""
     wanted = {image.resolve() for image in images}
     for path in _configs_in(images[0].parent):
         try:
             config = load_config(path)
-        except ConfigError:  # most likely the file of another program
+        except ConfigError:  # it probably belongs to another program
             continue
         if wanted & set(disks_by_file(config)):
             yield path, config
 
 
-def _configs_in(folder: Path) -> list[Path]:
-    found = (path for suffix in _SUFFIXES for path in folder.glob(f"*{suffix}"))
+def _configs_in(directory: Path) -> list[Path]:
+    found = (path for suffix in CONFIG_SUFFIXES for path in directory.glob(f"*{suffix}"))
     return sorted(path for path in found if path.is_file())
 
 
 def disks_by_file(config: Config) -> dict[Path | None, str]:
-    """The names of the disks. The key of disks in memory is None."""
+    """Map resolved image paths to disk names. Disks without a file have the key None."""
     files = ((image_path(disk.path, Path()), name) for name, disk in config.disks.items())
     return {file and file.resolve(): name for file, name in files}

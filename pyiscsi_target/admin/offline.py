@@ -1,8 +1,8 @@
-"""Changes of disks by commands: the running server makes them, or the command itself.
+"""Runs disk requests on the running server or, if there is none, in the command's own process.
 
-Without a server, the command opens the disks in its own process and calls the handler that the
-server would call. So each operation exists once. The state directory is locked meanwhile, and no
-server can start in between.
+Offline, the command opens the disks and calls the same handler as the server would, so that each
+operation is implemented once. It holds the lock on the state directory, so no server can start
+in the meantime.
 """
 
 import asyncio
@@ -25,7 +25,8 @@ from ..storage.base import StorageError, StorageFault
 from ..storage.schemes import image_path
 from ..util.errors import ExpectedError
 from ..util.threads import run_in_thread
-from .control import Incoming, Json, NotRunning, answer_in, ask, asking, send
+from .compatibility import ask_if_supported, require_support
+from .control import Incoming, Json, NotRunning, answer_in, asking, send
 from .handlers.disks import disk_requests
 
 
@@ -38,18 +39,18 @@ def change_disks(
     needs_server: bool = False,
     **arguments: object,
 ) -> Json:
-    """Let the server of the config at `path` answer a request, or answer it here if none runs.
+    """Send a request to the server of the config at `path`, or handle it here if none is running.
 
-    `opens`: the disks whose content the request needs. Without them it concerns the stored state of
-    all disks. Raises ExpectedError: also if none runs and the request `needs_server`.
+    `opens` lists the disks whose data the request needs; if it is empty, the request applies to the
+    stored state of all disks. Raises ExpectedError, including NotRunning if it `needs_server`.
     """
 
     async def answer() -> Json:
-        async with _answered(config, path, request, opens, arguments) as answer:
+        async with _handled(config, path, request, opens, arguments) as answer:
             return answer
 
     try:
-        return ask(config.server.state_dir, request, **arguments)
+        return ask_if_supported(config.server.state_dir, request, **arguments)
     except NotRunning:
         if needs_server:
             raise
@@ -66,25 +67,26 @@ def ask_for_data(
     needs_server: bool = False,
     **arguments: object,
 ) -> Iterator[tuple[Json, Incoming]]:
-    """As `change_disks`, for a `LongAnswer`: the data can be read until the block ends."""
+    """Like `change_disks`, for a response that is followed by data. Read it inside the block."""
     with ExitStack() as stack:
         try:
+            require_support(config.server.state_dir, request)
             found = asking(config.server.state_dir, request, **arguments)
             answer, incoming = stack.enter_context(found)
         except NotRunning:
             if needs_server:
                 raise
-            sends = partial(_send, _answered(config, path, request, opens, arguments))
-            incoming = Incoming(stack.enter_context(_other_end(sends)))
+            sends = partial(_send, _handled(config, path, request, opens, arguments))
+            incoming = Incoming(stack.enter_context(_local_server(sends)))
             answer = answer_in(incoming.line())
         yield answer, incoming
 
 
 @contextmanager
-def _other_end(sends: Callable[[socket], Coroutine[Any, Any, None]]) -> Iterator[socket]:
-    """A connection to a thread of this process, which sends as a server does."""
-    ours, its = socketpair()
-    thread = Thread(target=lambda: asyncio.run(sends(its)), name="disks without a server")
+def _local_server(sends: Callable[[socket], Coroutine[Any, Any, None]]) -> Iterator[socket]:
+    """Return a socket connected to a thread that stands in for the server."""
+    ours, theirs = socketpair()
+    thread = Thread(target=lambda: asyncio.run(sends(theirs)), name="disks without a server")
     thread.start()
     try:
         with ours:
@@ -93,10 +95,10 @@ def _other_end(sends: Callable[[socket], Coroutine[Any, Any, None]]) -> Iterator
         thread.join()
 
 
-async def _send(answered: AbstractAsyncContextManager[Json], connection: socket) -> None:
+async def _send(handled: AbstractAsyncContextManager[Json], connection: socket) -> None:
     reader, writer = await asyncio.open_connection(sock=connection)
     try:
-        async with answered as answer:
+        async with handled as answer:
             await send(answer, reader, writer)
     except ExpectedError as error:
         await send({"error": str(error)}, reader, writer)
@@ -105,10 +107,10 @@ async def _send(answered: AbstractAsyncContextManager[Json], connection: socket)
 
 
 @asynccontextmanager
-async def _answered(
+async def _handled(
     config: Config, path: Path, request: str, opens: Sequence[str], arguments: Json
 ) -> AsyncIterator[Json]:
-    """The answer to a request. The disks are open until the block ends."""
+    """Handle a request and yield its response. The disks stay open until the block ends."""
     named = {name: disk for name, disk in config.disks.items() if not opens or name in opens}
     files = {image_path(disk.path, folder_of(path)): disk for disk in config.disks.values()}
     others = {file: disk.image_format for file, disk in files.items() if file is not None}
@@ -122,7 +124,7 @@ async def _answered(
 
 @asynccontextmanager
 async def _opened(config: Config, path: Path) -> AsyncIterator[ServedDisks]:
-    """The disks as a server has them before it opens their files."""
+    """Set up the disks as a server does, without opening their files."""
     disks = ServedDisks(folder_of(path))
     with _state(config) as state:
         disks.use_state(state)
@@ -136,7 +138,7 @@ async def _opened(config: Config, path: Path) -> AsyncIterator[ServedDisks]:
 
 
 async def _open(disk: ServedDisk, *, may_be_missing: bool) -> None:
-    """Open a disk, but do not create it. If that fails, it is not ready, as in a server."""
+    """Open a disk without creating it. On failure, mark it as not ready, as a server would."""
     try:
         await run_in_thread(partial(_require_file, disk))
         await disk.open()
@@ -153,7 +155,7 @@ def _require_file(disk: ServedDisk) -> None:
 
 @contextmanager
 def _state(config: Config) -> Iterator[StateRouter]:
-    """The state of the disks. If they were never served, there is none, and none is left behind."""
+    """Open the disks' state. If they have never been served, use a temporary directory."""
     directory = config.server.state_dir
     with (
         TemporaryDirectory(prefix="pyiscsi-target-") as temporary,

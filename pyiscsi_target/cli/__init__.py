@@ -1,9 +1,9 @@
-"""The command line `pyiscsi-target`.
+"""The `pyiscsi-target` command.
 
-The module of a command is only imported to run it, so help and shell completion are quick.
+A subcommand's module is imported only when it runs, which keeps help and shell completion fast.
 
-Commands raise errors and do not catch them: `main` prints every expected error and sets the exit
-status, here and nowhere else.
+Subcommands raise errors without catching them. `main` is the one place that prints expected errors
+and sets the exit status.
 """
 
 import sys
@@ -19,45 +19,46 @@ from ..util.errors import ExpectedError, UsageError
 from .group import Group
 from .output import prepare_output, tell
 
-# The command NAME is the function NAME in the module NAME of this folder. `--help` lists them in
-# this order: first what a new user needs.
+# The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
+# order, starting with those that a new user needs.
 _COMMANDS = {
-    "serve": "Serve disk images, or the targets of a config file.",
-    "init": "Write a config file.",
-    "check": "Check a config file; start nothing.",
-    "status": "Show who is connected and who owns a disk.",
-    "web": "Print the address of the web page, with its token.",
-    "events": "Show what a running server has logged lately.",
-    "notify": "Try the program that tells you of problems.",
-    "allow": "Admit an initiator, or list those that were refused.",
-    "deny": "Stop admitting an initiator.",
-    "reload": "Apply a changed config to the running server.",
-    "move": "Make the other one of two gateways active.",
-    "stop": "Stop the running server, and wait until it has ended.",
-    "reservations": "Show and remove persistent reservations.",
-    "disk": "Attach, create, convert, repair and snapshot disks.",
-    "backup": "Back up all disks, with the config and the state.",
-    "restore": "Make a server of a backup.",
-    "target": "Add and remove targets, and change their passwords.",
+    "serve": "Run the server.",
+    "init": "Create a config file.",
+    "check": "Check a config file without starting the server.",
+    "status": "Show sessions, disks, reservations and alerts.",
+    "web": "Print the URL of the web UI, with its access token.",
+    "target": "Manage targets and their CHAP secrets.",
+    "disk": "Manage disks, snapshots and image files.",
+    "initiator": "List initiators, and dismiss denied logins.",
+    "allow": "Allow initiators, or list the denied logins.",
+    "deny": "Revoke an initiator's access to a target.",
+    "reservations": "Show or remove persistent reservations.",
+    "events": "Show the server's recent log events.",
+    "notify": "Send a test notification.",
+    "reload": "Apply config changes to the running server.",
+    "move": "Fail over to the standby gateway.",
+    "stop": "Stop the running server.",
+    "backup": "Back up the disks, the config and the state.",
+    "restore": "Restore a server or a disk from a backup.",
     "validate": "Check whether a target is ready for a cluster.",
-    "bench": "Measure how fast a disk is, or compare two.",
-    "fault": "Make disks slow or failing on purpose.",
-    "demo": "Watch a failover, without any other machine.",
-    "report": "Collect what a report of a fault needs, without passwords.",
-    "systemd": "Print a systemd unit that runs the server.",
+    "bench": "Benchmark a disk, or compare two.",
+    "fault": "Inject latency and errors into disks.",
+    "demo": "Simulate a cluster failover on this computer.",
+    "report": "Create a support bundle (secrets excluded).",
+    "systemd": "Print a systemd unit for the server.",
     "service": "Install or remove the Windows service.",
 }
 
 
 class _Main(Group):
-    """Lists commands by their names and short texts, and imports the one that is used."""
+    """Lists commands from `_COMMANDS`, and imports only the one that is invoked."""
 
     def main(self, *args: Any, **extra: Any) -> Any:
-        """On Windows, click would replace `*` in `--allow '*'` by the files of the folder."""
+        """Stop click from expanding the `*` in `--allow '*'` to file names on Windows."""
         return super().main(*args, **{"windows_expand_args": False, **extra})
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(self.commands)  # click sorts them by name
+        return list(self.commands)  # click would sort them by name
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -93,4 +94,7 @@ def load(name: str) -> click.Command:
 )
 @click.version_option(__version__, prog_name="pyiscsi-target")
 def main() -> None:
-    """An iSCSI target in pure Python: shared disks for cluster labs."""
+    """An iSCSI target in pure Python that provides shared disks for clusters.
+
+    Commands that take a CONFIG use ./config.toml if it is omitted.
+    """

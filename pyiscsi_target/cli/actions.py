@@ -1,4 +1,4 @@
-"""Makes commands of the actions in `admin/actions`, and runs them."""
+"""Generates commands from the actions in `admin.actions`, and runs them."""
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,8 +10,10 @@ from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
 from ..admin.actions.action import (
+    FROM_CLI,
     Action,
     Flags,
+    FromStdin,
     Value,
     fields_of,
     has_config_option,
@@ -23,9 +25,11 @@ from ..admin.actions.context import ActionContext
 from ..admin.actions.image_files import ImageFiles
 from ..admin.control import ControlError, Json
 from ..admin.validation import first_mistake
-from .config_file import config_argument, config_here, config_option
+from ..config.values import MAX_SECRET_FILE_BYTES
+from ..util.user_text import TextFileError, decode_text, nonblank_lines
+from .config_file import config_argument, config_for_disks, config_option
 from .options import Parsed, parent_folders_option
-from .output import print_table, progress_bar, say, tell
+from .output import on_terminal, print_table, progress_bar, say, tell
 
 EXIT_REFUSED = 1
 
@@ -33,35 +37,34 @@ Decorator = Callable[[Any], Any]
 T = TypeVar("T", bound=Action)
 
 dry_run_option = click.option(
-    "--dry-run", is_flag=True, help="Only print what would change, and who would notice it."
+    "--dry-run", is_flag=True, help="Show the changes and affected sessions, but change nothing."
 )
 
 
 def command_of(action: type[Action]) -> click.Command:
-    """The command of an action: its fields are arguments and options."""
+    """Build an action's command. Required fields become arguments, and the others options."""
 
     def run(
         config: Path | None, dry_run: bool, parent_folders: tuple[Path, ...] = (), **given: Any
     ) -> None:
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
-        if (config := config or config_here(disks)) is not None:
-            site = ActionContext(config, None, parent_folders, dry_run, tell, progress_bar)
+        if (config := config or config_for_disks(disks)) is not None:
+            context = ActionContext(config, None, parent_folders, dry_run, tell, progress_bar)
         else:
-            site = ImageFiles(Path(), None, parent_folders, dry_run, tell, names=disks)
-        run_action(wanted, site)
+            context = ImageFiles(Path(), None, parent_folders, dry_run, tell, names=disks)
+        run_action(wanted, context)
 
     arguments: list[Decorator] = []
     options: list[Decorator] = []
     for name, field in fields_of(action):
         (arguments if option_of(name, field) is None else options).extend(_parameters(name, field))
     if action.takes_files:
-        text = "DISK is the name of a disk in this config. Its server may be running."
+        text = "The config that defines DISK. Its server may be running."
         arguments.append(config_option(text, required=False))
         options.append(parent_folders_option)
     elif has_config_option(action):
-        text = "The config to change. Its server may be running."
-        arguments.append(config_option(text, required=True))
+        arguments.append(config_option("The config to change.", required=True))
     else:
         arguments.insert(0, config_argument)
     for decorate in reversed([*arguments, *options, dry_run_option]):
@@ -71,17 +74,20 @@ def command_of(action: type[Action]) -> click.Command:
 
 
 def add_commands(group: click.Group) -> None:
-    """Give a group the commands of its actions."""
+    """Add the commands of all actions that belong to `group`."""
     for action in ACTIONS:
         if action.command.startswith(f"{group.name} "):
             group.add_command(command_of(action))
 
 
 def _parameters(name: str, field: FieldInfo) -> Iterator[Decorator]:
-    """The argument or the options for a field."""
+    """Yield the click argument or options for a field."""
     if (flags := marked(field, Flags)) is not None:
         for flag, text in flags.options.values():
             yield click.option(flag, is_flag=True, help=text)
+        return
+    if (secret := marked(field, FromStdin)) is not None:
+        yield click.option(secret.flag, name, is_flag=True, help=secret.help)
         return
     is_list = get_origin(field.annotation) is tuple
     kind, option = _type(field), option_of(name, field)
@@ -96,56 +102,82 @@ def _parameters(name: str, field: FieldInfo) -> Iterator[Decorator]:
 
 
 def _type(field: FieldInfo) -> Any:
-    kind = next(iter(get_args(field.annotation)), field.annotation)  # of `... | None`
+    kind = field.annotation
+    if get_origin(kind) is not Literal:
+        kind = next(iter(get_args(kind)), kind)  # unwrap `X | None` and `tuple[X, ...]`
     if (value := marked(field, Value)) is not None:
-        return Parsed(value.name, value.check, value.doubt)
+        return Parsed(value.name, value.check)
     if get_origin(kind) is Literal:
         return click.Choice(get_args(kind))
     return click.INT if kind is int else None
 
 
 def make(action: type[T], given: Mapping[str, Any]) -> T:
-    """The action with what a command was given. Raises UsageError."""
+    """Create an action from a command's parameters. Raises UsageError."""
     values = {name: value for name, value in given.items() if value is not None}
+    spellings = {}
     for name, field in fields_of(action):
+        option = option_of(name, field)
+        spellings[name] = spellings[field.alias or name] = option or name.removesuffix("s").upper()
         if (flags := marked(field, Flags)) is not None:
             chosen = {
-                value: option
-                for value, (option, _) in flags.options.items()
-                if values.pop(option.strip("-").replace("-", "_"))
+                value: flag
+                for value, (flag, _) in flags.options.items()
+                if values.pop(flag.strip("-").replace("-", "_"))
             }
             if len(chosen) > 1:
                 raise click.UsageError(f"{' and '.join(chosen.values())} cannot be used together")
             if chosen:
                 (values[name],) = chosen
+        elif (secret := marked(field, FromStdin)) is not None:
+            values[name] = _read_secret(secret.prompt) if values.get(name) else None
+        elif option == "--name" and values.get(name) == "":  # as from an unset shell variable
+            del values[name]
+        elif option is not None and isinstance(values.get(name), tuple):
+            values[name] = tuple(text for text in values[name] if text.strip())
     try:
-        return action(**values)
+        return action.model_validate(values, context=FROM_CLI)
     except ValidationError as error:
-        raise click.UsageError(first_mistake(error.errors())) from error
+        message = first_mistake(error.errors(), lambda name: spellings.get(name, name))
+        raise click.UsageError(message) from None
 
 
-def run_action(action: Action, site: ActionContext) -> None:
-    """Do it and print what has changed, or in a dry run, what would change.
+def _read_secret(prompt: str) -> str:
+    """Prompt for a secret without echoing it, or read it from a pipe or file."""
+    if on_terminal():
+        return str(click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True))
+    try:
+        lines = nonblank_lines(decode_text(sys.stdin.buffer.read(MAX_SECRET_FILE_BYTES)))
+    except TextFileError as error:
+        raise click.UsageError(f"standard input {error}") from None
+    if len(lines) != 1:
+        raise click.UsageError("standard input must contain the secret as its only line")
+    return lines[0]
 
-    Raises ExpectedError if nothing has changed, and ControlError if the server has applied it, but
-    something did not work afterwards.
+
+def run_action(action: Action, context: ActionContext) -> None:
+    """Run an action and print its result, or its preview in a dry run.
+
+    Raises ExpectedError if nothing was changed, and ControlError if the server applied the change
+    but part of it then failed.
     """
-    outcome = action.run(site)
+    outcome = action.run(context)
     for line in outcome.lines:
         say(line)
-    if site.dry_run:
-        print_changes(outcome.changes)
+    if context.dry_run:
+        print_changes(outcome.changes, planned=True)
         for line in outcome.harmful:
             say(line, err=True)
-        say("this was a dry run: nothing has changed")
+        say("Dry run: nothing was changed.")
         if outcome.harmful:
             sys.exit(EXIT_REFUSED)
     if outcome.errors:
         raise ControlError("; ".join(outcome.errors))
 
 
-def print_changes(changes: Sequence[Json]) -> None:
-    """Print what a reload or an action changes, and who notices it."""
-    rows = [(one["action"], one["what"], one["details"], one["sessions"]) for one in changes]
+def print_changes(changes: Sequence[Json], *, planned: bool = False) -> None:
+    """Print changes and the sessions that they affect. `planned` selects the future tense."""
+    tense = "will be " if planned else ""
+    rows = [(it["what"], tense + it["action"], it["details"], it["sessions"]) for it in changes]
     if rows:
-        print_table(("Change", "Of", "Details", "Sessions"), rows)
+        print_table(("Object", "Change", "Details", "Affected sessions"), rows)

@@ -1,13 +1,13 @@
-"""`pyiscsi-target allow`: admit an initiator, or list those that were refused."""
+"""`pyiscsi-target allow`: allow initiators, or list the denied logins."""
 
-import shlex
 from pathlib import Path
 
 import click
 
-from ..admin.actions.access import Admit
+from ..admin.actions.access import Admit, Allow
 from ..admin.actions.configs import require_target
 from ..admin.actions.context import ActionContext
+from ..admin.command_line import command_line
 from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from ..config.model import Config
@@ -18,108 +18,117 @@ from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
 from .output import json_option, local_time, print_table, say, say_json, tell
 
+_NONE_DENIED = "there are no recent denied logins"
+
 
 @click.command()
 @config_argument
-@click.argument("initiator", required=False)
-@click.option("--last", is_flag=True, help="Admit the initiator that was refused last. Asks first.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation of --last.")
-@click.option("--target", help="Name of the target. Default: the only target.")
+@click.argument("initiators", nargs=-1, metavar="[INITIATOR]...")
+@click.option("--last", is_flag=True, help="Allow the most recently denied initiator.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation with --last.")
+@click.option("--target", help="Full or short name of the target. Optional if there is only one.")
 @dry_run_option
 @json_option
 def allow(
     config: Path,
-    initiator: str | None,
+    initiators: tuple[str, ...],
     last: bool,
     yes: bool,
     target: str | None,
     dry_run: bool,
     as_json: bool,
 ) -> None:
-    """Admit INITIATOR (its iSCSI name) to a target of CONFIG.
+    """Allow each INITIATOR to connect to a target.
 
-    Without INITIATOR, list the initiators that the running server has refused, newest last. This
-    includes those that asked for targets and found none.
+    INITIATOR is an iSCSI name, the short name of a known initiator, the DNS name of a Windows node,
+    a pattern, an IP address or a network. It is added to CONFIG, and a running server applies the
+    change immediately.
 
-    INITIATOR is added to the config, and the running server applies that at once.
+    Without INITIATOR, list the logins that the running server has denied, oldest first. This
+    includes discovery sessions that found no target.
     """
-    if initiator is not None and last:
+    if initiators and last:
         raise click.UsageError("INITIATOR and --last cannot be used together")
-    loaded = load_config(config)
-    if initiator is None and not last:
-        _print_refused(_refused_logins(loaded), config, as_json=as_json)
-        return
-    if last:
-        refusal = _last_stranger(loaded, config)
-        initiator = refusal["initiator"]
-        if refusal["target"] in loaded.targets:
-            target = target or refusal["target"]
-    assert initiator is not None
-    chosen = require_target(loaded, config, target)
-    admit = make(Admit, {"initiator": initiator, "target": chosen})
-    site = ActionContext(config, dry_run=dry_run, tell=tell)
-    if last:
-        admit = admit.from_page(site)  # a stranger has chosen this name, too
-        if not (yes or dry_run):
-            question = f"{_describe(refusal)}\nAdmit it to {chosen}?"
-            click.confirm(question, abort=True, err=True)
-    run_action(admit, site)
+    context = ActionContext(config, dry_run=dry_run, tell=tell)
+    if initiators:
+        run_action(make(Allow, {"initiators": initiators, "target": target}), context)
+    elif last:
+        _allow_last(context, target, confirmed=yes or dry_run)
+    else:
+        _print_denied(_denied_logins(load_config(config)), config, as_json=as_json)
 
 
-def _refused_logins(config: Config) -> list[Json]:
-    """The refusals of the running server, with `admitted`: whether the config admits them now."""
+def _allow_last(context: ActionContext, target: str | None, *, confirmed: bool) -> None:
+    config = context.load()
+    login = _last_not_allowed(config, context.file)
+    if target is None and login["target"] in config.targets:
+        target = login["target"]
+    target = require_target(config, context.file, target)
+    # The initiator chose this name, so the web UI's restrictions apply here too.
+    admit = make(Admit, {"initiator": login["initiator"], "target": target}).from_page(context)
+    if not confirmed:
+        click.confirm(f"{_describe(login)}\nAllow it on {target}?", abort=True, err=True)
+    run_action(admit, context)
+
+
+def _denied_logins(config: Config) -> list[Json]:
+    """Return the server's denied logins. `admitted` is true if the config now allows one."""
     targets = ConfiguredTargets(config)
-    refusals: list[Json] = ask(config.server.state_dir, "refused_logins")["refused_logins"]
-    for refusal in refusals:
-        visible = targets.visible_targets(refusal["initiator"], refusal["address"])
-        wanted = refusal["target"]
-        refusal["admitted"] = wanted in visible if wanted in config.targets else bool(visible)
-    return refusals
+    logins: list[Json] = ask(config.server.state_dir, "refused_logins")["refused_logins"]
+    for login in logins:
+        visible = targets.visible_targets(login["initiator"], login["address"])
+        wanted = login["target"]
+        login["admitted"] = wanted in visible if wanted in config.targets else bool(visible)
+    return logins
 
 
-def _last_stranger(config: Config, path: Path) -> Json:
-    refusals = _refused_logins(config)
-    for refusal in reversed(refusals):
-        if not refusal["admitted"]:
-            return refusal
-    if not refusals:
-        raise ControlError("no initiator was refused, or all of them have logged in since")
-    refusal = refusals[-1]
-    needed = ConfiguredTargets(config).authentication(
-        refusal["target"], refusal["initiator"], refusal["address"]
+def _last_not_allowed(config: Config, path: Path) -> Json:
+    """Return the newest denied login that the config still does not allow. Raises ControlError."""
+    logins = _denied_logins(config)
+    for login in reversed(logins):
+        if not login["admitted"]:
+            return login
+    if not logins:
+        raise ControlError(_NONE_DENIED)
+    login = logins[-1]
+    required = ConfiguredTargets(config).authentication(
+        login["target"], login["initiator"], login["address"]
     )
-    is_password = refusal["status"] == LoginStatus.AUTHENTICATION_FAILURE.name.lower()
-    chap = needed.chap[-1] if is_password and needed and needed.chap else None
-    hint = f"; give it the user {chap.user} and the secret in {chap.secret.path}" if chap else ""
-    raise ControlError(f"{_describe(refusal)}; {path} admits it already{hint}")
+    failed_chap = login["status"] == LoginStatus.AUTHENTICATION_FAILURE.name.lower()
+    hint = ""
+    if failed_chap and required is not None and required.chap:
+        chap = required.chap[-1]
+        hint = (
+            f'; configure it with the CHAP user "{chap.user}" and the secret in {chap.secret.path}'
+        )
+    raise ControlError(f"{_describe(login)}; {path} already allows it{hint}")
 
 
-def _describe(refusal: Json) -> str:
+def _describe(login: Json) -> str:
     return one_line(
-        f"{refusal['initiator']} at {refusal['address']} was refused at"
-        f" {local_time(refusal['time'])}: {refusal['reason']}"
+        f"{login['initiator']} at {login['address']} was denied access at"
+        f" {local_time(login['time'])}: {login['reason']}"
     )
 
 
-def _print_refused(refusals: list[Json], config: Path, *, as_json: bool) -> None:
+def _print_denied(logins: list[Json], config: Path, *, as_json: bool) -> None:
     if as_json:
-        say_json(refusals)
+        say_json(logins)
+        return
+    if not logins:
+        say(f"{_NONE_DENIED.capitalize()}.")
         return
     rows = [
         (
-            refusal["initiator"],
-            refusal["address"],
-            local_time(refusal["time"]),
-            refusal["target"],
-            refusal["reason"],
-            "yes" if refusal["admitted"] else "no",
+            login["initiator"],
+            login["address"],
+            local_time(login["time"]),
+            login["target"],
+            login["reason"],
+            "yes" if login["admitted"] else "no",
         )
-        for refusal in refusals
+        for login in logins
     ]
-    if not rows:
-        say("no initiator was refused, or all of them have logged in since")
-        return
-    titles = ("Initiator", "Address", "Refused at", "Target", "Reason", "Admitted now")
-    print_table(titles, rows)
-    if not all(refusal["admitted"] for refusal in refusals):
-        say(f"To admit one: pyiscsi-target allow {shlex.quote(str(config))} INITIATOR")
+    print_table(("Initiator", "Address", "Denied at", "Target", "Reason", "Allowed now"), rows)
+    if not all(login["admitted"] for login in logins):
+        say(f"To allow one, run: {command_line('allow', str(config), 'INITIATOR')}")

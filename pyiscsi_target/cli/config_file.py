@@ -1,4 +1,4 @@
-"""What commands share that have a config as an argument."""
+"""The CONFIG argument and the --config option, which default to config.toml."""
 
 import os
 from collections.abc import Callable, Sequence
@@ -7,15 +7,17 @@ from typing import Any
 
 import click
 
-from ..admin.config_detection import configs_with, is_config
+from ..admin.config_detection import CONFIG_SUFFIXES, configs_with, is_config
 from ..config.iscsi_names import PREFIXES
+from ..config.load import ConfigError, load_config
 from .output import say
 
-HERE = Path("config.toml")
+DEFAULT_CONFIG = Path("config.toml")
+_NO_DEFAULT = f"There is no {DEFAULT_CONFIG} in the current directory."
 
 
 class ConfigPath(click.Path):
-    """The path of a config. If it is a disk, the error names the config of that disk."""
+    """The path of a config. If it is a disk image instead, the error names that disk's config."""
 
     def __init__(self) -> None:
         super().__init__(path_type=Path)
@@ -25,7 +27,7 @@ class ConfigPath(click.Path):
     ) -> Path:
         path = Path(os.fsdecode(super().convert(value, param, context)))
         if path.name[:4].lower() in PREFIXES and not path.exists():
-            self.fail(f"{path} is a name; the config comes before it", param, context)
+            self.fail(f"{path} is an iSCSI name; specify the config before it", param, context)
         if path.is_file() and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
             hint = f"; its config is {names}" if names else ""
@@ -33,36 +35,91 @@ class ConfigPath(click.Path):
         return path
 
 
-def config_here(disks: Sequence[str] = ()) -> Path | None:
-    """`config.toml` in this folder, for a command without --config. Says so.
+def names_config(word: str) -> bool:
+    """Return whether a command's first argument is meant as CONFIG."""
+    is_file = os.path.lexists(word) and not os.path.isdir(word)  # including pipes
+    return is_file or word.lower().endswith(CONFIG_SUFFIXES)
 
-    None: there is none, or one of the `disks` is an image file, which the command means then.
+
+def default_config(context: click.Context | None = None) -> Path:
+    """Return config.toml, and report that it is being used. Raises UsageError if it is missing."""
+    if not DEFAULT_CONFIG.is_file():
+        raise click.UsageError(f"Missing argument 'CONFIG'. {_NO_DEFAULT}", context)
+    say(f"Using {DEFAULT_CONFIG} in the current directory.", err=True)
+    return DEFAULT_CONFIG
+
+
+class _ConfigArgument(click.Argument):
+    """An optional first argument. click itself can only omit arguments from the end."""
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        super().add_to_parser(parser, ctx)
+        parse = parser.parse_args
+
+        def parse_with_default(args: list[str]) -> Any:
+            as_given = parse(list(args))
+            values, first = as_given[0], as_given[0].get(self.name)
+            is_given = isinstance(first, str) and names_config(first)
+            if is_given or ctx.resilient_parsing or values.get("help") is True:
+                return as_given
+            shifted = parse([str(DEFAULT_CONFIG), *args])
+            if isinstance(first, str) and shifted[1]:  # then it can only be a misspelled CONFIG
+                return as_given
+            if (
+                isinstance(first, str)
+                and not DEFAULT_CONFIG.is_file()
+                and _is_complete(ctx, values)
+            ):
+                return as_given
+            default_config(ctx)
+            return shifted
+
+        parser.parse_args = parse_with_default
+
+
+def _is_complete(context: click.Context, values: dict[str, object]) -> bool:
+    """Return whether the parser found a value for every required argument."""
+    required = (one for one in context.command.params if isinstance(one, click.Argument))
+    given = {name for name, value in values.items() if value and isinstance(value, str | tuple)}
+    return all(one.name in given for one in required if one.required)
+
+
+config_argument = click.argument("config", cls=_ConfigArgument, type=ConfigPath(), required=False)
+"""CONFIG as a command's first argument. Further arguments may follow it."""
+
+
+def config_for_disks(disks: Sequence[str]) -> Path | None:
+    """Return config.toml if `disks` are disk names rather than image files, otherwise None.
+
+    A missing file is still a file if it looks like a path and the config has no such disk.
     """
-    if not HERE.is_file() or any(map(os.path.lexists, disks)):
+    if not DEFAULT_CONFIG.is_file() or any(map(os.path.lexists, disks)):
         return None
-    say(f"uses {HERE} in this folder", err=True)
-    return HERE
+    if paths := [disk for disk in disks if Path(disk).suffix or Path(disk).name != disk]:
+        try:
+            names = load_config(DEFAULT_CONFIG).disks
+        except ConfigError:
+            return None
+        if any(path not in names for path in paths):
+            return None
+    return default_config()
 
 
 def _require_config(
     context: click.Context, param: click.Parameter, config: Path | None
 ) -> Path | None:
-    if config is None and not context.resilient_parsing:
-        config = config_here()
-        if config is None:
-            hint = f"there is no {HERE} in this folder"
-            raise click.MissingParameter(hint, context, param)
-    return config
+    if config is not None or context.resilient_parsing:
+        return config
+    if not DEFAULT_CONFIG.is_file():
+        raise click.MissingParameter(_NO_DEFAULT, context, param)
+    return default_config()
 
 
 def config_option(help_text: str, *, required: bool) -> Callable[[Any], Any]:
-    """`--config` of a command for disks. If it is not `required`, see `config_here`."""
+    """Return the --config option. Unless it is `required`, fall back to `config_for_disks`."""
     return click.option(
         "--config",
         type=click.Path(path_type=Path, dir_okay=False),
         callback=_require_config if required else None,
-        help=f"{help_text}  [default: {HERE} in this folder]",
+        help=f"{help_text}  [default: ./{DEFAULT_CONFIG}]",
     )
-
-
-config_argument = click.argument("config", type=ConfigPath())

@@ -1,4 +1,4 @@
-"""`pyiscsi-target deny`: stop admitting an initiator."""
+"""`pyiscsi-target deny`: revoke an initiator's access."""
 
 from ..admin.actions.access import Deny
 from .actions import command_of

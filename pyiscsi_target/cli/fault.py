@@ -1,4 +1,4 @@
-"""`pyiscsi-target fault`: let the running server misbehave on purpose."""
+"""`pyiscsi-target fault`: inject faults into the running server."""
 
 import shlex
 from collections.abc import Mapping
@@ -14,113 +14,122 @@ from .config_file import config_argument
 from .output import json_option, print_table, say, say_json
 
 _for_option = click.option(
-    "--for", "duration", metavar="TIME", help="How long: 30s, 5min. Default: until clear."
+    "--for",
+    "duration",
+    metavar="TIME",
+    help="Duration, such as 30s or 5min.  [default: until cleared]",
 )
 
 
 @click.group()
 def fault() -> None:
-    """Make disks of a running server slow or failing on purpose, to see how hosts live with it.
+    """Inject latency and errors into a running server, to test how initiators handle them.
 
-    Data that hosts have written stays as it is: a command that fails or waits has changed nothing.
-    A restart of the server ends all faults.
+    Stored data is never damaged: a command that fails or stalls does not modify the disk.
+    Restarting the server clears all faults.
     """
 
 
 @fault.command()
 @config_argument
-@click.option("--latency", metavar="TIME", help="Commands take this much longer: 200ms, 1.5s.")
-@click.option("--stall", is_flag=True, help="Commands wait until the fault ends.")
-@click.option("--error", type=click.Choice(get_args(ErrorName)), help="Commands fail like this.")
-@click.option("--disk", metavar="NAME", help="Only on this disk.")
-@click.option("--initiator", metavar="IQN", help="Only commands of this initiator.")
-@click.option("--command", metavar="NAME", help="Only this command: read, write, 'write same'.")
-@click.option("--lba", metavar="FIRST[-LAST]", help="Only commands that use one of these blocks.")
-@click.option("--every", type=click.IntRange(1), metavar="N", help="Only every Nth command.")
+@click.option("--latency", metavar="TIME", help="Delay commands, for example by 200ms or 1.5s.")
+@click.option("--stall", is_flag=True, help="Stall commands until the fault is cleared.")
+@click.option(
+    "--error", type=click.Choice(get_args(ErrorName)), help="Fail commands with this error."
+)
+@click.option("--disk", metavar="NAME", help="Affect only this disk.")
+@click.option("--initiator", metavar="IQN", help="Affect only this initiator.")
+@click.option(
+    "--command", metavar="NAME", help="Affect only this command, such as read or 'write same'."
+)
+@click.option(
+    "--lba", metavar="FIRST[-LAST]", help="Affect only commands that access these blocks."
+)
+@click.option("--every", type=click.IntRange(1), metavar="N", help="Affect only every Nth command.")
 @_for_option
 def add(config: Path, **options: object) -> None:
-    """Begin a fault on the disks of the server of CONFIG.
+    """Inject a fault into the server's disks.
 
-    It concerns the commands that need the medium. Nodes can still change reservations, unless you
-    give `--command 'persistent reserve out'`. `medium` and `full` (no space is left) only concern
-    commands that read or write blocks.
+    The fault affects commands that access the medium. Initiators can still change reservations,
+    unless you specify `--command 'persistent reserve out'`. The error `medium` affects only reads
+    and writes, and `full` (out of space) only writes.
     """
-    _begin(config, options)
+    _inject(config, options)
 
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="IQN", required=True, help="The node's name.")
+@click.option("--initiator", metavar="IQN", required=True, help="The initiator's name.")
 @_for_option
 def freeze(config: Path, **options: object) -> None:
-    """Let a node be as if it had lost its power, or as if its cable were cut.
+    """Simulate a node that has lost power or its network link.
 
-    The server does not hear it and does not answer it, also when it logs in again. Reservations
-    stay.
+    The server ignores all traffic from the initiator, including new logins. Its reservations
+    remain.
     """
-    _begin(config, {"freeze": True, **options})
+    _inject(config, {"freeze": True, **options})
 
 
 def _ask(config: Path, request: str, **arguments: object) -> Json:
     return ask(load_config(config).server.state_dir, request, **arguments)
 
 
-def _begin(config: Path, options: Mapping[str, object]) -> None:
+def _inject(config: Path, options: Mapping[str, object]) -> None:
     given = {name: value for name, value in options.items() if value}
     number = _ask(config, "add_fault", options=given)["fault"]
     command = shlex.join(["pyiscsi-target", "fault", "clear", str(config), str(number)])
-    say(f"fault {number} has begun; to end it: {command}")
+    say(f"Injected fault {number}. To clear it, run: {command}")
 
 
 @fault.command("list")
 @config_argument
 @json_option
 def list_faults(config: Path, as_json: bool) -> None:
-    """List the faults, and how many commands they have hit."""
+    """List the active faults, and how many commands each has affected."""
     faults = _ask(config, "status")["faults"]
     if as_json:
         say_json(faults)
     elif faults:
         rows = [(str(one["fault"]), describe(one), str(one["commands"])) for one in faults]
-        print_table(("Fault", "What", "Commands hit"), rows)
+        print_table(("Fault", "Options", "Commands affected"), rows)
     else:
-        say("there are no faults on purpose")
+        say("There are no injected faults.")
 
 
 @fault.command()
 @config_argument
 @click.argument("number", metavar="[FAULT]", type=int, required=False)
 def clear(config: Path, number: int | None) -> None:
-    """End the fault with this number, or all."""
+    """Clear the fault with the number FAULT, or all faults."""
     cleared = _ask(config, "clear_faults", fault=number)["cleared"]
     if number is not None and not cleared:
         raise ControlError(f"there is no fault {number}")
-    say(f"ended: {', '.join(map(str, cleared)) or 'none'}")
+    say(f"Cleared faults: {', '.join(map(str, cleared)) or 'none'}")
 
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="IQN", help="Only those of this initiator.")
+@click.option("--initiator", metavar="IQN", help="Affect only this initiator.")
 def drop(config: Path, initiator: str | None) -> None:
-    """Close connections, as if the network had failed. Initiators can come back at once."""
+    """Drop connections to simulate a network failure. Initiators can reconnect immediately."""
     dropped = _ask(config, "drop", initiator=initiator)["dropped"]
-    say(f"sessions dropped: {dropped}")
+    say(f"Sessions dropped: {dropped}")
 
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="IQN", help="Only those of this initiator.")
+@click.option("--initiator", metavar="IQN", help="Affect only this initiator.")
 def corrupt(config: Path, initiator: str | None) -> None:
-    """Send a wrong digest with the next data on each connection, as if the network had changed it.
+    """Simulate network corruption by sending one bad data digest on each connection.
 
-    This needs initiators that use data digests.
+    This affects only initiators that use data digests.
     """
     answer = _ask(config, "corrupt", initiator=initiator)
-    say(f"connections with a wrong data digest: {answer['corrupted']}")
+    say(f"Connections that will receive a bad data digest: {answer['corrupted']}")
 
 
 def describe(fault: Json) -> str:
-    """The options of a fault, as they were given."""
+    """Format a fault's options as they were specified."""
     options = {key: value for key, value in fault.items() if key not in ("fault", "commands")}
     return " ".join(
         f"{'for' if key == 'duration' else key}{'' if value is True else f'={value}'}"

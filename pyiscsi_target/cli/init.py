@@ -1,4 +1,4 @@
-"""`pyiscsi-target init`: write a config file."""
+"""`pyiscsi-target init`: create a config file."""
 
 import re
 import shlex
@@ -9,7 +9,14 @@ from typing import TypeVar
 import click
 
 from ..admin.actions.new_disk import new_disk, unused_name
-from ..config.create import NewDisk, create_config, require_unused, state_dir_for
+from ..config.create import (
+    NewDisk,
+    create_config,
+    create_empty_config,
+    require_unused,
+    state_dir_for,
+)
+from ..config.iscsi_names import PLACEHOLDERS
 from ..disks.images import KnownDisks
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import take_over_from
@@ -18,15 +25,12 @@ from .output import on_terminal, say, tell
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
-NODES = (
-    "iqn.1991-05.com.microsoft:node1.lab.example",
-    "iqn.1991-05.com.microsoft:node2.lab.example",
-)
+NODES = tuple(sorted(PLACEHOLDERS))
 
 T = TypeVar("T")
 
 
-class _Disk(click.ParamType):  # type: ignore[type-arg]  # it has no [T] before click 8.4
+class _Disk(click.ParamType):  # type: ignore[type-arg]  # not generic before click 8.4
     name = "disk"
 
     def convert(
@@ -49,24 +53,25 @@ DISK = _Disk()
     type=DISK,
     multiple=True,
     metavar="PATH[=SIZE]",
-    help="An image or a device. With a size, the file is created if it is missing. Can be"
+    help="An image file or a device. With SIZE, a missing image is created. Can be"
     f" repeated.  [default: {' and '.join(DISKS)}]",
 )
-@allow_option(default="the names of two Windows nodes, to be changed")
+@allow_option(default="two placeholder Windows nodes")
 @portal_option
-@click.option("--chap", is_flag=True, help="Require passwords (CHAP), and create them.")
+@click.option("--chap", is_flag=True, help="Require CHAP, and generate the secrets.")
 @click.option(
     "--moves",
     is_flag=True,
-    help="Two machines have the folder of the config in turn, as with DRBD.",
+    help="The config's directory fails over between two servers, as with DRBD.",
 )
 @click.option(
     "--from",
     "source",
     metavar="FILE",
-    help="Take over the disks, targets and passwords of ceph-iscsi. FILE is a copy of its object"
-    " gateway.conf, or rbd:POOL.",
+    help="Import the disks, targets and CHAP secrets of ceph-iscsi. FILE is a copy of its"
+    " gateway.conf object, or rbd:POOL.",
 )
+@click.option("--empty", is_flag=True, help="Create no target or disks; add them in the web UI.")
 def init(
     config: Path,
     disks: Sequence[tuple[Path, int | None]],
@@ -75,24 +80,31 @@ def init(
     chap: bool,
     moves: bool,
     source: str | None,
+    empty: bool,
 ) -> None:
-    """Write a config file, by default config.toml with two disks for two Windows nodes.
+    """Create the file CONFIG (default: config.toml) with two disks for two Windows nodes.
 
-    Asks for what is needed if it runs on a terminal without options. Never overwrites a file.
+    On a terminal without options, it prompts for the settings. It never overwrites a file.
     """
     require_unused(config)
     if source is not None:
-        if disks or allow or chap or moves:
+        if disks or allow or chap or moves or empty:
             raise click.UsageError("--from can only be used together with --portal")
         take_over_from(source, config, portals)
+        return
+    if empty:
+        if disks or allow or chap:
+            raise click.UsageError("--empty cannot be used with --disk, --allow or --chap")
+        create_empty_config(config, portals=portals, moves=moves)
+        _print_next_step(config)
         return
     default_disks = [str(config.parent / disk) for disk in DISKS]
     if on_terminal() and not (disks or allow or portals or chap or moves):
         entries = _ask(
             "Disks, as PATH=SIZE", default_disks, lambda text: _entries(_disks_in(text), config)
         )
-        allow = _ask("Who may connect: names of initiators, or networks", NODES, initiators_in)
-        chap = click.confirm("Passwords (CHAP)?")
+        allow = _ask("Allowed initiators (IQNs, DNS names or networks)", NODES, initiators_in)
+        chap = click.confirm("Require CHAP?")
     else:
         entries = _entries(disks or list(map(_disk, default_disks)), config)
     create_config(
@@ -104,17 +116,21 @@ def init(
         chap=chap,
         moves=moves,
     )
-    say(f"{config}: written. Check what it says, then run:")
+    _print_next_step(config)
+
+
+def _print_next_step(config: Path) -> None:
+    say(f"Created {config}. Review it, then run:")
     say(shlex.join(["pyiscsi-target", "serve", str(config)]))
 
 
 def _ask(question: str, default: Sequence[str], read: Callable[[str], T]) -> T:
-    """Ask for several values, with spaces between them, until all can be used."""
+    """Prompt for space-separated values until all of them are valid."""
 
     def checked(text: str) -> T:
         try:
             return read(text)
-        except ExpectedError as error:  # click asks again after errors of its own only
+        except ExpectedError as error:  # click prompts again only after its own errors
             raise click.UsageError(str(error)) from error
 
     answer: T = click.prompt(question, default=" ".join(default), value_proc=checked)
@@ -122,7 +138,7 @@ def _ask(question: str, default: Sequence[str], read: Callable[[str], T]) -> T:
 
 
 def _disks_in(text: str) -> list[tuple[Path, int | None]]:
-    """Paths with blanks are in quotes."""
+    """Parse a list of disks, in which paths that contain spaces are quoted."""
     quoted = re.findall(r"""(?:"[^"]*"|'[^']*'|[^\s"'])+""", text)
     return [_disk(re.sub("[\"']", "", word)) for word in quoted]
 
@@ -132,7 +148,7 @@ def _disk(text: str) -> tuple[Path, int | None]:
 
 
 def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str, NewDisk]:
-    """The disks for the config, by name."""
+    """Return the config entries of the disks, by name."""
     known = KnownDisks(state_dir_for(config).absolute())
     entries: dict[str, NewDisk] = {}
     for image, size_bytes in disks:

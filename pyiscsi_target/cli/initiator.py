@@ -1,43 +1,19 @@
-"""What commands share that log in to a target themselves: its URL, and CHAP secrets."""
-
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+"""`pyiscsi-target initiator`: list initiators, and dismiss denied logins."""
 
 import click
 
-from ..client import Credentials, TargetUrl, parse_url, read_chap_file
+from .actions import add_commands
+from .group import Group
+from .lists import initiator_list
+from .login_options import chap_file_option, credentials_of, target_url, timeout_option
 
-chap_file_option = click.option(
-    "--chap-file",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="TOML file with CHAP name and secret. Only its owner may have access (chmod 600).",
-)
-
-
-def timeout_option(default_s: float) -> Callable[[Any], Any]:
-    return click.option(
-        "--timeout",
-        "timeout_s",
-        type=click.FloatRange(0.1, 600),
-        default=default_s,
-        show_default=True,
-        metavar="SECONDS",
-        help="Time limit for one command.",
-    )
+__all__ = ["chap_file_option", "credentials_of", "initiator", "target_url", "timeout_option"]
 
 
-def target_url(ctx: click.Context, param: click.Parameter, value: str) -> TargetUrl:
-    """The callback of an argument. Raises BadParameter."""
-    try:
-        return parse_url(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+@click.group(cls=Group)
+def initiator() -> None:
+    """List initiators, and dismiss denied logins. To change their access, use `allow` or `deny`."""
 
 
-def credentials_of(chap_file: Path | None) -> Credentials | None:
-    """Raises UsageError."""
-    try:
-        return None if chap_file is None else read_chap_file(chap_file)
-    except ValueError as error:
-        raise click.UsageError(str(error)) from None
+initiator.add_command(initiator_list)
+add_commands(initiator)

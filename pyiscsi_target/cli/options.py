@@ -1,4 +1,4 @@
-"""Options and arguments that several commands have, and the types of their values."""
+"""Options, arguments and parameter types that several commands share."""
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -6,11 +6,12 @@ from typing import Any, Generic, TypeVar, cast
 
 import click
 
-from ..admin.validation import check_initiator
+from ..admin.names import expand_initiator
 from ..config.create import DEFAULT_PORTALS
+from ..config.edit import EnteredSize, size_warning
 from ..config.fields import WEB_PORT
 from ..config.iscsi_names import copied_names
-from ..config.values import doubt_disk_size, parse_disk_size, parse_endpoint
+from ..config.values import parse_disk_size, parse_endpoint
 from ..iscsi.constants import ISCSI_PORT
 from ..storage.base import ImageKind
 from ..storage.create import ImageFormat, format_of
@@ -24,7 +25,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class ImagePath(click.Path):
-    """The path of an image. It need not exist. `in_ceph`: it may be `rbd:POOL/IMAGE`."""
+    """The path of an image, which need not exist. `in_ceph` also permits `rbd:POOL/IMAGE`."""
 
     def __init__(self, *, in_ceph: bool = False) -> None:
         super().__init__(dir_okay=False, path_type=Path)
@@ -32,23 +33,23 @@ class ImagePath(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not self._in_ceph and is_in_ceph(str(value)):
-            self.fail(f"{value} is in Ceph; use the command rbd", param, ctx)
+            self.fail(f"{value} is a Ceph image; use the rbd command", param, ctx)
         return super().convert(value, param, ctx)
 
 
 # `click.ParamType[T]` would need click 8.4.
 class Parsed(click.ParamType, Generic[T]):  # type: ignore[type-arg]
-    """A value that `parse` makes of text, or refuses with ValueError.
+    """A parameter that `parse` converts, or rejects with ValueError.
 
-    `doubt`: why a value that works was probably not meant.
+    `warn` returns a warning for a value that is valid but probably not what the user meant.
     """
 
     def __init__(
-        self, name: str, parse: Callable[[str], T], doubt: Callable[[str], str | None] | None = None
+        self, name: str, parse: Callable[[str], T], warn: Callable[[str], str | None] | None = None
     ) -> None:
         self.name = name
         self._parse = parse
-        self._doubt = doubt
+        self._warn = warn
 
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
@@ -57,25 +58,25 @@ class Parsed(click.ParamType, Generic[T]):  # type: ignore[type-arg]
             return cast(T, value)
         try:
             parsed = self._parse(value)
-            doubt = None if self._doubt is None else self._doubt(value)
+            warning = None if self._warn is None else self._warn(value)
         except ValueError as error:
             self.fail(f"{value!r} {error}", param, context)
-        if doubt is not None:
-            say(f"{value!r} {doubt} [warning]", err=True)
+        if warning is not None:
+            say(warning, err=True)
         return parsed
 
 
 SIZE = Parsed("size", parse_disk_size)
-DISK_SIZE = Parsed("size", parse_disk_size, doubt_disk_size)
+DISK_SIZE = Parsed[int]("size", EnteredSize, size_warning)
 
 path_argument = click.argument("path", type=ImagePath())
 ceph_conf_option = click.option(
     "--ceph-conf",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="The ceph.conf for images in Ceph. By default the one that the command rbd uses.",
+    help="The ceph.conf for Ceph images.  [default: the one that rbd uses]",
 )
 ceph_user_option = click.option(
-    "--ceph-user", default="admin", metavar="NAME", help="Who opens images in Ceph: client.NAME."
+    "--ceph-user", default="admin", metavar="NAME", help="Open Ceph images as client.NAME."
 )
 force_option = click.option(
     "--force", is_flag=True, help="Overwrite an existing file, unless it is in use."
@@ -84,14 +85,14 @@ format_option = click.option(
     "--format",
     "format_name",
     type=click.Choice(list(FORMATS)),
-    help="Format of the image. By default the file name decides: .vhd, .vhdx, otherwise raw.",
+    help="Image format.  [default: by extension (.vhd, .vhdx), otherwise raw]",
 )
 block_size_option = click.option(
     "--block-size",
     type=SIZE,
     default=0,
     metavar="SIZE",
-    help="Allocate blocks of this size (dynamic and differencing images).",
+    help="Allocation unit of a dynamic or differencing image.",
 )
 sector_size_option = click.option(
     "--sector-size",
@@ -106,11 +107,11 @@ parent_folders_option = click.option(
     type=click.Path(path_type=Path, file_okay=False),
     multiple=True,
     metavar="DIR",
-    help="Allow parent images in this folder, besides the folder of the image. Can be repeated.",
+    help="Also allow parent images in this directory. Can be repeated.",
 )
 
 
-INITIATOR = Parsed("initiator", check_initiator)
+INITIATOR = Parsed("initiator", expand_initiator)
 PORTAL = Parsed("portal", lambda value: str(parse_endpoint(value, ISCSI_PORT)))
 
 
@@ -124,10 +125,10 @@ WEB = Parsed("address", _check_web)
 def initiators_in(
     text: str, param: click.Parameter | None = None, context: click.Context | None = None
 ) -> list[str]:
-    """Several initiators, with commas or blanks between them."""
+    """Parse a list of initiators that are separated by commas or spaces."""
     names = copied_names(text)
     if not names:
-        raise click.BadParameter(f"{text!r} has no name", context, param)
+        raise click.BadParameter(f"{text!r} contains no initiator", context, param)
     return [INITIATOR.convert(name, param, context) for name in names]
 
 
@@ -138,14 +139,14 @@ def _all_initiators(
 
 
 def allow_option(default: str) -> Callable[[_Command], _Command]:
-    """`--allow`. `default`: who may connect without it."""
+    """Return the --allow option. `default` describes who may connect without it."""
     return click.option(
         "--allow",
         callback=_all_initiators,
         multiple=True,
         metavar="INITIATOR",
-        help="Who may connect: the name of an initiator, a pattern, an address or a network. Can be"
-        f" repeated.  [default: {default}]",
+        help="Allow an initiator: its iSCSI name, the DNS name of a Windows node, a pattern, an"
+        f" address or a network. Can be repeated.  [default: {default}]",
     )
 
 
@@ -160,11 +161,11 @@ portal_option = click.option(
 
 
 def warn_of_name(path: Path, image_format: ImageFormat) -> None:
-    """Warn if the name of a new image does not tell its format."""
+    """Warn if a new image's extension does not match its format."""
     named, actual = format_of(path).name.lower(), image_format.name.lower()
     if named != actual:
         say(
-            f"{path}: warning: the file name says {named}, but this is a {actual} image;"
+            f"{path}: warning: the extension indicates {named}, but this is a {actual} image;"
             f' rename it, or set format = "{actual}" in the config',
             err=True,
         )

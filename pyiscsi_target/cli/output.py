@@ -1,9 +1,9 @@
-"""What the commands print: lines, tables, JSON and progress.
+"""Command output: lines, tables, JSON and progress bars.
 
-Names of disks and initiators may come from images and from other hosts, so everything that is
-printed is cleaned here: no name can send commands to the terminal.
+Names can come from image files and remote initiators, so all output is sanitized here to keep
+escape sequences from reaching the terminal.
 
-rich is imported by the functions that need it, because it takes longer than most commands.
+rich is imported on demand, because importing it takes longer than most commands take to run.
 """
 
 import codecs
@@ -28,14 +28,14 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 
 _ANY_WIDTH = 10_000
 _IN_ASCII = {"░": ".", "▒": ":", "▓": "*", "█": "#"}  # others are escaped
 
 
 class OutputError(ExpectedError, OSError):
-    """What a command prints cannot be written, such as to a full disk."""
+    """A command's output cannot be written, for example because the disk is full."""
 
 
 def _in_ascii(error: UnicodeError) -> tuple[str, int]:
@@ -47,7 +47,7 @@ def _in_ascii(error: UnicodeError) -> tuple[str, int]:
 
 
 class _Pipe(io.FileIO):
-    """A pipe that raises BrokenPipeError if nobody reads it any more, also on Windows."""
+    """Raises BrokenPipeError when the reader has closed the pipe. Windows reports EINVAL."""
 
     def write(self, data: "ReadableBuffer", /) -> int:
         try:
@@ -59,28 +59,28 @@ class _Pipe(io.FileIO):
 
 
 def _open_missing_streams() -> None:
-    """A program without a terminal may be started without standard streams.
+    """Open the null device for any standard stream that the process was started without.
 
-    Otherwise the next files get their numbers, and a library writes its errors into an image.
+    Otherwise an image could reuse its file descriptor, and a library's errors would corrupt it.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             stream = open(os.devnull, mode, encoding="utf-8")  # noqa: SIM115
-            os.set_inheritable(stream.fileno(), True)  # the web page runs in another process
+            os.set_inheritable(stream.fileno(), True)  # for the web UI process
             setattr(sys, name, stream)
 
 
 def prepare_output() -> None:
-    """Let the output of Windows behave as elsewhere, where it is a file or a pipe.
+    """Make redirected output behave on Windows as it does elsewhere.
 
-    What it cannot encode is replaced. If a pipe is closed, click ends the command without a word.
+    Characters that cannot be encoded are replaced, and a closed pipe ends the command silently.
     """
     _open_missing_streams()
     codecs.register_error("in_ascii", _in_ascii)
     out = sys.stdout
     if not isinstance(out, io.TextIOWrapper):
         return
-    with suppress(io.UnsupportedOperation):  # it is in memory
+    with suppress(io.UnsupportedOperation):  # an in-memory stream
         if sys.platform == "win32" and stat.S_ISFIFO(os.fstat(out.fileno()).st_mode):
             pipe = io.BufferedWriter(_Pipe(out.fileno(), "w", closefd=False))
             out = sys.stdout = io.TextIOWrapper(pipe, out.encoding, out.errors)
@@ -91,10 +91,10 @@ def prepare_output() -> None:
 def _echo(text: str, *, err: bool = False) -> None:
     try:
         click.echo(text, err=err)  # noqa: TID251
-    except BrokenPipeError:  # click ends the command without a word, as others do
+    except BrokenPipeError:  # click exits silently, like other Unix tools
         raise
     except OSError as error:
-        raise OutputError(f"the output cannot be written: {error.strerror or error}") from error
+        raise OutputError(f"cannot write the output: {error.strerror or error}") from error
 
 
 def say(line: object, *, err: bool = False) -> None:
@@ -103,7 +103,7 @@ def say(line: object, *, err: bool = False) -> None:
 
 
 def tell(level: int, line: object) -> None:
-    """Print a line: of level INFO to stdout, others to stderr. If the log is JSON, log it."""
+    """Print INFO messages to stdout and others to stderr, or log them if the log is JSON."""
     import logging
 
     from .. import log
@@ -119,17 +119,17 @@ def say_json(values: object, *, indent: int | None = 2) -> None:
 
 
 def on_terminal() -> bool:
-    """Whether a person can answer questions."""
+    """Return whether standard input is interactive."""
     return sys.stdin.isatty()
 
 
 def local_time(time: str, form: str = "%Y-%m-%d %H:%M:%S") -> str:
-    """A time in ISO 8601, as JSON has it, in the time zone of this host."""
+    """Format an ISO 8601 timestamp in the local time zone."""
     return datetime.fromisoformat(time).astimezone().strftime(form)
 
 
 def plain(line: str) -> "Text":
-    """A line or cell for rich, which would otherwise interpret `[red]` and `:a:`."""
+    """Wrap text so that rich does not interpret markup such as `[red]` and `:a:`."""
     from rich.text import Text
 
     return Text(one_line(line))
@@ -142,10 +142,10 @@ def print_table(
     *,
     borders: bool = True,
 ) -> None:
-    """Print a table: with borders on a terminal, elsewhere as plain columns of any width.
+    """Print a table with borders on a terminal, or as plain columns of unlimited width otherwise.
 
-    A cell is a line, or a sequence of lines. If a table with borders is wider than the terminal,
-    each cell gets lines of its own, so that names stay whole and can be copied.
+    A cell is a line or a sequence of lines. A table that is too wide for the terminal is printed
+    as one record per row, so that names are not wrapped and can be copied.
     """
     from rich.console import Console
     from rich.table import Table
@@ -159,21 +159,21 @@ def print_table(
         table.show_lines = any(not isinstance(cell, str) for row in rows for cell in row)
     else:
         table.box, table.pad_edge = None, False
-    table.columns[0].overflow = "fold"  # a name that is cut off cannot be copied
+    table.columns[0].overflow = "fold"  # a truncated name cannot be copied
     for row in rows:
         cells = ([cell] if isinstance(cell, str) else cell for cell in row)
         table.add_row(*(Text("\n").join(map(plain, lines)) for lines in cells))
     any_width = console.options.update(width=_ANY_WIDTH)
     if table.box and console.measure(table, options=any_width).maximum > console.width:
-        _print_cells(titles, rows, console)
+        _print_records(titles, rows, console)
     else:
         console.print(table)
 
 
-def _print_cells(
+def _print_records(
     titles: Sequence[str], rows: Sequence[Sequence[str | Sequence[str]]], console: "Console"
 ) -> None:
-    """Print lines of `title  cell`, and an empty line between rows."""
+    """Print each row as `title  value` lines, with a blank line between rows."""
     from rich.text import Text
 
     width = max(map(len, titles))
@@ -191,7 +191,7 @@ def _print_cells(
 
 @contextmanager
 def progress_bar(name: str) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar on a terminal. Gives a function to call with (done, total)."""
+    """Show a progress bar on a terminal. Yields a function to call with (done, total)."""
     from rich.console import Console
     from rich.progress import Progress
 

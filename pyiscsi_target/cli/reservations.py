@@ -1,6 +1,6 @@
 """`pyiscsi-target reservations`: show and remove persistent reservations.
 
-Asks the running server, or reads the stored reservations if none runs.
+Queries the running server, or reads the stored reservations if there is none.
 """
 
 import logging
@@ -10,9 +10,11 @@ import click
 from rich.console import Console
 
 from .. import log
+from ..admin.actions.configs import listed
 from ..admin.actions.context import ActionContext
 from ..admin.actions.reservations import Free, read_reservations
-from ..admin.control import ControlError, NotRunning, ask
+from ..admin.compatibility import ask_if_supported
+from ..admin.control import ControlError, NotRunning
 from ..admin.schema import ReservationReport
 from ..config.load import load_config
 from ..config.model import Config
@@ -23,9 +25,9 @@ from .config_file import config_argument
 from .output import json_option, plain, print_table, say, say_json, tell
 
 _QUESTION = """\
-The reservations of disk {disk} are lost, so nobody knows which host may write to it.
-If you continue, every host that may use the disk can write to it until one of them reserves it.
-Two hosts that write at the same time destroy its data: first stop all hosts but one.
+The reservations of disk "{disk}" are lost, so it is not known which initiator owns it.
+If you continue, every allowed initiator can write to the disk until one of them reserves it.
+Concurrent writes can corrupt its data, so stop all initiators but one first.
 Continue without reservations?"""
 
 
@@ -35,18 +37,17 @@ Continue without reservations?"""
     "--purge",
     "purged",
     metavar="INITIATOR",
-    help="Remove the registrations of an initiator (IQN), or of one of its ports (IQN,i,0xISID),"
-    " from all disks. Its running commands are aborted.",
+    help="Remove the registrations of an initiator (full or short name), or of one of its ports"
+    " (IQN,i,0xISID), from all disks, and abort its running commands.",
 )
 @click.option(
     "--clear-lost",
     "lost",
     metavar="DISK|INITIATOR",
-    help="Serve a disk again whose stored reservations are damaged. It has no reservations then:"
-    " every host that may use the disk can write to it. Or do not report an initiator any more that"
-    " may have lost writes.",
+    help="For a DISK whose stored reservations are damaged, serve it without reservations, so that"
+    " every allowed initiator can write to it. For an INITIATOR, clear its lost-writes alert.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation of --clear-lost.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation with --clear-lost.")
 @dry_run_option
 @json_option
 def reservations(
@@ -57,34 +58,34 @@ def reservations(
     Works with or without a running server.
 
     Exit status: 0 on success, 1 if reservations cannot be read or changed, or there is nothing to
-    purge or clear, 2 if CONFIG has errors.
+    purge or clear, 2 if CONFIG is invalid.
     """
     if purged is not None and lost is not None:
         raise click.UsageError("--purge and --clear-lost cannot be used together")
     if dry_run and purged is None:
-        raise click.UsageError("--dry-run is for --purge")
+        raise click.UsageError("--dry-run can only be used with --purge")
     loaded = load_config(config)
     log.configure("kv", logging.WARNING)  # damaged files are reported in the log
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
-    site = ActionContext(config, dry_run=dry_run, tell=tell)
+    context = ActionContext(config, dry_run=dry_run, tell=tell)
     if purged is not None:
         free = make(Free, {"initiator": purged})
         if as_json and not dry_run:
-            found = free.ask(site)["purged"]
+            found = free.ask(context)["purged"]
             say_json({"purged": found})
             if found:
                 return
-        run_action(free, site)
-    elif lost is not None and lost not in loaded.disks and _was_reported(loaded, lost):
+        run_action(free, context)
+    elif lost is not None and lost not in loaded.disks and _clear_lost_writes(loaded, lost):
         if as_json:
             say_json({"cleared": lost})
         else:
-            say(f"{lost}: is not reported any more")
+            say(f"Cleared the lost-writes alert for {lost}.")
     elif lost is not None:
         running = _check_lost(loaded, lost)
         if not yes:
             click.confirm(_QUESTION.format(disk=one_line(lost)), abort=True, err=True)
-        site.ask(loaded, "clear_lost", disk=lost)
+        context.ask(loaded, "clear_lost", disk=lost)
         _print_cleared(lost, running, as_json=as_json)
     else:
         disks, running = read_reservations(loaded)
@@ -94,10 +95,10 @@ def reservations(
             print_reservations(disks, running, Console())
 
 
-def _was_reported(config: Config, initiator: str) -> bool:
-    """Whether the server has reported lost writes of this initiator. Now it does not any more."""
+def _clear_lost_writes(config: Config, initiator: str) -> bool:
+    """Clear the initiator's lost-writes alert, and return whether there was one."""
     try:
-        answer = ask(config.server.state_dir, "writes_checked", initiator=initiator)
+        answer = ask_if_supported(config.server.state_dir, "writes_checked", initiator=initiator)
     except NotRunning:
         return False
     return bool(answer["reported"])
@@ -107,13 +108,13 @@ def _was_reported(config: Config, initiator: str) -> bool:
 
 
 def _check_lost(config: Config, disk: str) -> bool:
-    """Whether a server is running. Raises ControlError if nothing is lost."""
+    """Raise ControlError unless the disk's reservations are lost. Return whether a server runs."""
     reports, running = read_reservations(config)
     disks = {report["disk"]: report for report in reports}
     if disk not in disks:
-        raise ControlError(f"no disk {disk!r}; the disks are: {', '.join(disks) or 'none'}")
+        raise ControlError(f'there is no disk "{disk}"; the config has: {listed(disks)}')
     if not disks[disk]["lost"]:
-        raise ControlError(f"the reservations of disk {disk!r} are not lost")
+        raise ControlError(f'the reservations of disk "{disk}" are not lost')
     return running
 
 
@@ -121,8 +122,8 @@ def _print_cleared(disk: str, running: bool, *, as_json: bool) -> None:
     if as_json:
         say_json({"cleared": disk})
     else:
-        served = "is served again" if running else "will be served when the server starts"
-        say(f"{disk}: has no reservations now and {served}")
+        served = "is available again" if running else "will be available when the server starts"
+        say(f'Cleared the reservations of disk "{disk}". It {served}.')
 
 
 # Print
@@ -153,7 +154,7 @@ def print_reservations(disks: list[ReservationReport], running: bool, console: C
 def _summary(disk: ReservationReport) -> str:
     if disk["lost"]:
         return (
-            "reservations are lost; commands are refused until an initiator sends REPLACE LOST"
+            "reservations are lost; commands are rejected until an initiator sends REPLACE LOST"
             " RESERVATION or you use --clear-lost"
         )
     if disk["reserved_by"]:

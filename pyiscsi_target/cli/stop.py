@@ -1,4 +1,4 @@
-"""`pyiscsi-target stop`: end the running server cleanly, on every system."""
+"""`pyiscsi-target stop`: shut down the running server cleanly, on any operating system."""
 
 import sys
 import time
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from ..admin.compatibility import ask_if_supported
 from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from ..state.store import is_in_use
@@ -13,7 +14,7 @@ from .config_file import config_argument
 from .output import say
 
 INTERVAL_S = 0.1
-EXIT_LOSES = 1
+EXIT_HARMFUL = 1
 
 
 @click.command()
@@ -21,36 +22,36 @@ EXIT_LOSES = 1
 @click.option(
     "--dry-run",
     is_flag=True,
-    help="Only print who would notice it, and what does not survive, also if the host restarts.",
+    help="Show which initiators a shutdown or reboot would affect, and what would be lost.",
 )
 def stop(config: Path, dry_run: bool) -> None:
-    """Stop the server of CONFIG, and wait until it has ended.
+    """Stop the server, and wait until it has exited.
 
-    The server asks initiators to log out, waits for them (at most drain_timeout_s), and flushes all
-    disks. A service manager may start it again: use `systemctl stop` for a service of systemd.
+    The server asks initiators to log out, waits up to drain_timeout_s for them, and flushes all
+    disks. A service manager may restart it, so use `systemctl stop` for a systemd service.
 
-    Exit status: 0 if the server has ended, 1 if none runs, 2 if CONFIG has errors. With --dry-run:
-    0 if nothing would be lost, otherwise 1.
+    Exit status: 0 if the server has stopped, 1 if it is not running, 2 if CONFIG is invalid. With
+    --dry-run: 0 if nothing would be lost, otherwise 1.
     """
     state_dir = load_config(config).server.state_dir
     if dry_run:
         _explain(ask(state_dir, "status"))
         return
-    ask(state_dir, "stop")
+    ask_if_supported(state_dir, "stop")
     while is_in_use(state_dir):  # until all disks are closed
         time.sleep(INTERVAL_S)
-    say(f"{config}: the server has stopped")
+    say("The server has stopped.")
 
 
 def _explain(report: Json) -> None:
-    """What would happen."""
+    """Print the effects of a shutdown."""
     restart = report.get("if_stopped")
     if restart is None:
-        raise ControlError("the server runs an older version, which cannot tell; see `status`")
+        raise ControlError("the running server is too old to support --dry-run; see `status`")
     for line in restart["lines"]:
         say(line)
     for line in restart["harmful"]:
         say(line, err=True)
-    say("this was a dry run: the server goes on")
+    say("Dry run: the server is still running.")
     if restart["harmful"]:
-        sys.exit(EXIT_LOSES)
+        sys.exit(EXIT_HARMFUL)

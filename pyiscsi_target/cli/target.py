@@ -1,14 +1,16 @@
-"""`pyiscsi-target target`: add targets to a config, remove them, and change their passwords."""
+"""`pyiscsi-target target`: manage targets and their CHAP secrets."""
 
 import click
 
 from .actions import add_commands
 from .group import Group
+from .lists import target_list
 
 
 @click.group(cls=Group)
 def target() -> None:
-    """Add and remove targets. The running server applies that at once."""
+    """Manage targets and their CHAP secrets. A running server applies changes immediately."""
 
 
+target.add_command(target_list)
 add_commands(target)

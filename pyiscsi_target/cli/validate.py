@@ -29,14 +29,29 @@ from ..validate.reports.html import as_html
 from ..validate.reports.json import as_json
 from ..validate.reports.text import print_report
 from ..validate.run import Progress
-from .initiator import chap_file_option, credentials_of, target_url, timeout_option
+from .config_file import ConfigPath, default_config, names_config
+from .login_options import chap_file_option, credentials_of, target_url, timeout_option
 from .output import say
+from .own_target import find_access
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
 
 
+def _url_or_config(
+    context: click.Context, param: click.Parameter, value: str | None
+) -> TargetUrl | Path | None:
+    if context.resilient_parsing:
+        return None
+    if value is None:
+        return default_config(context)
+    if "://" not in value and names_config(value):
+        return ConfigPath().convert(value, param, context)
+    return target_url(context, param, value)
+
+
 @click.command()
-@click.argument("url", callback=target_url)
+@click.argument("url", metavar="[CONFIG|URL]", required=False, callback=_url_or_config)
+@click.option("--target", help="With CONFIG: the target to validate, if there are several.")
 @click.option(
     "--lun", type=click.IntRange(0, 16383), help="LUN of the disk.  [default: the first disk]"
 )
@@ -50,14 +65,14 @@ EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
     "names",
     multiple=True,
     metavar="NAME",
-    help="iSCSI name of the nodes, if the target only allows certain names. Give it once for each"
-    " node, or once for all; {n} stands for the node's number.",
+    help="iSCSI name for the simulated nodes. Specify it once per node, or once for all nodes, with"
+    " {n} for the node number.",
 )
 @chap_file_option
 @click.option(
     "--idle",
     is_flag=True,
-    help="Reserve the disk even if it holds data. Only use this if no host uses the disk.",
+    help="Reserve the disk even if it contains data. No other initiator may be using it.",
 )
 @click.option(
     "--allow-writes",
@@ -71,7 +86,7 @@ EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
     default=1.0,
     show_default=True,
     metavar="SECONDS",
-    help="How long a node waits before it takes the disk from another. Windows waits 7 s.",
+    help="How long a node waits before it preempts another's reservation. Windows waits 7 s.",
 )
 @timeout_option(10.0)
 @click.option("--json", "json_output", is_flag=True, help="Print the report as JSON.")
@@ -83,7 +98,8 @@ EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
     help="Also write the report to an HTML file.",
 )
 def validate(
-    url: TargetUrl,
+    url: TargetUrl | Path,
+    target: str | None,
     lun: int | None,
     nodes: int | None,
     names: tuple[str, ...],
@@ -95,22 +111,33 @@ def validate(
     json_output: bool,
     html_file: Path | None,
 ) -> None:
-    """Check whether the target at URL is ready for a cluster. It can be any iSCSI target.
+    """Check whether a target is ready for a failover cluster.
 
-    URL is iscsi://HOST[:PORT]/TARGET[/LUN]. Simulated nodes log in, read data about the disk,
-    register, reserve and take the disk from each other. At the end, or after Ctrl-C, they remove
-    their registrations.
+    With CONFIG, validate its running server. The URL, the initiator names and the CHAP secrets are
+    taken from the config. With a URL, iscsi://HOST[:PORT]/TARGET[/LUN], validate any iSCSI target.
 
-    Nothing is written without --allow-writes. A disk that holds data is only reserved with --idle,
-    and a disk on which others are registered is never reserved.
+    Simulated nodes log in, query the disk, register, reserve it and preempt each other. They remove
+    their registrations at the end, even after Ctrl-C.
 
-    Exit status: 0 if the target is ready, 1 if it is not or a required check could not run, 2 if
-    the target cannot be reached or refuses every login or the command is wrong, 130 after Ctrl-C.
+    Nothing is written without --allow-writes. A disk that contains data is reserved only with
+    --idle, and a disk on which other initiators are registered is never reserved.
+
+    Exit status: 0 if the target is ready; 1 if it is not, or a required check could not run; 2 if
+    the target is unreachable or denies every login, or on a usage error; 130 after Ctrl-C.
     """
+    initiators, credentials = _names(nodes, names), credentials_of(chap_file)
+    if isinstance(url, Path):
+        access = find_access(url, target, initiators, may_rename=not names)
+        url, credentials = access.url, credentials or access.credentials
+        if not names:  # nodes that share a name are told apart by their ISIDs
+            initiators = tuple(itertools.islice(itertools.cycle(access.names), len(initiators)))
+        say(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
+    elif target is not None:
+        raise click.UsageError("--target can only be used with CONFIG; a URL contains the target")
     options = Options(
         url=_with_lun(url, lun),
-        initiator_names=_names(nodes, names),
-        credentials=credentials_of(chap_file),
+        initiator_names=initiators,
+        credentials=credentials,
         idle=idle,
         allow_writes=allow_writes,
         challenge_wait_s=challenge_wait_s,
@@ -125,7 +152,7 @@ def validate(
         say(f"Error: {report.refused}", err=True)
     if json_output:
         click.echo(as_json(report), nl=False)  # noqa: TID251
-    elif not report.refused:  # the error line has said it all
+    elif not report.refused:  # otherwise the error message is enough
         print_report(report, Console())
     if html_file is not None:
         _write(html_file, as_html(report))
@@ -143,7 +170,7 @@ def _with_lun(url: TargetUrl, lun: int | None) -> TargetUrl:
 def _names(nodes: int | None, names: tuple[str, ...]) -> tuple[str, ...]:
     count = nodes or (len(names) if len(names) > 1 else NODES_DEFAULT)
     if count > NODES_MAXIMUM:
-        raise click.UsageError(f"{count} nodes; {NODES_MAXIMUM} is the maximum")
+        raise click.UsageError(f"{count} nodes are too many; the maximum is {NODES_MAXIMUM}")
     try:
         return node_names(count, names)
     except ValueError as error:
@@ -169,7 +196,7 @@ def _status(report: Report) -> int:
 async def _validate(options: Options) -> Report:
     task = asyncio.current_task()
     assert task is not None
-    # A second Ctrl-C must not stop the clean-up. On Windows the first one works without a handler.
+    # A second Ctrl-C must not interrupt the cleanup. Windows needs no handler for the first.
     for number in (signal.SIGINT, signal.SIGTERM):
         with contextlib.suppress(NotImplementedError):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)

@@ -1,4 +1,4 @@
-"""`pyiscsi-target web`: how to open the web page."""
+"""`pyiscsi-target web`: print the URL of the web UI."""
 
 from pathlib import Path
 
@@ -7,22 +7,24 @@ import click
 from ..admin.control import ControlError, ask
 from ..admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, url_with_token
 from ..config.load import load_config
+from .config_file import config_argument
 from .output import say
 
 
 @click.command()
-@click.argument("config", type=click.Path(path_type=Path), default="config.toml")
-@click.option("--admin", is_flag=True, help="With the token that also lets the page make changes.")
+@config_argument
+@click.option("--admin", is_flag=True, help="Include the admin token, which permits changes.")
 def web(config: Path, admin: bool) -> None:
-    """Print the address of the web page of the server of CONFIG, by default config.toml.
+    """Print the URL of the running server's web UI.
 
-    It contains a token, so keep it secret. Other hosts need one to read the page. With --admin, it
-    is another token, and whoever has that can change the disks and CONFIG.
+    The URL contains an access token, so keep it secret. Other computers need the token to view the
+    web UI. With --admin, anyone who has the URL can also change the disks and CONFIG.
     """
     state_dir = load_config(config).server.state_dir
     url = ask(state_dir, "status")["server"]["web"]
     if url is None:
         raise ControlError(
-            f"{config}: the server has no web page: `web` is false, or its log has event=no_web"
+            f"{config}: the web UI is not running: either `web` is false, or it failed to start"
+            " (see event=no_web in the log)"
         )
     say(url_with_token(url, state_dir, ADMIN_TOKEN_FILE if admin else TOKEN_FILE))

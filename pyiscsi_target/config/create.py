@@ -1,4 +1,4 @@
-"""Write a new config file, with comments for whoever edits it."""
+"""Writes new config files, with comments for the people who edit them."""
 
 import os
 import secrets
@@ -11,6 +11,7 @@ from itertools import chain, count
 from pathlib import Path
 
 import tomlkit
+from tomlkit import TOMLDocument
 
 from ..storage.file.new_file import new_file
 from ..storage.text_file import IMAGE_SUFFIXES
@@ -21,26 +22,26 @@ from .values import MAX_WINDOWS_SECRET_BYTES
 
 DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
 
-_MODE = 0o644  # it has no secrets, only the names of their files
+_MODE = 0o644  # secrets are in separate files
 
-# 16 of 64 letters have the 96 bits that RFC 7143 wants, and Windows allows no more. None of them is
-# special in shells or URLs.
+# 16 characters from these 64 provide the 96 bits that RFC 7143 requires, and Windows accepts no
+# more than 16. None of them is special in shells or URLs.
 _LETTERS = string.ascii_letters + string.digits + "._"
 
 SERVER = """\
-# Paths are relative to the folder of this file. Missing images are created at the first start.
+# Paths are relative to this file. Missing images are created when the server first starts.
 
 [server]
 portals = {portals}
-# Identities and reservations of the disks: keep this folder together with them.
+# Stores the disks' serial numbers, WWNs and reservations. Move and back it up with the disks.
 state_dir = {state_dir}
 
 """
 _TARGET = """\
 [targets.{name}]
 luns = {{ {luns} }}
-# Who may connect: names of initiators, patterns or networks.
-# A Windows node shows its name with: (Get-InitiatorPort -ConnectionType iSCSI).NodeAddress
+# Allowed initiators: IQNs, patterns, IP addresses or networks.
+# To find a Windows node's IQN, run: (Get-InitiatorPort -ConnectionType iSCSI).NodeAddress
 initiators = [
 {initiators}]
 """
@@ -52,7 +53,7 @@ mutual_chap = {{ user = "target", secret_file = {} }}
 
 @dataclass(frozen=True, slots=True)
 class NewDisk:
-    """A disk for a config. `size_bytes`: of the file that the server creates; None: it exists."""
+    """A disk to add to a config. `size_bytes` is set only if the server is to create the image."""
 
     path: str
     size_bytes: int | None = None
@@ -70,24 +71,16 @@ def create_config(
     web: str | None = None,
     moves: bool = False,
 ) -> None:
-    """Write a config with one target, which has all disks from LUN 0 on.
+    """Write a config with one target that maps all disks, starting at LUN 0.
 
-    With `chap` the target has random secrets for both directions, in files of their own.
-    `moves`: two machines have the folder of the config in turn.
+    `chap` generates secret files for CHAP and mutual CHAP. `moves` is for a directory that fails
+    over between two servers.
 
-    Raises ConfigError or StorageError if a file exists or cannot be written, or if the config would
-    not be valid. Then nothing is written.
+    Raises ConfigError or StorageError, and writes nothing, if a file already exists or cannot be
+    written, or if the config would not be valid.
     """
     secret_files = [secret_file(path, f"{path.stem}.{use}-secret") for use in ("chap", "mutual")]
-    document = tomlkit.parse(
-        SERVER.format(
-            portals=toml(portals or DEFAULT_PORTALS), state_dir=toml(state_dir_for(path).name)
-        )
-    )
-    if moves:
-        document["server"]["moves"] = True
-    if web is not None:
-        set_web(document, web)
+    document = _server_table(path, portals, web, moves)
     for name, disk in disks.items():
         add_disk(document, name, disk.path, disk.block_size, size_bytes=disk.size_bytes)
     text = _TARGET.format(
@@ -103,14 +96,34 @@ def create_config(
     write_config(path, tomlkit.dumps(document), secrets)
 
 
-def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> None:
-    """Write a new config, and the files of its secrets. Those without a secret stay missing.
+def create_empty_config(
+    path: Path, *, portals: Sequence[str] = (), web: str | None = None, moves: bool = False
+) -> None:
+    """Write a config without targets or disks, to be completed in the web UI or with commands."""
+    document = _server_table(path, portals, web, moves)
+    document["server"]["backup_folder"] = "backups"
+    write_config(path, tomlkit.dumps(document), {})
 
-    Raises ConfigError or StorageError like `create_config`. Then nothing is written.
+
+def _server_table(path: Path, portals: Sequence[str], web: str | None, moves: bool) -> TOMLDocument:
+    state_dir = toml(state_dir_for(path).name)
+    text = SERVER.format(portals=toml(portals or DEFAULT_PORTALS), state_dir=state_dir)
+    document = tomlkit.parse(text)
+    if moves:
+        document["server"]["moves"] = True
+    if web is not None:
+        set_web(document, web)
+    return document
+
+
+def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> None:
+    """Write a new config and its secret files. A file whose secret is None is not created.
+
+    Raises the same errors as `create_config`.
     """
     with ExitStack() as undo:
         for file, secret in secrets.items():
-            # The config is checked with a secret in each file.
+            # Validating the config requires a secret in every file.
             with _new_secret(path, file, secret if secret is not None else random_secret()):
                 pass
             undo.callback(_remove_secret, path, file)
@@ -127,23 +140,23 @@ def write_config(path: Path, text: str, secrets: Mapping[Path, str | None]) -> N
 
 
 def state_dir_for(path: Path) -> Path:
-    """The `state_dir` that a new config at `path` gets. It may exist, from an older config."""
-    name = path.stem if path.suffix.lower() == ".toml" else path.name  # lab.toml is another config
+    """Return the `state_dir` for a new config at `path`. An earlier config may have created it."""
+    name = path.stem if path.suffix.lower() == ".toml" else path.name  # lab.conf is not lab.toml
     return path.with_name(f"{name}.state")
 
 
 def require_unused(path: Path) -> None:
-    """Raise ConfigError if there is something at `path`, or it has the name of a disk image."""
+    """Raise ConfigError if `path` already exists or has the extension of a disk image."""
     if path.suffix.lower() in IMAGE_SUFFIXES:
-        message = f"is the name of a disk image, not of a config; write {path.stem}.toml"
+        message = f"is a disk image name, not a config name; use {path.stem}.toml"
         raise config_error(path, (), message)
     if os.path.lexists(path):
-        raise config_error(path, (), "exists already, and is not overwritten")
+        raise config_error(path, (), "already exists; it was not overwritten")
 
 
 @contextmanager
 def _new_text(path: Path, text: str) -> Iterator[Path]:
-    """A new file that only its owner can read. It gets the name `path` after the block."""
+    """Write a temporary owner-only file, and move it to `path` when the block ends."""
     require_unused(path)
     with new_file(path) as temporary:
         with open(temporary, "w", encoding="utf-8") as file:
@@ -154,9 +167,10 @@ def _new_text(path: Path, text: str) -> Iterator[Path]:
 
 
 def secret_file(config: Path, name: str) -> Path:
-    """The path of a new file with a secret: beside the config, or in a private folder there.
+    """Return the path for a new secret file next to the config.
 
-    On Windows, a file takes over the permissions of its folder, and only folders can be private.
+    On Windows it is in a private subdirectory, because files inherit their directory's permissions
+    and Python can restrict only directories.
     """
     if sys.platform == "win32":
         return config.with_name(f"{config.stem}.secrets") / name
@@ -165,9 +179,9 @@ def secret_file(config: Path, name: str) -> Path:
 
 @contextmanager
 def _new_secret(config: Path, file: Path, secret: str) -> Iterator[Path]:
-    """Like `_new_text`, and its private folder if it needs one."""
+    """Like `_new_text`, but first create the secret's private directory if it needs one."""
     if file.parent != config.parent:
-        with suppress(OSError):  # it exists, or the file cannot be written either
+        with suppress(OSError):  # it exists, or writing the file will fail too
             file.parent.mkdir(mode=0o700)
     with _new_text(file, secret) as temporary:
         yield temporary
@@ -176,21 +190,21 @@ def _new_secret(config: Path, file: Path, secret: str) -> Iterator[Path]:
 def _remove_secret(config: Path, file: Path) -> None:
     file.unlink()
     if file.parent != config.parent:
-        with suppress(OSError):  # it has others
+        with suppress(OSError):  # it contains other secrets
             file.parent.rmdir()
 
 
 def name_in(config: Path, file: Path) -> str:
-    """The path of a file as the config has it."""
+    """Return the path of `file` relative to the config."""
     return file.relative_to(config.parent).as_posix()
 
 
 @contextmanager
-def new_secret_file(config: Path) -> Iterator[Path]:
-    """A new file with a random secret for this config. Removed if the block fails."""
+def new_secret_file(config: Path, secret: str) -> Iterator[Path]:
+    """Create a secret file for this config, and delete it again if the block fails."""
     files = (secret_file(config, f"{config.stem}.chap-secret{suffix}") for suffix in numbers())
     file = next(one for one in files if not os.path.lexists(one))
-    with _new_secret(config, file, random_secret()) as temporary:
+    with _new_secret(config, file, secret) as temporary:
         if sys.platform != "win32" and os.getuid() == 0:  # the server may run as another user
             status = config.stat()
             os.chown(temporary, status.st_uid, status.st_gid)
@@ -202,7 +216,7 @@ def new_secret_file(config: Path) -> Iterator[Path]:
 
 
 def numbers() -> Iterator[str]:
-    """Endings that make a name unique: none, -2, -3, ..."""
+    """Yield suffixes that make a name unique: "", "-2", "-3" and so on."""
     return chain([""], (f"-{number}" for number in count(2)))
 
 

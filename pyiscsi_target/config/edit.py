@@ -1,16 +1,16 @@
-"""Edit a config file: comments, order and layout stay.
+"""Edits a config file while preserving its comments, order and layout.
 
-The new file replaces the old one atomically, and only if it is a valid config.
+The edited file replaces the original atomically, and only if it is a valid config.
 """
 
 import os
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import tomlkit
 from tomlkit import TOMLDocument
@@ -18,22 +18,24 @@ from tomlkit.items import AoT, InlineTable, SingleKey, Table
 
 from ..storage.file.durability import sync_directory
 from ..util.os_errors import reason
+from ..util.user_text import decode_text
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config
-from .model import Config
+from .model import Config, InitiatorRule
+from .values import decimal_size_note, doubt_disk_size, parse_disk_size
 
 try:
     import fcntl
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
-MAX_DISK_NAME = 56  # of 64 characters, so that there is room for a number
+MAX_DISK_NAME = 56  # leaves room for a numeric suffix within the limit of 64 characters
 _UNITS = ("TiB", "GiB", "MiB", "KiB")
 
 
 @dataclass(frozen=True, slots=True)
 class ConfigEdit:
-    """A config that is being changed. `config`: what its file says. Functions change `document`."""
+    """An edit in progress. `config` is the original; the functions below modify `document`."""
 
     path: Path
     config: Config
@@ -42,48 +44,48 @@ class ConfigEdit:
     _files: ExitStack
 
     def draft(self) -> tuple[Path, Config]:
-        """A file with the changes beside the config, until the block ends, and what it says.
+        """Write the edited config to a temporary file, and return its path and parsed content.
 
-        Raises ConfigError if that would not be a valid config any more.
+        The file exists until the edit ends. Raises ConfigError if the result is not valid.
         """
-        line_end = "\r\n" if b"\r\n" in self._before else "\n"
+        line_end = "\r\n" if b"\r\n" in self._before.replace(b"\0", b"") else "\n"
         text = _without_removed(tomlkit.dumps(self.document)).replace("\n", line_end)
-        new = self._files.enter_context(_beside(self.path, ".tmp", text.encode()))
-        return new, _load_new(new, self.path)
+        new = self._files.enter_context(_sibling(self.path, ".tmp", text.encode()))
+        _reject_bind_mount(self.path.resolve())
+        return new, _load_draft(new, self.path)
 
     def write(self) -> Config:
-        """Let the file have the changes. If the rest of the block fails, it is as before."""
+        """Save the edit. If the rest of the `edit_config` block fails, the file is reverted."""
         new, config = self.draft()
-        # Written now, so that a full disk cannot keep it from coming back.
-        old = self._files.enter_context(_beside(self.path, ".old", self._before))
+        # The backup is written first, so that a full disk cannot prevent the revert.
+        old = self._files.enter_context(_sibling(self.path, ".old", self._before))
         self._files.enter_context(_replaced(self.path.resolve(), old, new))
         return config
 
 
 @contextmanager
 def edit_config(path: Path) -> Iterator[ConfigEdit]:
-    """Change the config at `path` in a block, while no other command does.
+    """Edit the config at `path`, locking out other commands until the block ends.
 
     Raises ConfigError if the file is not valid, or cannot be read or written.
     """
     try:
         target = path.resolve()
-        with _one_at_a_time(target.parent), ExitStack() as files:
+        with _locked(target.parent), ExitStack() as files:
             before, config = target.read_bytes(), load_config(path)
-            document = tomlkit.parse(before.decode("utf-8-sig").replace("\r\n", "\n"))
-            yield ConfigEdit(path, config, document, before, files)
+            yield ConfigEdit(path, config, tomlkit.parse(decode_text(before)), before, files)
     except OSError as error:
         raise config_error(path, (), f"cannot be changed: {reason(error)}") from error
 
 
 @contextmanager
-def _beside(path: Path, suffix: str, content: bytes) -> Iterator[Path]:
-    """A file with this content for the block, in the same folder: relative paths stay valid."""
+def _sibling(path: Path, suffix: str, content: bytes) -> Iterator[Path]:
+    """Create a temporary file next to `path`, so that relative paths in it stay valid."""
     temporary = path.with_name(f".{path.name}{suffix}")
     try:
-        temporary.unlink(missing_ok=True)  # another user may have it open, or it may be a link
-        with open(temporary, "xb", opener=_private) as file:
-            _take_over_access(path, temporary)
+        temporary.unlink(missing_ok=True)  # it may be a link, or open in another user's process
+        with open(temporary, "xb", opener=_open_private) as file:
+            _copy_permissions(path, temporary)
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
@@ -92,8 +94,29 @@ def _beside(path: Path, suffix: str, content: bytes) -> Iterator[Path]:
         temporary.unlink(missing_ok=True)
 
 
-def _load_new(new: Path, path: Path) -> Config:
-    """Load the changed config. Its errors have no lines, because nobody will see this file."""
+def _reject_bind_mount(file: Path) -> None:
+    """Raise ConfigError if `file` is a mount point, which a rename cannot replace."""
+    if _mount_id(file) != _mount_id(file.parent):
+        message = (
+            "cannot be changed, because it is mounted as a single file; mount the directory that"
+            " contains it instead, or edit it in place and run `pyiscsi-target reload`"
+        )
+        raise config_error(file, (), message)
+
+
+def _mount_id(path: Path) -> list[str]:
+    """Identify the mount of `path` on Linux. Device numbers do not reveal bind mounts."""
+    if sys.platform != "linux" or not os.path.isdir("/proc/self/fdinfo"):
+        return []
+    descriptor = os.open(path, os.O_PATH)
+    try:
+        return re.findall(r"mnt_id:.*", Path(f"/proc/self/fdinfo/{descriptor}").read_text("ascii"))
+    finally:
+        os.close(descriptor)
+
+
+def _load_draft(new: Path, path: Path) -> Config:
+    """Load a draft. Its errors omit line numbers, because the user never sees the file."""
     try:
         return load_config(new)
     except ConfigError as error:
@@ -103,7 +126,7 @@ def _load_new(new: Path, path: Path) -> Config:
 
 @contextmanager
 def _replaced(target: Path, old: Path, new: Path) -> Iterator[None]:
-    """The file `new` takes the place of `target`, and `old` does so if the block fails."""
+    """Replace `target` with `new`, and with `old` if the block fails."""
     _replace(target, new)
     try:
         yield
@@ -118,68 +141,97 @@ def _replace(target: Path, new: Path) -> None:
 
 
 @contextmanager
-def new_content(path: Path, content: bytes) -> Iterator[None]:
-    """Change the content of a file. If the block fails, the file is as before. Raises OSError."""
+def new_content(path: Path, content: bytes, *, dry_run: bool = False) -> Iterator[None]:
+    """Replace a file's content, and revert it if the block fails. Raises OSError, ConfigError.
+
+    A dry run only checks that the file can be replaced.
+    """
     target = path.resolve()
     with (
-        _one_at_a_time(target.parent),
-        _beside(target, ".old", target.read_bytes()) as old,
-        _beside(target, ".tmp", content) as new,
-        _replaced(target, old, new),
+        _locked(target.parent),
+        _sibling(target, ".old", target.read_bytes()) as old,
+        _sibling(target, ".tmp", content) as new,
     ):
-        yield
+        _reject_bind_mount(target)
+        with nullcontext() if dry_run else _replaced(target, old, new):
+            yield
 
 
 @contextmanager
-def _one_at_a_time(folder: Path) -> Iterator[None]:
-    """Wait while another command changes a config in this folder, or its change would be lost."""
+def _locked(directory: Path) -> Iterator[None]:
+    """Serialize edits within a directory, so that concurrent commands do not lose changes."""
     if fcntl is None:
         yield
         return
-    descriptor = os.open(folder, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
-        with suppress(OSError):  # some file systems have no locks
+        with suppress(OSError):  # some file systems do not support locks
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
     finally:
         os.close(descriptor)
 
 
-def _take_over_access(source: Path, copy: Path) -> None:
-    """A service must still be able to read its config after root has edited it."""
+def _copy_permissions(source: Path, copy: Path) -> None:
+    """Copy the owner and mode, so that a service can still read a config that root has edited."""
     status = source.stat()
     if sys.platform != "win32" and os.getuid() == 0:
         os.chown(copy, status.st_uid, status.st_gid)
     copy.chmod(status.st_mode & 0o777)
 
 
-def _private(path: str, flags: int) -> int:
-    """An opener for files that no other user can read."""
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
+# Sizes
+
+
+class EnteredSize(int):
+    """A disk size in bytes that remembers how it was typed, so that the config can match."""
+
+    text: str
+
+    def __new__(cls, text: str) -> Self:
+        """Parse `text`. Raises ValueError."""
+        size = super().__new__(cls, parse_disk_size(text))
+        size.text = str(text).strip()
+        return size
+
+
+def size_warning(text: str) -> str | None:
+    """Return a warning if a valid disk size is probably not what the user meant."""
+    doubt = doubt_disk_size(text)
+    return decimal_size_note(text) if doubt is None else f"{text!r} {doubt} [warning]"
+
+
 def exact_size(size_bytes: int) -> str | int:
-    """The size in the largest unit that needs no fraction."""
+    """Return a size for the config: as it was typed, or in the largest unit that divides it."""
+    if isinstance(size_bytes, EnteredSize) and not size_bytes.text.isdecimal():
+        return size_bytes.text
     for power, unit in zip((40, 30, 20, 10), _UNITS, strict=True):
         if size_bytes >= 1 << power and not size_bytes % (1 << power):
             return f"{size_bytes >> power} {unit}"
-    return size_bytes
+    return int(size_bytes)
 
 
 def set_size(document: TOMLDocument, disk: str, size_bytes: int) -> None:
-    """Change the `size` of the disk, if it has one."""
+    """Update the disk's `size`, if it has one."""
     table = document["disks"][disk]
     if "size" in table:
         table["size"] = exact_size(size_bytes)
 
 
+# Tables
+
+
 def set_portals(document: TOMLDocument, portals: Sequence[str]) -> None:
-    """Change where the server listens."""
+    """Set the addresses that the server listens on."""
     document.setdefault("server", tomlkit.table())["portals"] = list(portals)
 
 
 def set_web(document: TOMLDocument, web: str) -> None:
-    """Change the address of the web page. `off`: none."""
+    """Set the address of the web UI, or disable it with `off`."""
     address = False if web == "off" else web
     document.setdefault("server", tomlkit.table())["web"] = address
 
@@ -191,10 +243,12 @@ def add_disk(
     block_size: int,
     image_format: str | None = None,
     size_bytes: int | None = None,
+    kind: str = "dynamic",
 ) -> None:
-    """Add a table for a disk.
+    """Add a disk's table.
 
-    `image_format` is needed if its name does not tell it, and `size_bytes` if its file is missing.
+    `image_format` overrides the file extension. `size_bytes` and `kind` describe an image that the
+    server is to create.
     """
     disks = document.setdefault("disks", tomlkit.table(is_super_table=True))
     table = tomlkit.table()
@@ -205,22 +259,24 @@ def add_disk(
         table.add("block_size", block_size)
     if size_bytes is not None:
         table.add("size", exact_size(size_bytes))
+    if kind != "dynamic":
+        table.add("kind", kind)
     table.add(tomlkit.nl())
     disks[name] = table
 
 
 def remove_disk(document: TOMLDocument, name: str) -> None:
-    """Remove the table of a disk, and its LUNs."""
+    """Remove a disk's table and its LUNs."""
     for luns, lun in _luns_of(document, name):
         del luns[lun]
     _remove_table(document["disks"], name)
 
 
 def rename_disk(document: TOMLDocument, name: str, new: str) -> None:
-    """Change the name of a disk, also in LUN maps."""
+    """Rename a disk, including in LUN maps."""
     for luns, lun in _luns_of(document, name):
         luns[lun] = new
-    # tomlkit renames no table. One that is written in several places has a part in each.
+    # tomlkit cannot rename a table, and one that is split across the file has several parts.
     for parts in [part.value.body for key, part in document.body if key and key.key == "disks"]:
         for index, (key, table) in enumerate(parts):
             if key is not None and key.key == name:
@@ -231,7 +287,7 @@ def rename_disk(document: TOMLDocument, name: str, new: str) -> None:
 
 
 def _luns_of(document: TOMLDocument, disk: str) -> Iterator[tuple[Any, str]]:
-    """Each LUN of the disk, with the map that has it, which may be changed."""
+    """Yield (LUN map, key) for each LUN of the disk. The caller may modify the map."""
     for target in document.get("targets", {}).values():
         for table in (target, *target.get("initiators", [])):
             luns = table.get("luns", {}) if isinstance(table, Mapping) else {}
@@ -241,7 +297,7 @@ def _luns_of(document: TOMLDocument, disk: str) -> Iterator[tuple[Any, str]]:
 
 
 def add_target(document: TOMLDocument, name: str, initiators: Sequence[str]) -> None:
-    """Add a table for a target without disks."""
+    """Add a target that has no disks."""
     table = tomlkit.table()
     table.add("luns", tomlkit.inline_table())
     table.add("initiators", list(initiators))
@@ -249,8 +305,17 @@ def add_target(document: TOMLDocument, name: str, initiators: Sequence[str]) -> 
     document.setdefault("targets", tomlkit.table(is_super_table=True))[name] = table
 
 
+def set_enabled(document: TOMLDocument, target: str, enabled: bool) -> None:
+    """Enable or disable a target. Enabling removes the key, which older versions do not know."""
+    table = _target(document, target)
+    if enabled:
+        table.pop("enabled", None)
+    else:
+        table["enabled"] = False
+
+
 def remove_target(document: TOMLDocument, name: str) -> None:
-    """Remove the table of a target."""
+    """Remove a target's table."""
     _remove_table(document["targets"], _written_name(document, name))
 
 
@@ -262,20 +327,21 @@ def add_lun(document: TOMLDocument, target: str, lun: int, disk: str) -> None:
 
 
 def _tidy_luns(table: Any) -> None:
-    """Write `luns` again as people write it: tomlkit forgets spaces or leaves some."""
+    """Reformat an inline `luns` table, because tomlkit leaves its spacing uneven."""
     if isinstance(table["luns"], InlineTable):
         luns = [f"{lun} = {tomlkit.item(disk).as_string()}" for lun, disk in table["luns"].items()]
         table["luns"] = tomlkit.value(f"{{ {', '.join(luns)} }}" if luns else "{}")
 
 
 def add_initiator(document: TOMLDocument, target: str, initiator: str) -> None:
-    """Admit an initiator to an existing target."""
+    """Add a name, pattern, address or network to the `initiators` of an existing target."""
     rules = _target(document, target).setdefault("initiators", tomlkit.array())
-    rules.append({"name": initiator} if isinstance(rules, AoT) else initiator)
+    key = "address" if InitiatorRule.model_validate(initiator).name is None else "name"
+    rules.append({key: initiator} if isinstance(rules, AoT) else initiator)
 
 
 def add_chap(document: TOMLDocument, target: str, user: str, secret_file: str) -> None:
-    """Let another name and secret be valid for logins to the target."""
+    """Add a CHAP user and secret to a target."""
     table = _target(document, target)
     new = {"user": user, "secret_file": secret_file}
     old = table.get("chap")
@@ -286,13 +352,13 @@ def add_chap(document: TOMLDocument, target: str, user: str, secret_file: str) -
 
 
 def keep_last_chap(document: TOMLDocument, target: str) -> None:
-    """Let only the newest name and secret be valid for logins to the target."""
+    """Remove all of a target's CHAP credentials except the newest."""
     table = _target(document, target)
     _set_chap(table, _chaps(table["chap"])[-1:])
 
 
 def remove_chap(document: TOMLDocument, target: str) -> None:
-    """Let initiators log in to the target without a password, in both directions."""
+    """Turn off CHAP and mutual CHAP for a target."""
     table = _target(document, target)
     for key in ("chap", "mutual_chap"):
         table.pop(key, None)
@@ -313,22 +379,38 @@ def _set_chap(table: Any, chaps: Sequence[Mapping[str, Any]]) -> None:
     table["chap"] = tomlkit.value(entries[0] if len(entries) == 1 else f"[\n{lines}]")
 
 
-def remove_initiator(document: TOMLDocument, target: str, initiator: str) -> list[int]:
-    """Remove a name, pattern, address or network from the `initiators`.
+def remove_initiator(document: TOMLDocument, target: str, initiator: str) -> bool:
+    """Remove a name, pattern, address or network from `initiators`. Return whether it was there.
 
-    Returns where it was in the list. Empty: it is not there.
+    An entry that has both a name and an address also matches "NAME at ADDRESS".
     """
-    rules = _target(document, target).get("initiators", [])
-    names = [
-        rule if isinstance(rule, str) else rule.get("name") or rule["address"] for rule in rules
-    ]
-    wanted = list(map(normalise, copied_names(initiator)))
-    found = [
-        i for i, name in enumerate(names) if list(map(normalise, copied_names(name))) == wanted
-    ]
-    for index in reversed(found):
-        del rules[index]
+    rules, wanted = _target(document, target).get("initiators", []), _canonical(initiator)
+    found = False
+    for index, rule in reversed(list(enumerate(rules))):
+        if isinstance(rule, str):
+            forms = [_canonical(rule)]
+        else:
+            parts = [rule[key] for key in ("name", "address") if key in rule]
+            forms = [_canonical(parts[0]), _canonical(" at ".join(parts))]
+        if wanted in forms:
+            del rules[index]
+        elif isinstance(rule, str) and len(wanted) == 1 and wanted[0] in forms[0]:
+            rules[index] = " ".join(one for one in forms[0] if one != wanted[0])  # several patterns
+        else:
+            continue
+        found = True
     return found
+
+
+def _canonical(text: str) -> list[str]:
+    """Split an `initiators` entry into words, spelled so that equal rules compare equal."""
+    words = []
+    for word in copied_names(text):
+        try:
+            words.append(str(InitiatorRule.model_validate(word)))
+        except ValueError:
+            words.append(normalise(word))
+    return words
 
 
 def _target(document: TOMLDocument, name: str) -> Any:
@@ -336,19 +418,19 @@ def _target(document: TOMLDocument, name: str) -> Any:
 
 
 def _written_name(document: TOMLDocument, target: str) -> str:
-    """The name of the target as the file has it: perhaps in upper case."""
+    """Return the target's name as it is spelled in the file, which may use upper case."""
     return next(name for name in map(str, document["targets"]) if normalise(name) == target)
 
 
-# Remove tables
+# Removing tables
 #
-# For tomlkit, the comment above a table is the end of the table before it. So a table that it
-# removes takes the comment of the next one with it, and leaves its own. Therefore a removed table
-# only gets a mark in its header, and is cut out of the text.
+# tomlkit treats the comment above a table as the end of the previous table, so removing a table
+# would delete the next table's comment and keep its own. Instead, a marker is added to the table's
+# header, and the table is cut out of the serialized text.
 
 _REMOVED = "\N{OBJECT REPLACEMENT CHARACTER}"
 _HEADER = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
-_COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")  # not the one at the top of the file
+_COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")  # except at the top of the file
 _END = re.compile(r"(?:^[ \t]*(?:#.*)?\n)*\Z", re.MULTILINE)  # comments and empty lines
 _EMPTY_LINE = re.compile(r"^[ \t]*\n", re.MULTILINE)
 
@@ -361,7 +443,7 @@ def _remove_table(tables: Any, name: str) -> None:
 
 
 def _mark_removed(item: object) -> None:
-    """Mark the table and those in it."""
+    """Mark a table and its subtables for removal."""
     if isinstance(item, Table):
         item.comment(_REMOVED)
     if isinstance(item, Table | AoT):
@@ -376,12 +458,12 @@ def _without_removed(text: str) -> str:
             kept = _COMMENT_ABOVE.sub("", kept)
             end = _END.search(table)
             assert end is not None
-            table = _EMPTY_LINE.split(end[0], maxsplit=1)[-1]  # what belongs to the next table
+            table = _EMPTY_LINE.split(end[0], maxsplit=1)[-1]  # keep the next table's comment
         kept += table
     return kept.rstrip("\n") + "\n"
 
 
 def disk_name(image: Path) -> str:
-    """A valid name for a disk, made from the name of its file."""
+    """Derive a valid disk name from an image's file name."""
     name = re.sub(r"[^A-Za-z0-9._-]+", "-", image.stem).strip("-._")
     return name[:MAX_DISK_NAME].rstrip("-._") or "disk"

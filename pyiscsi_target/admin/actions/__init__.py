@@ -1,6 +1,6 @@
-"""What operators can do to a server and its config: one class for each action.
+"""Administrative actions on a server and its config, one class each.
 
-`action` says how a class becomes a command, a form of the web page, a request and a method for
-Python programs. Nothing here prints or asks. Actions raise ExpectedError. Then nothing has changed,
-unless the message says so.
+`action` describes how a class becomes a command, a web UI form, an API request and a Python call.
+Actions never print or prompt. If one raises ExpectedError, nothing has changed unless the message
+says otherwise.
 """

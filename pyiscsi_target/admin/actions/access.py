@@ -1,91 +1,210 @@
-"""Who may connect."""
+"""Actions that control which initiators may connect."""
 
 import logging
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Annotated, Literal, Self
 
-from ...config.edit import add_initiator, remove_initiator
-from ...config.iscsi_names import check_form, copied_names
+from pydantic import BeforeValidator, Field
+
+from ...config.edit import ConfigEdit, add_initiator, remove_initiator
+from ...config.iscsi_names import check_form, copied_names, normalise
 from ...config.load import config_error
-from ...config.model import Config
+from ...config.model import Config, InitiatorRule, is_pattern
 from ...server.access.acl import ConfiguredTargets
+from ...server.access.acl_index import RuleIndex
 from ...util.errors import UsageError
+from ..compatibility import ask_if_supported
+from ..control import ControlError
+from ..inventory import denied_logins, named_initiators
+from ..names import WINDOWS_AUTHORITY, expand_initiator
 from .action import Action, Button, FormField, Target, Text
-from .configs import require_target
-from .context import ActionContext, Outcome
+from .configs import full_initiator_name, listed, require_target
+from .context import ActionContext, Outcome, change
 from .reservations import read_reservations
 
 
-class Admit(Action):
-    """Admit INITIATOR (its iSCSI name) to a target. It is added to the config."""
+class Allow(Action):
+    """Allow each INITIATOR to connect to a target.
+
+    INITIATOR is an iSCSI name or its short form, the DNS name of a Windows node, a pattern, an IP
+    address or a network.
+    """
 
     command = "allow"
-    summary = "Admit an initiator."
-    button = Button("refused initiator", "Admit", "Admit {initiator}", "Admit it")
+    summary = "Allow initiators to connect to a target."
+    button = Button("target", "Add initiator", "Allow initiators on {target}", "Allow")
 
-    action: Literal["admit"] = "admit"
-    initiator: Annotated[Text, FormField("Name of the initiator")]
+    action: Literal["allow"] = "allow"
+    initiators: Annotated[
+        tuple[Text, ...],
+        Field(min_length=1),
+        BeforeValidator(
+            lambda value: [value] if isinstance(value, str) else value,
+            json_schema_input_type=str | list[str],
+        ),
+        FormField("IQN, DNS name or IP address", "node1.lab.example", choices="initiators"),
+    ]
     target: Target = None
 
-    def run(self, site: ActionContext) -> Outcome:
-        with site.edit() as edit:
-            target = require_target(edit.config, site.file, self.target)
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.target)
+            entries = initiator_entries(self.initiators, edit.config, context)
+            return _allow(context, edit, target, entries)
+
+
+class Admit(Action):
+    """Allow INITIATOR, whose login was denied, to connect to a target.
+
+    INITIATOR must be an iSCSI name. Initiators choose their own names, so one that calls itself
+    `*` or `10.0.0.0/8` must not open the target to others.
+    """
+
+    command = "allow"
+    summary = "Allow an initiator by its exact iSCSI name."
+    button = Button("refused initiator", "Allow", "Allow {initiator}", "Allow")
+
+    action: Literal["admit"] = "admit"
+    initiator: Annotated[Text, FormField("Initiator name")]
+    target: Target = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.target)
             try:
                 names = [check_form(name) for name in copied_names(self.initiator)]
                 if not names:
-                    raise ValueError("has no name; write the iSCSI name of the initiator")
+                    raise ValueError("is not an iSCSI name")
             except ValueError as error:
                 key = ("targets", target, "initiators")
-                raise config_error(site.file, key, f"{self.initiator!r} {error}") from None
-            for name in names:
-                if ConfiguredTargets(edit.config).admit(target, name, address="") is None:
-                    add_initiator(edit.document, target, name)
-            return site.apply(edit, f"{target} admits {', '.join(names)}")
+                raise config_error(context.file, key, f"{self.initiator!r} {error}") from None
+            return _allow(context, edit, target, names)
 
-    def from_page(self, site: ActionContext) -> Self:
-        """Strangers choose their names. One that is called `a,b` must not admit two others."""
+    def from_page(self, context: ActionContext) -> Self:
+        """Reject a list, because an initiator that calls itself `a,b` would let two others in."""
         if len(copied_names(self.initiator)) > 1:
-            raise UsageError(f"{self.initiator!r} has several names; admit one after the other")
+            raise UsageError(f"{self.initiator!r} contains several names; allow one at a time")
         return self
 
 
-class Deny(Action):
-    """Remove INITIATOR from the initiators of a target.
+def initiator_entries(texts: Sequence[str], config: Config, context: ActionContext) -> list[str]:
+    """Expand what a user typed into `initiators` entries. Raises UsageError."""
+    known = named_initiators(config.targets.values())
+    for login in denied_logins(config):
+        with suppress(ValueError):  # a denied initiator can have any name, even a pattern
+            known.add(check_form(login["initiator"]))
+    entries = []
+    for text in texts:
+        for word in copied_names(text) or [text]:
+            try:
+                entry = expand_initiator(word, known)
+            except ValueError as error:
+                raise UsageError(f"{word!r} {error}") from None
+            if entry == f"{WINDOWS_AUTHORITY}:{word.lower()}" and entry not in known:
+                _warn_if_unqualified(word, context)
+            entries.append(entry)
+    return list(dict.fromkeys(entries))
 
-    INITIATOR is a name, a pattern, an address or a network, as it is in the config. The running
-    server asks initiators that are not admitted any more to log out. Their reservations stay: the
-    command names the disks, and how to free them.
+
+def _warn_if_unqualified(host: str, context: ActionContext) -> None:
+    if "." not in host:
+        context.tell(
+            logging.WARNING,
+            f'Assuming that "{host}" is a Windows computer in a workgroup. For a domain member, use'
+            " its fully qualified DNS name. For other systems, use the IQN.",
+        )
+
+
+def _allow(context: ActionContext, edit: ConfigEdit, target: str, entries: list[str]) -> Outcome:
+    """Add the entries that the target's rules do not already cover."""
+    rules = edit.config.targets[target].initiators
+    index, present = RuleIndex(rules), set(map(str, rules))
+    new = {str(InitiatorRule.model_validate(entry)): None for entry in entries}
+    for entry in new:
+        name = InitiatorRule.model_validate(entry).name
+        is_covered = name is not None and not is_pattern(name) and index.first(name, None)
+        if entry not in present and not is_covered:
+            add_initiator(edit.document, target, entry)
+    return context.apply(edit, f"Allowed {', '.join(new)} on target {target}.")
+
+
+class Deny(Action):
+    """Remove INITIATOR from the initiators that are allowed on a target.
+
+    INITIATOR is an entry shown by `target list`: a full or short name, a pattern, an address or a
+    network. Initiators that lose access are asked to log out. Their reservations remain; the
+    command lists the affected disks and shows how to release them.
     """
 
     command = "deny"
-    summary = "Stop admitting an initiator."
+    summary = "Revoke an initiator's access to a target."
+    button = Button("allowed initiator", "Remove", "Remove {initiator} from {target}", "Remove")
 
     action: Literal["deny"] = "deny"
     initiator: Text
     target: Target = None
 
-    def run(self, site: ActionContext) -> Outcome:
-        with site.edit() as edit:
-            target = require_target(edit.config, site.file, self.target)
-            rules = list(map(str, edit.config.targets[target].initiators))
-            removed = remove_initiator(edit.document, target, self.initiator)
-            if not removed:
-                message = f"does not have {self.initiator!r}; it has {', '.join(rules) or 'nobody'}"
-                raise config_error(site.file, ("targets", target, "initiators"), message)
-            left = [rule for index, rule in enumerate(rules) if index not in removed]
-            outcome = site.apply(edit, f"{target} admits {', '.join(left) or 'nobody'}")
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.target)
+            entry = self.initiator
+            if not remove_initiator(edit.document, target, entry):
+                names = named_initiators([edit.config.targets[target]])
+                entry = full_initiator_name(entry, names, edit.config)
+                if not remove_initiator(edit.document, target, entry):
+                    rules = listed([str(rule) for rule in edit.config.targets[target].initiators])
+                    message = f"has no entry {self.initiator!r}; its entries are: {rules}"
+                    raise config_error(context.file, ("targets", target, "initiators"), message)
+            outcome = context.apply(edit, f"Removed {entry} from target {target}.")
         if outcome.config is not None:
-            _warn_of_reservations(site, outcome.config)
+            _warn_if_still_allowed(context, outcome.config, target, normalise(entry))
+            _warn_of_reservations(context, outcome.config)
         return outcome
 
 
-def _warn_of_reservations(site: ActionContext, config: Config) -> None:
-    """Name the disks that hosts have reserved which `config` does not admit any more."""
+def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, name: str) -> None:
+    rule = RuleIndex(config.targets[target].initiators).first(name, None)
+    if rule is not None:
+        context.tell(logging.WARNING, f"The entry {str(rule)!r} still allows {name}.")
+
+
+def _warn_of_reservations(context: ActionContext, config: Config) -> None:
+    """Warn about disks that are reserved by initiators that `config` no longer allows."""
     from ..status.disk_problems import held_by_removed  # imports most of the server
 
     targets = ConfiguredTargets(config)
     for disk in read_reservations(config)[0]:
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
-        problem = held_by_removed(holders, disk["disk"], targets, str(site.file))
+        problem = held_by_removed(holders, disk["disk"], targets, str(context.file))
         if problem is not None:
-            site.tell(logging.WARNING, f"{problem.text} {problem.remedy}")
-            site.tell(logging.WARNING, f"  {problem.command}")
+            context.tell(logging.WARNING, f"{problem.text} {problem.remedy}")
+            context.tell(logging.WARNING, f"  {problem.command}")
+
+
+class DismissDeniedLogin(Action):
+    """Remove the denied logins of INITIATOR from the list, and clear their alert.
+
+    The initiator is still denied access, and is listed again if it makes another attempt.
+    """
+
+    command = "initiator dismiss"
+    summary = "Dismiss an initiator's denied logins."
+    button = Button("denied login", "Dismiss", "Dismiss the denied login of {initiator}", "Dismiss")
+
+    action: Literal["dismiss"] = "dismiss"
+    initiator: Text
+
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        names = {login["initiator"] for login in denied_logins(config)}
+        name = full_initiator_name(self.initiator, names, config)
+        response = ask_if_supported(
+            config.server.state_dir, "dismiss_denied_login", initiator=name, dry_run=context.dry_run
+        )
+        if not response["dismissed"]:
+            raise ControlError(f"there is no denied login for {self.initiator!r}")
+        if context.dry_run:
+            context.explain("It will be listed again if it makes another attempt.")
+            return Outcome(changes=(change("removed", f"denied login of {name}"),))
+        return Outcome((f"Dismissed the denied login of {name}.",))

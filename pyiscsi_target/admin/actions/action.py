@@ -1,10 +1,11 @@
-"""What all actions have in common.
+"""The base class and field types of actions.
 
-The fields of an action are what the operator chooses, and `run` does it. In a dry run, `run` says
-what would change. All else is made from the class: the command and its options, the line to paste,
-the form and the request of the web page, and the reference.
+An action's fields are the user's choices, and `run` carries it out or previews it. Everything else
+is generated from the class: the command and its options, the equivalent command line, the web UI's
+form, the API request and the reference documentation.
 """
 
+import logging
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
@@ -12,60 +13,70 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Self, TypeVar
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo
 from pydantic.fields import FieldInfo
 
-from ...config.values import doubt_disk_size, parse_disk_size
+from ...config.edit import EnteredSize, size_warning
 from ...util.errors import UsageError
 from ..command_line import command_line
 from .context import ActionContext, Outcome
 
 MAX_TEXT = 1000
+FROM_CLI = {"from_cli": True}
+"""The validation context of command-line arguments, which the operating system already limits."""
+
 T = TypeVar("T")
 
 
 # Fields
 
 
-def _check_text(text: str) -> str:
+def _check_text(text: str, info: ValidationInfo) -> str:
     if not text.strip():
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
+    if info.context == FROM_CLI:  # a file name need not be valid Unicode
+        return text
     if len(text) > MAX_TEXT:
-        raise ValueError(f"is longer than {MAX_TEXT} characters")
+        raise ValueError(f"must be at most {MAX_TEXT} characters long")
     if re.search("[\0\ud800-\udfff]", text):
-        raise ValueError("contains what is no character")
+        raise ValueError("contains a NUL character or invalid Unicode")
     return text
 
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """What the text of a field is called. `parse` raises ValueError if it means nothing.
-
-    `doubt`: why a text that means something was probably not meant.
-    """
+    """The syntax of a text field: its `name` in help text, and a parser that raises ValueError."""
 
     name: str
     parse: Callable[[str], object] = str
-    doubt: Callable[[str], str | None] | None = None
 
     def check(self, text: str) -> str:
-        """The text. Raises ValueError."""
+        """Return `text` unchanged if it parses. Raises ValueError."""
         self.parse(text)
         return text
 
 
 @dataclass(frozen=True, slots=True)
 class Flags:
-    """The options that stand for the values of a field, and their help. The default has none."""
+    """Maps each value of a field, except the default, to its command-line flag and help text."""
 
     options: Mapping[str, tuple[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
-class FormField:
-    """A field that the form on the page has, unless the page knows its value.
+class FromStdin:
+    """Marks a secret. The command reads it from a prompt or standard input if `flag` is given."""
 
-    `choices`: from what the page offers values, see `web/static/actions/fields.js`.
+    flag: str
+    prompt: str
+    help: str
+
+
+@dataclass(frozen=True, slots=True)
+class FormField:
+    """Shows a field in the web UI's form, unless the button already determines its value.
+
+    `choices` identifies the list of values that the web UI suggests.
     """
 
     label: str
@@ -73,23 +84,28 @@ class FormField:
     choices: str = ""
 
 
-def size_bytes(text: str) -> int:
-    """The value of a text with `SIZE`. Raises UsageError."""
+def requested_size(text: str, context: ActionContext) -> EnteredSize:
+    """Parse a `SIZE` field, and warn if it is probably not what was meant. Raises UsageError."""
     try:
-        return parse_disk_size(text)
+        size = EnteredSize(text)
     except ValueError as error:
         raise UsageError(f"{text!r} {error}") from error
+    if (warning := size_warning(text)) is not None:
+        context.tell(logging.WARNING, warning)
+    return size
 
 
 Text = Annotated[str, AfterValidator(_check_text)]
-SIZE = Value("size", parse_disk_size, doubt_disk_size)
+SIZE = Value("size", EnteredSize)
 Disk = Annotated[Text, Field(description="The name of a disk in the config.")]
 Target = Annotated[
     Text | None,
-    Field(description="Name of the target. Default: the only target."),
+    Field(description="Full or short name of the target. Optional if there is only one."),
     FormField("Target", choices="targets"),
 ]
-Force = Annotated[bool, Field(description="Also if hosts use the disk or have reserved it.")]
+Force = Annotated[
+    bool, Field(description="Proceed even if initiators are connected or hold a reservation.")
+]
 
 
 # Actions
@@ -97,42 +113,43 @@ Force = Annotated[bool, Field(description="Also if hosts use the disk or have re
 
 @dataclass(frozen=True, slots=True)
 class Button:
-    """How the page offers an action.
-
-    `on`: where, see `web/static/actions/buttons.js`. `title` can name what the action is about:
-    `Detach {disk}`. `verb`: the text of the button that does it.
-    """
+    """Describes how the web UI offers an action."""
 
     on: str
+    """The kind of object that shows the button."""
     label: str
     title: str
+    """The title of the dialog. It may refer to fields, as in `Detach disk "{disk}"`."""
     verb: str
+    """The label of the confirmation button."""
 
 
 class Action(BaseModel, ABC):
-    """Something that an operator can do.
-
-    `command`: its words after `pyiscsi-target`. `summary`: for the list of commands. `takes_files`:
-    whether its disks can be image files, without a config. The field `action` names it in requests.
-    """
+    """An administrative action. Its field `action` identifies it in API requests."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
 
     command: ClassVar[str]
+    """The words that follow `pyiscsi-target`."""
     summary: ClassVar[str]
+    """One line for the list of commands."""
     takes_files: ClassVar[bool] = False
+    """Whether the command also accepts image files without a config."""
     button: ClassVar[Button | None] = None
 
     @abstractmethod
-    def run(self, site: ActionContext) -> Outcome:
-        """Do it, or in a dry run, say what would change. Blocking. Raises ExpectedError."""
+    def run(self, context: ActionContext, /) -> Outcome:
+        """Carry out the action, or preview it in a dry run. Blocking. Raises ExpectedError."""
 
-    def from_page(self, site: ActionContext) -> Self:
-        """The same as a command on the host has it. Raises ControlError if pages may not do it."""
+    def from_page(self, context: ActionContext, /) -> Self:
+        """Apply the web UI's restrictions, and return the action as the CLI would receive it.
+
+        Raises ExpectedError if the web UI may not do this.
+        """
         return self
 
     def command_line(self, file: Path) -> str:
-        """The line for a shell that does the same, with the config `file`."""
+        """Return the equivalent shell command for the config `file`. It contains no secrets."""
         arguments: list[str] = []
         options: list[str] = []
         for name, field in fields_of(type(self)):
@@ -142,29 +159,31 @@ class Action(BaseModel, ABC):
             elif flags is not None:
                 options += [flags.options[value][0]] if value in flags.options else []
             elif value != field.default:
+                is_flag = value is True or marked(field, FromStdin) is not None
                 for one in value if isinstance(value, tuple) else [value]:
-                    options += [option] if one is True else [option, str(one)]
-        config = ["--config", str(file)]
-        if not has_config_option(type(self)):
-            return command_line(*self.command.split(), config[1], *arguments, *options)
-        return command_line(*self.command.split(), *arguments, *config, *options)
+                    options += [option] if is_flag else [option, str(one)]
+        if has_config_option(type(self)):
+            return command_line(*self.command.split(), *arguments, "--config", str(file), *options)
+        return command_line(*self.command.split(), str(file), *arguments, *options)
 
 
 def has_config_option(action: type[Action]) -> bool:
-    """Whether its command has --config, as those of disks. Others begin with the config."""
+    """Return whether the command takes the config as --config rather than as an argument."""
     return action.command.startswith("disk ")
 
 
 def fields_of(action: type[Action]) -> Iterator[tuple[str, FieldInfo]]:
-    """What the operator chooses."""
+    """Return the fields that the user provides."""
     return ((name, one) for name, one in action.model_fields.items() if name != "action")
 
 
 def marked(field: FieldInfo, mark: type[T]) -> T | None:
-    """What the annotation of a field says about it."""
+    """Return the field's annotation of type `mark`, if it has one."""
     return next((one for one in field.metadata if isinstance(one, mark)), None)
 
 
 def option_of(name: str, field: FieldInfo) -> str | None:
-    """How a command spells the field. None: it is an argument."""
+    """Return the field's command-line option, or None if it is a positional argument."""
+    if (secret := marked(field, FromStdin)) is not None:
+        return secret.flag
     return None if field.is_required() else f"--{name}"

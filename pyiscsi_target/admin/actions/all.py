@@ -1,4 +1,4 @@
-"""All actions. The commands in groups, the requests of the web page and the reference have them."""
+"""The list of actions, from which the command groups, the API and the reference are generated."""
 
 from collections.abc import Mapping
 from typing import Annotated, get_args
@@ -7,32 +7,38 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from ...util.errors import UsageError
 from ..validation import first_mistake
-from .access import Admit, Deny
+from .access import Admit, Allow, Deny, DismissDeniedLogin
 from .action import Action
 from .backup import BackUp
 from .chap import ChangePassword
-from .devices import AcceptDevice
-from .disks import Attach, Detach
+from .clone import CloneDisk
+from .disks import AcceptDevice, Attach, CreateDisk, Detach
 from .rename import Rename
 from .reservations import Free
 from .resize import Resize
 from .snapshots import DeleteSnapshot, Restore, TakeSnapshot
-from .targets import AddTarget, RemoveTarget
+from .targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
 
 AnyAction = Annotated[
-    Attach
+    CreateDisk
+    | Attach
     | Resize
     | TakeSnapshot
     | Restore
     | DeleteSnapshot
+    | CloneDisk
     | Rename
     | Detach
     | AcceptDevice
+    | Allow
     | Admit
     | Deny
+    | DismissDeniedLogin
     | Free
     | ChangePassword
     | AddTarget
+    | DisableTarget
+    | EnableTarget
     | RemoveTarget
     | BackUp,
     Field(discriminator="action"),
@@ -41,10 +47,10 @@ ACTIONS: tuple[type[Action], ...] = get_args(get_args(AnyAction)[0])
 
 
 def action_of(request: Mapping[str, object]) -> Action:
-    """The action that a request names, with its arguments. Raises UsageError."""
+    """Parse a request into its action. Raises UsageError."""
     try:
         action: Action = TypeAdapter(AnyAction).validate_python(request)
     except ValidationError as error:
-        errors = [{**one, "loc": one["loc"][1:]} for one in error.errors()]  # without its name
+        errors = [{**one, "loc": one["loc"][1:]} for one in error.errors()]  # drop the action
         raise UsageError(first_mistake(errors)) from error
     return action

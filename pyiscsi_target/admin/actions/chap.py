@@ -1,157 +1,219 @@
-"""The password (CHAP) of a target, which hosts can change one after the other."""
+"""Sets, rotates and removes a target's CHAP secret."""
 
 import logging
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, SecretStr
 
 from ...config.create import name_in, new_secret_file, random_secret
 from ...config.edit import add_chap, keep_last_chap, new_content, remove_chap
 from ...config.load import config_error, load_config
 from ...config.model import ChapConfig, Config
+from ...config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, doubt
 from ...server.access.acl import ConfiguredTargets
-from ..control import NotRunning, ask
-from .action import Action, Button, Flags, FormField, Target
-from .configs import require_target
+from ...util.errors import UsageError
+from ...util.os_errors import reason
+from ..inventory import address_of, current_status
+from .action import Action, Button, Flags, FormField, FromStdin, Target, Text
+from .configs import listed, require_target
 from .context import ActionContext, Outcome, Password, change
+from .secret_files import authentication_tables
+
+MAX_SECRET_BYTES = 255
 
 
 class ChangePassword(Action):
-    """Give a target a new random secret, with which initiators must log in from now on.
+    """Set a target's CHAP secret. It is generated randomly unless you use --stdin.
 
-    Open sessions stay. But initiators keep the old secret in memory (open-iscsi until it logs out),
-    and cannot come back with it after an interruption. So change it in three steps: --keep-old adds
-    a secret with a user name of its own; give both to one initiator after the other, and let it log
-    in again; when `status` shows nobody with the old user name, --drop-old ends the old secret.
+    Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs
+    out) and cannot reconnect with it after an interruption. To rotate a secret without downtime:
+
+    \b
+    1. Use --keep-old to add a second secret with its own user name.
+    2. On each initiator in turn, enter the new credentials and log in again.
+    3. When `status` no longer shows the old user name, use --drop-old.
     """
 
     command = "target secret"
-    summary = "Change the password of a target."
-    button = Button("target", "Set a new password", "Set a new password for {target}", "Set it")
+    summary = "Set, rotate or remove a target's CHAP secret."
+    button = Button("target", "CHAP secret", "Change the CHAP secret of {target}", "Apply")
 
     action: Literal["password"] = "password"
     target: Target = None
     old: Annotated[
         Literal["replaced", "kept", "dropped", "removed"],
         Field(
-            description="What becomes of the old secret: `replaced`, `kept`, `dropped`, so that"
-            " only the newest one stays, or `removed`, so that hosts need none."
+            description="What happens to the existing secrets: `replaced` by the new one, `kept`"
+            " in addition to it, `dropped` except for the newest, or `removed` to turn CHAP off."
         ),
         Flags(
             {
-                "kept": ("--keep-old", "Add a secret. The old ones stay valid."),
-                "dropped": ("--drop-old", "Let only the newest secret be valid."),
-                "removed": ("--remove", "Let hosts log in without a password."),
+                "kept": ("--keep-old", "Add a secret, and keep the existing ones valid."),
+                "dropped": ("--drop-old", "Invalidate all secrets except the newest."),
+                "removed": ("--remove", "Turn CHAP off, and delete generated secret files."),
             }
         ),
-        FormField("The old password", choices="passwords"),
+        FormField("Existing secret", choices="passwords"),
     ] = "replaced"
+    user: Annotated[
+        Text | None,
+        Field(description="CHAP user name.  [default: the current name, or `initiator`]"),
+        FormField("CHAP user name (optional)"),
+    ] = None
+    secret: Annotated[
+        SecretStr | None,
+        Field(description="The new secret, of at least 12 bytes. By default it is random."),
+        FromStdin(
+            "--stdin",
+            "New CHAP secret",
+            "Read the secret from standard input, or prompt for it on a terminal. Windows accepts"
+            " 12 to 16 characters.",
+        ),
+        FormField("Secret (leave empty to generate one)", choices="secret"),
+    ] = None
 
-    def run(self, site: ActionContext) -> Outcome:
-        config = site.load()
-        target = require_target(config, site.file, self.target)
-        chaps, key = config.targets[target].chap, ("targets", target, "chap")
-        if self.old == "dropped" and len(chaps) < 2:
-            many = "only one" if chaps else "no"
-            raise config_error(site.file, key, f"has {many} secret; there is no old one")
-        if self.old == "removed":
-            return _remove(site, target, key)
-        if self.old == "replaced" and len(chaps) > 1:
-            message = f"has {len(chaps)} secrets; use --keep-old to add one, or --drop-old before"
-            raise config_error(site.file, key, message)
-        if not chaps:
-            site.explain(
-                "So far, this target has no password. From now on, each host needs this one to log"
-                " in, unless it has one of its own."
-            )
-        if self.old != "kept" or not chaps:
-            valid = {chaps[-1].user} if self.old == "dropped" else set()
-            _warn_of_hosts(site, config, target, valid)
-        if self.old == "replaced" and chaps:
-            return _replace(site, target, chaps[0])
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        target = require_target(config, context.file, self.target)
+        if self.old in ("replaced", "kept"):
+            return self._set_secret(context, config, target)
+        if self.secret is not None or self.user is not None:
+            raise UsageError("a new secret or user cannot be combined with --drop-old or --remove")
         if self.old == "dropped":
-            with site.edit() as edit:
+            return _drop_old(context, config, target)
+        return _turn_off(context, target)
+
+    def _set_secret(self, context: ActionContext, config: Config, target: str) -> Outcome:
+        chaps, key = config.targets[target].chap, ("targets", target, "chap")
+        users, replaces = [chap.user for chap in chaps], self.old == "replaced"
+        if replaces and len(chaps) > 1:
+            message = f"has {len(chaps)} secrets; use --keep-old to add one, or --drop-old first"
+            raise config_error(context.file, key, message)
+        if not replaces and self.user in users:
+            message = f'already has the user "{self.user}"; the new secret needs a different one'
+            raise config_error(context.file, key, message)
+        secret = random_secret()
+        if self.secret is not None:
+            secret = _check_secret(self.secret.get_secret_value(), config, context)
+        if not chaps:
+            context.explain(
+                "This target does not use CHAP yet. Initiators will need this secret to log in,"
+                " unless they have their own."
+            )
+        if replaces or not chaps:
+            _warn_of_lockout(context, config, target, ())
+        if replaces and chaps and self.user in (None, users[0]):
+            return _overwrite_secret(context, target, chaps[0], secret)
+        user = self.user or _unused_user(users)
+        with new_secret_file(context.file, secret) as file, context.edit() as edit:
+            add_chap(edit.document, target, user, name_in(context.file, file))
+            result = _describe_secret(target, Password(user, file))
+            if replaces:
                 keep_last_chap(edit.document, target)
-                return site.apply(edit, f"{target} accepts only the user {chaps[-1].user}")
-        with new_secret_file(site.file) as file, site.edit() as edit:
-            users = [chap.user for chap in edit.config.targets[target].chap]
-            user = _new_user(users)
-            add_chap(edit.document, target, user, name_in(site.file, file))
-            others = f"; also valid: {', '.join(users)}" if users else ""
-            done = f"{target} accepts the user {user} with the secret in {file}{others}"
-            outcome = site.apply(edit, done)
-        if site.dry_run:
+            elif users:
+                result += f" Also valid: {', '.join(users)}."
+            outcome = context.apply(edit, result)
+        if context.dry_run:
             file.unlink()
             return outcome
         return replace(outcome, password=Password(user, file))
 
 
-def _remove(site: ActionContext, target: str, key: tuple[str, ...]) -> Outcome:
-    """Let hosts log in without a password, except those that have one of their own."""
-    with site.edit() as edit:
-        if not edit.config.targets[target].chap:
-            raise config_error(site.file, key, "has no secret")
-        remove_chap(edit.document, target)
-        site.tell(
-            logging.WARNING,
-            "From now on, everybody who reaches the server can claim the name of a host that is"
-            " admitted. Hosts that still send a password are refused when they log in again: turn"
-            " CHAP off there.",
+def _check_secret(secret: str, config: Config, context: ActionContext) -> str:
+    """Validate a secret that the user chose. No message may quote it. Raises UsageError."""
+    if not secret.isprintable():
+        raise UsageError("the CHAP secret must be a single line of printable characters")
+    length = len(secret.encode())
+    if not MIN_SECRET_BYTES <= length <= MAX_SECRET_BYTES:
+        raise UsageError(
+            f"the CHAP secret must be {MIN_SECRET_BYTES} to {MAX_SECRET_BYTES} bytes long (at most"
+            f" {MAX_WINDOWS_SECRET_BYTES} for Windows)"
         )
-        return site.apply(edit, f"{target} needs no password")
+    for table in authentication_tables(config):
+        if table.mutual_chap is not None and table.mutual_chap.secret.reveal() == secret.encode():
+            raise UsageError("the CHAP secret must differ from the mutual CHAP secret")
+    if length > MAX_WINDOWS_SECRET_BYTES:
+        limit = MAX_WINDOWS_SECRET_BYTES
+        context.tell(logging.WARNING, f"Windows does not accept secrets longer than {limit} bytes.")
+    if (warning := doubt(secret, "secret")) is not None:
+        context.tell(logging.WARNING, f"The CHAP secret {warning}.")
+    return secret
 
 
-def _warn_of_hosts(
-    site: ActionContext, config: Config, target: str, valid: Collection[str]
+def _describe_secret(target: str, password: Password) -> str:
+    return f'Set the CHAP secret of user "{password.user}" on {target}. It is in {password.file}.'
+
+
+def _overwrite_secret(
+    context: ActionContext, target: str, chap: ChapConfig, secret: str
+) -> Outcome:
+    """Write the new secret to the existing secret file."""
+    file = chap.secret.path
+    try:
+        with new_content(file, secret.encode(), dry_run=context.dry_run):
+            if context.dry_run:
+                changes = (change("changed", f"target {target}", ["chap"]),)
+                return Outcome(changes=changes, based_on=str(file.stat().st_mtime_ns))
+            errors = context.reload(load_config(context.file))
+    except OSError as error:
+        message = f"{file}: cannot be changed: {reason(error)}"
+        raise config_error(context.file, ("targets", target, "chap"), message) from error
+    password = Password(chap.user, file)
+    return Outcome((_describe_secret(target, password),), tuple(errors or ()), password)
+
+
+def _drop_old(context: ActionContext, config: Config, target: str) -> Outcome:
+    chaps = config.targets[target].chap
+    if len(chaps) < 2:
+        message = f"has {'only one' if chaps else 'no'} secret, so there is nothing to drop"
+        raise config_error(context.file, ("targets", target, "chap"), message)
+    user = chaps[-1].user
+    _warn_of_lockout(context, config, target, {user})
+    with context.edit() as edit:
+        keep_last_chap(edit.document, target)
+        return context.apply(edit, f'Target {target} now accepts only the CHAP user "{user}".')
+
+
+def _turn_off(context: ActionContext, target: str) -> Outcome:
+    """Remove the target's CHAP settings. Initiators that have their own keep them."""
+    with context.edit() as edit:
+        if not edit.config.targets[target].chap:
+            raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
+        remove_chap(edit.document, target)
+        context.tell(
+            logging.WARNING,
+            "Without CHAP, anyone who can reach the server can claim the name of an allowed"
+            " initiator. Turn CHAP off on the initiators too, or their next login will fail.",
+        )
+        return context.apply(edit, f"Turned off CHAP on target {target}.", delete_secrets=True)
+
+
+def _warn_of_lockout(
+    context: ActionContext, config: Config, target: str, valid_users: Collection[str]
 ) -> None:
-    """Name the hosts that need the new password. `valid`: users who log in as before."""
-    targets = ConfiguredTargets(config)
-    with suppress(NotRunning):
-        hosts = {
-            one["initiator"]
-            for one in ask(config.server.state_dir, "status")["sessions"]
-            if one["target"] == target
-            and one["parameters"]["chap_user"] not in valid
-            # Others have a password of their own
-            and targets.authentication(target, one["initiator"], _host_of(one["address"]))
-            is targets.get(target)
-        }
-        if hosts:
-            site.tell(
-                logging.WARNING,
-                "Open sessions stay. But without a password that is valid then, these hosts cannot"
-                f" log in again, not even after a short interruption: {', '.join(sorted(hosts))}",
-            )
+    """Warn about connected initiators whose credentials will stop working."""
+    targets, status = ConfiguredTargets(config), current_status(config)
+    initiators = {
+        one["initiator"]
+        for one in (status["sessions"] if status else ())
+        if one["target"] == target
+        and one["parameters"].get("chap_user") not in valid_users
+        # Other initiators have their own secret.
+        and targets.authentication(target, one["initiator"], address_of(one)) is targets.get(target)
+    }
+    if initiators:
+        context.tell(
+            logging.WARNING,
+            "Open sessions are not affected, but these initiators will need the new secret to log"
+            f" in again, even after a brief interruption: {listed(sorted(initiators))}",
+        )
 
 
-def _host_of(address: str) -> str:
-    """Without the port."""
-    return address.rpartition(":")[0].strip("[]")
-
-
-def _new_user(users: Sequence[str]) -> str:
-    """A name of its own, so that `status` can tell who still uses the old password."""
+def _unused_user(users: Sequence[str]) -> str:
+    """Return a new user name, so that `status` shows who still uses the old secret."""
     if not users:
         return "initiator"
     return next(name for number in count(2) if (name := f"{users[0]}-{number}") not in users)
-
-
-def _replace(site: ActionContext, target: str, chap: ChapConfig) -> Outcome:
-    """Write a new secret into the file that has the old one."""
-    file = chap.secret.path
-    if site.dry_run:
-        written = str(file.stat().st_mtime_ns)
-        changes = (change("changed", f"target {target}", ["chap"]),)
-        return Outcome(changes=changes, based_on=written)
-    try:
-        with new_content(file, random_secret().encode()):
-            errors = site.reload(load_config(site.file))
-    except OSError as error:
-        message = f"{file}: cannot be changed: {error}"
-        raise config_error(site.file, ("targets", target, "chap"), message) from error
-    text = f"{file}: has the new secret of {target}, for the user {chap.user}"
-    return Outcome((text,), tuple(errors or ()), Password(chap.user, file))

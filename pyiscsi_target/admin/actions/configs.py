@@ -1,38 +1,43 @@
-"""What operators name in a config: its targets, disks and their files."""
+"""Looks up the targets, disks and initiators that users refer to in a config."""
 
-import shlex
+from collections.abc import Collection
 from pathlib import Path
 
-from ...config.iscsi_names import normalise
 from ...config.load import ConfigError, config_error
 from ...config.model import Config
 from ...storage.schemes import image_path, is_in_ceph, without_filters
+from ...util.errors import UsageError
+from ..command_line import command_line
 from ..config_detection import disks_by_file
+from ..inventory import current_status
+from ..names import expand_name
+
+_MAX_LISTED = 20
 
 
 def require_target(config: Config, path: Path, wanted: str | None) -> str:
-    """The name of the `wanted` target, or of the only one. Raises ConfigError."""
+    """Return the full name of the `wanted` target, or of the only one. Raises ConfigError."""
     names = list(config.targets)
     if wanted is None:
         if len(names) == 1:
             return names[0]
-        message = f"has {len(names)} targets; choose one with --target: {', '.join(names)}"
+        message = f"there are {len(names)} targets; choose one with --target: {listed(names)}"
         if not names:
-            quoted = shlex.quote(str(path))
-            message = f"there are none; to add one, run: pyiscsi-target target add {quoted} NAME"
+            command = command_line("target", "add", str(path), "NAME")
+            message = f"there are no targets; to add one, run: {command}"
         raise config_error(path, ("targets",), message)
-    name = normalise(wanted)
-    if name not in names:
-        known = ", ".join(names) or "none"
-        raise config_error(path, ("targets", wanted), f"no such target; the config has: {known}")
+    try:
+        name = expand_name(wanted, names)
+    except ValueError as error:
+        raise config_error(path, ("targets", wanted), str(error)) from None
+    if name is None:
+        message = f"no such target; the config has: {listed(names)}"
+        raise config_error(path, ("targets", wanted), message)
     return name
 
 
 def find_disk(config: Config, disk: str) -> str | None:
-    """The name of the disk in the config. None: it is not there.
-
-    `disk`: its name, its file, or its image in Ceph.
-    """
+    """Return the name of a disk, given its name, its file or its Ceph image; None if unknown."""
     if disk in config.disks:
         return disk
     if is_in_ceph(disk):
@@ -42,12 +47,37 @@ def find_disk(config: Config, disk: str) -> str | None:
     return None if file is None else disks_by_file(config).get(file.resolve())
 
 
+def require_disk(config: Config, path: Path, disk: str) -> str:
+    """Like `find_disk`, but raise ConfigError if the disk is unknown."""
+    name = find_disk(config, disk)
+    if name is None:
+        raise no_such_disk(config, path, disk)
+    return name
+
+
 def no_such_disk(config: Config, path: Path, disk: str) -> ConfigError:
-    known = ", ".join(config.disks) or "none"
-    return config_error(path, ("disks", disk), f"no such disk; the config has: {known}")
+    message = f"no such disk; the config has: {listed(config.disks)}"
+    return config_error(path, ("disks", disk), message)
+
+
+def full_initiator_name(text: str, names: Collection[str], config: Config) -> str:
+    """Return the member of `names` that `text` abbreviates, or else `text`. Raises UsageError."""
+    if text in names:
+        return text
+    status = current_status(config)
+    try:
+        return expand_name(text, names, status.get("aliases", {}) if status else {}) or text
+    except ValueError as error:
+        raise UsageError(f"{text!r} {error}") from None
+
+
+def listed(names: Collection[str]) -> str:
+    """Join names for a message, abbreviating a long list."""
+    text = ", ".join(list(names)[:_MAX_LISTED]) or "none"
+    return text if len(names) <= _MAX_LISTED else f"{text} and {len(names) - _MAX_LISTED} more"
 
 
 def relative_path(image: Path, config: Path) -> str:
-    """The path of the image for the config: relative if it is below the folder of the config."""
-    absolute, folder = image.absolute(), config.absolute().parent
-    return str(absolute.relative_to(folder) if absolute.is_relative_to(folder) else absolute)
+    """Return the image's path for use in the config: relative if it is under its directory."""
+    absolute, directory = image.absolute(), config.absolute().parent
+    return str(absolute.relative_to(directory) if absolute.is_relative_to(directory) else absolute)

@@ -1,4 +1,4 @@
-"""Where actions happen: a config, and the server that runs with it, if there is one."""
+"""The environment of an action: a config file and its server, which may or may not be running."""
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -10,19 +10,20 @@ from ...config.edit import ConfigEdit, edit_config
 from ...config.load import load_config
 from ...config.model import Config
 from ...server.reload.plan import DiskUse, make_plan
-from ..control import ControlError, Json, NotRunning, ask
+from ..compatibility import ask_if_supported
+from ..control import ControlError, Json, NotRunning
 from ..offline import change_disks
-from .secret_files import remove_unused
+from .secret_files import release_unused
 
 Tell = Callable[[int, str], None]
-"""Gets what a person should know, with its level of the module `logging`."""
+"""Receives a `logging` level and a message for the user."""
 Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
-"""Shows how much of something long is done, by its name. Gets (done, total)."""
+"""Opens a progress display with a title. The display is called with (done, total)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Password:
-    """With which `user` hosts log in, and the `file` with the secret."""
+    """A CHAP user name and the file that contains its secret."""
 
     user: str
     file: Path
@@ -30,50 +31,47 @@ class Password:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What an action has done, or in a dry run, what it would do.
-
-    `lines`: what has changed. `errors`: what did not work afterwards. `password`: a new one.
-    `config`: what the config says then, if it changes.
-
-    The others are for dry runs. `changes`: as `reload --dry-run` prints them, with the sessions
-    that notice each. `harmful`: why the operator must insist on it. `based_on`: differs if
-    something has changed that the others do not show.
-    """
+    """The result of an action, or its preview in a dry run."""
 
     lines: tuple[str, ...] = ()
+    """What was changed."""
     errors: tuple[str, ...] = ()
+    """What failed after the change was applied."""
     password: Password | None = None
-    config: Config | None = field(default=None, compare=False)  # has secrets
+    """New CHAP credentials."""
+    config: Config | None = field(default=None, compare=False)
+    """The changed config. It contains secrets."""
     changes: tuple[Json, ...] = ()
+    """Dry run: the planned changes and the affected sessions, as in `reload --dry-run`."""
     harmful: tuple[str, ...] = ()
+    """Dry run: the reasons why the action requires --force."""
     based_on: str = ""
+    """Dry run: a fingerprint of state that the preview depends on but does not show."""
 
 
 def change(
     action: str, what: str, details: Sequence[str] = (), sessions: Sequence[str] = ()
 ) -> Json:
-    """A row of `changes`."""
+    """Return an entry for `Outcome.changes`."""
     return {"action": action, "what": what, "details": [*details], "sessions": [*sessions]}
 
 
 @dataclass(frozen=True, slots=True)
 class ActionContext:
-    """The config `file`, and its server.
-
-    `dry_run`: nothing changes. `tell`: gets warnings, and in a dry run, what else to know.
-    `page_of`: the `state_dir` of the server whose page asks. It must be running. `parent_folders`:
-    more folders in which images may have parents. `progress`: shows how far a long action is.
-    """
+    """Gives an action access to a config file and its server."""
 
     file: Path
     page_of: Path | None = None
+    """For requests from the web UI, the `state_dir` of its server, which must be running."""
     parent_folders: tuple[Path, ...] = ()
+    """Additional directories that may contain parent images."""
     dry_run: bool = False
     tell: Tell = lambda level, text: None
+    """Receives warnings and, in a dry run, explanations."""
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
 
     def load(self) -> Config:
-        """The config. Raises ExpectedError."""
+        """Load the config. Raises ExpectedError."""
         config = self._checked(load_config(self.file))
         folders = {"parent_folders": (*self.parent_folders, *config.server.parent_folders)}
         return config.model_copy(update={"server": config.server.model_copy(update=folders)})
@@ -81,57 +79,62 @@ class ActionContext:
     def _checked(self, config: Config) -> Config:
         if self.page_of not in (None, config.server.state_dir.absolute()):
             raise ControlError(
-                f"{self.file}: has another state_dir than the running server; restart the server,"
-                " or undo that"
+                f"{self.file}: state_dir has changed since the server started; restart the server"
+                " or revert the change"
             )
         return config
 
     def explain(self, text: str) -> None:
-        """Tell this in a dry run only."""
+        """Add an explanation to the preview. Does nothing in a real run."""
         if self.dry_run:
             self.tell(logging.INFO, text)
 
     @contextmanager
     def edit(self) -> Iterator[ConfigEdit]:
-        """Change the config in a block, which ends with `apply`. Raises ExpectedError."""
+        """Lock the config for editing. End the block with `apply`. Raises ExpectedError."""
         with edit_config(self.file) as edit:
             self._checked(edit.config)
             yield edit
 
-    def apply(self, edit: ConfigEdit, done: str, *, force: bool = False) -> Outcome:
-        """Write the changes of the config, and let the running server apply them.
+    def apply(
+        self, edit: ConfigEdit, result: str, *, force: bool = False, delete_secrets: bool = False
+    ) -> Outcome:
+        """Save the edited config and reload the server, or preview this in a dry run.
 
-        With `force`, it also removes disks that hosts use. Raises ConfigError, or ControlError if
-        the server refuses. Then the file is as before.
+        `result` is the sentence that reports success. `force` permits removing disks that are in
+        use. `delete_secrets` deletes generated secret files that are no longer needed.
+
+        Raises ConfigError, or ControlError if the server rejects the change. In both cases the file
+        is left unchanged.
         """
         if self.dry_run:
-            return self._plan(edit, force=force)
+            return self._preview(edit, force=force)
         config = edit.write()
         errors = self.reload(config, force=force)
-        server = "no server is running with" if errors is None else "the running server uses"
-        lines = [f"{self.file}: {done}; {server} this config"]
-        lines += [f"{one}: removed" for one in remove_unused(self.file, edit.config, config)]
+        server = "no server is running" if errors is None else "the server has applied the change"
+        lines = [result, f"Saved {self.file}; {server}."]
+        lines += release_unused(self.file, edit.config, config, delete=delete_secrets)
         return Outcome(tuple(lines), tuple(errors or ()), config=config)
 
     def reload(self, config: Config, *, force: bool = False) -> list[str] | None:
-        """Let the running server apply the config. Returns its `errors`. None: none is running."""
+        """Reload the running server and return its errors, or None if no server is running."""
         try:
-            answer = self._ask_to_reload(config, force=force)
+            response = self._request_reload(config, force=force)
         except NotRunning:
             return None
         except ControlError as error:
-            message = f"{self.file}: not changed, because the server did not apply it: {error}"
+            message = f"{self.file}: not changed, because the server could not apply it: {error}"
             raise ControlError(message) from error
-        if not answer["applied"]:
-            raise self._not_changed([*answer["problems"], *answer["harmful"]])
-        errors: list[str] = answer["errors"]
+        if not response["applied"]:
+            raise self._rejected([*response["problems"], *response["harmful"]])
+        errors: list[str] = response["errors"]
         return errors
 
-    def _plan(self, edit: ConfigEdit, *, force: bool) -> Outcome:
-        """What the running server would change, or one that starts with the changed config."""
+    def _preview(self, edit: ConfigEdit, *, force: bool) -> Outcome:
+        """Ask the running server what the edit would change, or compare the two configs."""
         draft, config = edit.draft()
         try:
-            answer = self._ask_to_reload(
+            response = self._request_reload(
                 edit.config, force=force, dry_run=True, candidate=str(draft.absolute())
             )
         except NotRunning:
@@ -140,21 +143,22 @@ class ActionContext:
             unused = dict.fromkeys(edit.config.disks, DiskUse(None))
             plan = make_plan(edit.config, config, unused, ())
             return Outcome(config=config, changes=tuple(map(asdict, plan.changes)))
-        if answer["problems"]:
-            raise self._not_changed(answer["problems"])
-        harmful = tuple(map(_describe, answer["harmful"]))
-        return Outcome(config=config, changes=tuple(answer["changes"]), harmful=harmful)
+        if response["problems"]:
+            raise self._rejected(response["problems"])
+        harmful = tuple(map(_describe, response["harmful"]))
+        return Outcome(config=config, changes=tuple(response["changes"]), harmful=harmful)
 
-    def _ask_to_reload(self, config: Config, **options: object) -> Json:
-        return ask(config.server.state_dir, "reload", config=str(self.file.absolute()), **options)
+    def _request_reload(self, config: Config, **options: object) -> Json:
+        file = str(self.file.absolute())
+        return ask_if_supported(config.server.state_dir, "reload", config=file, **options)
 
-    def _not_changed(self, problems: Sequence[Json]) -> ControlError:
+    def _rejected(self, problems: Sequence[Json]) -> ControlError:
         return ControlError(f"{self.file}: not changed: {'; '.join(map(_describe, problems))}")
 
     def ask(
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object
     ) -> Json:
-        """Let the running server change disks, or do it here if none runs: see `change_disks`."""
+        """Send a disk request to the server, or handle it in this process. See `change_disks`."""
         needs_server = self.page_of is not None
         return change_disks(
             config, self.file, request, opens=opens, needs_server=needs_server, **arguments

@@ -1,5 +1,7 @@
-"""Which disks a config has, and at which LUN."""
+"""Actions that add disks to a config, remove them, and accept replaced devices."""
 
+import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -8,140 +10,241 @@ from pydantic import Field
 from ...config.edit import ConfigEdit, add_disk, add_lun, remove_disk
 from ...config.fields import MAX_LUN
 from ...config.load import config_error
+from ...config.model import DiskConfig
 from ...config.values import format_size
 from ...disks.identities import note_image
 from ...disks.images import KnownDisks
+from ...state.store import is_in_use
 from ...storage.ceph.image import Login
+from ...storage.images.source import FORMATS
 from ...storage.schemes import is_volatile
 from ..control import ControlError
-from .action import SIZE, Action, Button, Disk, Force, FormField, Target, Text, size_bytes
-from .configs import find_disk, no_such_disk, require_target
-from .context import ActionContext, Outcome
+from ..names import operating_system, rescan_command
+from .action import SIZE, Action, Button, Disk, Force, FormField, Target, Text, requested_size
+from .configs import find_disk, no_such_disk, relative_path, require_disk, require_target
+from .context import ActionContext, Outcome, change
 from .luns import free_lun
-from .new_disk import new_disk, unused_name, warn_of_known_name
+from .new_disk import new_disk, new_image_path, require_creatable, unused_name, warn_of_known_name
 from .web_images import usable_image
 
-LINUX = "Linux hosts that are connected look for changes with: iscsiadm -m session -R"
+Lun = Annotated[
+    int | None,
+    Field(ge=0, le=MAX_LUN, description="LUN of the disk.  [default: the next free LUN]"),
+]
+
+
+def rescan_advice(initiators: Iterable[str]) -> str:
+    """Tell the user how to rescan disks on these initiators' operating systems."""
+    commands = {rescan_command(operating_system(name)) for name in initiators}
+    known = " or ".join(f"`{command}`" for command in sorted(filter(None, commands)))
+    return f"rescan the disks on each initiator{known and f' with {known}'}"
+
+
+def _explain_rescan(outcome: Outcome, context: ActionContext) -> None:
+    sessions = [session for one in outcome.changes for session in one["sessions"]]
+    if sessions:
+        context.explain(f"If the new disk does not appear, {rescan_advice(sessions)}.")
+
+
+class CreateDisk(Action):
+    """Create an empty disk called NAME, of the given SIZE, and map it to a target.
+
+    The image file is created next to the other images, or in the directory `disks` if there are
+    none. If the server is not running, it creates the file when it starts.
+    """
+
+    command = "disk add"
+    summary = "Create a disk and map it to a target."
+    button = Button("disks", "Create disk", "Create disk", "Create disk")
+
+    action: Literal["create-disk"] = "create-disk"
+    name: Annotated[Text, FormField("Name", "data")]
+    size: Annotated[Text, SIZE, FormField("Size", "100 GiB")]
+    target: Target = None
+    lun: Lun = None
+    kind: Annotated[
+        Literal["dynamic", "fixed"],
+        Field(
+            description="A dynamic image grows as it is written; a fixed image allocates all of its"
+            " space immediately.  [default: dynamic]"
+        ),
+        FormField("Provisioning"),
+    ] = "dynamic"
+    format: Annotated[
+        Literal["vhdx", "vhd", "raw"], Field(description="Image format.  [default: vhdx]")
+    ] = "vhdx"
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            config, name = edit.config, self.name
+            target = require_target(config, context.file, self.target)
+            image = new_image_path(config, context.file, name, FORMATS[self.format])
+            size = requested_size(self.size, context)
+            lun = free_lun(config, context.file, target, name, self.lun, context.tell)
+            path = relative_path(image, context.file)
+            add_disk(edit.document, name, path, 512, size_bytes=size, kind=self.kind)
+            add_lun(edit.document, target, lun, name)
+            require_creatable(edit.draft()[1].disks[name], context.file)
+            context.explain(f"A {self.kind} {format_size(size)} image will be created: {image}")
+            result = f'Added disk "{name}" ({format_size(size)}) to target {target} as LUN {lun}.'
+            outcome = context.apply(edit, result)
+        _explain_rescan(outcome, context)
+        return outcome
 
 
 class Attach(Action):
-    """Add DISK, an image file or a disk of the config, to a target.
+    """Map DISK to a target. DISK is an image file, a device, or a disk that is in the config.
 
-    The config is changed, and the running server serves the disk at once.
+    A running server starts serving the disk immediately.
     """
 
     command = "disk attach"
-    summary = "Add a disk to a target."
-    button = Button("server", "Attach a disk", "Attach a disk", "Attach it")
+    summary = "Map an existing image or device to a target."
+    button = Button("disks", "Attach image", "Attach an image", "Attach")
 
     action: Literal["attach"] = "attach"
     disk: Annotated[
-        Text,
-        Field(alias="image"),
-        FormField("Image, or the name of a new one", "data.vhdx", choices="images"),
+        Text, Field(alias="image"), FormField("Image file", "data.vhdx", choices="images")
     ]
     target: Target = None
-    lun: Annotated[
-        int | None,
-        Field(ge=0, le=MAX_LUN, description="LUN of the disk. Default: the next free one."),
-    ] = None
+    lun: Lun = None
     size: Annotated[
         Text | None,
         SIZE,
-        Field(description="Create the image with this size if it is missing."),
-        FormField("Size, for a new image", "20 GiB"),
+        Field(description="Create the image with this size if it does not exist."),
+        FormField("Size (only for a new image)", "20 GiB"),
     ] = None
     name: Annotated[
         Text | None,
-        Field(description="Name of a new disk in the config. Default: made from the file name."),
+        Field(description="Name of the new disk.  [default: derived from the file name]"),
     ] = None
     format: Annotated[
         Literal["raw", "vhd", "vhdx"] | None,
-        Field(
-            description="Format of the image. By default the file name decides: .vhd, .vhdx,"
-            " otherwise raw."
-        ),
+        Field(description="Image format.  [default: by extension (.vhd, .vhdx), otherwise raw]"),
     ] = None
 
-    def run(self, site: ActionContext) -> Outcome:
-        with site.edit() as edit:
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
             config = edit.config
-            target = require_target(config, site.file, self.target)
+            target = require_target(config, context.file, self.target)
             disk = find_disk(config, self.disk)
             if disk is None:
-                disk = self._add_image(site, edit)
+                disk = self._add_image(context, edit)
             elif self.name or self.size or self.format:
-                message = "is in the config already; --name, --size and --format are for new disks"
-                raise config_error(site.file, ("disks", disk), message)
-            lun = free_lun(config, site.file, target, disk, self.lun, site.tell)
+                message = "is already in the config; --name, --size and --format are for new disks"
+                raise config_error(context.file, ("disks", disk), message)
+            lun = free_lun(config, context.file, target, disk, self.lun, context.tell)
             add_lun(edit.document, target, lun, disk)
-            outcome = site.apply(edit, f"disk {disk} is LUN {lun} of {target}")
-        if any(change["sessions"] for change in outcome.changes):
-            site.explain(LINUX)
+            result = f'Attached disk "{disk}" to target {target} as LUN {lun}.'
+            outcome = context.apply(edit, result)
+        _explain_rescan(outcome, context)
         return outcome
 
-    def _add_image(self, site: ActionContext, edit: ConfigEdit) -> str:
-        """Add an image that the config does not have. Returns its name."""
+    def _add_image(self, context: ActionContext, edit: ConfigEdit) -> str:
+        """Add an image that is not in the config yet, and return the name of its disk."""
         image, name, config = Path(self.disk), self.name, edit.config
         if name in config.disks:
-            raise config_error(site.file, ("disks", name), "exists already; use another --name")
+            message = "already exists; use a different --name"
+            raise config_error(context.file, ("disks", name), message)
         known = KnownDisks(config.server.state_dir)
-        rename = "detach it and attach it with --name {}"
-        name = name or unused_name(image, config.disks, known, rename, site.tell)
+        rename = "detach it and attach it again with --name {}"
+        name = name or unused_name(image, config.disks, known, rename, context.tell)
         new = new_disk(
             image,
-            size_bytes(self.size) if self.size else None,
-            site.file,
+            requested_size(self.size, context) if self.size else None,
+            context.file,
             "--size",
-            site.tell,
+            context.tell,
             format_name=self.format,
             parent_folders=config.server.parent_folders,
             login=Login(config.server.ceph_conf, config.server.ceph_user),
         )
         if self.name:
-            warn_of_known_name(name, image, known, site.tell)
-        if new.size_bytes is not None:
-            site.explain(f"{image} is created, with {format_size(new.size_bytes)}.")
+            warn_of_known_name(name, image, known, context.tell)
         add_disk(edit.document, name, new.path, new.block_size, self.format, new.size_bytes)
+        if new.size_bytes is not None:
+            if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
+                require_creatable(edit.draft()[1].disks[name], context.file)
+            context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")
         return name
 
-    def from_page(self, site: ActionContext) -> Self:
-        config = site.load()
+    def from_page(self, context: ActionContext) -> Self:
+        config = context.load()
         if self.disk in config.disks:
             return self
-        image = usable_image(config, site.file, self.disk)
-        if not image.exists() and self.size is None:
-            raise ControlError(f"{image}: no such file; to create it, enter its size")
+        image = usable_image(config, context.file, self.disk)
+        if not os.path.exists(image) and self.size is None:
+            raise ControlError(f"{image}: no such file; to create it, enter a size")
         return self.model_copy(update={"disk": str(image)})
 
 
 class Detach(Action):
-    """Remove DISK, an image file or a disk of the config, from the config and all its targets.
+    """Remove DISK, given by name or by image file, from the config and from all targets.
 
-    The running server closes the image at once. The file stays, and can be attached again.
+    A running server closes the image immediately. The file is not deleted, and can be attached
+    again.
     """
 
     command = "disk detach"
-    summary = "Remove a disk from a config."
-    button = Button("disk", "Detach", "Remove disk {disk} from the config", "Remove it")
+    summary = "Remove a disk from the config and keep its image."
+    button = Button("disk", "Detach", 'Detach disk "{disk}"', "Detach")
 
     action: Literal["detach"] = "detach"
     disk: Disk
     force: Force = False
 
-    def run(self, site: ActionContext) -> Outcome:
-        with site.edit() as edit:
-            name = find_disk(edit.config, self.disk)
-            if name is None:
-                raise no_such_disk(edit.config, site.file, self.disk)
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            name = require_disk(edit.config, context.file, self.disk)
             disk = edit.config.disks[name]
-            if is_volatile(disk.path):
-                site.explain("Its content is in memory, and will be lost.")
-            elif disk.discard_on_exit:
-                site.explain("What hosts have written since the server started will be lost.")
-            else:
-                site.explain(f"Its image is not deleted: {disk.path}")
-            if not site.dry_run:
+            explain_removal(name, disk, context)
+            if not context.dry_run:
                 note_image(name, disk, edit.config.server.state_dir)
             remove_disk(edit.document, name)
-            return site.apply(edit, f"disk {name} ({disk.path}) is removed", force=self.force)
+            return context.apply(edit, f'Detached disk "{name}" ({disk.path}).', force=self.force)
+
+
+def explain_removal(name: str, disk: DiskConfig, context: ActionContext) -> None:
+    """Add to the preview what happens to the data of a disk that is removed from the config."""
+    if is_volatile(disk.path):
+        context.explain(f'Disk "{name}" is a RAM disk, so its data will be lost.')
+    elif disk.discard_on_exit:
+        context.explain(f'Data written to disk "{name}" since the server started will be lost.')
+    else:
+        context.explain(f'The image of disk "{name}" will not be deleted: {disk.path}')
+
+
+class AcceptDevice(Action):
+    """Serve DISK from the block device that is now at its path.
+
+    A name such as /dev/sdb can refer to a different device after a reboot. The server therefore
+    records each device's serial number, and serves a replacement only after you accept it.
+    Initiators see the replacement as the same disk, so copy the data to it first.
+    """
+
+    command = "disk accept-device"
+    summary = "Accept a replacement for a disk's block device."
+
+    action: Literal["accept-device"] = "accept-device"
+    disk: Disk
+    force: Annotated[
+        bool,
+        Field(
+            description="Proceed even if initiators are connected, or the device is recorded as"
+            " another disk's."
+        ),
+    ] = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        config, name = context.load(), self.disk
+        if name not in config.disks:
+            raise no_such_disk(config, context.file, name)
+        options = {"disk": name, "force": self.force, "dry_run": context.dry_run}
+        response = context.ask(config, "accept_device", opens=[name], **options)
+        device = response["device"]
+        if context.dry_run:
+            row = change(
+                "changed", f"disk {name}", [f"device: {device}"], response.get("users", ())
+            )
+            return Outcome(changes=(row,), harmful=tuple(response.get("harmful", ())))
+        return Outcome((f'Accepted {device} as the device of disk "{name}".',))

@@ -1,4 +1,4 @@
-"""Image files without a config: actions take them for a config whose server does not run."""
+"""Runs actions on image files that are given without a config."""
 
 import asyncio
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ _CHANGES = {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": DELETE}
 
 @dataclass(frozen=True, slots=True)
 class ImageFiles(ActionContext):
-    """The disks are these files, and have their names."""
+    """Presents the files in `names` as the disks of a config whose server is not running."""
 
     names: Sequence[str] = ()
 
@@ -29,30 +29,30 @@ class ImageFiles(ActionContext):
     def ask(
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object
     ) -> Json:
-        """Change the files as a server changes its disks."""
-        is_dry, images = bool(arguments.get("dry_run")), [Path(name) for name in opens]
+        """Handle a resize or snapshot request directly on the files."""
+        dry_run, images = bool(arguments.get("dry_run")), [Path(name) for name in opens]
         if request == "resize":
             if not images[0].exists():
-                message = f"{images[0]}: no such file; to resize a disk of a config, add --config"
+                message = f"{images[0]}: no such file; to resize a disk by name, add --config"
                 raise StorageError(StorageFault.MISSING, message)
-            return asyncio.run(self._resize(images[0], int(str(arguments["size_bytes"])), is_dry))
+            return asyncio.run(self._resize(images[0], int(str(arguments["size_bytes"])), dry_run))
         change, name = _CHANGES[request], str(arguments["snapshot"])
-        images = [image.resolve() for image in images]  # snapshots are not beside a link
-        for image in images if change is DELETE else ():  # a parent may be where it must not be
+        images = [image.resolve() for image in images]  # snapshots are next to a link's target
+        for image in images if change is DELETE else ():  # check that the parents are allowed
             open_image(image, read_only=True, parent_folders=self.parent_folders).close_blocking()
-        if not is_dry:
+        if not dry_run:
             change_snapshots(change, images, name)
-        for image in images if is_dry else ():
+        for image in images if dry_run else ():
             change.check(image, name)
         return {"users": dict.fromkeys(opens, ()), "harmful": ()}
 
-    async def _resize(self, image: Path, size_bytes: int, is_dry: bool) -> Json:
+    async def _resize(self, image: Path, size_bytes: int, dry_run: bool) -> Json:
         folders = self.parent_folders
-        async with open_image(image, read_only=is_dry, parent_folders=folders) as disk:
+        async with open_image(image, read_only=dry_run, parent_folders=folders) as disk:
             block_bytes, before_bytes = disk.capabilities.logical_block_bytes, disk.size_bytes
             if size_bytes % block_bytes:
                 message = f"the size must be a multiple of {block_bytes} bytes, not {size_bytes}"
                 raise StorageError(StorageFault.INVALID, f"{image}: {message}")
-            if size_bytes != before_bytes and not is_dry:
+            if size_bytes != before_bytes and not dry_run:
                 await disk.resize(size_bytes)
         return {"before_bytes": before_bytes, "initiators": ()}

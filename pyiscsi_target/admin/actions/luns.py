@@ -1,4 +1,4 @@
-"""LUNs for disks that a target gets."""
+"""Chooses the LUN for a disk that is added to a target."""
 
 import logging
 from pathlib import Path
@@ -10,56 +10,53 @@ from ...state.store import StateReader
 from ..control import ControlError, ask
 from .context import Tell
 
-_MAX_CHOSEN_LUN = 255  # Windows sees none above
+_MAX_AUTOMATIC_LUN = 255  # Windows ignores higher LUNs
 
 
 def free_lun(
     config: Config, path: Path, target: str, disk: str, wanted: int | None, tell: Tell
 ) -> int:
-    """The LUN for a disk of the target: the `wanted` one, or one that no host takes for another.
+    """Return the `wanted` LUN, or a free one that no initiator associates with another disk.
 
-    Raises ConfigError. `path`: the config file.
+    `path` is the config file. Raises ConfigError.
     """
-    taken = config.targets[target].luns
-    for lun, its_disk in taken.items():
-        if its_disk == disk:
-            key = ("targets", target, "luns")
-            raise config_error(path, key, f"has disk {disk} already, as LUN {lun}")
+    taken, key = config.targets[target].luns, ("targets", target, "luns")
+    for lun, mapped in taken.items():
+        if mapped == disk:
+            raise config_error(path, key, f'disk "{disk}" is already mapped as LUN {lun}')
     if wanted is None:
-        known = _seen_luns(config, target)
-        others = {*taken, *(lun for lun, its_disk in known if its_disk != disk)}
-        numbers = [lun for lun, its_disk in known if its_disk == disk] + [
-            *range(_MAX_CHOSEN_LUN + 1)
-        ]
-        free = next((number for number in numbers if number not in others), None)
-        if free is None:
-            key = ("targets", target, "luns")
-            message = f"has no free LUN up to {_MAX_CHOSEN_LUN}; use another --target, or --lun"
-            raise config_error(path, key, message)
-        return free
+        seen = _seen_luns(config, target)
+        others = {*taken, *(lun for lun, mapped in seen if mapped != disk)}
+        previous = [lun for lun, mapped in seen if mapped == disk]
+        for lun in (*previous, *range(_MAX_AUTOMATIC_LUN + 1)):
+            if lun not in others:
+                return lun
+        message = f"no LUN up to {_MAX_AUTOMATIC_LUN} is free; use --lun or a different --target"
+        raise config_error(path, key, message)
     if wanted in taken:
-        message = f"is already disk {taken[wanted]!r}; choose another --lun"
-        raise config_error(path, ("targets", target, "luns", str(wanted)), message)
+        message = f'is in use by disk "{taken[wanted]}"; choose a different --lun'
+        raise config_error(path, (*key, str(wanted)), message)
     before = known_luns(target, StateReader(config.server.state_dir)).get(wanted, [])
     if before and disk not in before:
+        names = ", ".join(f'"{name}"' for name in before)
         tell(
             logging.WARNING,
-            f"LUN {wanted} of {target} was disk {', '.join(before)}: hosts that used it must log"
-            " out and in again before they use the new disk, or they may take it for the old one",
+            f"LUN {wanted} of {target} was previously disk {names}. Initiators that used it must"
+            " log out and in again, or they may mistake the new disk for the old one.",
         )
     return wanted
 
 
 def _seen_luns(config: Config, target: str) -> list[tuple[int, str]]:
-    """LUNs at which hosts may know a disk, also one that was detached.
+    """Return the (LUN, disk) pairs that initiators may have cached, including detached disks.
 
-    A running server knows what its hosts have looked at. Without one, hosts that were connected may
-    come back with every disk that the target had.
+    A running server knows what each session has seen. Otherwise, initiators may reconnect and
+    expect any disk that the target has ever had.
     """
     try:
         sessions = ask(config.server.state_dir, "status")["sessions"]
     except ControlError:
         stored = known_luns(target, StateReader(config.server.state_dir))
         return [(lun, name) for lun, names in stored.items() for name in names]
-    luns = [lun for one in sessions if one["target"] == target for lun in one["known_luns"]]
-    return [(one["lun"], one["disk"]) for one in luns]
+    sessions = [session for session in sessions if session["target"] == target]
+    return [(one["lun"], one["disk"]) for it in sessions for one in it.get("known_luns", ())]

@@ -1,29 +1,37 @@
-"""The entries of new disks in a config."""
+"""Prepares the config entries of new disks: their names, paths and sizes."""
 
 import logging
-import shlex
+import os
+import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from ...config.create import NewDisk
+from ...config.create import NewDisk, numbers
 from ...config.edit import disk_name
+from ...config.load import config_error
+from ...config.model import Config, DiskConfig
 from ...config.values import format_size
 from ...disks.images import KnownDisks
+from ...storage.base import ImageKind
 from ...storage.block_sizes import partitioned_block_size
 from ...storage.ceph.image import Login, NoImage
 from ...storage.create import ImageFormat, format_of
 from ...storage.images.in_ceph import name_in_ceph, open_in_ceph
 from ...storage.images.snapshots import list_snapshots
 from ...storage.images.source import FORMATS, open_source
+from ...storage.open import open_store
+from ...storage.request import DiskRequest
 from ...storage.schemes import check_scheme, image_path, without_filters
 from ...storage.truncation import why_incomplete
 from ...util.errors import UsageError
 from ...util.similar_names import SimilarNames
+from ..command_line import command_line
 from ..config_detection import configs_with
 from .configs import relative_path
 from .context import Tell
 
 _BLOCK_BYTES = 512
+_DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 def new_disk(
@@ -37,11 +45,10 @@ def new_disk(
     parent_folders: Sequence[Path] = (),
     login: Login = Login(),  # noqa: B008
 ) -> NewDisk:
-    """The entry for an image in `config`. `size_bytes` is for a missing one.
+    """Inspect `image`, which can be any disk `path`, and return its entry for `config`.
 
-    `image`: a file, or what else the `path` of a disk can be. `login`: for images in Ceph.
-
-    Raises StorageError if the image cannot be used, or is in use.
+    `size_bytes` applies if the image does not exist; `size_option` is the option that provides it.
+    `login` is used for Ceph images. Raises StorageError if the image is unusable or in use.
     """
     text = str(image)
     check_scheme(text)
@@ -53,39 +60,38 @@ def new_disk(
     if not image.exists():
         if size_bytes is None:
             raise UsageError(f"{image}: no such file; to create it, use {size_option}")
-        _require_other_name(image)
+        _reject_misspelled_name(image)
         return NewDisk(path, size_bytes)
-    _refuse_snapshot(image, config)
+    _reject_snapshot(image, config)
     store = open_source(image, format_name, "disk attach --format", parent_folders)
     store.close_blocking()
     if not store.size_bytes or store.size_bytes % _BLOCK_BYTES:
         raise UsageError(
-            f"{image}: is not a disk image: its {store.size_bytes} bytes are no multiple of"
-            f" {_BLOCK_BYTES}"
+            f"{image}: not a disk image: its size of {store.size_bytes} bytes is not a positive"
+            f" multiple of {_BLOCK_BYTES}"
         )
-    _warn_of_size(image, store.size_bytes, size_bytes, tell)
+    _warn_of_ignored_size(image, store.size_bytes, size_bytes, tell)
     block_size = store.capabilities.logical_block_bytes
     if (FORMATS[format_name] if format_name else format_of(image)) is ImageFormat.RAW:
         found = partitioned_block_size(image)
         if found is not None and found > block_size:
-            text = f"{image}: was partitioned with blocks of {found} bytes, and gets such blocks"
-            tell(logging.INFO, text)
+            tell(logging.INFO, f"{image}: using {found}-byte blocks to match its partition table")
             block_size = found
         if (why := why_incomplete(image, block_size)) is not None:
             tell(logging.WARNING, f"{image}: {why}")
     return NewDisk(path, block_size=block_size)
 
 
-def _warn_of_size(image: Path, size_bytes: int, wanted_bytes: int | None, tell: Tell) -> None:
-    if wanted_bytes not in (None, size_bytes):
+def _warn_of_ignored_size(image: Path, size_bytes: int, wanted: int | None, tell: Tell) -> None:
+    if wanted not in (None, size_bytes):
         size = format_size(size_bytes)
-        tell(logging.WARNING, f"{image}: exists and keeps its size of {size}")
+        tell(logging.WARNING, f"{image}: already exists, so it keeps its size of {size}")
 
 
 def _without_file(
     image: Path, size_bytes: int | None, size_option: str, login: Login, tell: Tell
 ) -> NewDisk:
-    """The entry for an image in Ceph, or for a disk in memory."""
+    """Return the entry for a Ceph image or a RAM disk."""
     name = name_in_ceph(Path(without_filters(str(image))))
     if name is not None:
         try:
@@ -95,79 +101,126 @@ def _without_file(
                 raise UsageError(f"{error}; to create it, use {size_option}") from error
             return NewDisk(str(image), size_bytes)
         store.close_blocking()
-        _warn_of_size(image, store.size_bytes, size_bytes, tell)
+        _warn_of_ignored_size(image, store.size_bytes, size_bytes, tell)
         return NewDisk(str(image))
     if size_bytes is None:
-        raise UsageError(f"{image}: has no size; use {size_option}")
+        raise UsageError(f"{image}: a RAM disk needs a size; use {size_option}")
     return NewDisk(str(image), size_bytes)
 
 
-def _refuse_snapshot(image: Path, config: Path) -> None:
-    """Raise Mistake if `image` is a snapshot, which must not change, and say how to read it."""
+def _reject_snapshot(image: Path, config: Path) -> None:
+    """Raise UsageError if `image` is a snapshot, and explain how to attach a copy instead."""
     stem, _, name = image.stem.rpartition("@")
     if not stem:
         return
     disk = image.with_name(f"{stem}{image.suffix}")
     if not any(one.name == name for one in list_snapshots(disk)):
         return
-    look = image.with_name(f"{stem}-{name}{image.suffix}")
-    how = ["create", str(look), "--parent", str(image)]
+    copy = image.with_name(f"{stem}-{name}{image.suffix}")
+    create = ["create", str(copy), "--parent", str(image)]
     if format_of(image) is ImageFormat.RAW:
-        how = ["convert", str(image), str(look)]
-    commands = (how, ["attach", str(look), "--config", str(config)])
-    lines = "; ".join(shlex.join(["pyiscsi-target", "disk", *words]) for words in commands)
+        create = ["convert", str(image), str(copy)]
+    attach = ["attach", str(copy), "--config", str(config)]
     raise UsageError(
-        f"{image}: is the snapshot {name} of {disk}, which must not change; to look into it, attach"
-        f" a copy: {lines}"
+        f'{image}: this is snapshot "{name}" of {disk} and must not be modified; to inspect it,'
+        f" attach a copy: {command_line('disk', *create)}; {command_line('disk', *attach)}"
     )
 
 
-def _require_other_name(image: Path) -> None:
-    """Raise Mistake if `image`, which is missing, most likely means an existing file."""
+def _reject_misspelled_name(image: Path) -> None:
+    """Raise UsageError if the missing `image` is probably a typo for an existing file."""
     for similar in SimilarNames().of(image):
         if not any(configs_with([similar])):
-            raise UsageError(
-                f"{str(image)!r}: no such file, but there is {str(similar)!r}; correct the name"
-            )
+            raise UsageError(f"{str(image)!r}: no such file; did you mean {str(similar)!r}?")
+
+
+def require_creatable(disk: DiskConfig, config: Path) -> None:
+    """Raise StorageError if the server would fail to create the disk's missing image file."""
+    if image_path(disk.path, Path()) is not None:
+        request = DiskRequest(
+            size_bytes=disk.size_bytes,
+            base=config.absolute().parent,
+            block_size=disk.block_size,
+            kind=ImageKind(disk.kind),
+            format=disk.image_format,
+            dry_run=True,
+        )
+        open_store(without_filters(disk.path), request).close_blocking()
+
+
+# Names
+
+
+def new_image_path(config: Config, file: Path, name: str, image_format: ImageFormat) -> Path:
+    """Return the image path for a brand-new disk called `name`. Raises ExpectedError.
+
+    The name must never have been used, because identities and reservations are stored by name.
+    """
+    if not _DISK_NAME.fullmatch(name):
+        raise UsageError(
+            f'"{name}" is not a valid disk name; use up to 64 letters, digits, ".", "_" and "-",'
+            " starting with a letter or digit"
+        )
+    if name in config.disks:
+        raise config_error(file, ("disks", name), "already exists; choose a different name")
+    images = (image_path(disk.path, Path()) for disk in reversed(config.disks.values()))
+    directories = (one.parent for one in images if one and not one.is_relative_to("/dev"))
+    directory = next(directories, file.absolute().parent / "disks")
+    image = directory / f"{name}{image_format.value}"
+    if os.path.lexists(image) or any(disk.path == str(image) for disk in config.disks.values()):
+        raise UsageError(f"{image}: already exists; attach it, or choose a different name")
+    known = KnownDisks(config.server.state_dir)
+    if name in known:
+        unused = (f"{name}{suffix}" for suffix in numbers())
+        other = next(one for one in unused if one not in known and one not in config.disks)
+        raise UsageError(
+            f'"{name}" was the name of another disk, which initiators may still remember; choose a'
+            f' different name, such as "{other}"'
+        )
+    return image
 
 
 def unused_name(
     image: Path, taken: Collection[str], known: KnownDisks, rename: str, tell: Tell
 ) -> str:
-    """A name for the disk that neither the config has, nor another disk had before.
+    """Return the image's previous disk name, or else a name that no disk has ever had.
 
-    If this image was a disk before, it is that one again. `rename`: how the user chooses a name.
+    `rename` tells the user how to choose the name `{}` instead.
     """
     for name in known.names_of(image):
         if name not in taken:
             if known.image_of(name) is None:
-                other = rename.format("NEW")
-                text = f"{image}: is disk {name} again, which an older version served; if it is"
-                tell(logging.INFO, f"{text} another disk, {other}")
+                tell(
+                    logging.INFO,
+                    f'{image}: assuming that this is disk "{name}", which an older version served;'
+                    f" if it is a different disk, {rename.format('NEW')}",
+                )
             return name
-    name, number = disk_name(image), 2
-    old = None
-    while name in taken or name in known:
-        old = old or (name if name not in taken else None)
-        name, number = f"{disk_name(image)}-{number}", number + 1
-    if old is not None:
+    previous = None
+    for name in (f"{disk_name(image)}{suffix}" for suffix in numbers()):
+        if name not in taken and name not in known:
+            break
+        previous = previous or (name if name not in taken else None)
+    if previous is not None:
         tell(
             logging.WARNING,
-            f"{image}: is the new disk {name}, because {old} was {_had(old, known)}; if it is that"
-            f" disk, moved, converted or restored, {rename.format(old)}",
+            f'{image}: using the new name "{name}", because disk "{previous}" was'
+            f" {_previous_image(previous, known)}; if this is the same disk after a move,"
+            f" conversion or restore, {rename.format(previous)}",
         )
     return name
 
 
 def warn_of_known_name(name: str, image: Path, known: KnownDisks, tell: Tell) -> None:
-    """Warn if hosts would take the image for a disk that had another one."""
+    """Warn if initiators would mistake the image for an earlier disk with the same name."""
     if name in known and name not in known.names_of(image):
         tell(
             logging.WARNING,
-            f"{image}: gets the identity and the reservations of disk {name}, which was"
-            f" {_had(name, known)}; if it is another disk, detach it and use another --name",
+            f'{image}: inherits the serial number, WWN and reservations of disk "{name}", which was'
+            f" {_previous_image(name, known)}; if this is a different disk, detach it and use"
+            " another --name",
         )
 
 
-def _had(name: str, known: KnownDisks) -> str:
-    return known.image_of(name) or "served by an older version, which did not store its image"
+def _previous_image(name: str, known: KnownDisks) -> str:
+    return known.image_of(name) or "served by an older version that did not record its image"

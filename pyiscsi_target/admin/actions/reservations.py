@@ -1,21 +1,24 @@
-"""Reservations of disks, with or without a running server."""
+"""Reads and purges persistent reservations, with or without a running server."""
 
 from pathlib import Path
 from typing import Annotated, Literal
 
+from ...config.iscsi_names import PREFIXES
 from ...config.model import Config
 from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import state_to_read
 from ..command_line import command_line
 from ..control import ControlError, Json, NotRunning, ask
 from ..handlers.disks import report
+from ..inventory import current_status
 from ..schema import ReservationReport
 from .action import Action, Button, FormField, Text
+from .configs import full_initiator_name
 from .context import ActionContext, Outcome, change
 
 
 def read_reservations(config: Config) -> tuple[list[ReservationReport], bool]:
-    """A report for each disk, and whether a server is running."""
+    """Return a report for each disk, and whether a server is running."""
     try:
         return ask(config.server.state_dir, "reservations")["disks"], True
     except NotRunning:
@@ -25,61 +28,62 @@ def read_reservations(config: Config) -> tuple[list[ReservationReport], bool]:
 
 
 class Free(Action):
-    """Remove the registrations of an initiator from all disks.
+    """Remove an initiator's registrations from all disks, and abort its running commands.
 
-    INITIATOR is its name (IQN), or that of one of its ports (IQN,i,0xISID). Its running commands
-    are aborted.
+    INITIATOR is a full or short initiator name, or an initiator port name (IQN,i,0xISID).
     """
 
     command = "reservations"
-    summary = "Remove the registrations of an initiator."
+    summary = "Remove an initiator's registrations."
     button = Button(
         "dead node",
-        "Remove its registrations",
+        "Remove registrations",
         "Remove the registrations of {initiator} from all disks",
-        "Remove them",
+        "Remove registrations",
     )
 
     action: Literal["free"] = "free"
-    initiator: Annotated[Text, FormField("Name of the initiator")]
+    initiator: Annotated[Text, FormField("Initiator name")]
 
     def command_line(self, file: Path) -> str:
         return command_line(self.command, str(file), "--purge", self.initiator)
 
-    def run(self, site: ActionContext) -> Outcome:
-        answer = self.ask(site)
-        if not answer["purged"]:
+    def run(self, context: ActionContext) -> Outcome:
+        response = self.ask(context)
+        name = response["initiator"]
+        if not response["purged"]:
             raise ControlError(
-                f"{self.initiator} is not registered on any disk; to see the full names, run:"
-                f" {command_line('reservations', str(site.file))}"
+                f"{name} is not registered on any disk; to list the registrations, run:"
+                f" {command_line('reservations', str(context.file))}"
             )
         counts = {
-            disk: f"{count} registration{'' if count == 1 else 's'} of {self.initiator}"
-            for disk, count in answer["purged"].items()
+            disk: f"{count} registration{'' if count == 1 else 's'} of {name}"
+            for disk, count in response["purged"].items()
         }
-        if not site.dry_run:
-            return Outcome(tuple(f"{disk}: {count} removed" for disk, count in counts.items()))
-        site.explain(
-            "Then other hosts can write to these disks. First make sure that this host is off, or"
-            " does not use them any more."
+        if not context.dry_run:
+            lines = (f'Removed {count} from disk "{disk}".' for disk, count in counts.items())
+            return Outcome(tuple(lines))
+        context.explain(
+            "Other initiators will be able to write to these disks. Make sure that this initiator"
+            " is powered off or no longer uses them."
         )
-        if self._is_connected(site.load()):
-            site.explain("It is connected now. Its running commands are aborted.")
-        freed = {disk: ["is not reserved any more"] for disk in answer["freed"]}
+        status = current_status(context.load())
+        sessions = status["sessions"] if status else []
+        if any(name in (one["initiator"], one["initiator_port"]) for one in sessions):
+            context.explain("It is still connected. Its running commands will be aborted.")
+        freed = {disk: ["the reservation will be released"] for disk in response["freed"]}
         changes = [
-            change("changed", f"disk {disk}", [f"loses {count}", *freed.get(disk, [])])
+            change("changed", f"disk {disk}", [f"{count} will be removed", *freed.get(disk, [])])
             for disk, count in counts.items()
         ]
         return Outcome(changes=tuple(changes))
 
-    def ask(self, site: ActionContext) -> Json:
-        """Let the server do it. `purged`: how many registrations each disk had."""
-        config, is_dry = site.load(), site.dry_run
-        return site.ask(config, "purge", initiator=self.initiator, dry_run=is_dry)
-
-    def _is_connected(self, config: Config) -> bool:
-        try:
-            sessions = ask(config.server.state_dir, "status")["sessions"]
-        except NotRunning:
-            return False
-        return any(self.initiator in (one["initiator"], one["initiator_port"]) for one in sessions)
+    def ask(self, context: ActionContext) -> Json:
+        """Send the request. In the response, `purged` counts the registrations by disk."""
+        config, name = context.load(), self.initiator
+        if not name.lower().startswith(PREFIXES):
+            disks = read_reservations(config)[0]
+            names = {one["initiator"] for disk in disks for one in disk["registrations"]}
+            name = full_initiator_name(name, names, config)
+        response = context.ask(config, "purge", initiator=name, dry_run=context.dry_run)
+        return {**response, "initiator": name}

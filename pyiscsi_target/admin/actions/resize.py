@@ -1,11 +1,12 @@
-"""The size of a disk, which the disk and the config both have.
+"""Resizes a disk and keeps the size in the config in step with it.
 
-A server grows a disk that is smaller than the config says, but does not serve one that is larger.
-So the larger size is always written first, in case the host loses its power in between.
+The server expands a disk that is smaller than its configured size, but does not serve one that is
+larger. To survive a power failure between the two steps, the config is updated before a disk
+expands and after it shrinks.
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
@@ -15,82 +16,118 @@ from ...config.load import ConfigError, config_error
 from ...config.model import Config
 from ...config.values import format_size
 from ...storage.schemes import is_volatile
+from ..compatibility import OutdatedServer
 from ..control import ControlError
-from .action import SIZE, Action, Button, Disk, FormField, Text, size_bytes
+from .action import SIZE, Action, Button, Disk, FormField, Text, requested_size
 from .configs import no_such_disk
 from .context import ActionContext, Outcome, change
-from .disks import LINUX
+from .disks import rescan_advice
 
 
 class Resize(Action):
-    """Change the size of DISK, an image file or a disk of --config, to SIZE.
+    """Change the size of DISK, an image file or a disk in the config, to SIZE.
 
-    A disk can only shrink if there is no data behind its new end. Images that have DISK as their
-    parent become unusable. With --config, connected hosts are told the new size, and it is written
-    to the config.
+    A disk can shrink only if it holds no data beyond the new size. Differencing images that use
+    DISK as their parent become unusable. A disk in the config stays online: initiators are
+    notified of the new size, and the config is updated.
     """
 
     command = "disk resize"
-    summary = "Change the size of a disk."
+    summary = "Expand or shrink a disk."
     takes_files = True
-    button = Button("writable disk", "Grow", "Make disk {disk} larger", "Make it larger")
+    button = Button("writable disk", "Expand", 'Expand disk "{disk}"', "Expand")
 
     action: Literal["grow"] = "grow"
     disk: Disk
-    size: Annotated[Text, SIZE, FormField("New size, now {size_bytes}", "20 GiB")]
+    size: Annotated[Text, SIZE, FormField("New size (currently {size_bytes})", "20 GiB")]
 
-    def run(self, site: ActionContext) -> Outcome:
-        config, new_bytes = site.load(), size_bytes(self.size)
+    def run(self, context: ActionContext) -> Outcome:
+        config, size = context.load(), requested_size(self.size, context)
         if self.disk not in config.disks:
-            raise no_such_disk(config, site.file, self.disk)
+            raise no_such_disk(config, context.file, self.disk)
         if is_volatile(config.disks[self.disk].path):
-            message = "is in memory; change its size in the config"
-            raise config_error(site.file, ("disks", self.disk), message)
-        request = partial(site.ask, config, "resize", opens=[self.disk], disk=self.disk)
-        # First, or a wrong size would be an error of the config.
-        checked = request(size_bytes=new_bytes, dry_run=True)
-        if site.dry_run:
-            return self._plan(site, checked["before_bytes"], new_bytes, checked["initiators"])
-        with sizes_in_config(site.file, config, {self.disk: new_bytes}):
-            request(size_bytes=new_bytes)
-        return Outcome((f"{self.disk}: {format_size(new_bytes)}",))
+            message = (
+                "a RAM disk cannot be resized with this command; change its size in the config"
+            )
+            raise config_error(context.file, ("disks", self.disk), message)
+        request = partial(
+            context.ask, config, "resize", opens=[self.disk], disk=self.disk, size_bytes=size
+        )
+        if context.dry_run:
+            checked = request(dry_run=True)
+            check_sizes_in_config(context.file, config, {self.disk: size})
+            return self._preview(context, checked["before_bytes"], size, checked["initiators"])
+        checked = {"initiators": []}
+        with suppress(OutdatedServer):  # check first, or a bad size is reported as a config error
+            checked = request(dry_run=True)
+        with sizes_in_config(context.file, config, {self.disk: size}):
+            response = request()
+        lines = [f'Resized disk "{self.disk}" to {format_size(size)}.']
+        if checked["initiators"] and size > response["before_bytes"]:
+            lines.append(_next_steps(checked["initiators"]))
+        return Outcome(tuple(lines))
 
-    def _plan(
-        self, site: ActionContext, now_bytes: int, new_bytes: int, initiators: list[str]
+    def _preview(
+        self, context: ActionContext, old_bytes: int, new_bytes: int, initiators: list[str]
     ) -> Outcome:
-        now, new = format_size(now_bytes), format_size(new_bytes)
-        if site.page_of is not None and new_bytes <= now_bytes:
-            message = f"disk {self.disk!r} has {now} already; the page only makes disks larger"
+        old, new = format_size(old_bytes), format_size(new_bytes)
+        if context.page_of is not None and new_bytes <= old_bytes:
+            message = f'disk "{self.disk}" is already {old}; the web UI can only expand disks'
             raise ControlError(message)
-        if new_bytes == now_bytes:
+        if new_bytes == old_bytes:
             return Outcome()
-        if new_bytes > now_bytes:
-            site.explain(f"Afterwards, enlarge the partition and the file system. {LINUX}")
-        sessions = [f"{initiator} is told the new size" for initiator in initiators]
-        what = f"disk {self.disk}"
-        return Outcome(changes=(change("changed", what, [f"size: {now} -> {new}"], sessions),))
+        if new_bytes > old_bytes:
+            context.explain(_next_steps(initiators))
+        sessions = [f"{initiator} will be notified of the new size" for initiator in initiators]
+        row = change("changed", f"disk {self.disk}", [f"size: {old} -> {new}"], sessions)
+        return Outcome(changes=(row,))
+
+
+def _next_steps(initiators: list[str]) -> str:
+    return f"To use the new space, {rescan_advice(initiators)}, then extend the volume."
+
+
+def _changed_sizes(config: Config, sizes_bytes: Mapping[str, int]) -> dict[str, int]:
+    """Return the sizes that differ from a `size` in the config."""
+    disks = config.disks
+    return {
+        name: new for name, new in sizes_bytes.items() if disks[name].size_bytes not in (None, new)
+    }
+
+
+def check_sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> None:
+    """Raise ConfigError if these sizes could not be written to the config at `path`."""
+    if changed := _changed_sizes(config, sizes_bytes):
+        with edit_config(path) as edit:
+            for name, new in changed.items():
+                set_size(edit.document, name, new)
+            edit.draft()
 
 
 @contextmanager
 def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> Iterator[None]:
-    """The disks get these sizes in the block, and the config at `path` has them, too.
+    """Write the new sizes to the config at `path`, around a block that resizes the disks.
 
-    It gets larger ones before the block, and smaller ones after it. If that fails, it is as before.
+    Larger sizes are written before the block and smaller ones after it. If the block fails, the
+    config is left unchanged.
     """
-    now = {name: config.disks[name].size_bytes for name in sizes_bytes}
-    differ = {name: new for name, new in sizes_bytes.items() if now[name] not in (None, new)}
-    larger = {name: new for name, new in differ.items() if new > (now[name] or 0)}
+    changed = _changed_sizes(config, sizes_bytes)
+    larger = {
+        name: new for name, new in changed.items() if new > (config.disks[name].size_bytes or 0)
+    }
+    smaller = {name: new for name, new in changed.items() if name not in larger}
+    check_sizes_in_config(path, config, smaller)
     with ExitStack() as stack:
         if larger:
             _write(stack, path, larger)
         yield
-    if smaller := {name: new for name, new in differ.items() if name not in larger}:
+    if smaller:
         try:
             with ExitStack() as stack:
                 _write(stack, path, smaller)
         except ConfigError as error:
             sizes = ", ".join(f"disks.{name}.size to {new}" for name, new in smaller.items())
-            message = f"{error}; the disk has its new size: set {sizes}, or it will grow again"
+            message = f"{error}; the disk was resized, so set {sizes}, or it will expand again"
             raise ControlError(message) from error
 
 

@@ -1,45 +1,56 @@
-"""Removes secret files that this program wrote when the config does not need them any more."""
+"""Handles CHAP secret files that a config no longer refers to.
+
+Another config, anywhere on the server, may share such a file. It is therefore deleted only on
+explicit request, and otherwise reported as unused.
+"""
 
 import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from ...config.authentication import Authentication
+from ...config.authentication import Authentication, ChapConfig
 from ...config.model import Config
 
 
-def remove_unused(file: Path, before: Config, after: Config) -> list[Path]:
-    """Remove the secret files that only `before` names, and return them. `file`: of the config.
+def release_unused(file: Path, before: Config, after: Config, *, delete: bool) -> Iterator[str]:
+    """Yield a message for each secret file that the config `file` no longer uses.
 
-    Those that somebody has written stay, and those that another config in the folder mentions.
+    With `delete`, delete the files that were generated for this config, unless another config in
+    the same directory mentions them.
     """
-    own = re.compile(rf"{re.escape(file.stem)}\.(chap|mutual)-secret(-\d+)?")
-    removed = []
-    for secret in sorted({*_secret_files(before)} - {*_secret_files(after)}):
-        is_own = own.fullmatch(secret.name) and secret.parent.name in (
-            file.absolute().parent.name,
-            f"{file.stem}.secrets",
-        )
-        if is_own and not _is_mentioned(secret.name, file):
+    for secret in sorted(_secret_files(before) - _secret_files(after)):
+        if delete and _is_generated(secret, file) and not _is_mentioned(secret.name, file):
             with suppress(OSError):
                 secret.unlink()
-                removed.append(secret)
-    return removed
+                yield f"Deleted {secret}."
+                continue
+        yield f"{secret} is no longer used by this config. Delete it if nothing else needs it."
 
 
-def _secret_files(config: Config) -> Iterator[Path]:
-    tables: list[Authentication] = [config.server.discovery]
+def authentication_tables(config: Config) -> Iterator[Authentication]:
+    """Yield every table that can contain CHAP settings."""
+    yield config.server.discovery
     for target in config.targets.values():
-        tables += [target, *target.initiators]
-    for table in tables:
-        for chap in (*table.chap, table.mutual_chap):
-            if chap is not None:
-                yield chap.secret.path
+        yield target
+        yield from target.initiators
+
+
+def _secret_files(config: Config) -> set[Path]:
+    chaps: list[ChapConfig | None] = []
+    for table in authentication_tables(config):
+        chaps += [*table.chap, table.mutual_chap]
+    return {chap.secret.path for chap in chaps if chap is not None}
+
+
+def _is_generated(secret: Path, file: Path) -> bool:
+    pattern = rf"{re.escape(file.stem)}\.(chap|mutual)-secret(-\d+)?"
+    directories = (file.absolute().parent.name, f"{file.stem}.secrets")
+    return bool(re.fullmatch(pattern, secret.name)) and secret.parent.name in directories
 
 
 def _is_mentioned(name: str, file: Path) -> bool:
-    """Whether another config beside `file` has the name. Then its hosts may need the file."""
+    """Return whether another config next to `file` contains `name`."""
     for other in file.absolute().parent.glob("*.toml"):
         if other.name != file.name:
             with suppress(OSError):

@@ -1,4 +1,4 @@
-"""Snapshots of disks of a config, with or without a running server."""
+"""Actions that create, restore and delete snapshots, with or without a running server."""
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
@@ -11,161 +11,171 @@ from pydantic import BeforeValidator, Field
 from ...config.load import config_error
 from ...config.model import Config
 from ...config.pipe import folder_of
+from ...config.values import format_size
 from ...storage.base import StorageError, StorageFault
 from ...storage.create import ImageFormat
 from ...storage.images.snapshots import existing_snapshot, list_snapshots, size_then
-from ...storage.schemes import image_path, kind_of
+from ...storage.schemes import image_path, is_in_ceph
 from ...util.errors import UsageError
 from ..control import Json
 from .action import Action, Button, Force, FormField, Text
 from .configs import no_such_disk
 from .context import ActionContext, Outcome, change
-from .resize import sizes_in_config
-
-_NO_FILE = "snapshots need a file; images in Ceph have their own: rbd snap create POOL/IMAGE@NAME"
+from .resize import check_sizes_in_config, sizes_in_config
 
 Disks = Annotated[
     tuple[Text, ...],
-    BeforeValidator(lambda value: [value] if isinstance(value, str) else value),
-    Field(alias="disk", min_length=1, description="A disk of the config, or a list of disks."),
+    Field(min_length=1),
+    BeforeValidator(
+        lambda value: [value] if isinstance(value, str) else value,
+        json_schema_input_type=str | list[str],
+    ),
+    Field(alias="disk", description="The name of a disk in the config, or a list of names."),
 ]
 
 
 class _SnapshotAction(Action):
-    """Its request to the server has the name of the action. `done`: what is said afterwards.
-
-    `advice`: for dry runs.
-    """
+    """The base of snapshot actions. Each sends the control request named by its `action`."""
 
     takes_files = True
-    done: ClassVar[str]
+    result: ClassVar[str]
+    """The result message for one disk."""
     advice: ClassVar[str] = ""
+    """An explanation for the preview."""
 
     action: str
     snapshot: Annotated[Text, FormField("Snapshot", choices="snapshots")]
     disks: Disks
 
-    def run(self, site: ActionContext) -> Outcome:
-        config = site.load()
-        images = images_with_snapshots(config, site.file, self.disks)
-        if not site.dry_run:
-            with sizes_in_config(site.file, config, self.sizes_bytes(config, images)):
-                self._ask(site, config)
-            done = f"snapshot {self.snapshot} {self.done}"
-            return Outcome(tuple(f"{disk}: {done}" for disk in images))
-        answer = self._ask(site, config, dry_run=True)
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        images = images_with_snapshots(config, context.file, self.disks)
+        sizes_bytes = self.new_sizes(config, images)
+        if not context.dry_run:
+            with sizes_in_config(context.file, config, sizes_bytes):
+                self._ask(context, config)
+            lines = (self.result.format(snapshot=self.snapshot, disk=disk) for disk in images)
+            return Outcome(tuple(lines))
+        response = self._ask(context, config, dry_run=True)
+        check_sizes_in_config(context.file, config, sizes_bytes)
         if self.advice:
-            site.explain(self.advice)
+            context.explain(self.advice)
         taken_s = {disk: self._taken_s(image) for disk, image in images.items()}
-        changes = []
-        for disk, users in answer["users"].items():
-            is_raw = config.disks[disk].image_format is ImageFormat.RAW
-            changes.append(self.change(disk, is_raw, _time(taken_s[disk]), users))
-        harmful = tuple(answer["harmful"])
-        return Outcome(changes=tuple(changes), harmful=harmful, based_on=str(taken_s))
+        changes = tuple(
+            self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
+        )
+        return Outcome(changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s))
 
-    def sizes_bytes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
-        """The sizes that disks get. Blocking. Raises StorageError."""
+    def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
+        """Return the sizes to write to the config. Blocking. Raises StorageError."""
         return {}
 
     @abstractmethod
-    def change(self, disk: str, is_raw: bool, taken: str, users: list[str]) -> Json:
-        """The row that says what changes. `users`: the initiators that use the disk."""
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        """Return the disk's entry for `Outcome.changes`, given the response to the dry run."""
 
     def _taken_s(self, image: Path) -> float | None:
         found = (one.taken_s for one in list_snapshots(image) if one.name == self.snapshot)
         return next(found, None)
 
-    def _ask(self, site: ActionContext, config: Config, **options: bool) -> Json:
+    def _ask(self, context: ActionContext, config: Config, **options: bool) -> Json:
         options |= self.model_dump(include={"force"})
         disks = list(self.disks)
-        return site.ask(
+        return context.ask(
             config, self.action, opens=disks, snapshot=self.snapshot, disks=disks, **options
         )
 
 
 class TakeSnapshot(_SnapshotAction):
-    """Take a snapshot of every DISK at the same instant, and call it SNAPSHOT.
+    """Create a snapshot called SNAPSHOT of each DISK, all at the same point in time.
 
-    VHD and VHDX: this takes an instant, and DISK becomes a child of its snapshot. Raw files are
-    copied; some file systems do that without using space.
+    VHD and VHDX snapshots are instant: DISK becomes a differencing image of its snapshot. Raw
+    images are copied, which takes no space on file systems that support reflinks.
 
-    Do not use this on an image that is the parent of others (create --parent): they become
-    unusable.
+    Do not take a snapshot of an image that is the parent of other images (create --parent),
+    because they would become unusable.
     """
 
     command = "disk snapshot"
-    summary = "Take a snapshot of disks."
-    button = Button("image", "Take a snapshot", "Take a snapshot of disk {disk}", "Take it")
-    done = "taken"
+    summary = "Create a snapshot of one or more disks."
+    button = Button("image", "Create snapshot", 'Create a snapshot of "{disk}"', "Create snapshot")
+    result = 'Created snapshot "{snapshot}" of disk "{disk}".'
 
     action: Literal["snapshot"] = "snapshot"
-    snapshot: Annotated[Text, FormField("Name of the snapshot", choices="new snapshot")]
+    snapshot: Annotated[Text, FormField("Snapshot name", choices="new snapshot")]
 
-    def change(self, disk: str, is_raw: bool, taken: str, users: list[str]) -> Json:
-        waits = "waits while the file is copied, unless its file system can share blocks"
-        sessions = [f"{user} {waits}" for user in users] if is_raw else []
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        is_raw = config.disks[disk].image_format is ImageFormat.RAW
+        pause = "will be paused while the file is copied, unless its file system supports reflinks"
+        sessions = [f"{user} {pause}" for user in response["users"][disk]] if is_raw else []
         return change("added", f"snapshot {self.snapshot} of disk {disk}", sessions=sessions)
 
 
 class Restore(_SnapshotAction):
-    """Give every DISK the content that it had when SNAPSHOT was taken.
+    """Revert each DISK to the data and size that it had when SNAPSHOT was created.
 
-    The current content is lost; the snapshot stays. With --force, hosts that use a disk are told
-    that it has changed, and must read it again. With --config, the config gets the size that the
-    disk had.
+    The current data is lost; the snapshot is kept. If initiators are connected, --force is
+    required: they are notified of the change, and must discard their cached data.
     """
 
     command = "disk restore"
-    summary = "Restore disks from a snapshot."
-    button = Button("image", "Restore", "Restore disk {disk} from a snapshot", "Restore it")
-    done = "restored"
-    advice = "To keep the current content, take a snapshot first."
+    summary = "Revert disks to a snapshot."
+    button = Button("image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore")
+    result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
+    advice = "To keep the current data, create a snapshot first."
 
     action: Literal["restore"] = "restore"
     force: Force = False
 
-    def sizes_bytes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
+    def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         return {
             disk: size_then(image, existing_snapshot(image, self.snapshot))
             for disk, image in images.items()
             if config.disks[disk].size_bytes is not None
         }
 
-    def change(self, disk: str, is_raw: bool, taken: str, users: list[str]) -> Json:
-        content = f"gets the content of snapshot {self.snapshot}, {taken}"
-        sessions = [f"{user} must read the disk again" for user in users]
-        return change("changed", f"disk {disk}", [content, "loses its current content"], sessions)
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        details = [
+            f'will be reverted to snapshot "{self.snapshot}", created {taken}',
+            "all data written since then will be lost",
+        ]
+        sizes = response.get("sizes", {}).get(disk)
+        if sizes and sizes["before_bytes"] not in (0, sizes["size_bytes"]):
+            old, new = sizes["before_bytes"], sizes["size_bytes"]
+            verb = "shrink" if new < old else "expand"
+            details.append(f"the disk will {verb} from {format_size(old)} to {format_size(new)}")
+        sessions = [f"{user} must discard its cached data" for user in response["users"][disk]]
+        return change("changed", f"disk {disk}", details, sessions)
 
 
 class DeleteSnapshot(_SnapshotAction):
-    """Delete SNAPSHOT of every DISK. The disks and other snapshots do not change.
+    """Delete SNAPSHOT of each DISK. The disks and their other snapshots are not affected.
 
-    For VHD and VHDX this merges the snapshot with what is based on it. If the command is
+    A VHD or VHDX snapshot is merged with the image that depends on it. If the command is
     interrupted, run it again.
     """
 
     command = "disk delete-snapshot"
-    summary = "Delete a snapshot of disks."
-    button = Button("image", "Delete a snapshot", "Delete a snapshot of disk {disk}", "Delete it")
-    done = "deleted"
+    summary = "Delete a snapshot of one or more disks."
+    button = Button("image", "Delete snapshot", 'Delete a snapshot of "{disk}"', "Delete snapshot")
+    result = 'Deleted snapshot "{snapshot}" of disk "{disk}".'
 
     action: Literal["delete-snapshot"] = "delete-snapshot"
 
-    def change(self, disk: str, is_raw: bool, taken: str, users: list[str]) -> Json:
-        details = [taken, "the disk and its other snapshots do not change"]
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        details = [f"created {taken}", "the disk and its other snapshots will not be affected"]
         return change("removed", f"snapshot {self.snapshot} of disk {disk}", details)
 
 
-def _time(taken_s: float | None) -> str:
-    """When the snapshot was taken, in the time zone of the server."""
-    return f"taken {datetime.fromtimestamp(taken_s or 0).astimezone():%Y-%m-%d %H:%M:%S}"
+def _format_time(time_s: float | None) -> str:
+    """Format a time in the server's time zone."""
+    return f"{datetime.fromtimestamp(time_s or 0).astimezone():%Y-%m-%d %H:%M:%S}"
 
 
 def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> dict[str, Path]:
-    """The files of the disks, beside which their snapshots are. Blocking.
+    """Return the disks' image files, next to which their snapshots are stored. Blocking.
 
-    Raises ConfigError, Mistake, and StorageError if a disk is a device.
+    Raises ConfigError or UsageError, and StorageError if a disk is a block device.
     """
     images = {}
     for disk in disks:
@@ -173,12 +183,14 @@ def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> d
             raise no_such_disk(config, path, disk)
         image = image_path(config.disks[disk].path, folder_of(path))
         if image is None:
-            kind = kind_of(config.disks[disk].path)
-            raise config_error(path, ("disks", disk), f"is {kind.name}; {_NO_FILE}")
+            message = "a RAM disk does not support snapshots"
+            if is_in_ceph(config.disks[disk].path):
+                message = "use Ceph's snapshots for this disk: rbd snap create POOL/IMAGE@NAME"
+            raise config_error(path, ("disks", disk), message)
         if image.exists() and not image.is_file():
-            message = f"disk {disk!r} cannot have snapshots: it has no file of its own"
+            message = f'disk "{disk}" does not support snapshots, because it is not an image file'
             raise StorageError(StorageFault.INVALID, message)
-        images[disk] = image.resolve()  # not beside a link to it
+        images[disk] = image.resolve()  # snapshots are next to the link's target
     if len(set(images.values())) < len(disks):
-        raise UsageError("a disk is named twice")
+        raise UsageError("the same disk is specified more than once")
     return images

@@ -1,74 +1,143 @@
-"""Which targets a config has."""
+"""Actions that add, disable, enable and remove targets."""
 
+from contextlib import suppress
+from dataclasses import replace
 from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ...config.edit import add_target, remove_disk, remove_target
-from ...config.iscsi_names import copied_names, normalise
+from ...config.edit import add_target, remove_disk, remove_target, set_enabled
 from ...config.load import config_error
-from ...util.errors import UsageError
-from ..validation import check_initiator
-from .action import Action, Force, Text, Value
-from .configs import require_target
+from ...config.model import Config
+from ...disks.identities import note_image
+from ..compatibility import require_support
+from ..control import ControlError, NotRunning
+from ..inventory import current_status
+from ..names import new_target_name
+from .access import initiator_entries
+from .action import Action, Button, Force, FormField, Text, Value
+from .configs import listed, require_target
 from .context import ActionContext, Outcome
+from .disks import explain_removal
 
 
 class AddTarget(Action):
-    """Add the target NAME, such as iqn.2026-11.lab.example:sql.
+    """Create the target NAME.
 
-    `disk attach` gives it disks, and `allow` admits more initiators.
+    NAME is an IQN, or a short name such as `sql` that is expanded to an IQN. Use `disk add` or
+    `disk attach` to give the target disks, and `allow` to allow more initiators.
     """
 
     command = "target add"
-    summary = "Add a target to a config."
+    summary = "Create a target."
+    button = Button("targets", "Create target", "Create target", "Create target")
 
     action: Literal["add-target"] = "add-target"
-    name: Text
+    name: Annotated[Text, FormField("Name", "sql")]
     allow: Annotated[
         tuple[Text, ...],
         Field(
-            description="Who may connect: the name of an initiator, a pattern, an address or a"
-            " network. Can be repeated.  [default: nobody]"
+            description="Allow an initiator: its iSCSI name, the DNS name of a Windows node, a"
+            " pattern, an address or a network. Can be repeated.  [default: nobody]"
         ),
         Value("initiator"),
+        FormField("Allowed initiators", "node1.lab.example", choices="initiators"),
     ] = ()
 
-    def run(self, site: ActionContext) -> Outcome:
-        with site.edit() as edit:
-            if normalise(self.name) in edit.config.targets:
-                raise config_error(site.file, ("targets", self.name), "exists already")
-            allow = [name for text in self.allow for name in copied_names(text)]
-            for name in allow:
-                try:
-                    check_initiator(name)
-                except ValueError as error:
-                    raise UsageError(f"{name!r} {error}") from error
-            add_target(edit.document, self.name, allow)
-            done = f"target {self.name} is added, and admits {', '.join(allow) or 'nobody'}"
-            return site.apply(edit, done)
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            try:
+                name = new_target_name(self.name, edit.config.targets)
+            except ValueError as error:
+                raise config_error(context.file, ("targets", self.name), str(error)) from None
+            if name in edit.config.targets:
+                raise config_error(context.file, ("targets", name), "already exists")
+            allow = initiator_entries(self.allow, edit.config, context)
+            add_target(edit.document, name, allow)
+            access = f"Allowed initiators: {', '.join(allow) or 'none'}."
+            context.explain(access)
+            return context.apply(edit, f"Created target {name}. {access}")
+
+
+class DisableTarget(Action):
+    """Disable the target NAME without losing its settings.
+
+    A disabled target is hidden from discovery and rejects logins. Its disks keep their data and
+    reservations. If initiators are connected, --force is required, and they are asked to log out.
+    """
+
+    command = "target disable"
+    summary = "Take a target offline and keep its settings."
+    button = Button("enabled target", "Disable", "Disable target {name}", "Disable")
+
+    action: Literal["disable-target"] = "disable-target"
+    name: Text
+    force: Force = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.name)
+            with suppress(NotRunning):
+                require_support(edit.config.server.state_dir, "disabled targets")
+            in_use = None if self.force else _why_in_use(edit.config, target)
+            if in_use is not None and not context.dry_run:
+                raise ControlError(in_use)
+            set_enabled(edit.document, target, False)
+            outcome = context.apply(edit, f"Disabled target {target}.", force=self.force)
+        return outcome if in_use is None else replace(outcome, harmful=(in_use,))
+
+
+def _why_in_use(config: Config, target: str) -> str | None:
+    status = current_status(config)
+    sessions = status["sessions"] if status else []
+    initiators = sorted({one["initiator"] for one in sessions if one["target"] == target})
+    if not initiators:
+        return None
+    return f"target {target} is in use by {listed(initiators)}; log out first, or use --force"
+
+
+class EnableTarget(Action):
+    """Enable the disabled target NAME, so that initiators can discover it and log in again."""
+
+    command = "target enable"
+    summary = "Bring a disabled target back online."
+    button = Button("disabled target", "Enable", "Enable target {name}", "Enable")
+
+    action: Literal["enable-target"] = "enable-target"
+    name: Text
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.name)
+            set_enabled(edit.document, target, True)
+            return context.apply(edit, f"Enabled target {target}.")
 
 
 class RemoveTarget(Action):
-    """Remove the target NAME, with the disks that no other target has.
+    """Remove the target NAME, and the disks that no other target uses, from the config.
 
-    Initiators are asked to log out. The files of the disks stay.
+    Initiators are asked to log out. Image files and secret files are not deleted.
     """
 
     command = "target remove"
-    summary = "Remove a target from a config."
+    summary = "Remove a target."
+    button = Button("target name", "Remove", "Remove target {name}", "Remove")
 
     action: Literal["remove-target"] = "remove-target"
     name: Text
     force: Force = False
 
-    def run(self, site: ActionContext) -> Outcome:
-        with site.edit() as edit:
-            targets, target = edit.config.targets, require_target(edit.config, site.file, self.name)
-            others = [one.disks for name, one in targets.items() if name != target]
-            disks = sorted(targets[target].disks.difference(*others))
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            config = edit.config
+            target = require_target(config, context.file, self.name)
+            others = [one.disks for name, one in config.targets.items() if name != target]
+            disks = sorted(config.targets[target].disks.difference(*others))
             remove_target(edit.document, target)
             for disk in disks:
+                explain_removal(disk, config.disks[disk], context)
+                if not context.dry_run:
+                    note_image(disk, config.disks[disk], config.server.state_dir)
                 remove_disk(edit.document, disk)
-            done = f"target {target} is removed, with the disks: {', '.join(disks) or 'none'}"
-            return site.apply(edit, done, force=self.force)
+            result = f"Removed target {target}. Detached disks: {listed(disks)}."
+            return context.apply(edit, result, force=self.force)

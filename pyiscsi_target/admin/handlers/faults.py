@@ -1,6 +1,6 @@
-"""Faults on purpose: what operators and tests can ask for, and which faults there are now.
+"""Control requests for fault injection: the available options, and the list of active faults.
 
-A restart ends them all. `scsi.scheduling.fault_injection` says how they happen.
+Faults do not survive a restart. `scsi.scheduling.fault_injection` applies them to commands.
 """
 
 import asyncio
@@ -34,7 +34,7 @@ ErrorName = Literal["medium", "hardware", "not-ready", "busy", "task-set-full", 
 _ERRORS: Mapping[ErrorName | None, StorageFault | Status | None] = {
     None: None,
     "medium": StorageFault.MEDIUM,
-    "hardware": StorageFault.INVALID,  # has no sense data of its own: HARDWARE ERROR
+    "hardware": StorageFault.INVALID,  # reported with the default, HARDWARE ERROR
     "not-ready": StorageFault.BUSY,
     "busy": Status.BUSY,
     "task-set-full": Status.TASK_SET_FULL,
@@ -43,8 +43,8 @@ _ERRORS: Mapping[ErrorName | None, StorageFault | Status | None] = {
 _ONLY_IF_NAMED = "PERSISTENT RESERVE OUT"
 _WITHOUT_STORE = ("TEST UNIT READY", "READ CAPACITY(10)", "READ CAPACITY(16)")
 _FREEZE_OPTIONS = {"freeze", "initiator", "duration"}
-_FORMER_COMMANDS = ("write atomic", "write atomic(16)")  # accepted, but they hit nothing
-_OTHER_LAYOUT = ("UNMAP", "GET LBA STATUS")  # their CDBs do not say which blocks they use
+_FORMER_COMMANDS = ("write atomic", "write atomic(16)")  # still accepted, but match nothing
+_OTHER_LAYOUT = ("UNMAP", "GET LBA STATUS")  # their CDBs contain no block range
 
 _log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ def _blocks(text: str) -> range:
     match = re.fullmatch("([0-9]{1,20})(?:-([0-9]{1,20}))?", text)
     blocks = range(int(match[1]), int(match[2] or match[1]) + 1) if match else None
     if not blocks:
-        raise ValueError("is not a range of blocks; write one like '0-2047'")
+        raise ValueError("is not a block range; use a range such as '0-2047'")
     return blocks
 
 
@@ -71,7 +71,7 @@ Duration = Annotated[str, AfterValidator(_check_duration)]
 
 
 class FaultOptions(BaseModel):
-    """The options of `pyiscsi-target fault add`, which describes them, or of `fault freeze`."""
+    """The options of `fault add` and `fault freeze`. Their help text describes them."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
@@ -87,17 +87,19 @@ class FaultOptions(BaseModel):
     duration: Duration | None = None
 
     def fault(self) -> Fault:
-        """Raises ControlError if no command can have it."""
+        """Build the fault. Raises ControlError if it could not affect any command."""
         if not (self.latency or self.stall or self.error):
-            raise ControlError("a fault needs a latency, a stall or an error")
-        rows = [row for row in COMMANDS if self._concerns(row)]
+            raise ControlError("a fault requires a latency, a stall or an error")
+        rows = [row for row in COMMANDS if self._affects(row)]
         if self.command is not None:
             names = sorted({_short_name(row) for row in rows})
             wanted = self.command.lower()
             rows = [row for row in rows if wanted in (_short_name(row), row.name.lower())]
             if not rows and wanted not in _FORMER_COMMANDS:
                 known = ", ".join(names)
-                raise ControlError(f"command {self.command!r} cannot have this fault; use {known}")
+                raise ControlError(
+                    f"command {self.command!r} does not support this fault; use: {known}"
+                )
         return Fault(
             frozenset(row.key for row in rows),
             None if self.stall else parse_duration(self.latency or "0s"),
@@ -107,14 +109,13 @@ class FaultOptions(BaseModel):
             self.every,
         )
 
-    def _concerns(self, row: CommandRow) -> bool:
+    def _affects(self, row: CommandRow) -> bool:
         is_named = self.command is not None
         if row.flags & WITHOUT_MEDIUM and not (is_named and row.name.startswith(_ONLY_IF_NAMED)):
             return False
         if row.name in _WITHOUT_STORE and not is_named and (self.stall or not self.error):
-            return (
-                False  # a real disk answers them while it hangs, and Linux asks before it goes on
-            )
+            # A real disk responds to these even while it hangs, and Linux waits for them.
+            return False
         if self.lba is None and self.error not in ("medium", "full"):
             return True
         has_lba = row.access in (Access.READS, Access.WRITES) and row.name not in _OTHER_LAYOUT
@@ -122,7 +123,7 @@ class FaultOptions(BaseModel):
 
 
 def _short_name(row: CommandRow) -> str:
-    """`read` for READ(10), without the service action of a PERSISTENT RESERVE OUT."""
+    """Return a command's name without its CDB length or service action: `read` for READ(10)."""
     return re.split("[(,]", row.name)[0].lower()
 
 
@@ -134,19 +135,19 @@ class _Active:
 
 
 class ActiveFaults:
-    """The faults that there are now, by number."""
+    """The active faults, by number."""
 
     def __init__(
         self, units: Mapping[str, LogicalUnit], freeze: Callable[[str], Callable[[], None]]
     ) -> None:
-        """`freeze` silences an initiator, and returns the function that ends this."""
+        """`freeze` silences an initiator, and returns a function that undoes this."""
         self._units = units
         self._freeze = freeze
         self._numbers = count(1)
         self._active: dict[int, _Active] = {}
 
     def handlers(self) -> dict[str, Handler]:
-        """The requests to the running server."""
+        """Return the control request handlers, by name."""
 
         async def add(request: Json) -> Json:
             return {"fault": self.add(request.get("options"))}
@@ -157,7 +158,7 @@ class ActiveFaults:
         return {"add_fault": add, "clear_faults": clear}
 
     def add(self, options: object) -> int:
-        """Begin a fault, and return its number. Raises ControlError."""
+        """Inject a fault, and return its number. Raises ControlError."""
         try:
             wanted = FaultOptions.model_validate(options)
         except ValidationError as error:
@@ -174,8 +175,8 @@ class ActiveFaults:
             timer = asyncio.get_running_loop().call_later(duration_s, self.clear, number)
             end.callback(timer.cancel)
         self._active[number] = _Active(wanted, fault, end)
-        told = wanted.model_dump(exclude_defaults=True)
-        log_event(_log, logging.WARNING, "fault_added", fault=number, **told)
+        fields = wanted.model_dump(exclude_defaults=True)
+        log_event(_log, logging.WARNING, "fault_added", fault=number, **fields)
         return number
 
     def _add_to_disks(self, wanted: FaultOptions, end: ExitStack) -> Fault:
@@ -189,14 +190,14 @@ class ActiveFaults:
 
     def _initiator_to_freeze(self, wanted: FaultOptions) -> str:
         if wanted.initiator is None or wanted.model_fields_set - _FREEZE_OPTIONS:
-            raise ControlError("a freeze needs an initiator, and can have a duration")
+            raise ControlError("a freeze requires an initiator, and accepts only a duration")
         for number, active in self._active.items():
             if active.options.freeze and active.options.initiator == wanted.initiator:
-                raise ControlError(f"fault {number} freezes this initiator already")
+                raise ControlError(f"fault {number} already freezes this initiator")
         return wanted.initiator
 
     def clear(self, number: object = None) -> list[int]:
-        """End a fault, or all. Returns the numbers of those that have ended."""
+        """Clear one fault, or all of them. Return the numbers of the cleared faults."""
         cleared = [one for one in self._active if number in (None, one)]
         for one in cleared:
             self._active.pop(one).end.close()

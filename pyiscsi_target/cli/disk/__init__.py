@@ -1,4 +1,4 @@
-"""`pyiscsi-target disk`: the group of commands for disk images."""
+"""`pyiscsi-target disk`: manage disks, snapshots and image files."""
 
 import logging
 import signal
@@ -8,9 +8,11 @@ from contextlib import contextmanager
 
 import click
 
-from ..actions import add_commands
+from ...admin.actions.disks import Attach
+from ..actions import add_commands, command_of
 from ..group import Group
-from .deprecated import import_
+from ..lists import disk_list
+from ..output import say
 from .identity import new_identity
 from .images import check, compact, convert, create, info, merge, repair
 from .snapshots import snapshots
@@ -19,18 +21,30 @@ from .snapshots import snapshots
 @click.group(cls=Group)
 @click.pass_context
 def disk(context: click.Context) -> None:
-    """Work with disk images: VHD, VHDX and raw files.
+    """Manage disks, snapshots and image files (VHDX, VHD and raw).
 
-    The image must not be in use, with two exceptions: `attach`, `detach`, `resize` and the snapshot
-    commands also work on the disks of a running server (--config), and `info` and `check` only need
-    that nobody writes to the image.
+    Commands with a --config option work while the server is running, except for `rename` and
+    `new-identity`. The other commands work on image files, which must not be in use; `info` and
+    `check` only require that nothing is writing to the image.
     """
-    # Without a handler, Python prints the log on stderr. The commands say the same.
+    # Without a handler, Python would print the log to stderr and duplicate the commands' output.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
     context.with_resource(_signals_as_ctrl_c())
 
 
+_attach = command_of(Attach)
+
+
+@click.command("import", params=_attach.params, hidden=True)
+@click.pass_context
+def import_(context: click.Context, /, **arguments: object) -> None:
+    """The deprecated name of `disk attach`."""
+    say("warning: `disk import` has been renamed to `disk attach`", err=True)
+    context.invoke(_attach, **arguments)
+
+
 for command in (
+    disk_list,
     create,
     info,
     convert,
@@ -48,7 +62,7 @@ add_commands(disk)
 
 @contextmanager
 def _signals_as_ctrl_c() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP end a command as Ctrl-C does, so that it cleans up."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that an interrupted command cleans up."""
     if threading.current_thread() is not threading.main_thread():
         yield  # Python handles signals in the main thread only
         return

@@ -1,4 +1,4 @@
-"""`pyiscsi-target disk snapshots`: the snapshots of disks of a config, or of image files."""
+"""`pyiscsi-target disk snapshots`: list the snapshots of disks or image files."""
 
 from pathlib import Path
 
@@ -11,19 +11,19 @@ from ...admin.control import Json
 from ...config.values import format_size
 from ...log import iso_time
 from ...storage.images.snapshots import Snapshot, list_snapshots
-from ..config_file import config_here, config_option
+from ..config_file import config_for_disks, config_option
 from ..output import json_option, local_time, print_table, say, say_json
 
 
 @click.command(short_help="List the snapshots of disks.")
 @click.argument("disks", nargs=-1, required=True, metavar="DISK...")
-@config_option("DISK is the name of a disk in this config.", required=False)
+@config_option("The config that defines DISK.", required=False)
 @json_option
 def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> None:
-    """List the snapshots of every DISK, oldest first."""
-    config = config or config_here(disks)
-    site = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
-    images = images_with_snapshots(site.load(), site.file, disks)
+    """List the snapshots of each DISK, oldest first."""
+    config = config or config_for_disks(disks)
+    context = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
+    images = images_with_snapshots(context.load(), context.file, disks)
     found = {disk: [_describe(one) for one in list_snapshots(images[disk])] for disk in disks}
     if as_json:
         say_json(found)
@@ -34,13 +34,13 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
             one["name"],
             local_time(one["taken"]),
             format_size(one["file_bytes"]),
-            "" if one["whole"] else "deletion was interrupted: delete it again",
+            "" if one["whole"] else "partly deleted; delete it again",
         )
         for disk, ones in found.items()
         for one in ones
     ]
     if rows:
-        print_table(("Disk", "Snapshot", "Taken", "Allocated", ""), rows)
+        print_table(("Disk", "Snapshot", "Created", "Used", ""), rows)
     for disk, ones in found.items():
         if not ones:
             say(f"{disk}: no snapshots")

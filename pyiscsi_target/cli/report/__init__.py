@@ -1,7 +1,7 @@
-"""`pyiscsi-target report`: one archive with what somebody needs who looks for a fault.
+"""`pyiscsi-target report`: create a support bundle.
 
-A report is made when something is wrong. So each part is collected in a thread of its own: one that
-fails or hangs, such as a disk on a dead network file system, costs the others nothing.
+A bundle is needed when something is wrong, so each part is collected in its own thread. A part that
+fails or hangs, such as a disk on an unresponsive network file system, does not affect the others.
 """
 
 import asyncio
@@ -27,23 +27,25 @@ from . import parts
 from .secrets import Cleaner
 
 PART_LIMIT_S = 20.0
-_AT_ONCE = 16  # images that are opened; more threads would help nobody
+_MAX_THREADS = 16
 
 Part = Callable[[], object]
 
 
 @click.command()
 @config_argument
-@click.option("--output", type=ImagePath(), help="The archive.  [default: a new file here]")
+@click.option(
+    "--output", type=ImagePath(), help="ZIP file to create.  [default: in the current directory]"
+)
 def report(config: Path, output: Path | None) -> None:
-    """Write one archive with what a report of a fault needs.
+    """Create a support bundle to attach to a bug report.
 
-    It contains the versions, the system, CONFIG, what `check` says, the status and the last events
-    of the server, reservations, and whether the images are sound. The server may be stopped, and
-    CONFIG may have mistakes.
+    It contains version and system information, CONFIG, the output of `check`, the server's status
+    and recent events, the reservations, and the results of image checks. It works even if the
+    server is stopped or CONFIG is invalid.
 
-    Passwords and tokens are left out, and so is the content of the disks. Names and addresses of
-    hosts are in it: look into it before you publish it.
+    CHAP secrets, tokens and disk contents are excluded. Initiator names and addresses are included,
+    so review the bundle before you share it.
     """
     cleaner = Cleaner(config)
     shown = cleaner.config()
@@ -55,7 +57,7 @@ def report(config: Path, output: Path | None) -> None:
     images: dict[str, Part] = {}
     try:
         loaded = load_config(config)
-    except ConfigError:  # check.txt says why
+    except ConfigError:  # reported in check.txt
         pass
     else:
         cleaner.add_tokens(loaded.server.state_dir)
@@ -72,24 +74,26 @@ def report(config: Path, output: Path | None) -> None:
     with new_file(path) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as file:
         for name, content in found.items():
             file.writestr(name, _text(name, cleaner.clean(content)))
-    say(f"{path}: has {', '.join(found)}")
-    say("Passwords are left out, but not the names and addresses of hosts: look before you publish")
+    say(f"Created {path} with {', '.join(found)}.")
+    say(
+        "It contains no secrets, but does contain names and addresses. Review it before sharing it."
+    )
 
 
 async def _collect(calls: Mapping[str, Part]) -> dict[str, object]:
-    """What the calls return, or why they failed."""
-    gate = asyncio.Semaphore(_AT_ONCE)
+    """Run the calls concurrently, and return each one's result or error."""
+    slots = asyncio.Semaphore(_MAX_THREADS)
 
     async def collect(call: Part) -> object:
-        async with gate:
+        async with slots:
             try:
                 async with asyncio.timeout(PART_LIMIT_S):
                     return await run_in_thread(call)
             except TimeoutError:
-                return [f"no answer within {PART_LIMIT_S:g} s"]
+                return [f"timed out after {PART_LIMIT_S:g} s"]
             except ExpectedError as error:
                 return error.lines
-            except Exception as error:  # a report with a gap is better than none
+            except Exception as error:  # an incomplete bundle is better than none
                 return "".join(traceback.format_exception(error)).splitlines()
 
     return dict(zip(calls, await asyncio.gather(*map(collect, calls.values())), strict=True))

@@ -1,4 +1,4 @@
-"""The parts of a report. Each function blocks, perhaps for ever, and may raise anything."""
+"""The parts of a support bundle. Each function may block indefinitely or raise any exception."""
 
 import asyncio
 import os
@@ -28,12 +28,12 @@ from ...storage.schemes import image_path
 from ..check import HostError, check_host
 from ..mounts import mounted
 
-_UNIT = "pyiscsi-target"  # what docs/installing.md calls the service
+_UNIT = "pyiscsi-target"  # the service name in docs/installation.md
 _LOG_LINES = 2000
 
 
 def system() -> Json:
-    """What runs, and on what."""
+    """Return the software versions and system resources."""
     packages = [re.split(r"[^\w.-]", one)[0] for one in requires(_UNIT) or () if "extra" not in one]
     return {
         "pyiscsi-target": __version__,
@@ -64,14 +64,14 @@ def _open_files() -> int | None:
 
 
 def check(path: Path) -> list[str]:
-    """What `check` says. Raises ConfigError with all mistakes."""
+    """Return the findings of `check`. Raises ConfigError if the config is invalid."""
     config = load_config(path)
     found = [f"{warning.describe(path)} [warning]" for warning in warnings_of(config, path)]
     try:
         check_host(config, path)
     except HostError as error:
         found += error.lines
-    return found or ["no problem found"]
+    return found or ["no problems found"]
 
 
 def status(config: Config) -> Json:
@@ -91,16 +91,16 @@ def reservations(config: Config) -> Json:
 
 
 def journal() -> list[str]:
-    """The end of the log, if the server is a service of systemd. It also has earlier servers."""
+    """Return the end of the systemd service's log, including earlier runs."""
     if shutil.which("journalctl") is None:
-        return ["This host has no journal. Please add the log of the server to your report."]
+        return ["This system has no journal. Please attach the server's log to your report."]
     command = ["journalctl", "--unit", _UNIT, "--lines", str(_LOG_LINES), "--output", "short-iso"]
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     return (done.stdout + done.stderr).splitlines()
 
 
 def file_systems(config: Config, path: Path) -> list[str]:
-    """The type and the options of each file system that has a disk or the state."""
+    """Describe the file systems that contain the disks and the state directory."""
     files = {name: image_path(disk.path, folder_of(path)) for name, disk in config.disks.items()}
     places = {"state_dir": config.server.state_dir, **files}
     known = list(mounted())
@@ -117,7 +117,7 @@ def _file_system(file: Path, known: list[tuple[Path, str, str]]) -> str:
 
 
 def image(config: Config, name: str, path: Path) -> Json:
-    """The metadata of an image and its parents, and what is wrong with it. Raises StorageError."""
+    """Return the metadata of an image and its parents, and any problems that a check finds."""
     disk = config.disks[name]
     file = image_path(disk.path, folder_of(path))
     if file is None:
@@ -139,7 +139,7 @@ def image(config: Config, name: str, path: Path) -> Json:
     except StorageError as error:
         found["problem"] = str(error)
         if error.fault is StorageFault.BUSY:
-            found["problem"] += "; if that is the server, status.json says what it knows"
+            found["problem"] += "; if the server is using it, see status.json"
     return found
 
 

@@ -10,7 +10,7 @@ import click
 from ... import log
 from ...admin.config_detection import is_config
 from ..options import DISK_SIZE, WEB, allow_option, portal_option
-from .images import Options, config_for
+from .images import Options, config_for, default_or_empty_config
 from .server import ServerOptions, Supervisor, run_server
 
 _IN_OVERVIEW = ("listening", "ready", "web")  # on a terminal, the overview replaces these events
@@ -19,9 +19,8 @@ _IN_OVERVIEW = ("listening", "ready", "web")  # on a terminal, the overview repl
 @click.command()
 @click.argument(
     "paths",
-    metavar="CONFIG|IMAGE...",
+    metavar="[CONFIG|IMAGE...]",
     nargs=-1,
-    required=True,
     type=click.Path(path_type=Path),
 )
 @click.option("--size", "size_bytes", type=DISK_SIZE, help="Create missing images with this size.")
@@ -69,8 +68,12 @@ def serve(
 ) -> None:
     """Serve disk images, or the targets of a config file, until SIGTERM or Ctrl-C.
 
+    Without arguments, serve ./config.toml. If it does not exist, an empty one is created, and you
+    can add targets and disks in the web UI.
+
     Images are served as LUN 0, 1 and so on. Their config is saved next to the first image and
-    reused at the next start. --size, --allow, --portal and --web apply to images only.
+    reused at the next start. --size and --allow apply to images only. --portal and --web are saved
+    in the config, and cannot be combined with CONFIG.
 
     On shutdown, the server asks initiators to log out, waits up to drain_timeout_s for them, and
     flushes all disks. A second signal skips the wait, but not the flush.
@@ -91,12 +94,14 @@ def serve(
 
 
 def _config(paths: Sequence[Path], options: Options) -> Path:
+    if not paths:
+        return default_or_empty_config(options)
     if not any(map(is_config, paths)):
         return config_for(paths, options)
     if len(paths) > 1:
         raise click.UsageError("specify either one config file or disk images, not both")
     if options != Options():
         raise click.UsageError(
-            f"--size, --allow, --portal and --web apply to images only; edit {paths[0]} instead"
+            f"--size, --allow, --portal and --web cannot be used with a config; edit {paths[0]}"
         )
     return paths[0]

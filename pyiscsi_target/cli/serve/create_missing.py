@@ -1,7 +1,7 @@
-"""`serve --create-missing`: empty disks in place of images that are gone.
+"""`serve --create-missing`: replaces missing images with empty ones.
 
-Without it, such a disk is not ready: its file system may not be mounted, or the image was moved by
-mistake, and then a host must not find an empty disk.
+By default, a disk whose image is missing is unavailable. Its file system may not be mounted, or the
+image may have been moved by mistake, and initiators must not find an empty disk in its place.
 """
 
 import logging
@@ -24,8 +24,8 @@ _log = logging.getLogger(__name__)
 def create_missing_images(config: Config, base_dir: Path) -> None:
     """Create the images that are missing and have a size or a parent. Raises StorageError.
 
-    If there is a file with nearly the same name, the path is most likely wrong. Then none is
-    created, and the server says why the disk is not ready.
+    An image is skipped if a file with a similar name exists, because the path is then probably
+    misspelled. The server reports why that disk is unavailable.
     """
     created = []
     files = [image_path(disk.path, base_dir) for disk in config.disks.values()]

@@ -1,8 +1,9 @@
-"""`pyiscsi-target serve IMAGE...`: finds or writes the config for these images.
+"""Finds or creates the config for `serve IMAGE...`, and for `serve` without arguments.
 
-The config is beside the first image. It is used again the next time, also if the images come in
-another order or with new ones. So their identities, LUNs and reservations stay. No image is ever
-removed from it: hosts would find another disk at a LUN that they know, and destroy its data.
+An image's config is stored next to the first image. It is reused at the next start, even if the
+images are reordered or new ones are added, so that their identities, LUNs and reservations are
+preserved. Images are never removed from it: an initiator that found a different disk at a known LUN
+could destroy its data.
 """
 
 import contextlib
@@ -21,21 +22,24 @@ import click
 from ...admin.actions.new_disk import new_disk, unused_name
 from ...admin.config_detection import configs_with, disks_by_file
 from ...admin.control import ControlError, NotRunning, ask
-from ...config.create import NewDisk, create_config, state_dir_for
-from ...config.edit import add_disk, add_lun, edit_config, set_portals, set_web
+from ...admin.names import DEFAULT_AUTHORITY
+from ...config.create import NewDisk, create_config, create_empty_config, state_dir_for
+from ...config.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
 from ...config.load import config_error, load_config
-from ...config.model import Config, InitiatorRule, is_pattern
+from ...config.model import Config, InitiatorRule
 from ...config.values import parse_endpoint
 from ...disks.images import KnownDisks
 from ...iscsi.constants import ISCSI_PORT
 from ...server.local_addresses import in_container, private_networks
+from ...state.store import is_in_use
 from ...storage.schemes import image_path
+from ..config_file import DEFAULT_CONFIG
 from ..output import tell
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What the command line says besides the images. Empty: not given."""
+    """The options that `serve` writes to the config. They are empty if not specified."""
 
     size_bytes: int | None = None
     allow: Sequence[str] = ()
@@ -44,13 +48,37 @@ class Options:
 
     @property
     def is_local(self) -> bool:
-        """Whether only this host, or this container, can reach the portals."""
+        """Whether all portals are loopback addresses."""
         hosts = [parse_endpoint(portal, ISCSI_PORT).host for portal in self.portals]
         return bool(hosts) and all(ip_address(host).is_loopback for host in hosts)
 
 
+def default_or_empty_config(options: Options) -> Path:
+    """Return ./config.toml with the options applied, creating an empty one if necessary."""
+    if options.size_bytes is not None or options.allow:
+        raise click.UsageError("--size and --allow require an IMAGE")
+    path = DEFAULT_CONFIG
+    if not os.path.lexists(path):
+        create_empty_config(path, portals=options.portals, web=options.web)
+        tell(logging.INFO, f"Created {path} without targets or disks.")
+    elif options.portals or options.web is not None:
+        if is_in_use(load_config(path).server.state_dir):
+            raise ControlError(f"{path}: its server is already running")
+        with edit_config(path) as edit:
+            _set_addresses(edit, options)
+            edit.write()
+    return path
+
+
+def _set_addresses(edit: ConfigEdit, options: Options) -> None:
+    if options.portals:
+        set_portals(edit.document, options.portals)
+    if options.web is not None:
+        set_web(edit.document, options.web)
+
+
 def config_for(images: Sequence[Path], options: Options) -> Path:
-    """The config with these images: as it is, extended, or new.
+    """Return the config for these images, extending or creating it if necessary.
 
     Raises ConfigError, StorageError if an image cannot be used, and ControlError.
     """
@@ -59,7 +87,7 @@ def config_for(images: Sequence[Path], options: Options) -> Path:
         names = " and ".join(path.name for path, _ in found)
         raise click.UsageError(
             f"these images belong to {names}; to serve them together, delete one of these configs"
-            " (its images will be new disks for their hosts)"
+            " (initiators will then see its images as new disks)"
         )
     if found:
         path, config = found[0]
@@ -75,16 +103,17 @@ def config_for(images: Sequence[Path], options: Options) -> Path:
 
 def _create(path: Path, images: Sequence[Path], options: Options) -> None:
     if path.exists():
-        load_config(path)  # its mistakes may be the reason why the image was not found in it
+        load_config(path)  # an error in it may be why the image was not found
         command = _attach_command(path, images[:1])
         raise config_error(
-            path, (), f"exists already, without {images[0]}; to add it, run: {command}"
+            path, (), f"already exists and does not include {images[0]}; to add it, run: {command}"
         )
-    _require_place(images)
+    _require_config_directory(images)
     if not options.allow and in_container() and not options.is_local:
         raise click.UsageError(
-            "--allow is required in a container: behind its NAT, strangers have private addresses; "
-            "add the name, address or network of each host, such as --allow 192.168.1.0/24"
+            "--allow is required in a container, because NAT makes every client's address look"
+            " private; specify each initiator's name, address or network, such as"
+            " --allow 192.168.1.0/24"
         )
     disks = _new_disks(path, images, options, (), state_dir_for(path.absolute()))
     initiators = options.allow or private_networks()
@@ -96,18 +125,18 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
         portals=options.portals,
         web=options.web,
     )
-    tell(logging.INFO, f"{path}: written; it is used again for these images, and can be changed")
+    tell(logging.INFO, f"Created {path}. It will be reused for these images, and you can edit it.")
     if not options.allow:
         tell(
             logging.INFO,
-            f"Without --allow, this host's private networks may connect: {', '.join(initiators)}",
+            f"Allowing the server's private networks (see --allow): {', '.join(initiators)}",
         )
 
 
 def _new_disks(
     path: Path, images: Sequence[Path], options: Options, taken: Iterable[str], state_dir: Path
 ) -> dict[str, NewDisk]:
-    """The entries for the images in the config at `path`, by name."""
+    """Return the entries to add to the config at `path`, by disk name."""
     known = KnownDisks(state_dir)
     disks: dict[str, NewDisk] = {}
     for image in images:
@@ -117,35 +146,34 @@ def _new_disks(
     return disks
 
 
-def _require_place(images: Sequence[Path]) -> None:
-    """Raise UsageError if no config can be kept beside the first image."""
-    folder = images[0].absolute().parent
-    if not folder.is_dir():
-        raise click.UsageError(f"{folder}: no such directory")
+def _require_config_directory(images: Sequence[Path]) -> None:
+    """Raise UsageError if a config cannot be saved next to the first image."""
+    directory = images[0].absolute().parent
+    if not directory.is_dir():
+        raise click.UsageError(f"{directory}: no such directory")
     in_memory = any(image_path(str(image), Path()) is None for image in images)
-    writable = os.access(folder, os.W_OK)
-    if in_memory or folder.is_relative_to("/dev") or not writable:
+    writable = os.access(directory, os.W_OK)
+    if in_memory or directory.is_relative_to("/dev") or not writable:
         disks = [part for image in images for part in ("--disk", str(image))]
         command = shlex.join(["pyiscsi-target", "init", "config.toml", *disks])
-        reason = "" if writable else f", because {folder} is not writable"
+        reason = "" if writable else f", because {directory} is not writable"
         raise click.UsageError(
-            f"no config can be kept beside {images[0]}{reason}; write one in another folder:"
-            f" {command}"
+            f"cannot save a config next to {images[0]}{reason}; create one elsewhere: {command}"
         )
 
 
 def _target_name(disk: str) -> str:
-    """A name that no other host of the network uses."""
+    """Return a target name that includes the server's host name, to make it unique."""
     host = socket.gethostname().partition(".")[0]
     name = re.sub("[^a-z0-9.-]+", "-", f"{host}.{disk}".lower()).strip("-.")
-    return f"iqn.2026-11.lab.example:{name}"
+    return f"{DEFAULT_AUTHORITY}:{name}"
 
 
-# Use again
+# Reuse
 
 
 def _extend(path: Path, config: Config, images: Sequence[Path], options: Options) -> None:
-    """Add the images and portals that the config does not have."""
+    """Add the images and portals that are missing from the config."""
     known = disks_by_file(config)
     new = [image for image in images if image.resolve() not in known]
     asked = {image.resolve() for image in images}
@@ -153,17 +181,19 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
     if others:
         command = shlex.join(["pyiscsi-target", "serve", str(path)])
         raise config_error(
-            path, ("disks",), f"also has {others}; to serve all disks, run: {command}"
+            path, ("disks",), f"also includes {others}; to serve all of them, run: {command}"
         )
     with contextlib.suppress(NotRunning):
         ask(config.server.state_dir, "reservations")
         command = _attach_command(path, new)
-        raise ControlError(f"{path}: is served already; to add an image, run: {command}")
+        raise ControlError(
+            f"{path}: its server is already running; to add an image, run: {command}"
+        )
     _check_allowed(path, config, options.allow)
     if new and len(config.targets) != 1:
         command = f"{_attach_command(path, new)} --target NAME"
         raise config_error(
-            path, ("targets",), f"has not one target; to add the image, run: {command}"
+            path, ("targets",), f"must have exactly one target; to add the image, run: {command}"
         )
     disks = _new_disks(path, new, options, config.disks, config.server.state_dir)
     first_lun = 1 + max(
@@ -172,10 +202,7 @@ def _extend(path: Path, config: Config, images: Sequence[Path], options: Options
 
     if disks or options.portals or options.web is not None:
         with edit_config(path) as edit:
-            if options.portals:
-                set_portals(edit.document, options.portals)
-            if options.web is not None:
-                set_web(edit.document, options.web)
+            _set_addresses(edit, options)
             for lun, (name, disk) in enumerate(disks.items(), first_lun):
                 size = disk.size_bytes
                 add_disk(edit.document, name, disk.path, disk.block_size, size_bytes=size)
@@ -189,13 +216,12 @@ def _attach_command(path: Path, images: Sequence[Path]) -> str:
 
 
 def _check_allowed(path: Path, config: Config, allow: Sequence[str]) -> None:
-    """Raise ConfigError if someone who is named with --allow is not in the config."""
+    """Raise ConfigError if an initiator given with --allow is not in the config."""
     for name, target in config.targets.items():
         for initiator in allow:
             rule = InitiatorRule.model_validate(initiator)
             if rule not in target.initiators:
                 key = ("targets", name, "initiators")
-                is_name = rule.name is not None and not is_pattern(rule.name)
                 command = shlex.join(["pyiscsi-target", "allow", str(path), initiator])
-                hint = f"to add it, run: {command}" if is_name else "add it in this file"
-                raise config_error(path, key, f"has no entry {initiator}; {hint}")
+                message = f"does not include {initiator}; to add it, run: {command}"
+                raise config_error(path, key, message)

@@ -1,4 +1,4 @@
-"""The file of `serve --ready-file`: tells scripts that the server is ready, and where it is."""
+"""`serve --ready-file`: a file from which scripts learn that the server is ready, and its URLs."""
 
 import json
 import os
@@ -11,9 +11,9 @@ from ...admin.overview import Overview
 
 @contextmanager
 def ready_file(path: Path | None, overview: Overview, web: str | None) -> Iterator[None]:
-    """Keep the file during the block. It appears with its whole content. Raises OSError.
+    """Create the file atomically, and delete it when the block ends. Raises OSError.
 
-    `web`: the address of the web page.
+    `web` is the URL of the web UI.
     """
     if path is None:
         yield
@@ -27,7 +27,7 @@ def ready_file(path: Path | None, overview: Overview, web: str | None) -> Iterat
     text = json.dumps(content, indent=2) + "\n"
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        temporary.unlink(missing_ok=True)  # in /tmp it may be a link that somebody else has made
+        temporary.unlink(missing_ok=True)  # in /tmp it may be another user's symbolic link
         with open(temporary, "x", encoding="utf-8") as file:
             file.write(text)
         temporary.replace(path)

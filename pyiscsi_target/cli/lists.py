@@ -1,0 +1,162 @@
+"""`target list`, `disk list` and `initiator list`. They work with or without a running server."""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import click
+
+from ..admin.command_line import command_line
+from ..admin.inventory import (
+    AccessRuleInfo,
+    DiskInfo,
+    InitiatorInfo,
+    TargetInfo,
+    current_status,
+    list_disks,
+    list_initiators,
+    list_targets,
+)
+from ..admin.names import short_names
+from ..config.load import load_config
+from ..config.values import format_size
+from .config_file import ConfigPath, default_config
+from .output import json_option, local_time, print_table, say, say_json
+
+Row = Sequence[str | Sequence[str]]
+
+
+def _list_command(summary: str) -> Callable[[Callable[[Path, bool], None]], click.Command]:
+    """Build a `list` command. It accepts both CONFIG and --config, since its groups differ."""
+
+    def decorate(show: Callable[[Path, bool], None]) -> click.Command:
+        @click.command("list", help=show.__doc__, short_help=summary)
+        @click.argument("config", type=ConfigPath(), required=False)
+        @click.option("--config", "option", type=ConfigPath(), help="The same as CONFIG.")
+        @json_option
+        def command(config: Path | None, option: Path | None, as_json: bool) -> None:
+            if config is not None and option is not None:
+                raise click.UsageError("CONFIG and --config cannot be used together")
+            show(config or option or default_config(click.get_current_context()), as_json)
+
+        return command
+
+    return decorate
+
+
+def _print(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running: bool) -> None:
+    if rows:
+        print_table(titles, rows)
+    else:
+        say(if_empty)
+    if not running:
+        say("The server is not running.")
+
+
+@_list_command("List targets with their LUNs and allowed initiators.")
+def target_list(file: Path, as_json: bool) -> None:
+    """List the targets in CONFIG with their LUNs, allowed initiators and CHAP users."""
+    config = load_config(file)
+    status = current_status(config)
+    targets = list_targets(config, status)
+    if as_json:
+        say_json({"running": status is not None, "targets": targets})
+        return
+    titles = ("Target", "State", "LUNs", "Allowed initiators", "CHAP")
+    hint = f"No targets. To create one, run: {command_line('target', 'add', str(file), 'NAME')}"
+    _print(titles, list(map(_target_row, targets)), hint, running=status is not None)
+
+
+def _target_row(target: TargetInfo) -> Row:
+    chap = ", ".join(target["chap_users"]) or "off"
+    return (
+        target["name"],
+        "enabled" if target["enabled"] else "disabled",
+        [f"{one['lun']}: {one['disk']}" for one in target["luns"]] or "none",
+        list(map(_describe_rule, target["initiators"])) or "none",
+        f"{chap} (mutual)" if target["mutual_chap"] else chap,
+    )
+
+
+def _describe_rule(rule: AccessRuleInfo) -> str:
+    notes = []
+    if (connected := rule["connected"]) is not None and rule["kind"] == "name":
+        notes.append("connected" if connected else "not connected")
+    elif connected is not None:
+        notes.append(f"{len(connected)} connected")
+    if rule["chap_users"]:
+        notes.append(f"CHAP {', '.join(rule['chap_users'])}")
+    if rule["luns"] is not None:
+        luns = ", ".join(f"{one['lun']}: {one['disk']}" for one in rule["luns"])
+        notes.append(f"LUNs {luns or 'none'}")
+    return f"{rule['rule']} ({'; '.join(notes)})" if notes else rule["rule"]
+
+
+@_list_command("List disks with their sizes, LUNs and serial numbers.")
+def disk_list(file: Path, as_json: bool) -> None:
+    """List the disks in CONFIG with their sizes, LUNs, serial numbers and WWNs.
+
+    Used includes the disk's snapshots. A disk gets its serial number and WWN when it is first
+    served.
+    """
+    config = load_config(file)
+    status = current_status(config)
+    disks = list_disks(config, file, status)
+    if as_json:
+        say_json({"running": status is not None, "disks": disks})
+        return
+    targets = short_names(config.targets)
+    titles = ("Disk", "Size", "Used", "Format", "LUNs", "Snapshots", "Serial", "WWN", "Path")
+    command = command_line("disk", "add", "NAME", "SIZE", "--config", str(file))
+    rows = [_disk_row(disk, targets) for disk in disks]
+    _print(titles, rows, f"No disks. To create one, run: {command}", running=status is not None)
+    for disk in disks:
+        if disk["problem"] is not None:
+            say(f'Disk "{disk["name"]}": {disk["problem"]}', err=True)
+
+
+def _disk_row(disk: DiskInfo, targets: dict[str, str]) -> Row:
+    kind = (disk["format"], disk["provisioning"], "read-only" if disk["read_only"] else None)
+    return (
+        disk["name"],
+        _size(disk["size_bytes"]),
+        _size(disk["allocated_bytes"]),
+        ", ".join(filter(None, kind)),
+        [f"{one['lun']} on {targets[one['target']]}" for one in disk["luns"]] or "none",
+        str(len(disk["snapshots"])) if disk["supports_snapshots"] else "-",
+        disk["serial"] or "-",
+        disk["wwn"] or "-",
+        disk["path"],
+    )
+
+
+def _size(size_bytes: int | None) -> str:
+    return "-" if size_bytes is None else format_size(size_bytes)
+
+
+@_list_command("List allowed, connected and denied initiators.")
+def initiator_list(file: Path, as_json: bool) -> None:
+    """List the initiators that CONFIG allows by name, and those that are connected or were denied.
+
+    Other commands accept the short names. `target list` also shows patterns and networks.
+    """
+    config = load_config(file)
+    status = current_status(config)
+    initiators = list_initiators(config, status)
+    if as_json:
+        say_json({"running": status is not None, "initiators": initiators})
+        return
+    targets = short_names(config.targets)
+    titles = ("Initiator", "Short name", "State", "Addresses", "Targets")
+    rows = [_initiator_row(initiator, targets) for initiator in initiators]
+    hint = f"No initiators. To allow one, run: {command_line('allow', str(file), 'INITIATOR')}"
+    _print(titles, rows, hint, running=status is not None)
+
+
+def _initiator_row(initiator: InitiatorInfo, targets: dict[str, str]) -> Row:
+    state: str = initiator["state"] or "-"
+    addresses = initiator["addresses"]
+    if (denied := initiator["denied"]) is not None and state == "denied":
+        state = f"denied at {local_time(denied['time'])}: {denied['reason']}"
+        addresses = [denied["address"]]
+    names = [targets.get(name, name) for name in initiator["targets"]]
+    return initiator["name"], initiator["short_name"], state, addresses or "-", names or "none"
