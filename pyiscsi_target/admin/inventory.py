@@ -367,7 +367,7 @@ def _add_image(
                 "file_bytes": one.file_bytes,
                 "complete": one.whole,
             }
-            for one in (list_snapshots(image) if candidates else ())
+            for one in list_snapshots(image, entries=candidates)
         ]
         stat = image.stat()
         allocated_bytes = stat.st_blocks * 512 if hasattr(stat, "st_blocks") else stat.st_size

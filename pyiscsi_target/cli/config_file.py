@@ -56,25 +56,18 @@ class _ConfigArgument(click.Argument):
         super().add_to_parser(parser, ctx)
         parse = parser.parse_args
 
-        def parse_with_default(args: list[str]) -> Any:
-            as_given = parse(list(args))
-            values, first = as_given[0], as_given[0].get(self.name)
-            is_given = isinstance(first, str) and names_config(first)
-            if is_given or ctx.resilient_parsing or values.get("help") is True:
+        def parse_optional(args: list[str]) -> Any:
+            as_given = values, _, _ = parse(list(args))
+            first = values.get(self.name)
+            if not isinstance(first, str) or names_config(first):
                 return as_given
-            shifted = parse([str(DEFAULT_CONFIG), *args])
-            if isinstance(first, str) and shifted[1]:  # then it can only be a misspelled CONFIG
-                return as_given
-            if (
-                isinstance(first, str)
-                and not DEFAULT_CONFIG.is_file()
-                and _is_complete(ctx, values)
-            ):
-                return as_given
-            default_config(ctx)
+            shifted = shifted_values, surplus, _ = parse([str(DEFAULT_CONFIG), *args])
+            if surplus or (not DEFAULT_CONFIG.is_file() and _is_complete(ctx, values)):
+                return as_given  # the first argument is probably a misspelled CONFIG
+            del shifted_values[self.name]
             return shifted
 
-        parser.parse_args = parse_with_default
+        parser.parse_args = parse_optional
 
 
 def _is_complete(context: click.Context, values: dict[str, object]) -> bool:
@@ -84,7 +77,13 @@ def _is_complete(context: click.Context, values: dict[str, object]) -> bool:
     return all(one.name in given for one in required if one.required)
 
 
-config_argument = click.argument("config", cls=_ConfigArgument, type=ConfigPath(), required=False)
+def _or_default(context: click.Context, param: click.Parameter, config: Path | None) -> Path | None:
+    return default_config(context) if config is None and not context.resilient_parsing else config
+
+
+config_argument = click.argument(
+    "config", cls=_ConfigArgument, type=ConfigPath(), required=False, callback=_or_default
+)
 """CONFIG as a command's first argument. Further arguments may follow it."""
 
 

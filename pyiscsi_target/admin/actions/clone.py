@@ -22,7 +22,7 @@ from ...storage.blocks.buffers import all_zero
 from ...storage.create import ImageFormat, NewImage, fill_new, format_of
 from ...storage.file.new_file import new_file
 from ...storage.images.convert import copy_disk
-from ...storage.images.snapshots import deletion_mark, existing_snapshot, size_then
+from ...storage.images.snapshots import existing_snapshot, list_snapshots, size_then
 from ...storage.open import open_image, require_place
 from ...storage.schemes import image_path, is_volatile
 from ..backup_client import instant_of
@@ -106,7 +106,7 @@ class CloneDisk(Action):
         if self.snapshot is not None:
             file = images_with_snapshots(config, context.file, [source])[source]
             snapshot = existing_snapshot(file, self.snapshot)
-            if deletion_mark(snapshot).exists():
+            if any(one.path == snapshot and not one.whole for one in list_snapshots(file)):
                 raise ControlError(f"{snapshot}: cannot be cloned, because it is partly deleted")
             return snapshot
         if (status := current_status(config)) is not None:

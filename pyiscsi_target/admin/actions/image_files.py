@@ -2,12 +2,16 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from ...config.model import Config, DiskConfig
+from ...disks.file_checks import require_resizable
 from ...storage.base import StorageError, StorageFault
+from ...storage.file.locks import Locks
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, change_snapshots
+from ...storage.images.snapshots import existing_snapshot, size_then, supports_differencing
 from ...storage.open import open_image
 from ..control import Json
 from .context import ActionContext
@@ -42,9 +46,24 @@ class ImageFiles(ActionContext):
             open_image(image, read_only=True, parent_folders=self.parent_folders).close_blocking()
         if not dry_run:
             change_snapshots(change, images, name)
-        for image in images if dry_run else ():
+            return {}
+        with Locks() as locks:  # fail like the real run if an image is in use
+            for image in images:
+                locks.lock(image, shared=change is TAKE and not supports_differencing(image))
+        for image in images:
             change.check(image, name)
-        return {"users": dict.fromkeys(opens, ()), "harmful": ()}
+        restored = zip(opens, images, strict=True) if change is RESTORE else ()
+        sizes = {disk: self._restored_sizes(image, name) for disk, image in restored}
+        return {"users": dict.fromkeys(opens, ()), "harmful": (), "sizes": sizes}
+
+    def _restored_sizes(self, image: Path, snapshot: str) -> Json:
+        before_bytes = 0
+        with suppress(StorageError):  # a damaged image can be restored too
+            store = open_image(image, read_only=True, parent_folders=self.parent_folders)
+            store.close_blocking()
+            before_bytes = store.size_bytes
+        size_bytes = size_then(image, existing_snapshot(image, snapshot))
+        return {"before_bytes": before_bytes, "size_bytes": size_bytes}
 
     async def _resize(self, image: Path, size_bytes: int, dry_run: bool) -> Json:
         folders = self.parent_folders
@@ -53,6 +72,8 @@ class ImageFiles(ActionContext):
             if size_bytes % block_bytes:
                 message = f"the size must be a multiple of {block_bytes} bytes, not {size_bytes}"
                 raise StorageError(StorageFault.INVALID, f"{image}: {message}")
-            if size_bytes != before_bytes and not dry_run:
+            if dry_run:
+                await require_resizable(image, disk, size_bytes)
+            elif size_bytes != before_bytes:
                 await disk.resize(size_bytes)
         return {"before_bytes": before_bytes, "initiators": ()}

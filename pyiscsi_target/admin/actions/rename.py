@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from ...config.edit import rename_disk
 from ...config.load import config_error
-from ...disks.renaming import renamed
+from ...disks.renaming import renamed, require_unused_name
 from ...server.identity.lun_history import remember_luns
 from ...state.store import is_in_use
 from ..control import ControlError
@@ -36,6 +36,7 @@ class Rename(Action):
             rename_disk(edit.document, disk, self.name)
             edit.draft()  # validates the name before the stored state is changed
         if context.dry_run:
+            require_unused_name(config, disk, self.name)
             details = [f"name: {disk} -> {self.name}"]
             return Outcome(changes=(change("changed", f"disk {disk}", details),))
         with renamed(config, disk, self.name) as state, context.edit() as edit:

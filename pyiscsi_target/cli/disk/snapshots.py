@@ -33,6 +33,7 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
             disk,
             one["name"],
             local_time(one["taken"]),
+            "-" if one["size_bytes"] is None else format_size(one["size_bytes"]),
             format_size(one["file_bytes"]),
             "" if one["whole"] else "partly deleted; delete it again",
         )
@@ -40,7 +41,7 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
         for one in ones
     ]
     if rows:
-        print_table(("Disk", "Snapshot", "Created", "Used", ""), rows)
+        print_table(("Disk", "Snapshot", "Created", "Size", "Used", ""), rows)
     for disk, ones in found.items():
         if not ones:
             say(f"{disk}: no snapshots")
@@ -52,6 +53,7 @@ def _describe(snapshot: Snapshot) -> Json:
         "path": str(snapshot.path),
         "taken": iso_time(snapshot.taken_s),
         "taken_s": snapshot.taken_s,
+        "size_bytes": snapshot.size_bytes,
         "file_bytes": snapshot.file_bytes,
         "whole": snapshot.whole,
     }
