@@ -10,6 +10,7 @@ from construct import Int16ub, Int32ub, Int64ub, Padding, Struct
 
 from ...storage.base import Provisioning, end_of, whole_blocks
 from .. import limits
+from ..disk_limits import unmap_granularity
 from ..logical_unit import LogicalUnit
 from ..sense import invalid_parameter_field, parameter_list_length_error
 from ..task import Outcome, Result, Task
@@ -31,7 +32,7 @@ LBA_STATUS_HEADER = Struct("parameter_data_length" / Int32ub, Padding(4))
 _pack_lba_status = struct.Struct(">QIB3x").pack  # LBA, blocks, provisioning status: up to 1024
 _LBA_STATUS_LENGTH = 16
 _BLOCKS_MAX = 0xFFFF_FFFF
-_EXTENTS_MAX = 1024  # the answer may be shorter than the allocation length
+_EXTENTS_MAX = 1024  # the response may be shorter than the allocation length
 
 
 def unmap(lu: LogicalUnit, task: Task) -> Outcome:
@@ -87,7 +88,7 @@ async def _unmap(
 
 
 async def anchor(lu: LogicalUnit, task: Task, lba: int, blocks: int) -> None:
-    """Anchor blocks that the task holds. Raises StorageError and TaskAborted."""
+    """Anchor blocks that the task has locked. Raises StorageError and TaskAborted."""
     part = _ANCHOR_PART_BYTES // lu.block_size
     for first in range(lba, lba + blocks, part):
         count = min(part, lba + blocks - first)
@@ -109,28 +110,32 @@ async def _get_lba_status(lu: LogicalUnit, task: Task, lba: int) -> Result:
     async with lu.tasks.part(task):
         extents = await _extents(lu, lba, max(1, min(room, _EXTENTS_MAX)))
     body = b"".join(
-        _pack_lba_status(first, min(end - first, _BLOCKS_MAX), state.value)
-        for first, end, state in extents
+        _pack_lba_status(first, end - first, state.value) for first, end, state in extents
     )
     header = LBA_STATUS_HEADER.build({"parameter_data_length": len(body) + 4})
     return Result(data=(header + body)[:allocation_length])
 
 
 async def _extents(lu: LogicalUnit, lba: int, limit: int) -> list[tuple[int, int, Provisioning]]:
-    """Return first LBA, end LBA and state of at most `limit` extents.
+    """Return the first LBA, end LBA and state of at most `limit` extents, starting at `lba`.
 
-    An extent that is too long for the 32-bit count is the last one, because only a part of it is
-    reported.
+    Extents are rounded to the unmap granularity, and a partly mapped granule counts as mapped,
+    because Windows (ClasspDeviceGetLBAStatusWorker) stops reading at the first extent that is not a
+    whole number of granules. There are two exceptions: the first extent starts at `lba`, which QEMU
+    requires, and the last one ends at the disk's capacity.
+
+    An extent that overflows the 32-bit block count is truncated and ends the list.
     """
     if not lu.thin:
-        return [(lba, lu.block_count, Provisioning.MAPPED)]
-    size = lu.block_size
-    end_bytes = lu.block_count * size
-    found = await lu.store.extents(lba * size, end_bytes - lba * size, limit)
+        return [(lba, min(lu.block_count, lba + _BLOCKS_MAX), Provisioning.MAPPED)]
+    size, granule = lu.block_size, unmap_granularity(lu)
+    start_bytes, end_bytes = (lba - lba % granule) * size, lu.block_count * size
+    found = await lu.store.extents(start_bytes, end_bytes - start_bytes, limit)
     extents = []
-    for extent in whole_blocks(found, size, end_bytes):
-        first, end = extent.offset_bytes // size, end_of(extent) // size
-        extents.append((first, end, extent.state))
+    for extent in whole_blocks(found, granule * size, end_bytes)[:limit]:
+        first, end = max(lba, extent.offset_bytes // size), end_of(extent) // size
         if end - first > _BLOCKS_MAX:
+            extents.append((first, (first + _BLOCKS_MAX) // granule * granule, extent.state))
             break
+        extents.append((first, end, extent.state))
     return extents

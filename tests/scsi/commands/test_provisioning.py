@@ -1,6 +1,7 @@
 """UNMAP and GET LBA STATUS."""
 
 import struct
+from itertools import groupby
 
 import pytest
 
@@ -170,6 +171,7 @@ def test_unmap_does_not_exist_without_provisioning_management():
 
 MAPPED, DEALLOCATED = Provisioning.MAPPED, Provisioning.DEALLOCATED
 ANCHORED = Provisioning.ANCHORED
+GRANULE = 32 << 10
 
 
 def status_cdb(lba, allocation_length):
@@ -194,31 +196,62 @@ def mapped(*pieces):
 def test_get_lba_status():
     lu = make_disk()
     store_of(lu).provisioning = mapped(
-        (4096, MAPPED), (8192, DEALLOCATED), ((1 << 20) - 12288, MAPPED)
+        (GRANULE, MAPPED), (2 * GRANULE, DEALLOCATED), (29 * GRANULE, MAPPED)
     )
-    everything = [(0, 8, 0), (8, 16, 1), (24, 2024, 0)]
+    everything = [(0, 64, 0), (64, 128, 1), (192, 1856, 0)]
     assert descriptors(data_of(run(lu, NEXUS, status_cdb(0, 1024)))) == everything
     assert descriptors(data_of(run(lu, NEXUS, status_cdb(0, 40)))) == everything[:2]
     assert descriptors(data_of(run(lu, NEXUS, status_cdb(0, 39)))) == everything[:1]
-    assert descriptors(data_of(run(lu, NEXUS, status_cdb(8, 24)))) == everything[1:2]
+    assert descriptors(data_of(run(lu, NEXUS, status_cdb(64, 24)))) == everything[1:2]
 
 
-def test_anchored_blocks_have_a_status_of_their_own():
+def test_a_granule_is_anchored_only_as_a_whole():
     lu = make_disk(capabilities=ANCHORING)
     store_of(lu).provisioning = mapped(
-        (4096, MAPPED), (8192, ANCHORED), ((1 << 20) - 12288, DEALLOCATED)
+        (4096, DEALLOCATED), (2 * GRANULE, ANCHORED), (30 * GRANULE - 4096, MAPPED)
     )
     data = data_of(run(lu, NEXUS, status_cdb(0, 1024)))
-    assert descriptors(data) == [(0, 8, 0), (8, 16, 2), (24, 2024, 1)]
+    assert descriptors(data) == [(0, 64, 1), (64, 64, 2), (128, 1920, 0)]
 
 
-def test_a_block_is_anchored_only_as_a_whole():
-    lu = make_disk(DiskSettings(block_size=4096), capabilities=ANCHORING)
-    store_of(lu).provisioning = mapped(
-        (512, DEALLOCATED), (8192, ANCHORED), ((1 << 20) - 8704, MAPPED)
-    )
-    data = data_of(run(lu, NEXUS, status_cdb(0, 1024)))
-    assert descriptors(data) == [(0, 1, 1), (1, 1, 2), (2, 254, 0)]
+def test_the_first_descriptor_starts_at_the_requested_lba():
+    lu = make_disk()
+    store_of(lu).provisioning = mapped((4096, MAPPED), ((1 << 20) - 4096, DEALLOCATED))
+    assert descriptors(data_of(run(lu, NEXUS, status_cdb(9, 1024)))) == [(9, 55, 0), (64, 1984, 1)]
+    assert descriptors(data_of(run(lu, NEXUS, status_cdb(9, 24)))) == [(9, 55, 0)]
+    assert descriptors(data_of(run(lu, NEXUS, status_cdb(65, 24)))) == [(65, 1983, 1)]
+
+
+def test_the_last_descriptor_ends_at_the_capacity():
+    lu = make_disk(size_bytes=GRANULE + 4096)
+    store_of(lu).provisioning = mapped((4096, MAPPED), (GRANULE, DEALLOCATED))
+    assert descriptors(data_of(run(lu, NEXUS, status_cdb(0, 1024)))) == [(0, 64, 0), (64, 8, 1)]
+
+
+def slab_map_as_windows_reads_it(lu, allocation_length):
+    """Follow ClasspDeviceGetLBAStatusWorker, which stops at an extent with a partial slab."""
+    page = data_of(run(lu, NEXUS, "12 01 b0 0040 00"))
+    slab_blocks = int.from_bytes(page[28:32], "big")
+    slabs = []
+    while (lba := len(slabs) * slab_blocks) < lu.block_count:
+        data = data_of(run(lu, NEXUS, status_cdb(lba, allocation_length)))
+        for first, blocks, status in descriptors(data):
+            assert first == len(slabs) * slab_blocks
+            slabs += [status == MAPPED.value] * (blocks // slab_blocks)
+            if blocks % slab_blocks:
+                return slabs
+    return slabs
+
+
+@pytest.mark.parametrize("allocation_length", [24, 56, 65536])
+@pytest.mark.parametrize("block_size", [512, 4096])
+def test_windows_reads_the_whole_allocation_map(block_size, allocation_length):
+    lu = make_disk(DiskSettings(block_size=block_size))
+    written = {0, 2, 4, 23, 24, 64, 100, 101, 102, 103, 104, 255}  # pages of 4 KiB
+    runs = groupby(MAPPED if page in written else DEALLOCATED for page in range(256))
+    store_of(lu).provisioning = mapped(*((len(list(pages)) * 4096, state) for state, pages in runs))
+    expected = [any(page // 8 == slab for page in written) for slab in range(32)]
+    assert slab_map_as_windows_reads_it(lu, allocation_length) == expected
 
 
 def test_a_short_allocation_length_truncates():
@@ -226,15 +259,6 @@ def test_a_short_allocation_length_truncates():
     assert len(data) == 20
     assert data[:4] == bytes.fromhex("00000014")
     assert data_of(run(make_disk(), NEXUS, status_cdb(0, 0))) == b""
-
-
-def test_a_block_that_is_mapped_in_part_is_mapped():
-    lu = make_disk(DiskSettings(block_size=4096))
-    store_of(lu).provisioning = mapped(
-        (512, MAPPED), (8192, DEALLOCATED), (512, MAPPED), ((1 << 20) - 9216, DEALLOCATED)
-    )
-    data = data_of(run(lu, NEXUS, status_cdb(0, 1024)))
-    assert descriptors(data) == [(0, 1, 0), (1, 1, 1), (2, 1, 0), (3, 253, 1)]
 
 
 def test_the_last_block_is_the_last_that_has_a_status():
@@ -249,7 +273,8 @@ def test_an_extent_too_long_for_its_count_ends_the_list():
     lu = make_disk(size_bytes=1 << 42)
     store_of(lu).provisioning = mapped((1 << 41, DEALLOCATED), (1 << 41, MAPPED))
     data = data_of(run(lu, NEXUS, status_cdb(0, 1024)))
-    assert descriptors(data) == [(0, 0xFFFFFFFF, 1)]
+    assert descriptors(data) == [(0, 0xFFFFFFC0, 1)]  # whole granules
+    assert descriptors(data_of(run(lu, NEXUS, status_cdb(9, 24)))) == [(9, (1 << 32) - 9, 1)]
 
 
 def test_all_is_mapped_without_provisioning_management():
