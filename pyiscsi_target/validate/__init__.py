@@ -1,7 +1,8 @@
-"""Check whether any iSCSI target is ready for a cluster, as Windows' cluster validation does.
+"""Check whether an iSCSI target is ready for a cluster, like Windows cluster validation.
 
-`await validate(Options(parse_url("iscsi://...")))` returns a Report. `CHECKS` has every check with
-its texts, clause and gates. The package uses only the client, never the server's code.
+`await validate(Options(parse_url("iscsi://...")))` returns a Report. `CHECKS` lists every check
+with its description, standard reference and gates. This package works with any target, because it
+uses only the client and none of the server's code.
 """
 
 from .check import Check, Importance

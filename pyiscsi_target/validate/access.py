@@ -1,7 +1,7 @@
-"""What a node that is not registered may do under the reservation type that clusters use.
+"""The commands that an unregistered node may and may not send under a type 5 reservation.
 
-No command here does harm, even if the target accepts it by mistake: it moves no data or, if the
-user allows writes, writes what the scratch block already holds.
+Every command here is harmless even if the target wrongly accepts it: it either transfers no data
+or, if the user allows writes, rewrites the scratch block with its current contents.
 """
 
 from collections.abc import Iterable
@@ -13,16 +13,16 @@ from .cluster import Cluster
 from .nodes import Nexus
 from .requests import Request, is_illegal_request
 
-# These conflict, but do not change data. A target may refuse them as unknown before it looks at the
-# reservation.
+# These commands conflict with a reservation but do not change data. A target may reject them as
+# unsupported before it checks the reservation.
 CONTROLLING = (requests.SYNCHRONIZE_CACHE, requests.MODE_SELECT_6_NOTHING)
 
 
 def harmless_write(cluster: Cluster) -> Request:
-    """Make a WRITE that changes nothing, even if the target accepts it.
+    """Build a WRITE that changes nothing, even if the target accepts it.
 
-    It has zero blocks, which is no error (SBC-4, WRITE(10)). If the user allows writes, it has the
-    data that the first scratch block holds.
+    Its transfer length is zero, which is valid (SBC-4, WRITE(10)). If the user allows writes, it
+    carries the current contents of the first scratch block instead.
     """
     block_size = cluster.disk.block_size
     data = (cluster.scratch_before or b"")[:block_size]
@@ -30,7 +30,10 @@ def harmless_write(cluster: Cluster) -> Request:
 
 
 def allowed(cluster: Cluster) -> list[Request]:
-    """SPC-5 tables 71 and 72, SBC-4 table 15, column Write Exclusive - Registrants Only."""
+    """Return the commands that an unregistered node may send.
+
+    See SPC-5 tables 71 and 72 and SBC-4 table 15, column Write Exclusive - Registrants Only.
+    """
     reservations = {READ_KEYS: "READ KEYS", READ_RESERVATION: "READ RESERVATION"}
     return [
         requests.TEST_UNIT_READY,
@@ -48,18 +51,18 @@ def allowed(cluster: Cluster) -> list[Request]:
 
 
 def writing(cluster: Cluster) -> list[Request]:
-    """The commands of this disk that must conflict."""
+    """Return the write commands that the disk supports, all of which must conflict."""
     return [harmless_write(cluster), *([requests.unmap()] if cluster.disk.thin else [])]
 
 
 async def wrongly_refused(cluster: Cluster, nexus: Nexus) -> list[str]:
-    """Try all allowed commands, and return those that the target refuses."""
+    """Send every allowed command, and describe those that the target rejects."""
     results = [(request, await nexus.send(request)) for request in allowed(cluster)]
     return [f"{request.name}: {result}" for request, result in results if not result.good]
 
 
 async def wrongly_accepted(nexus: Nexus, tried: Iterable[Request]) -> list[str]:
-    """Try commands that must conflict, and return those without RESERVATION CONFLICT."""
+    """Send commands that must conflict, and describe those that do not."""
     wrong: list[str] = []
     for request in tried:
         result = await nexus.send(request)

@@ -1,4 +1,4 @@
-'''What a check is, and the decorator that makes one of a function.
+'''The Check type, and the decorator that turns a function into a check.
 
     area = Area("Reservations", free_disk)
 
@@ -9,9 +9,9 @@
         No other node can reserve a disk that is reserved.
         """
 
-The first line of the docstring is the title of the check, the rest says what a pass proves. Reports
-and documentation show both. The name of the function, with dashes, is the ID of the check. Scripts
-rely on IDs, so a published check keeps its name.
+The first line of the docstring is the check's title, and the rest describes what a pass proves.
+Both appear in reports and in the manual. The check's ID is the function name with dashes. Scripts
+rely on these IDs, so a released check must never be renamed.
 '''
 
 import inspect
@@ -27,7 +27,7 @@ Gate = Callable[[Cluster], Awaitable[None]]  # raises Failed, Skipped
 
 
 class Importance(Enum):
-    """What a failure means. A cluster needs all that is REQUIRED; the others only make a WARN."""
+    """The severity of a failure: FAIL for REQUIRED checks, and WARN for all others."""
 
     REQUIRED = "required"
     RECOMMENDED = "recommended"
@@ -35,7 +35,7 @@ class Importance(Enum):
 
 
 class WindowsTest(StrEnum):
-    """The storage tests of Windows' cluster validation that concern the target."""
+    """The storage tests in Windows cluster validation that depend on the target."""
 
     ALL_DISKS = "List All Disks"
     CLUSTER_DISKS = "List Potential Cluster Disks"
@@ -52,11 +52,11 @@ class WindowsTest(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One check.
+    """A single validation check.
 
-    `clause` is where a standard asks for it, and `windows` which test of Windows does. `gates` run
-    first, in their order: they bring nodes and disk into the state that `run` starts from. `fix`
-    says what to do about a failure.
+    `clause` cites the standard that requires the behavior, and `windows` names the corresponding
+    Windows test. `gates` run first, in order, and put the nodes and the disk into the state that
+    `run` expects. `fix` is the advice to show on failure.
     """
 
     id: str
@@ -72,9 +72,9 @@ class Check:
 
 
 class Area:
-    """One part of the report, with its checks in the order in which they run.
+    """A section of the report, with its checks in execution order.
 
-    `gates` run before those of each check. `windows` and `fix` are for checks that name none.
+    `gates` run before each check's own gates. `windows` and `fix` are defaults for the checks.
     """
 
     def __init__(self, title: str, *gates: Gate, windows: str = "", fix: str = "") -> None:
@@ -92,7 +92,7 @@ class Area:
         windows: str | None = None,
         fix: str | None = None,
     ) -> Callable[[CheckFunction], Check]:
-        """Decorate a function: it becomes the next check of this area."""
+        """Return a decorator that adds a function to this area as its next check."""
 
         def add(run: CheckFunction) -> Check:
             title, _, proves = (inspect.getdoc(run) or "").partition("\n\n")

@@ -1,8 +1,8 @@
-"""The simulated cluster: its nodes, the disk that they share, and what must be restored at the end.
+"""The simulated cluster: its nodes, their shared disk, and the state to restore afterwards.
 
-The nodes have the same names and ISIDs in every run. Only the nexus that registered can unregister
-without a PREEMPT, so the next run can remove what a killed run has left. Reservation keys carry a
-mark, and the cluster never preempts or clears any key but those of its own run.
+The nodes use the same names and ISIDs in every run, so that a run can remove the registrations of
+an earlier run that was killed: without PREEMPT, only the nexus that registered can unregister.
+Reservation keys carry a marker, and the cluster preempts or clears only the keys of its own run.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from .wording import describe_keys
 
 MIB = 1 << 20
 SCRATCH_BLOCKS = 2
-KEY_MARK = int.from_bytes(b"pyVa", "big")  # the low half of every key of this program
+KEY_MARK = int.from_bytes(b"pyVa", "big")  # the low half of every key that the validator registers
 _PROBE_PATH = 200
 
 
@@ -28,8 +28,8 @@ _PROBE_PATH = 200
 class Disk:
     """The disk under test.
 
-    Its last two blocks below 1 MiB are the scratch blocks. Partition tables and boot loaders do not
-    reach that far, and partitions begin at 1 MiB or later.
+    The last two blocks below 1 MiB serve as scratch blocks. Partition tables and boot loaders end
+    before them, and partitions start at 1 MiB or later.
     """
 
     block_size: int
@@ -56,17 +56,17 @@ class Cluster:
         ]
         for node in self.nodes:
             self._add_nexus(node, options.url.portal)
-        self.portals: list[Portal] = [options.url.portal]  # later all that discovery returns
-        self.usable_portals = self.portals  # those at which a node can log in
-        self.target_names: tuple[str, ...] | None = None  # that discovery has returned
+        self.portals: list[Portal] = [options.url.portal]  # replaced by the result of discovery
+        self.usable_portals = self.portals  # the portals that accept logins
+        self.target_names: tuple[str, ...] | None = None  # as returned by discovery
         self.disks: list[int] = []
         self.found_disk: Disk | None = None
         self.scratch_before: bytes | None = None
         self.scratch_changed = False
         self.may_be_registered = False
-        # Why the remaining checks cannot run, "" if they can
+        # Reasons why the remaining checks cannot run; empty if they can
         self.login_error = ""
-        self.refused = ""  # every login was refused; with advice
+        self.refused = ""  # every login was denied; includes advice
         self.in_use = ""  # the disk must not be reserved
 
     @property
@@ -94,7 +94,7 @@ class Cluster:
         return nexus
 
     def probe(self, node: Node, portal: Portal) -> Nexus:
-        """Make a nexus that one check connects and logs out. It never registers."""
+        """Create a temporary nexus that a check connects and logs out, but never registers."""
         return self._make_nexus(node, portal, _PROBE_PATH, f"{node} at {portal}")
 
     async def second_path(self, node: Node) -> Nexus:
@@ -110,9 +110,9 @@ class Cluster:
         return nexus
 
     def bystander(self) -> Nexus:
-        """Return a nexus with another key than nodes 1 and 2.
+        """Return a nexus whose key differs from those of nodes 1 and 2.
 
-        It belongs to node 3. With two nodes only, it is the second path of node 1.
+        This is node 3 or, in a two-node cluster, the second path of node 1.
         """
         if len(self.nodes) == 2:
             self.nodes[0].nexuses[-1].key = self.new_key()
@@ -147,24 +147,26 @@ class Cluster:
         return key in self._keys
 
     async def foreign_keys(self) -> list[int]:
-        """Return the registered keys of others. Raises Failed."""
+        """Return the keys that other initiators have registered. Raises Failed."""
         _, keys = await pr.read_keys(self.first)
         return [key for key in keys if not self.is_own(key)]
 
     async def clear(self, nexus: Nexus) -> None:
-        """Send CLEAR, unless others have registered. Raises Failed, Skipped."""
+        """Send CLEAR, unless other initiators are registered. Raises Failed, Skipped."""
         if others := await self.foreign_keys():
-            raise Skipped(f"others have registered: {describe_keys(others)}", prevented=True)
+            raise Skipped(
+                f"other initiators are registered: {describe_keys(others)}", prevented=True
+            )
         await pr.clear(nexus)
 
     async def owned(self) -> tuple[Nexus, Nexus]:
-        """Let node 1 own the disk. Return its nexus and that of node 2. Raises Failed."""
+        """Make node 1 the owner, and return the nexuses of nodes 1 and 2. Raises Failed."""
         owner, other = self.members[:2]
         await pr.hold(owner)
         return owner, other
 
     async def unregister_own_nexuses(self) -> None:
-        """Unregister every nexus of the nodes. This cannot remove registrations of others."""
+        """Unregister every connected nexus. This cannot affect other initiators' registrations."""
         for nexus in self.nexuses():
             if nexus.connected:
                 # The status does not matter: callers read the keys afterwards.
@@ -199,40 +201,40 @@ class Cluster:
         return data
 
     async def write_scratch(self, nexus: Nexus, data: bytes, *, fua: bool = False) -> None:
-        """Write the scratch blocks. The gate `writes` has saved their content. Raises Failed."""
+        """Write the scratch blocks, which `free_disk` must have saved. Raises Failed."""
         assert self.scratch_before is not None
         self.scratch_changed = True
         request = requests.write(self.disk.scratch_lba, data, self.disk.block_size, fua=fua)
         await nexus.good(request)
 
     async def restore_scratch(self) -> None:
-        """Write the old content of the scratch blocks back, and flush it. Raises Failed."""
+        """Restore the original contents of the scratch blocks, and flush them. Raises Failed."""
         before = self.scratch_before
         if not self.scratch_changed or before is None:
             return
         if await self.read_scratch(self.first) != before:
             await self.write_scratch(self.first, before)
             flush = requests.SYNCHRONIZE_CACHE
-            await self.first.send(flush)  # a disk without a cache may not know the command
+            await self.first.send(flush)  # a disk without a cache may not support the command
             if await self.read_scratch(self.first) != before:
-                raise Failed("the scratch blocks differ from what was written back", "the same")
+                raise Failed("the scratch blocks could not be restored", "the original data")
         self.scratch_changed = False
 
-    # Lost connections and the end
+    # Connection loss and cleanup
 
     async def disconnect(self, *nexuses: Nexus) -> None:
-        """Cut connections without a logout, and give the target time to notice."""
+        """Drop connections without a logout, and give the target time to detect the loss."""
         for nexus in nexuses:
             nexus.drop()
         await asyncio.sleep(self.options.settle_s)
 
     def drop_all(self) -> None:
-        """Cut every connection, because the state of the sessions is unknown."""
+        """Drop every connection. Used when the state of the sessions is unknown."""
         for nexus in self.nexuses():
             nexus.drop()
 
     async def clean_up(self) -> list[str]:
-        """Restore everything and log out. Return what failed."""
+        """Restore the disk's original state and log out. Return a description of each failure."""
         problems: list[str] = []
         if self.may_be_registered or self.scratch_changed:
             await self._reconnect(problems)

@@ -1,11 +1,11 @@
-"""Gates bring the nodes and the disk into the state that a check starts from.
+"""Gates put the nodes and the disk into the state that a check requires.
 
-Every check starts from the same clean state: its nodes are logged in, nobody is registered, and no
-unit attention is pending. So checks do not depend on each other, one failure does not cause others,
-and tests can break a target in one way and run a single check.
+Every check starts from the same clean state: its nodes are logged in, no key is registered, and no
+unit attention is pending. Checks are therefore independent, one failure does not cause others, and
+a test can break a target in one way and run a single check.
 
-A gate that cannot reach its state raises Skipped with the reason. If the target stops answering,
-the first gate that notices raises Failed, and all later ones skip.
+A gate that cannot establish its state raises Skipped with the reason. If the target stops
+responding, the first gate to notice raises Failed, and all later gates raise Skipped.
 """
 
 from ..client import ClientError
@@ -20,16 +20,16 @@ from .wording import describe_keys
 
 _DISK_TYPE = 0x00  # peripheral qualifier 0, device type 0 (SPC-5)
 _DISKS_MAXIMUM = 32
-_FIRST_BYTES = 128 << 10  # every common file system has data in these
+_FIRST_BYTES = 128 << 10  # every common file system has data in this range
 
 
 async def first_node(cluster: Cluster) -> None:
-    """Log node 1 in."""
+    """Log in node 1."""
     await _connect(cluster, [cluster.first])
 
 
 async def all_nodes(cluster: Cluster) -> None:
-    """Log every node in."""
+    """Log in every node."""
     await _connect(cluster, [node.nexus for node in cluster.nodes])
 
 
@@ -47,7 +47,7 @@ async def _connect(cluster: Cluster, nexuses: list[Nexus]) -> None:
 
 
 async def disk(cluster: Cluster) -> None:
-    """Find the disk: the LUN that the user chose, else the first one."""
+    """Select the disk under test: the LUN that the user specified, or else the first disk."""
     await first_node(cluster)
     if cluster.found_disk is not None:
         return
@@ -55,9 +55,9 @@ async def disk(cluster: Cluster) -> None:
     chosen = cluster.options.url.lun
     if chosen is not None and chosen not in cluster.disks:
         found = ", ".join(map(str, cluster.disks)) or "none"
-        raise Skipped(f"LUN {chosen} is not a disk of this target (disks: {found})", prevented=True)
+        raise Skipped(f"LUN {chosen} is not a disk on this target (disks: {found})", prevented=True)
     if not cluster.disks:
-        raise Skipped("the target shows no disk to these nodes", prevented=True)
+        raise Skipped("the target presents no disks to these nodes", prevented=True)
     for nexus in cluster.nexuses():
         nexus.lun = cluster.disks[0] if chosen is None else chosen
     await cluster.first.take_attentions()
@@ -79,8 +79,8 @@ async def _disks(nexus: Nexus) -> list[int]:
     return sorted(found)
 
 
-async def calm(cluster: Cluster) -> None:
-    """Log every node in, and take all pending unit attentions."""
+async def no_attentions(cluster: Cluster) -> None:
+    """Log in every node, and clear all pending unit attentions."""
     await all_nodes(cluster)
     await disk(cluster)
     for nexus in cluster.nexuses():
@@ -89,9 +89,9 @@ async def calm(cluster: Cluster) -> None:
 
 
 async def free_disk(cluster: Cluster) -> None:
-    """Make sure that nobody uses the disk, and that nobody is registered, these nodes included.
+    """Ensure that the disk is not in use and has no registrations, including the nodes' own.
 
-    If the user allows writes, it also saves the content of the scratch blocks.
+    If the user allows writes, this also saves the contents of the scratch blocks.
     """
     await all_nodes(cluster)
     await disk(cluster)
@@ -104,25 +104,25 @@ async def free_disk(cluster: Cluster) -> None:
         raise Skipped(f"reservations cannot be read: {problem}", prevented=True) from None
     if others:
         cluster.in_use = (
-            f"the disk is in use: others are registered ({describe_keys(others)}); validate never"
-            " changes their reservations"
+            f"the disk is in use: other initiators are registered ({describe_keys(others)}), and"
+            " validate never changes their reservations"
         )
     elif not cluster.may_be_registered and await _has_data(cluster):
         cluster.in_use = (
-            "the disk holds data, and reservations would lock out a host that uses it; if no host"
-            " does, run again with --idle"
+            "the disk contains data, and reservations would lock out any host that is using it; if"
+            " it is not in use, run again with --idle"
         )
     if cluster.in_use:
         raise Skipped(cluster.in_use, prevented=True)
     cluster.may_be_registered = True
     await cluster.unregister_all()
-    await calm(cluster)
+    await no_attentions(cluster)
     if cluster.options.allow_writes and cluster.scratch_before is None:
         cluster.scratch_before = await cluster.read_scratch(cluster.first)
 
 
 async def _has_data(cluster: Cluster) -> bool:
-    """Whether the disk may hold a file system. With --idle that does not matter."""
+    """Return True if the disk may contain a file system. Always False with --idle."""
     if cluster.options.idle:
         return False
     block_size = cluster.disk.block_size
@@ -141,36 +141,36 @@ async def _remove_leftovers(cluster: Cluster) -> None:
 
 
 async def second_paths(cluster: Cluster) -> None:
-    """Give nodes 1 and 2 a second nexus each, through another portal if there is one."""
+    """Open a second nexus for nodes 1 and 2, through a different portal if there is one."""
     try:
         for node in cluster.nodes[:2]:
             await cluster.second_path(node)
     except ClientError as error:
-        raise Skipped(f"a second session of one node is refused: {error}", prevented=True) from None
-    await calm(cluster)
+        raise Skipped(f"a node cannot open a second session: {error}", prevented=True) from None
+    await no_attentions(cluster)
 
 
 async def third_nexus(cluster: Cluster) -> None:
-    """Make sure that there is a nexus besides the first ones of nodes 1 and 2."""
+    """Ensure that a third nexus exists in addition to those of nodes 1 and 2."""
     if len(cluster.nodes) == 2:
         await second_paths(cluster)
 
 
 async def unprotected(cluster: Cluster) -> None:
-    """Skip if the disk is write protected. The check `writable` reports that once."""
+    """Skip if the disk is write-protected, which only the `writable` check reports as a failure."""
     try:
         protected = await is_write_protected(cluster.first)
     except Failed:
-        return  # the checks of the mode pages report it
+        return  # reported by the mode page checks
     if protected:
-        raise Skipped("the disk is write protected (WP=1), no write can succeed", prevented=True)
+        raise Skipped("the disk is write-protected (WP=1)", prevented=True)
 
 
 async def writes(cluster: Cluster) -> None:
-    """Skip unless the user allows writes. Comes after `free_disk`, which saves the blocks."""
+    """Skip unless the user allows writes. Must follow `free_disk`, which saves the blocks."""
     await unprotected(cluster)
     if not cluster.options.allow_writes:
-        raise Skipped("writes to the disk; run again with --allow-writes")
+        raise Skipped("this check writes to the disk; run again with --allow-writes")
 
 
 async def thin_disk(cluster: Cluster) -> None:

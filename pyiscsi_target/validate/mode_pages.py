@@ -12,11 +12,11 @@ _DPOFUA = 0x10
 
 
 async def read_mode_data(nexus: Nexus, page: int) -> bytes:
-    """Read a mode page with the mode parameter header before it. Raises Failed."""
+    """Read a mode page, including the mode parameter header. Raises Failed."""
     request = requests.mode_sense_6(page)
     data = (await nexus.good(request)).data
     if len(data) < 4 or data[0] + 1 < len(data):
-        raise Failed(f"{request.name}: {len(data)} bytes", "a header, and as much as it announces")
+        raise Failed(f"{request.name}: {len(data)} bytes", "a header with a matching data length")
     return data
 
 
@@ -25,7 +25,9 @@ async def read_mode_page(nexus: Nexus, page: int) -> bytes:
     data = await read_mode_data(nexus, page)
     body = data[4 + data[3] :]
     if len(body) < 3 or body[0] & 0x3F != page or len(body) < 2 + body[1]:
-        raise Failed(f"{len(data)} bytes of mode data without page {page:02X}h", "the whole page")
+        raise Failed(
+            f"{len(data)} bytes of mode data without page {page:02X}h", "the complete page"
+        )
     return body
 
 

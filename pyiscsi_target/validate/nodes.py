@@ -1,7 +1,7 @@
-"""The simulated nodes of a cluster, and the I_T nexuses through which they talk to the target.
+"""The simulated cluster nodes, and the I_T nexuses that connect them to the target.
 
-A nexus outlives its sessions, and so do its registrations: it can lose its connection and come back
-with the same name and ISID. It collects the unit attentions that it receives.
+A nexus and its registrations outlive its sessions: it can lose its connection and reconnect with
+the same name and ISID. Each nexus records the unit attentions that it receives.
 """
 
 import asyncio
@@ -19,26 +19,26 @@ _ATTENTIONS_MAXIMUM = 16
 _BUSY = frozenset({Status.BUSY, Status.TASK_SET_FULL})
 _BUSY_RETRIES, _BUSY_PAUSE_S = 20, 0.1
 
-# ISIDs of the random format (RFC 7143 section 11.12.5), but the same in every run, so that the next
-# run can unregister what a killed one has left.
+# ISIDs use the random format (RFC 7143 section 11.12.5) but are the same in every run, so that a
+# run can remove the registrations of an earlier run that was killed.
 _ISID_PREFIX = b"\x80VAL"
 
 
 def isid_of(node: int, path: int) -> bytes:
-    """Return the ISID of a node's path. Both are counted from 1."""
+    """Return the ISID for a node and path, both numbered from 1."""
     return _ISID_PREFIX + bytes([node, path])
 
 
-class PatientSession(Session):
-    """A session that repeats a command after a unit attention or BUSY.
+class RetryingSession(Session):
+    """A session that retries a command after a unit attention or BUSY.
 
-    It appends the unit attentions to `received`.
+    Unit attentions are appended to `received`.
     """
 
     received: list[Attention]
 
     async def execute(self, lun: int, cdb: bytes, **options: Any) -> Result:
-        """Like `Session.execute`. Raises Failed if the unit attentions never end."""
+        """Like `Session.execute`, with retries. Raises Failed if unit attentions never stop."""
         attentions = busy = 0
         while True:
             result = await super().execute(lun, cdb, **options)
@@ -47,8 +47,8 @@ class PatientSession(Session):
                 self.received.append(sense.code)
                 attentions += 1
                 if attentions == _ATTENTIONS_MAXIMUM:
-                    seen = f"one unit attention after another: {describe_attentions([sense.code])}"
-                    raise Failed(seen, "each only once")
+                    seen = f"endless unit attentions: {describe_attentions([sense.code])}"
+                    raise Failed(seen, "each unit attention only once")
             elif result.status in _BUSY and busy < _BUSY_RETRIES:
                 busy += 1
                 await asyncio.sleep(_BUSY_PAUSE_S)
@@ -57,9 +57,9 @@ class PatientSession(Session):
 
 
 class Nexus:
-    """One initiator port of a node, one portal of the target, and the session between them, if any.
+    """An initiator port and a target portal, with the session between them if there is one.
 
-    It sends its requests to `lun`, and registers with `key`.
+    Requests are sent to `lun`, and registrations use `key`.
     """
 
     def __init__(
@@ -79,35 +79,36 @@ class Nexus:
         self.timeout_s = timeout_s
         self.lun = 0
         self._received: list[Attention] = []
-        self._session: PatientSession | None = None
+        self._session: RetryingSession | None = None
 
     def __str__(self) -> str:
         return self.label
 
     @property
-    def session(self) -> PatientSession:
-        """The session. Raises Failed if it is gone."""
+    def session(self) -> RetryingSession:
+        """The current session. Raises Failed if it is closed."""
         if self._session is None or self._session.closed:
-            raise Failed(f"the session of {self} ended by itself", "a session that stays")
+            raise Failed(f"the session of {self} closed unexpectedly", "an open session")
         return self._session
 
     @property
     def reached(self) -> str:
-        """The portal, and where it has redirected the login. Raises Failed if the session is gone.
+        """The portal and its redirect address, if any, as text. Raises Failed if disconnected.
 
-        It may redirect if several servers have the target (RFC 7143 section 11.13.5).
+        A portal may redirect the login if several servers host the target (RFC 7143 section
+        11.13.5).
         """
         there = self.session.connected_to
         return f"{self.portal}" + (f" (redirects to {there})" if there != self.portal else "")
 
     @property
     def connected(self) -> bool:
-        """Whether there is a session."""
+        """Whether the nexus has an open session."""
         return self._session is not None and not self._session.closed
 
     @property
     def reservations(self) -> Reservations:
-        """The persistent reservations of the disk. Raises Failed if the session is gone."""
+        """The disk's persistent reservations. Raises Failed if the session is closed."""
         return Reservations(self.session, self.lun)
 
     async def connect(self) -> None:
@@ -115,25 +116,27 @@ class Nexus:
 
         Raises ClientError.
         """
-        session = PatientSession(self.portal, self.target, self.initiator, timeout_s=self.timeout_s)
+        session = RetryingSession(
+            self.portal, self.target, self.initiator, timeout_s=self.timeout_s
+        )
         session.received = self._received
         await session.reconnect()
         self._session = session
 
     def drop(self) -> None:
-        """Cut the connection without a logout, as in a power failure."""
+        """Drop the connection without a logout, as in a power failure."""
         if self._session is not None:
             self._session.drop()
             self._session = None
 
     async def log_out(self) -> None:
-        """Log out. Errors do not matter, the session ends anyway."""
+        """Log out, ignoring errors. The session is closed in any case."""
         if self._session is not None:
             await self._session.close()
             self._session = None
 
     async def send(self, request: Request, *, lun: int | None = None) -> Result:
-        """Send a request, again after a unit attention or BUSY. Raises ClientError, Failed."""
+        """Send a request, retrying on a unit attention or BUSY. Raises ClientError, Failed."""
         return await self.session.execute(
             self.lun if lun is None else lun,
             request.cdb,
@@ -142,7 +145,7 @@ class Nexus:
         )
 
     async def good(self, request: Request, *, lun: int | None = None) -> Result:
-        """Send a request that must end in GOOD. Raises ClientError, Failed."""
+        """Send a request that must return GOOD. Raises ClientError, Failed."""
         result = await self.send(request, lun=lun)
         if not result.good:
             raise Failed(f"{request.name} by {self}: {result}", "GOOD")

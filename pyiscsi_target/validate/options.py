@@ -1,4 +1,4 @@
-"""What a user can choose for a validation."""
+"""Validation options."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,12 +11,12 @@ _NAME_PATTERN = "iqn.2026-11.org.pyiscsi-target:validate-node-{n}"
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """How to validate a target.
+    """The settings for a validation run.
 
-    `initiator_names` has one name for each node. `idle` promises that no host uses the disk, even
-    if it holds data. `challenge_wait_s` is how long a challenger lets the owner defend the disk
-    (Windows: 7 s), `settle_s` how long the target gets to notice a lost connection. Checks in which
-    nodes race repeat the race `rounds` times.
+    `initiator_names` contains one name per node. `idle` asserts that no host is using the disk,
+    even if it contains data. `challenge_wait_s` is how long a challenger waits for the owner to
+    defend the disk (7 s on Windows), and `settle_s` is how long the target is given to detect a
+    lost connection. Checks in which nodes race each other are repeated `rounds` times.
     """
 
     url: TargetUrl
@@ -35,8 +35,9 @@ class Options:
 def node_names(count: int, given: Sequence[str] = ()) -> tuple[str, ...]:
     """Return an iSCSI name for each node.
 
-    `given` has a name for each node, or one name for all, or nothing (default names). `{n}` in a
-    single name stands for the node's number; without it, only the ISIDs differ. Raises ValueError.
+    `given` contains one name per node, one name for all nodes, or nothing for the default names. In
+    a single name, `{n}` is replaced by the node number; without it, the nodes differ only in their
+    ISIDs. Raises ValueError.
     """
     if len(given) == count:
         return tuple(given)

@@ -1,4 +1,4 @@
-"""How a check ends: it returns what it has seen, or it raises Failed or Skipped."""
+"""Check outcomes: a check returns what it observed, or raises Failed or Skipped."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -6,17 +6,17 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Passed:
-    """What a check has seen. `figures` are its measurements, with the units in their names."""
+    """What a check observed. `figures` holds its measurements, with the unit in each name."""
 
     seen: str
     figures: Mapping[str, float] = field(default_factory=dict)
 
 
 class Failed(Exception):
-    """The target does not do what the check asks for.
+    """The target did not behave as the check requires.
 
-    The verdict is FAIL if the check is required, else WARN; `warns` always makes it WARN. `fix`
-    replaces the advice of the check if the cause is known better.
+    The verdict is FAIL for a required check and WARN otherwise; `warns` forces WARN. `fix`
+    overrides the check's default advice when the cause is known more precisely.
     """
 
     def __init__(self, seen: str, expected: str, *, fix: str = "", warns: bool = False) -> None:
@@ -30,8 +30,8 @@ class Failed(Exception):
 class Skipped(Exception):
     """The check cannot run.
 
-    `prevented` is True if it should have run, for example because others use the disk. It is False
-    if the target does not offer the function, or the user did not allow the check.
+    `prevented` is True if the check should have run, for example if the disk is in use. It is False
+    if the target does not support the feature or the user did not allow the check.
     """
 
     def __init__(self, reason: str, *, prevented: bool = False) -> None:

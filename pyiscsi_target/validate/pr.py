@@ -1,8 +1,8 @@
-"""Persistent reservation requests as the nodes of a cluster send them, with the expected outcome.
+"""Persistent reservation requests as cluster nodes send them, with their expected results.
 
-Like Windows, nodes register with REGISTER AND IGNORE EXISTING KEY, and reserve with the type Write
-Exclusive - Registrants Only. They use the key of their nexus. Every function raises Failed if the
-target does something else.
+Like Windows, the nodes register with REGISTER AND IGNORE EXISTING KEY and reserve with type Write
+Exclusive - Registrants Only, using the key of their nexus. Every function raises Failed if the
+target responds unexpectedly.
 """
 
 from collections.abc import Awaitable
@@ -14,7 +14,7 @@ from .nodes import Nexus
 from .outcome import Failed
 from .wording import Attention, describe_attentions, describe_key, describe_keys
 
-WE_RO = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY  # of Windows and fence_scsi
+WE_RO = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY  # used by Windows and fence_scsi
 
 REGISTRATION_PREEMPTED: Attention = Asc.REGISTRATIONS_PREEMPTED.value
 RESERVATION_PREEMPTED: Attention = Asc.RESERVATIONS_PREEMPTED.value
@@ -24,17 +24,17 @@ T = TypeVar("T")
 
 
 async def done(nexus: Nexus, what: str, pending: Awaitable[T]) -> T:
-    """Return the answer to a request. It must be GOOD and well formed."""
+    """Return the response to a request, which must be GOOD and well formed."""
     try:
         return await pending
     except CommandFailed as error:
         raise Failed(f"{what} by {nexus}: {error.result}", "GOOD") from None
     except BadAnswer as error:
-        raise Failed(f"{what} by {nexus}: {error}", "data as SPC-5 lays it out") from None
+        raise Failed(f"{what} by {nexus}: {error}", "data in the format defined by SPC-5") from None
 
 
 async def refused(nexus: Nexus, what: str, pending: Awaitable[object]) -> None:
-    """Check that a request ends in RESERVATION CONFLICT."""
+    """Check that a request fails with RESERVATION CONFLICT."""
     seen = "GOOD"
     try:
         await pending
@@ -61,7 +61,7 @@ async def read_reservation(nexus: Nexus) -> HeldReservation | None:
 async def register(nexus: Nexus, key: int | None = None) -> None:
     """Send REGISTER AND IGNORE EXISTING KEY. Key 0 unregisters."""
     key = nexus.key if key is None else key
-    what = f"REGISTER AND IGNORE EXISTING KEY{'' if key else ' of zero'}"
+    what = f"REGISTER AND IGNORE EXISTING KEY{'' if key else ' with key 0'}"
     await done(nexus, what, nexus.reservations.register_and_ignore(key))
 
 
@@ -80,7 +80,7 @@ async def release(nexus: Nexus) -> None:
 
 
 async def clear(nexus: Nexus) -> None:
-    """Send CLEAR, which also removes registrations of others. See `Cluster.clear`."""
+    """Send CLEAR, which also removes other initiators' registrations. See `Cluster.clear`."""
     await done(nexus, "CLEAR", nexus.reservations.clear(nexus.key))
 
 
@@ -117,7 +117,9 @@ def _holding(reservation: tuple[int, int] | None) -> str:
 
 
 async def expect_attentions(nexus: Nexus, *codes: Attention) -> None:
-    """Check that the nexus got exactly these unit attentions since the last call."""
+    """Check that the nexus has received exactly these unit attentions since the last call."""
     received = await nexus.take_attentions()
     if received != list(codes):
-        raise Failed(f"{nexus} got {describe_attentions(received)}", describe_attentions(codes))
+        raise Failed(
+            f"{nexus} received {describe_attentions(received)}", describe_attentions(codes)
+        )

@@ -1,4 +1,4 @@
-"""The result of a validation, as plain values. `reports/` turns them into text, HTML and JSON."""
+"""The result of a validation as plain values, which `reports/` renders as text, HTML or JSON."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ from .check import Check, Importance
 
 
 class Verdict(Enum):
-    """How one check ended."""
+    """The outcome of a single check."""
 
     PASS = "pass"
     FAIL = "fail"
@@ -19,7 +19,7 @@ class Verdict(Enum):
 
 
 class Conclusion(Enum):
-    """The verdict on the target."""
+    """The overall verdict on the target."""
 
     READY = "ready"
     NOT_READY = "not_ready"
@@ -28,7 +28,7 @@ class Conclusion(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """A check and how it ended. `prevented` is that of `Skipped`."""
+    """A check and its outcome. For `prevented`, see `Skipped`."""
 
     check: Check
     verdict: Verdict
@@ -46,12 +46,12 @@ class CheckResult:
         return self.verdict is Verdict.SKIP and self.prevented and required
 
 
-# The JSON report has the names of these fields.
+# These field names are keys in the JSON report.
 
 
 @dataclass(frozen=True, slots=True)
 class NexusFacts:
-    """Through which portal a node talks to the target, and as which initiator port."""
+    """The portal and the ISID of one of a node's paths."""
 
     portal: str
     isid: str
@@ -85,10 +85,10 @@ class TargetFacts:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The result of a whole validation.
+    """The result of a validation run.
 
-    `refused` says why the target refused every node's login, and what to do. Such a report has no
-    checks after the login.
+    If the target denied every node's login, `refused` contains the reason and advice, and the
+    checks after the login are omitted.
     """
 
     target: TargetFacts
@@ -132,7 +132,7 @@ class Report:
         if self.conclusion is Conclusion.READY:
             return f"READY for a cluster: no check failed ({rest})"
         if self.interrupted:
-            return f"UNPROVEN: interrupted before the end ({rest})"
+            return f"UNPROVEN: the validation was interrupted ({rest})"
         return f"UNPROVEN: {_number(self.doubts, 'required check')} could not be run ({rest})"
 
 

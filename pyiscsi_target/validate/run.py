@@ -1,7 +1,7 @@
-"""A validation from beginning to end: the checks in their order, then the clean-up.
+"""Run a validation: all checks in order, then the cleanup.
 
-Each check has a time limit and ends with a verdict, whatever the target does. The clean-up always
-runs, also after Ctrl-C, and removes what the nodes have registered.
+Every check has a timeout and produces a verdict, however the target behaves. The cleanup always
+runs, even after Ctrl-C, and removes the nodes' registrations.
 """
 
 import asyncio
@@ -16,8 +16,9 @@ from ..client import ClientError, ConnectionLost, Portal
 from ..client.answers import inquiry_length
 from ..client.connection import reason_of
 from . import requests
-from .check import Area, Check, Importance
+from .check import Check, Importance
 from .checks import CHECKS
+from .checks.cleanup import clean_up
 from .cluster import Cluster
 from .gates import free_disk
 from .options import Options
@@ -26,7 +27,6 @@ from .report import CheckResult, NexusFacts, NodeFacts, Report, TargetFacts, Ver
 from .vpd import SERIAL_NUMBER, read_page
 from .wording import describe_keys, field_text, printable
 
-CLEAN_UP_TIMEOUT_S = 60.0
 _SEEN_MAXIMUM = 2000  # characters
 
 _log = logging.getLogger(__name__)
@@ -42,12 +42,13 @@ async def validate(
 ) -> Report:
     """Run the checks against a target, and clean up.
 
-    `on_progress` is called before each check, with None, and after it, with the result. If the task
-    is cancelled, the validation cleans up and returns a report with `interrupted` set. If the
-    target refuses every node's login, it stops there and sets `refused`. Raises ConnectionLost if
-    nobody listens at the portal.
+    `on_progress` is called with None before each check, and with the result after it. The
+    `clean-up` check always runs last, whether or not it is in `checks`. If the task is cancelled,
+    the validation cleans up and returns a report with `interrupted` set. If the target denies every
+    node's login, it stops and sets `refused`. Raises ConnectionLost if the portal is unreachable.
     """
     await _reach(options.url.portal, options.timeout_s)
+    checks = [check for check in checks if check is not clean_up]
     cluster = Cluster(options)
     started_at, started_s = datetime.now(UTC), time.monotonic()
     results: list[CheckResult] = []
@@ -67,6 +68,7 @@ async def validate(
     if not cluster.refused:
         left = checks[len(results) :]
         results += [CheckResult(one, Verdict.SKIP, "interrupted", prevented=True) for one in left]
+    on_progress(clean_up, None)
     results.append(await _run_clean_up(cluster))
     on_progress(results[-1].check, results[-1])
     return Report(
@@ -89,12 +91,12 @@ async def validate(
 
 
 async def _reach(portal: Portal, timeout_s: float) -> None:
-    """Check that somebody listens at the portal. Raises ConnectionLost."""
+    """Check that the portal accepts TCP connections. Raises ConnectionLost."""
     try:
         async with asyncio.timeout(timeout_s):
             _, writer = await asyncio.open_connection(portal.host, portal.port)
     except TimeoutError:
-        raise ConnectionLost(portal, f"no connection within {timeout_s:g} s") from None
+        raise ConnectionLost(portal, f"connection timed out after {timeout_s:g} s") from None
     except OSError as error:
         raise ConnectionLost(portal, reason_of(error)) from None
     writer.close()
@@ -103,7 +105,7 @@ async def _reach(portal: Portal, timeout_s: float) -> None:
 
 
 def _ignore_cancellation() -> None:
-    """Let this task go on: the clean-up and the report are still to come."""
+    """Uncancel the current task, so that it can still clean up and return the report."""
     task = asyncio.current_task()
     if task is not None:
         task.uncancel()
@@ -136,18 +138,18 @@ async def _result_of(check: Check, cluster: Cluster) -> CheckResult:
     except Skipped as skipped:
         return CheckResult(check, Verdict.SKIP, skipped.reason, prevented=skipped.prevented)
     except Failed as failure:
-        if check is not clean_up:  # it has tried already, and has a time limit
+        if check is not clean_up:  # the cleanup has already tried, and has a timeout
             await _try_to_restore_scratch(cluster)
         return _failed(check, failure)
     except (ClientError, TimeoutError) as error:
         cluster.drop_all()
-        seen = str(error) or f"not done within {cluster.options.check_timeout_s:g} s"
-        return _failed(check, Failed(seen, "an answer to every command"))
+        seen = str(error) or f"timed out after {cluster.options.check_timeout_s:g} s"
+        return _failed(check, Failed(seen, "a response to every command"))
     except Exception as error:
-        _log.exception("check %s broke", check.id)
+        _log.exception("check %s crashed", check.id)
         cluster.drop_all()
-        seen = f"the check itself broke ({type(error).__name__}: {error}); please report this"
-        return _failed(check, Failed(seen, "an answer that can be understood"))
+        seen = f"internal error in the check ({type(error).__name__}: {error}); please report this"
+        return _failed(check, Failed(seen, "a response that the validator can parse"))
     if isinstance(outcome, str):
         outcome = Passed(outcome)
     return CheckResult(check, Verdict.PASS, outcome.seen, figures=outcome.figures)
@@ -167,7 +169,7 @@ def _failed(check: Check, failure: Failed) -> CheckResult:
 async def _restore_scratch(cluster: Cluster) -> None:
     """Restore the scratch blocks after each check that changed them, not only at the end."""
     if cluster.scratch_changed:
-        await free_disk(cluster)  # a reservation may keep even node 1 from writing
+        await free_disk(cluster)  # a reservation may block writes even from node 1
         await cluster.restore_scratch()
 
 
@@ -180,41 +182,24 @@ async def _try_to_restore_scratch(cluster: Cluster) -> None:
 
 
 async def _skip_if_others_registered(result: CheckResult, cluster: Cluster) -> CheckResult:
-    """A failure proves nothing if somebody else has registered in the meantime."""
+    """Turn a failure into a skip if another initiator has registered in the meantime."""
     try:
         others = await cluster.foreign_keys() if cluster.first.connected else []
     except (ClientError, Failed):
         return result
     if not others:
         return result
-    cluster.in_use = f"others have registered during the validation: {describe_keys(others)}"
+    cluster.in_use = f"other initiators registered during the validation: {describe_keys(others)}"
     return replace(
         result, verdict=Verdict.SKIP, seen=cluster.in_use, expected="", fix="", prevented=True
     )
 
 
-# The clean-up
-
-
-@Area("Clean-up").check(
-    "",
-    fix="run validate again with the same initiator names: it removes what an earlier run left",
-)
-async def clean_up(cluster: Cluster) -> str:
-    """Everything is as it was before.
-
-    No registration, reservation or data of the validation is left.
-    """
-    async with asyncio.timeout(CLEAN_UP_TIMEOUT_S):
-        problems = await cluster.clean_up()
-    if problems:
-        raise Failed("; ".join(problems), "nothing is left behind")
-    scratch = "the scratch blocks are restored" if cluster.scratch_before else "nothing written"
-    return f"no registrations left, {scratch}"
+# Cleanup
 
 
 async def _run_clean_up(cluster: Cluster) -> CheckResult:
-    """Run the clean-up to its end, even if the validation is cancelled again."""
+    """Run the cleanup to completion, even if the validation is cancelled again."""
     cleaning = asyncio.ensure_future(_run(clean_up, cluster))
     while True:
         try:
@@ -225,11 +210,11 @@ async def _run_clean_up(cluster: Cluster) -> CheckResult:
             _ignore_cancellation()
 
 
-# Facts for the head of the report
+# Target information for the report header
 
 
 def _target_facts(cluster: Cluster) -> TargetFacts:
-    """What is known about the target without asking it."""
+    """Return what is already known about the target, without sending commands."""
     url, disk = cluster.options.url, cluster.found_disk
     return TargetFacts(
         url.target,
@@ -243,7 +228,7 @@ def _target_facts(cluster: Cluster) -> TargetFacts:
 
 
 async def _identify(cluster: Cluster) -> TargetFacts:
-    """Ask the disk for its vendor, product, revision and serial number, too."""
+    """Return the target facts, including vendor, product, revision and serial number."""
     facts = _target_facts(cluster)
     if cluster.found_disk is None:
         return facts

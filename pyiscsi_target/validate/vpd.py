@@ -1,4 +1,4 @@
-"""Vital product data pages, and the designators in page 83h by which a cluster finds its disks."""
+"""Vital product data pages, including the designators in page 83h that identify a disk."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -42,7 +42,7 @@ class Designator:
 
     @property
     def flaw(self) -> str:
-        """Why this is not a valid world wide name, "" if it is one."""
+        """Why this is not a valid WWN, or an empty string if it is valid."""
         if self.type not in WORLD_WIDE:
             return f"type {self.type} is not a world wide name"
         name, code_set = WORLD_WIDE[self.type]
@@ -71,7 +71,9 @@ async def read_page(nexus: Nexus, page: int, *, lun: int | None = None) -> bytes
     data = (await nexus.good(requests.inquiry(page, _ALLOCATION_LENGTH), lun=lun)).data
     length = page_length(data, page)
     if len(data) < length:
-        raise Failed(f"page {page:02X}h: {len(data)} bytes, PAGE LENGTH {length - 4}", "all of it")
+        raise Failed(
+            f"page {page:02X}h: {len(data)} bytes, PAGE LENGTH {length - 4}", "the full page"
+        )
     return data[4:length]
 
 
@@ -95,8 +97,8 @@ def parse_designators(content: bytes) -> list[Designator]:
         end = offset + 4 + (header[3] if len(header) == 4 else 0)
         if len(header) < 4 or end > len(content):
             raise Failed(
-                f"page 83h: a descriptor at byte {offset} that reaches beyond the page",
-                "descriptors that fill the page to its end",
+                f"page 83h: the descriptor at byte {offset} overruns the page",
+                "descriptors that fill the page exactly",
             )
         value = content[offset + 4 : end]
         found.append(Designator(header[1] >> 4 & 3, header[1] & 0x0F, header[0] & 0x0F, value))

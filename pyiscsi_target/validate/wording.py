@@ -1,4 +1,4 @@
-"""Text for reports. A target can send anything, so all of its text goes through `printable`."""
+"""Formatting for reports. Text from the target is untrusted and must go through `printable`."""
 
 from collections.abc import Iterable
 
@@ -12,7 +12,7 @@ _TEXT_MAXIMUM = 200
 
 
 def printable(text: str | bytes, *, limit: int = _TEXT_MAXIMUM) -> str:
-    """Replace control characters, and cut long text."""
+    """Replace control characters and truncate long text."""
     if isinstance(text, bytes):
         text = text.decode("utf-8", "replace")
     clean = one_line(text)

@@ -44,7 +44,7 @@ def test_every_check_is_complete(check):
     assert re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", check.id)
     assert check.title[0].isupper()
     assert check.proves
-    assert check.clause or check.windows
+    assert check.clause or check.windows or check.id == "clean-up"
     assert not check.title.endswith(".")
 
 

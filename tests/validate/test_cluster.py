@@ -92,7 +92,7 @@ async def test_only_own_registrations_are_removed(live, cluster):
 async def test_clear_is_not_sent_if_others_are_registered(live, cluster):
     await pr.register(cluster.first)
     await register_a_stranger(live)
-    with pytest.raises(Skipped, match="others have registered: 000000000000F00Dh"):
+    with pytest.raises(Skipped, match="other initiators are registered: 000000000000F00Dh"):
         await cluster.clear(cluster.first)
     assert registered(live) == [cluster.nodes[0].key, FOREIGN_KEY]
     cluster.may_be_registered = True

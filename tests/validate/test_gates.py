@@ -60,7 +60,7 @@ async def test_there_is_no_disk_at_all(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"luns": {}}})
     async with serving(config, tmp_path) as live:
         cluster = Cluster(options_for(live))
-        with pytest.raises(Skipped, match="shows no disk") as skip:
+        with pytest.raises(Skipped, match="presents no disks") as skip:
             await gates.disk(cluster)
         assert skip.value.prevented
         await cluster.clean_up()
@@ -143,7 +143,7 @@ async def test_one_session_per_name(cluster, monkeypatch):
         sessions.SessionRegistry, "_new_tsih", _no_more_than(3, sessions.SessionRegistry._new_tsih)
     )
     await gates.free_disk(cluster)
-    with pytest.raises(Skipped, match="a second session of one node is refused") as skip:
+    with pytest.raises(Skipped, match="a node cannot open a second session") as skip:
         await gates.second_paths(cluster)
     assert skip.value.prevented
 
@@ -177,7 +177,7 @@ async def test_a_disk_with_data_may_be_used(live, tmp_path, offset):
         if idle:
             await gates.free_disk(cluster)
         else:
-            with pytest.raises(Skipped, match=r"holds data.*--idle") as skip:
+            with pytest.raises(Skipped, match=r"contains data.*--idle") as skip:
                 await gates.free_disk(cluster)
             assert skip.value.prevented
         assert await cluster.clean_up() == []
@@ -213,7 +213,7 @@ async def test_a_protected_disk_takes_no_writes(live, breaker):
         breaker.answer(0x1A, lambda *_, header=header: header)
         assert await is_write_protected(cluster.first) is protected
     for gate in (gates.unprotected, gates.writes):
-        with pytest.raises(Skipped, match="is write protected") as skip:
+        with pytest.raises(Skipped, match="is write-protected") as skip:
             await gate(cluster)
         assert skip.value.prevented
     breaker.answer(0x1A, illegal_request)

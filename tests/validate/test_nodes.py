@@ -40,7 +40,7 @@ async def test_endless_unit_attentions(breaker, nexus):
     error = ScsiError(SenseKey.UNIT_ATTENTION, Asc.MODE_PARAMETERS_CHANGED)
     again = Result(Status.CHECK_CONDITION, sense=encode_sense(error, descriptor=False))
     breaker.instead(0x00, lambda task: again)
-    with pytest.raises(Failed, match="one unit attention after another: 2Ah/01h"):
+    with pytest.raises(Failed, match="endless unit attentions: 2Ah/01h"):
         await nexus.take_attentions()
     await nexus.log_out()
 
@@ -66,7 +66,7 @@ async def test_a_nexus_comes_back(nexus):
     await nexus.take_attentions()
     nexus.drop()
     assert not nexus.connected
-    with pytest.raises(Failed, match="the session of node 1 ended by itself"):
+    with pytest.raises(Failed, match="the session of node 1 closed unexpectedly"):
         await nexus.send(requests.READ_CAPACITY_10)
     await nexus.connect()
     assert await nexus.take_attentions() == [NEXUS_LOSS.value], "the same nexus"

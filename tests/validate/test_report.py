@@ -66,7 +66,7 @@ def test_conclusion_and_headline(results, conclusion, headline):
 def test_an_interrupted_validation_is_unproven():
     whole = report(PASSED, interrupted=True)
     assert whole.conclusion is Conclusion.UNPROVEN
-    assert whole.headline.startswith("UNPROVEN: interrupted before the end")
+    assert whole.headline.startswith("UNPROVEN: the validation was interrupted")
     assert replace(whole, results=[FAILED]).conclusion is Conclusion.NOT_READY
 
 

@@ -48,10 +48,10 @@ PR_AREAS = ("Registrations", "Reservations")
 
 
 def broke(report):
-    return [r.seen for r in report.results if "the check itself broke" in r.seen]
+    return [r.seen for r in report.results if "internal error in the check" in r.seen]
 
 
-NO_ODX = {"odx": (Verdict.SKIP, "ODX is not offered (page 8Fh is for EXTENDED COPY)")}
+NO_ODX = {"odx": (Verdict.SKIP, "ODX is not supported (page 8Fh is for EXTENDED COPY)")}
 
 
 # A good target
@@ -65,7 +65,7 @@ async def test_this_server_is_ready(live, tmp_path):
     report = await validate(options_for(live, allow_writes=True))
     assert not_passed(report) == NO_ODX
     assert report.conclusion is Conclusion.READY
-    assert [r.check.id for r in report.results] == [*(c.id for c in CHECKS), "clean-up"]
+    assert [r.check.id for r in report.results] == [check.id for check in CHECKS]
     assert image.read_bytes() == before
     reservations = live.app._units["disk"].reservations
     assert (reservations.registrations, reservations.reservation) == ({}, None)
@@ -79,7 +79,7 @@ async def test_few_and_many_nodes(live, count):
     missing = not_passed(report)
     assert missing.pop("odx")
     assert {seen for _, seen in missing.values()} == {
-        "writes to the disk; run again with --allow-writes"
+        "this check writes to the disk; run again with --allow-writes"
     }
     assert report.conclusion is Conclusion.READY
     assert [len(node.nexuses) for node in report.nodes] == [2, 2, *[1] * (count - 2)]
@@ -125,7 +125,7 @@ async def test_write_protection_fails_one_check(tmp_path):
     missing = not_passed(report)
     assert missing.pop("writable")[0] is Verdict.FAIL
     assert {verdict for verdict, _ in missing.values()} == {Verdict.SKIP}
-    protected = {id for id, (_, seen) in missing.items() if "is write protected" in seen}
+    protected = {id for id, (_, seen) in missing.items() if "is write-protected" in seen}
     assert missing.keys() - protected == {"names-unique", "same-on-paths", "odx"}
     assert protected >= {"registrants-write", "preempt-fences", "each-node", "late-writes", "unmap"}
     assert report.conclusion is Conclusion.NOT_READY
@@ -200,7 +200,7 @@ async def test_a_failure_does_not_count_if_others_registered(live, breaker):
     report = await run(live, "register", "clear")
     register, clear = report.results[1:3]
     assert (register.verdict, register.prevented) == (Verdict.SKIP, True)
-    assert register.seen.startswith("others have registered during the validation: 0000")
+    assert register.seen.startswith("other initiators registered during the validation: 0000")
     assert clear.seen == register.seen
 
 
@@ -216,7 +216,7 @@ def assert_first_fails(report):
     """The first check reports the fault, and no later check hangs."""
     assert report.conclusion is Conclusion.NOT_READY
     assert not broke(report)
-    assert len(report.results) == len(CHECKS) + 1
+    assert len(report.results) == len(CHECKS)
 
 
 async def test_nobody_listens():
@@ -230,7 +230,7 @@ async def test_a_target_that_never_answers():
         report = await hostile(fake)
     assert_first_fails(report)
     discovery, login, stay = report.results[:3]
-    assert "no login within 0.2 s" in discovery.seen
+    assert "login timed out after 0.2 s" in discovery.seen
     assert login.verdict is Verdict.FAIL
     assert (stay.verdict, stay.prevented) == (Verdict.SKIP, True)
     assert "node 1 (iqn.2026-11.org.pyiscsi-target:validate-node-1) could not" in stay.seen
@@ -241,7 +241,7 @@ async def test_a_target_that_sends_garbage():
         fake.script = lambda data: random.Random(len(data)).randbytes(200)
         report = await hostile(fake)
     assert_first_fails(report)
-    assert "protocol violated" in report.results[0].seen
+    assert "protocol error" in report.results[0].seen
 
 
 async def test_a_target_that_hangs_up():
@@ -264,7 +264,7 @@ async def test_a_target_that_hangs_after_login(live, breaker):
     release.set()
     assert report.conclusion is Conclusion.NOT_READY
     assert not broke(report)
-    late = [r.seen for r in report.results if "no answer to a command to LUN" in r.seen]
+    late = [r.seen for r in report.results if "no response to a command to LUN" in r.seen]
     assert late
 
 
@@ -355,14 +355,14 @@ async def test_outcomes_and_verdicts(live):
 
 async def test_a_check_has_a_time_limit(live):
     result = await judge_one(live, check_that(lambda cluster: 60.0), check_timeout_s=0.05)
-    assert (result.verdict, result.seen) == (Verdict.FAIL, "not done within 0.05 s")
+    assert (result.verdict, result.seen) == (Verdict.FAIL, "timed out after 0.05 s")
 
 
 async def test_an_exception_in_a_check_is_reported(live, caplog):
     live.allowed_error = "check x broke"
     result = await judge_one(live, check_that(lambda cluster: ZeroDivisionError("0")))
     assert result.verdict is Verdict.FAIL
-    assert result.seen == "the check itself broke (ZeroDivisionError: 0); please report this"
+    assert result.seen == "internal error in the check (ZeroDivisionError: 0); please report this"
     assert "check x broke" in caplog.text
 
 
@@ -424,7 +424,7 @@ async def test_an_interrupted_write_is_undone(live, tmp_path, monkeypatch):
     report = await running
     assert report.interrupted
     assert image.read_bytes() == before
-    assert "the scratch blocks are restored" in report.results[-1].seen
+    assert "scratch blocks restored" in report.results[-1].seen
 
 
 async def test_a_failed_clean_up_is_reported(live, breaker):
@@ -482,5 +482,5 @@ async def test_a_portal_that_does_not_answer(monkeypatch):
         raise TimeoutError
 
     monkeypatch.setattr("asyncio.open_connection", never)
-    with pytest.raises(ConnectionLost, match="no connection within 5 s"):
+    with pytest.raises(ConnectionLost, match="connection timed out after 5 s"):
         await _reach(Portal("127.0.0.1", 3260), 5)

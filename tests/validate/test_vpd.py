@@ -53,5 +53,5 @@ def test_designators_are_parsed():
 
 @pytest.mark.parametrize("raw", [b"\x01", GOOD_NAA[:-1], GOOD_NAA + b"\x01\x03\x00"])
 def test_a_page_that_ends_within_a_descriptor(raw):
-    with pytest.raises(Failed, match="beyond the page"):
+    with pytest.raises(Failed, match="overruns the page"):
         parse_designators(raw)

@@ -1,8 +1,9 @@
-"""All checks, in the order in which they run."""
+"""All checks, in execution order."""
 
 from ..check import Check
 from . import (
     arbitration,
+    cleanup,
     connection,
     data,
     device,
@@ -25,5 +26,6 @@ AREAS = (
     arbitration.area,
     data.area,
     provisioning.area,
+    cleanup.area,
 )
 CHECKS: tuple[Check, ...] = tuple(check for area in AREAS for check in area.checks)

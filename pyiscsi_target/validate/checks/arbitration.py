@@ -1,8 +1,8 @@
-"""Checks of arbitration: a dead owner loses the disk, a living one keeps it, only one node wins.
+"""Arbitration checks: a failed owner loses the disk, a live one keeps it, and one node wins.
 
-The nodes arbitrate as Windows does. The owner reads the registered keys every 3 s and preempts any
-new one. A challenger registers, waits for 7 s, and preempts the owner. If it has been preempted in
-the meantime, this fails, and the owner keeps the disk.
+The nodes arbitrate like Windows. The owner reads the registered keys every 3 s and preempts any new
+key. A challenger registers, waits 7 s, and preempts the owner. If the challenger has been preempted
+in the meantime, its PREEMPT fails and the owner keeps the disk.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from .reservations import expect_fenced, expect_writable
 
 area = Area("Arbitration", free_disk)
 
-_DEFENCES = 2  # of the owner while a challenger waits
+_DEFENCES = 2  # how often the owner defends the disk while a challenger waits
 _DISKS = 100
 _TAKEOVERS_MAXIMUM_S = 5.0
 
 
 async def _challenge(cluster: Cluster, nexus: Nexus, wait: Callable[[], Awaitable[object]]) -> bool:
-    """Try to take the disk from its owner. Return whether it worked. Raises Failed, Skipped."""
+    """Try to take the disk from its owner, and return True on success. Raises Failed, Skipped."""
     await pr.register(nexus)
     owner = await pr.read_reservation(nexus)
     await wait()
@@ -37,20 +37,20 @@ async def _challenge(cluster: Cluster, nexus: Nexus, wait: Callable[[], Awaitabl
 
 
 async def _preempt(cluster: Cluster, nexus: Nexus, owner_key: int) -> bool:
-    """Send PREEMPT, but only against a node of this cluster. Return whether it worked."""
+    """Send PREEMPT, but only against a simulated node. Return True on success."""
     if not cluster.is_own(owner_key):
-        raise Skipped(f"others own the disk: {describe_key(owner_key)}", prevented=True)
+        raise Skipped(f"another initiator owns the disk: {describe_key(owner_key)}", prevented=True)
     pending = nexus.reservations.preempt(nexus.key, owner_key, WE_RO)
     return await _succeeds(nexus, "PREEMPT", pending)
 
 
 async def _reserve(nexus: Nexus) -> bool:
-    """Send RESERVE. Return whether it worked."""
+    """Send RESERVE. Return True on success."""
     return await _succeeds(nexus, "RESERVE", nexus.reservations.reserve(nexus.key, WE_RO))
 
 
 async def _succeeds(nexus: Nexus, what: str, pending: Awaitable[None]) -> bool:
-    """Return False for RESERVATION CONFLICT: another node was faster."""
+    """Return True for GOOD, and False for RESERVATION CONFLICT (another node won the race)."""
     try:
         await pending
     except CommandFailed as error:
@@ -63,10 +63,10 @@ async def _succeeds(nexus: Nexus, what: str, pending: Awaitable[None]) -> bool:
 
 @area.check("SPC-5 clause 5.14.11.4", unprotected, windows=WindowsTest.FAILOVER)
 async def dead_defender(cluster: Cluster) -> Passed:
-    """A dead owner loses the disk.
+    """A failed owner loses the disk.
 
-    A challenger registers, waits, preempts and writes. The dead node cannot write when it comes
-    back.
+    A challenger registers, waits, preempts and writes. The failed node cannot write after it
+    reconnects.
     """
     owner, challenger = await cluster.owned()
     started_s = time.monotonic()
@@ -74,7 +74,7 @@ async def dead_defender(cluster: Cluster) -> Passed:
     await pr.expect_holder(challenger, owner.key)
     wait_s = cluster.options.challenge_wait_s
     if not await _challenge(cluster, challenger, partial(asyncio.sleep, wait_s)):
-        raise Failed("PREEMPT of a dead owner: RESERVATION CONFLICT", "GOOD")
+        raise Failed("PREEMPT of a failed owner: RESERVATION CONFLICT", "GOOD")
     gap_s = time.monotonic() - started_s
     await pr.expect_holder(challenger, challenger.key)
     await expect_writable(cluster, challenger)
@@ -83,31 +83,31 @@ async def dead_defender(cluster: Cluster) -> Passed:
     await pr.register(owner)
     await expect_writable(cluster, owner)
     await pr.expect_holder(owner, challenger.key)
-    seen = f"taken over {gap_s:.2f} s after the loss, including a wait of {wait_s:g} s"
+    seen = f"failover took {gap_s:.2f} s, including a {wait_s:g} s challenge wait"
     return Passed(seen, {"failover_s": gap_s, "challenge_wait_s": wait_s})
 
 
 @area.check("SPC-5 clause 5.14.11.4", unprotected, windows=WindowsTest.ARBITRATION)
 async def living_defender(cluster: Cluster) -> str:
-    """A living owner keeps the disk.
+    """A live owner keeps the disk.
 
-    The owner removes each challenger's registration in time, and the challengers give up.
+    The owner removes each challenger's registration in time, so every challenge fails.
     """
     owner, *challengers = cluster.members
     await pr.hold(owner)
     for challenger in challengers:
         if await _challenge(cluster, challenger, partial(_wait_while_defended, cluster, owner)):
-            raise Failed(f"{challenger} took the disk", "the living owner keeps it")
+            raise Failed(f"{challenger} took the disk", "the live owner keeps the disk")
         await pr.expect_holder(challenger, owner.key)
         await pr.expect_keys(challenger, owner.key)
         await expect_fenced(cluster, challenger)
     await expect_writable(cluster, owner)
     await pr.expect_attentions(owner)
-    return f"{len(challengers)} challengers were refused, one after the other"
+    return f"{len(challengers)} consecutive challenges failed"
 
 
 async def _wait_while_defended(cluster: Cluster, owner: Nexus) -> None:
-    """Let the owner preempt all other registered nodes of this cluster. Raises Failed."""
+    """Make the owner preempt every other registered simulated node. Raises Failed."""
     for _ in range(_DEFENCES):
         await asyncio.sleep(cluster.options.challenge_wait_s / _DEFENCES)
         _, keys = await pr.read_keys(owner)
@@ -129,7 +129,7 @@ async def each_node(cluster: Cluster) -> str:
             await successor.connect()
         await pr.expect_holder(successor, owner.key)
         if not await _challenge(cluster, successor, wait):
-            raise Failed(f"{successor} could not take over from a dead owner", "GOOD")
+            raise Failed(f"{successor} could not take over from a failed owner", "GOOD")
         await pr.expect_holder(successor, successor.key)
         await pr.expect_keys(successor, successor.key)
         await expect_writable(cluster, successor)
@@ -140,7 +140,7 @@ async def each_node(cluster: Cluster) -> str:
 async def hundred_disks(cluster: Cluster) -> Passed:
     """A node can take over 100 disks within 5 s.
 
-    One disk changes its owner 100 times, because the validation only reserves this disk.
+    Ownership of one disk changes 100 times, because the validator reserves only that disk.
     """
     owner, challenger = await cluster.owned()
     started_s = time.monotonic()
@@ -158,7 +158,7 @@ async def hundred_disks(cluster: Cluster) -> Passed:
 
 @area.check("SPC-5 clause 5.14.9", windows=WindowsTest.MULTIPLE_ARBITRATION)
 async def all_at_once(cluster: Cluster) -> str:
-    """One node wins if all reserve at the same time.
+    """Exactly one node wins when all nodes reserve simultaneously.
 
     RESERVE is atomic.
     """
@@ -166,8 +166,8 @@ async def all_at_once(cluster: Cluster) -> str:
     for contender in contenders:
         await pr.register(contender)
     winners = []
-    for turn in range(cluster.options.rounds):
-        contenders = _next_order(contenders, turn)
+    for round_index in range(cluster.options.rounds):
+        contenders = _next_order(contenders, round_index)
         won = await asyncio.gather(*map(_reserve, contenders))
         winner = await _expect_one_winner(contenders, won)
         winners.append(winner)
@@ -177,15 +177,15 @@ async def all_at_once(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.11.4", second_paths, windows=WindowsTest.SIMULTANEOUS_FAILOVER)
 async def simultaneous_failover(cluster: Cluster) -> str:
-    """One node wins if all preempt at the same time.
+    """Exactly one node wins when all nodes preempt simultaneously.
 
     PREEMPT is atomic: the second node finds no key to preempt.
     """
     contenders, owner = cluster.members, cluster.nodes[0].nexuses[1]
     owner.key = cluster.new_key()
     winners = []
-    for turn in range(cluster.options.rounds):
-        contenders = _next_order(contenders, turn)
+    for round_index in range(cluster.options.rounds):
+        contenders = _next_order(contenders, round_index)
         if not owner.connected:
             await owner.connect()
         await pr.hold(owner)
@@ -200,9 +200,9 @@ async def simultaneous_failover(cluster: Cluster) -> str:
     return f"{len(winners)} rounds of {len(contenders)} nodes, won by {_names(winners)}"
 
 
-def _next_order(contenders: list[Nexus], turn: int) -> list[Nexus]:
-    """Let another node begin in each round, because the first one usually wins."""
-    return contenders[1:] + contenders[:1] if turn else contenders
+def _next_order(contenders: list[Nexus], round_index: int) -> list[Nexus]:
+    """Rotate the contenders for each round, because the first one usually wins."""
+    return contenders[1:] + contenders[:1] if round_index else contenders
 
 
 async def _expect_one_winner(contenders: Sequence[Nexus], won: Sequence[bool]) -> Nexus:
@@ -212,7 +212,7 @@ async def _expect_one_winner(contenders: Sequence[Nexus], won: Sequence[bool]) -
     for contender in contenders:
         found = await pr.read_reservation(contender)
         if found is None or found.key != winners[0].key:
-            holder = "nobody" if found is None else describe_key(found.key)
+            holder = "no reservation" if found is None else describe_key(found.key)
             raise Failed(
                 f"{winners[0]} won, {contender} reads {holder}",
                 f"{describe_key(winners[0].key)}, the winner's key",
@@ -221,4 +221,4 @@ async def _expect_one_winner(contenders: Sequence[Nexus], won: Sequence[bool]) -
 
 
 def _names(contenders: Sequence[Nexus]) -> str:
-    return ", ".join(map(str, contenders)) or "nobody"
+    return ", ".join(map(str, contenders)) or "no node"

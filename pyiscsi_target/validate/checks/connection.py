@@ -1,4 +1,4 @@
-"""Checks of discovery and login."""
+"""Discovery and login checks."""
 
 from dataclasses import replace
 
@@ -17,24 +17,24 @@ _WILDCARDS = ("0.0.0.0", "::")
 _SESSIONS = "a session for every node"
 _NAMES_MAXIMUM = 500  # characters
 
-_ADMIT = (
-    "allow the nodes' initiator names on the target, or use allowed names with --initiator-name;"
+_ALLOW_NODES = (
+    "allow the nodes' initiator names on the target, or pass allowed names with --initiator-name;"
     " for CHAP, use --chap-file"
 )
-# What to do if the target refuses every login, by status (RFC 7143 section 11.13.5)
+# Advice for a target that denies every login, by status (RFC 7143 section 11.13.5)
 _ADVICE: dict[int, str] = {
     LoginStatus.AUTHENTICATION_FAILURE: (
         "use --chap-file with the name and secret that the target expects from these nodes"
     ),
     LoginStatus.TARGET_REMOVED: "the target was removed; check its name",
     LoginStatus.TOO_MANY_CONNECTIONS: "raise the session limit of the target",
-    LoginStatus.TARGET_ERROR: "read the target's log, and try again",
+    LoginStatus.TARGET_ERROR: "check the target's log and try again",
     LoginStatus.SERVICE_UNAVAILABLE: "check that the target is enabled, and try again",
     LoginStatus.OUT_OF_RESOURCES: "raise the session limit of the target, or try again later",
 }
 
 
-@area.check("RFC 7143 appendix C", fix=_ADMIT)
+@area.check("RFC 7143 appendix C", fix=_ALLOW_NODES)
 async def discovery(cluster: Cluster) -> str:
     """Discovery finds the target.
 
@@ -48,14 +48,14 @@ async def discovery(cluster: Cluster) -> str:
         wanted = names.get(url.target.lower())
         if wanted is None:
             others = printable(", ".join(cluster.target_names)) or "no target"
-            raise Failed(f"{node} finds {others}", url.target)
+            raise Failed(f"{node} discovered {others}", url.target)
         cluster.portals = [url.portal, *(p for p in wanted.portals if p != url.portal)]
         cluster.usable_portals = cluster.portals
-    return f"every node finds it; its portals: {', '.join(map(str, cluster.portals))}"
+    return f"discovered by every node; portals: {', '.join(map(str, cluster.portals))}"
 
 
 async def _discover(cluster: Cluster, node: Node) -> list[DiscoveredTarget]:
-    """Try without CHAP first: most targets have separate credentials for discovery, or none."""
+    """Run discovery, first without CHAP: most targets use separate credentials for it, or none."""
     portal, initiator = cluster.options.url.portal, node.nexus.initiator
     timeout_s = cluster.options.timeout_s
     if initiator.credentials is not None:
@@ -66,11 +66,11 @@ async def _discover(cluster: Cluster, node: Node) -> list[DiscoveredTarget]:
     return await discover(portal, initiator, timeout_s=timeout_s)
 
 
-@area.check("RFC 7143 section 6.3", windows=WindowsTest.CLUSTER_DISKS, fix=_ADMIT)
+@area.check("RFC 7143 section 6.3", windows=WindowsTest.CLUSTER_DISKS, fix=_ALLOW_NODES)
 async def login(cluster: Cluster) -> str:
-    """All nodes log in.
+    """All nodes can log in.
 
-    The nodes have sessions at the same time, so they can share the disk.
+    The target accepts concurrent sessions from all nodes, so they can share the disk.
     """
     refusals: list[LoginRefused] = []
     for node in cluster.nodes:
@@ -92,42 +92,42 @@ async def login(cluster: Cluster) -> str:
         raise Failed(cluster.login_error, _SESSIONS)
     parameters = cluster.first.session.parameters
     return (
-        f"{len(cluster.nodes)} sessions at once at {cluster.first.reached};"
+        f"{len(cluster.nodes)} concurrent sessions at {cluster.first.reached};"
         f" MaxBurstLength {parameters.max_burst_length},"
         f" ImmediateData {'Yes' if parameters.immediate_data else 'No'}"
     )
 
 
 def _advice(cluster: Cluster, status: int) -> str:
-    """Say what to do if the target refuses the login of every node."""
+    """Return the advice for a target that denies every node's login with `status`."""
     if status != LoginStatus.NOT_FOUND:
-        return _ADVICE.get(status, _ADMIT)
+        return _ADVICE.get(status, _ALLOW_NODES)
     if cluster.target_names is None or cluster.options.url.target.lower() in cluster.target_names:
-        return f"check the target's name, or {_ADMIT}"
+        return f"check the target's name, or {_ALLOW_NODES}"
     names = printable(", ".join(cluster.target_names), limit=_NAMES_MAXIMUM) or "no target"
-    return f"check the target's name (the portal offers {names}), or {_ADMIT}"
+    return f"check the target's name (the portal offers {names}), or {_ALLOW_NODES}"
 
 
 @area.check("RFC 7143 section 4.4.3.1", all_nodes, fix="raise the session limit of the target")
 async def sessions_stay(cluster: Cluster) -> str:
-    """No login ends another node's session.
+    """A login does not close another node's session.
 
-    The target tells sessions apart by initiator name and ISID.
+    The target distinguishes sessions by initiator name and ISID.
     """
     for node in cluster.nodes:
         await node.nexus.session.ping()
-    return "the session of every node answers"
+    return "every node's session responds"
 
 
 @area.check("RFC 7143 section 13.9", first_node, importance=Importance.RECOMMENDED)
 async def portal_group(cluster: Cluster) -> str:
-    """The login names the portal group.
+    """The login response identifies the portal group.
 
-    The initiator learns which target portal group it talks to.
+    The initiator learns which target portal group it is connected to.
     """
     tag = cluster.first.session.declared.get("TargetPortalGroupTag")
     if tag is None:
-        raise Failed("no TargetPortalGroupTag in the login", "TargetPortalGroupTag")
+        raise Failed("no TargetPortalGroupTag in the login response", "TargetPortalGroupTag")
     return f"TargetPortalGroupTag {printable(tag)}"
 
 
@@ -141,7 +141,7 @@ async def portal_group(cluster: Cluster) -> str:
 async def portals(cluster: Cluster) -> str:
     """A node can log in at every advertised portal.
 
-    No path that discovery returns is dead.
+    Every path that discovery returns is usable.
     """
     dead: dict[Portal, str] = {}
     reached: list[str] = []
@@ -159,7 +159,7 @@ async def portals(cluster: Cluster) -> str:
     cluster.usable_portals = [portal for portal in cluster.portals if portal not in dead]
     if dead:
         raise Failed("; ".join(dead.values()), "a login at every advertised portal")
-    return f"login works at {', '.join(reached)}"
+    return f"login succeeded at {', '.join(reached)}"
 
 
 @area.check(
@@ -170,20 +170,20 @@ async def portals(cluster: Cluster) -> str:
     fix="raise the session limit of the target",
 )
 async def second_session(cluster: Cluster) -> str:
-    """One node can have several sessions.
+    """A node can open multiple sessions.
 
-    Multipath I/O works: it opens one session for each path.
+    Multipath I/O requires this, because it opens one session per path.
     """
     first = cluster.first.session
     try:
         second = await cluster.second_path(cluster.nodes[0])
     except ClientError as error:
         raise Failed(
-            f"a second session of node 1: {error}", "several sessions with one name"
+            f"second session of node 1: {error}", "multiple sessions per initiator name"
         ) from None
     await second.session.ping()
     if first.closed:
-        raise Failed("the second session ended the first", "two sessions at the same time")
+        raise Failed("the second session closed the first", "two concurrent sessions")
     await first.ping()
     if len(cluster.usable_portals) == 1:
         return "two sessions of node 1 at one portal"
@@ -192,10 +192,10 @@ async def second_session(cluster: Cluster) -> str:
 
 @area.check("RFC 7143 section 6.3.5", all_nodes, windows=WindowsTest.FAILOVER)
 async def reinstatement(cluster: Cluster) -> str:
-    """A node that comes back replaces its old session.
+    """A new login replaces a node's old session.
 
-    After a lost connection, a node can log in at once. It does not wait until its old session
-    times out.
+    After a connection loss, a node can log in again immediately, without waiting for its old
+    session to time out.
     """
     node = cluster.nodes[1]
     old = node.nexus.session
@@ -204,7 +204,7 @@ async def reinstatement(cluster: Cluster) -> str:
     try:
         await old.ping()
     except ClientError:
-        return "the new session works and the old one ended"
+        return "the new session works and the old one was closed"
     finally:
         old.drop()
-    raise Failed("the old session still answers", "the new login ends the old session")
+    raise Failed("the old session still responds", "the new login closes the old session")

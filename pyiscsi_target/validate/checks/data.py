@@ -1,6 +1,6 @@
-"""Checks of reading and writing: speed, data of other nodes, flushes, and refused writes.
+"""Data checks: latency, coherence between nodes, flushes and rejected writes.
 
-They write to the two scratch blocks only, and only if the user allows it.
+These checks write only to the two scratch blocks, and only if the user allows writes.
 """
 
 import asyncio
@@ -24,17 +24,17 @@ from .reservations import UNSAFE
 
 area = Area("Data", free_disk)
 
-# The owner of a disk defends it every 3 s in Windows, so no command may take longer.
+# A Windows node defends its disk every 3 s, so no command may take longer than that.
 _WORST_MAXIMUM_S = 3.0
 _P99_MAXIMUM_S = 1.0
 _RESERVATION_SAMPLES = 50
 _FENCED_WRITES = 32
-_READS, _LONG_READ = 32, 256 << 10  # bytes; long enough that some are under way
-_FENCED_ANSWERS_S = 0.5  # with TAS=0, aborted commands get no answer
+_READS, _LONG_READ = 32, 256 << 10  # bytes; large enough that some reads are still in flight
+_FENCED_ANSWERS_S = 0.5  # with TAS=0, aborted commands get no response
 
 
 async def _measure(what: str, count: int, operation: Callable[[], Awaitable[object]]) -> Passed:
-    """Measure how long an operation takes, one after the other. Raises Failed if it is too slow."""
+    """Time `count` sequential runs of an operation. Raises Failed if it is too slow."""
     durations_s = []
     for _ in range(count):
         started_s = time.perf_counter()
@@ -43,12 +43,9 @@ async def _measure(what: str, count: int, operation: Callable[[], Awaitable[obje
     durations_s.sort()
     p50_s, p99_s, worst_s = durations_s[count // 2], durations_s[count * 99 // 100], durations_s[-1]
     figures = {"p50_s": p50_s, "p99_s": p99_s, "worst_s": worst_s, "samples": float(count)}
-    seen = (
-        f"{what}: half within {_ms(p50_s)}, 99 % within {_ms(p99_s)}, worst {_ms(worst_s)}"
-        f" ({count} samples)"
-    )
+    seen = f"{what}: median {_ms(p50_s)}, p99 {_ms(p99_s)}, max {_ms(worst_s)} ({count} samples)"
     if p99_s > _P99_MAXIMUM_S or worst_s > _WORST_MAXIMUM_S:
-        limits = f"99 % within {_ms(_P99_MAXIMUM_S)}, none above {_ms(_WORST_MAXIMUM_S)}"
+        limits = f"p99 up to {_ms(_P99_MAXIMUM_S)}, max up to {_ms(_WORST_MAXIMUM_S)}"
         raise Failed(seen, limits)
     return Passed(seen, figures)
 
@@ -59,9 +56,9 @@ def _ms(duration_s: float) -> str:
 
 @area.check("", importance=Importance.RECOMMENDED, windows=WindowsTest.LATENCY)
 async def read_latency(cluster: Cluster) -> Passed:
-    """Reads are fast enough.
+    """Read latency is acceptable.
 
-    No read takes so long that a living owner seems dead.
+    No read takes long enough for a healthy owner to appear to have failed.
     """
     return await _measure(
         "reads", cluster.options.latency_samples, partial(cluster.read_scratch, cluster.first)
@@ -70,9 +67,9 @@ async def read_latency(cluster: Cluster) -> Passed:
 
 @area.check("", writes, importance=Importance.RECOMMENDED, windows=WindowsTest.LATENCY)
 async def write_latency(cluster: Cluster) -> Passed:
-    """Writes are fast enough.
+    """Write latency is acceptable.
 
-    No write takes so long that a living owner seems dead.
+    No write takes long enough for a healthy owner to appear to have failed.
     """
     before = await cluster.read_scratch(cluster.first)
     fua = not is_illegal_request(
@@ -87,9 +84,9 @@ async def write_latency(cluster: Cluster) -> Passed:
 
 @area.check("", importance=Importance.RECOMMENDED, windows=WindowsTest.LATENCY)
 async def reservation_latency(cluster: Cluster) -> Passed:
-    """Reservations are fast enough.
+    """Reservation latency is acceptable.
 
-    An owner can defend the disk in time.
+    The owner can defend the disk in time.
     """
     again = partial(pr.register, cluster.first)
     return await _measure("registrations", _RESERVATION_SAMPLES, again)
@@ -100,7 +97,7 @@ def _scratch_write(cluster: Cluster, data: bytes, *, fua: bool = False) -> reque
 
 
 def _pattern(cluster: Cluster) -> bytes:
-    """Return new content for the scratch blocks."""
+    """Return random data for the scratch blocks."""
     return secrets.token_bytes(SCRATCH_BLOCKS * cluster.disk.block_size)
 
 
@@ -108,14 +105,14 @@ async def _expect_scratch(cluster: Cluster, nexus: Nexus, wanted: bytes, what: s
     found = await cluster.read_scratch(nexus)
     if found != wanted:
         at = next(i for i, (a, b) in enumerate(zip(found, wanted, strict=True)) if a != b)
-        raise Failed(f"{nexus} reads other data from byte {at}", what)
+        raise Failed(f"{nexus} read different data at byte {at}", what)
 
 
 @area.check("SBC-4, READ(10) command", importance=Importance.RECOMMENDED)
 async def out_of_range(cluster: Cluster) -> str:
-    """A read beyond the end fails.
+    """A read beyond the end of the disk fails.
 
-    The disk ends where READ CAPACITY says.
+    The disk ends at the LBA that READ CAPACITY reports.
     """
     request = requests.read(cluster.disk.block_count, 1, cluster.disk.block_size)
     result = await cluster.first.send(request)
@@ -134,7 +131,7 @@ async def flush(cluster: Cluster) -> str:
     request = requests.SYNCHRONIZE_CACHE
     result = await cluster.first.send(request)
     if is_illegal_request(result) and not await has_write_cache(cluster.first):
-        raise Skipped("there is no write cache (WCE=0), and no command to flush it")
+        raise Skipped("the disk has no write cache (WCE=0) and does not support flushing")
     if not result.good:
         raise Failed(f"{request.name}: {result}", "GOOD")
     return "GOOD"
@@ -144,38 +141,38 @@ async def flush(cluster: Cluster) -> str:
 async def shared_data(cluster: Cluster) -> str:
     """All nodes see the same data.
 
-    Every node reads what any other node has written. No cache returns old data.
+    Every node can read what any other node has written, and no cache returns stale data.
     """
     for writer in cluster.members:
         data = _pattern(cluster)
         await cluster.write_scratch(writer, data)
         for reader in cluster.members:
-            await _expect_scratch(cluster, reader, data, f"what {writer} has written")
-    return f"{len(cluster.nodes)} nodes read what each of them has written"
+            await _expect_scratch(cluster, reader, data, f"the data written by {writer}")
+    return f"{len(cluster.nodes)} nodes read each other's writes"
 
 
 @area.check("SBC-4, WRITE(10) command", writes, importance=Importance.RECOMMENDED)
 async def fua(cluster: Cluster) -> str:
-    """Writes with forced unit access work.
+    """Force unit access (FUA) writes work.
 
-    Another node reads what was written with FUA.
+    Another node can read data that was written with FUA.
     """
     data = _pattern(cluster)
     result = await cluster.first.send(_scratch_write(cluster, data, fua=True))
     if is_illegal_request(result):
-        raise Failed(f"WRITE with FUA: {result}", "GOOD; else Windows turns the write cache off")
+        raise Failed(f"WRITE with FUA: {result}", "GOOD; otherwise Windows disables write caching")
     cluster.scratch_changed = True
     if not result.good:
         raise Failed(f"WRITE with FUA: {result}", "GOOD")
-    await _expect_scratch(cluster, cluster.members[1], data, "what was written with FUA")
+    await _expect_scratch(cluster, cluster.members[1], data, "the data written with FUA")
     return "written with FUA and read by another node"
 
 
 @area.check("SPC-5 clause 5.14.1", writes, windows=WindowsTest.FAILOVER, fix=UNSAFE)
 async def refused_writes(cluster: Cluster) -> str:
-    """A refused write changes nothing.
+    """A rejected write changes nothing.
 
-    A write that ends in RESERVATION CONFLICT leaves no trace on the disk.
+    A write that fails with RESERVATION CONFLICT does not modify the disk.
     """
     owner, outsider = await cluster.owned()
     data = _pattern(cluster)
@@ -183,16 +180,16 @@ async def refused_writes(cluster: Cluster) -> str:
     result = await outsider.send(_scratch_write(cluster, _pattern(cluster)))
     if not is_conflict(result):
         raise Failed(f"WRITE by {outsider}, not registered: {result}", "RESERVATION CONFLICT")
-    await _expect_scratch(cluster, owner, data, "what the owner has written")
-    return "RESERVATION CONFLICT, and the owner's data is there"
+    await _expect_scratch(cluster, owner, data, "the data written by the owner")
+    return "RESERVATION CONFLICT, and the owner's data is intact"
 
 
 @area.check("SBC-4, WRITE(10) command", writes, windows=WindowsTest.FAILOVER)
 async def failover_data(cluster: Cluster) -> str:
     """A failover loses no data.
 
-    The new owner reads what the dead one has written, and the dead one reads the new data when
-    it is back.
+    The new owner reads the failed owner's writes, and the failed node reads the new owner's writes
+    after it reconnects.
     """
     owner, successor = await cluster.owned()
     data = _pattern(cluster)
@@ -201,44 +198,44 @@ async def failover_data(cluster: Cluster) -> str:
     await cluster.disconnect(owner)
     await pr.register(successor)
     await pr.preempt(successor, owner.key)
-    await _expect_scratch(cluster, successor, data, "what the dead owner has written")
+    await _expect_scratch(cluster, successor, data, "the data written by the failed owner")
     data = _pattern(cluster)
     await cluster.write_scratch(successor, data)
     await owner.connect()
-    await _expect_scratch(cluster, owner, data, "what the new owner has written")
-    return "no acknowledged write is lost"
+    await _expect_scratch(cluster, owner, data, "the data written by the new owner")
+    return "no acknowledged write was lost"
 
 
 @area.check("SPC-5 clause 5.14.11.5", writes, windows=WindowsTest.FAILOVER, fix=UNSAFE)
 async def late_writes(cluster: Cluster) -> str:
-    """No write of a fenced node arrives late.
+    """In-flight writes of a fenced node never reach the disk.
 
-    Once PREEMPT AND ABORT has ended in GOOD, no write of the preempted node reaches the disk.
+    After PREEMPT AND ABORT has returned GOOD, no write from the preempted node modifies the disk.
     """
     challenger, victim = cluster.members[:2]
     await pr.hold(victim)
     await pr.register(challenger)
     cluster.scratch_changed = True
-    under_way = []
+    in_flight = []
     for _ in range(_FENCED_WRITES):
         request = _scratch_write(cluster, _pattern(cluster))
-        under_way.append(victim.session.submit(victim.lun, request.cdb, data_out=request.data_out))
+        in_flight.append(victim.session.submit(victim.lun, request.cdb, data_out=request.data_out))
     await _preempt_and_abort(challenger, victim)
     fenced = await cluster.read_scratch(challenger)
-    ends = [asyncio.ensure_future(command.result()) for command in under_way]
+    ends = [asyncio.ensure_future(command.result()) for command in in_flight]
     answered, silent = await asyncio.wait(ends, timeout=_FENCED_ANSWERS_S)
     victim.drop()
     await asyncio.gather(*ends, return_exceptions=True)
     await _expect_scratch(cluster, challenger, fenced, "no change after PREEMPT AND ABORT")
     done = sum(1 for end in answered if end.exception() is None and end.result().good)
     return (
-        f"{len(ends)} writes: {done} done, {len(answered) - done} refused or aborted,"
-        f" {len(silent)} not answered; none arrived late"
+        f"{len(ends)} writes: {done} completed, {len(answered) - done} rejected or aborted,"
+        f" {len(silent)} without a response; none reached the disk after fencing"
     )
 
 
 async def _preempt_and_abort(nexus: Nexus, victim: Nexus) -> None:
-    """Fence the victim. Raises Skipped if the target refuses that."""
+    """Fence the victim. Raises Skipped if the target rejects the command."""
     try:
         await nexus.reservations.preempt(nexus.key, victim.key, pr.WE_RO, abort=True)
     except CommandFailed as error:
@@ -247,10 +244,10 @@ async def _preempt_and_abort(nexus: Nexus, victim: Nexus) -> None:
 
 @area.check("SPC-5 clause 5.14.11.5", fix="do not fence with PREEMPT AND ABORT")
 async def abort_amid_reads(cluster: Cluster) -> str:
-    """A node can fence another while it reads.
+    """A node can fence another node while it has reads in flight.
 
-    PREEMPT AND ABORT only aborts commands of the preempted node, not the reads of the one that
-    sends it. Some targets wait for these reads for ever.
+    PREEMPT AND ABORT aborts only the preempted node's commands, not the sender's reads. Some
+    targets wait for those reads forever.
     """
     nexus, victim = cluster.members[:2]
     rounds = cluster.options.rounds
@@ -268,4 +265,4 @@ async def abort_amid_reads(cluster: Cluster) -> str:
         if wrong := [result for result in results if not result.good]:
             raise Failed(f"{len(wrong)} of {_READS} reads: {wrong[0]}", "GOOD")
         await pr.release(nexus)
-    return f"{rounds} rounds of PREEMPT AND ABORT amid {_READS} reads, all GOOD"
+    return f"{rounds} rounds of PREEMPT AND ABORT with {_READS} reads in flight, all GOOD"

@@ -1,4 +1,4 @@
-"""Checks of the commands that Windows' disk driver sends first, and of the answers it expects."""
+"""Checks of the commands that the Windows disk driver sends first, and of their responses."""
 
 from ...client import Result
 from ...client.answers import decode_luns, inquiry_length, lun_list_length
@@ -6,7 +6,7 @@ from ...scsi.commands.inquiry import PERIPHERAL_DISK
 from .. import mode_pages, requests
 from ..check import Area, Importance, WindowsTest
 from ..cluster import Cluster
-from ..gates import calm, disk, first_node
+from ..gates import disk, first_node, no_attentions
 from ..mode_pages import read_mode_data, read_mode_page
 from ..nodes import Nexus
 from ..outcome import Failed, Skipped
@@ -23,31 +23,31 @@ from ..wording import describe_bytes, field_text
 
 area = Area("Device")
 
-_FIRST_REPORT_LUNS_LENGTH = 16  # that of Windows
-_LUN_MAXIMUM = 255  # that Windows uses
-_SCAN_LENGTH = 36  # that of Linux
+_FIRST_REPORT_LUNS_LENGTH = 16  # the allocation length that Windows uses
+_LUN_MAXIMUM = 255  # the highest LUN that Windows supports
+_SCAN_LENGTH = 36  # the allocation length that Linux uses
 _NO_UNIT = 0x7F  # peripheral qualifier 3, device type 1Fh
 _VERSION_MINIMUM = 4  # SPC-2
 _ISCSI_VERSION_DESCRIPTOR = 0x0960
-_BLOCK_LIMITS_MINIMUM = 0x24  # with less, Windows ignores the UNMAP limits
+_BLOCK_LIMITS_MINIMUM = 0x24  # Windows ignores the UNMAP limits in a shorter page
 _CHARACTERISTICS_LENGTH = 0x3C
 _BLOCK_SIZES = (512, 4096)
 
 
 @area.check("SPC-5, REPORT LUNS command", first_node, windows=WindowsTest.ALL_DISKS)
 async def report_luns_16(cluster: Cluster) -> str:
-    """REPORT LUNS works with room for 16 bytes.
+    """REPORT LUNS works with a 16-byte buffer.
 
-    This is the first command that Windows sends after a login. The answer is cut to 16 bytes and
-    has the length of the whole list.
+    This is the first command that Windows sends after login. The response must be truncated to 16
+    bytes and report the length of the full list.
     """
     result = await cluster.first.good(requests.report_luns(_FIRST_REPORT_LUNS_LENGTH), lun=0)
     whole = lun_list_length(result.data)
     full = await cluster.first.good(requests.report_luns(), lun=0)
     if whole != lun_list_length(full.data):
         raise Failed(
-            f"LUN LIST LENGTH {whole - 8} with 16 bytes, {len(full.data) - 8} with more room",
-            "the length of the whole list in both",
+            f"LUN LIST LENGTH {whole - 8} with 16 bytes, {len(full.data) - 8} with a larger buffer",
+            "the length of the full list in both",
         )
     if len(result.data) != min(whole, _FIRST_REPORT_LUNS_LENGTH):
         raise Failed(f"{len(result.data)} bytes", "16 bytes")
@@ -56,9 +56,9 @@ async def report_luns_16(cluster: Cluster) -> str:
 
 @area.check("RFC 7143 section 11.4.5", first_node)
 async def residual(cluster: Cluster) -> str:
-    """Short answers report their residual.
+    """Short responses report a residual count.
 
-    The initiator knows how much of its buffer was filled.
+    The initiator can tell how much of its buffer was filled.
     """
     request = requests.report_luns()
     result = await cluster.first.good(request, lun=0)
@@ -80,9 +80,9 @@ def _residual(result: Result) -> str:
 
 @area.check("SPC-5, INQUIRY command", first_node)
 async def lun_0(cluster: Cluster) -> str:
-    """LUN 0 answers INQUIRY.
+    """LUN 0 responds to INQUIRY.
 
-    Initiators can scan the target even if no disk has LUN 0.
+    Initiators can scan the target even if no disk is mapped to LUN 0.
     """
     data = (await cluster.first.good(requests.inquiry(), lun=0)).data
     inquiry_length(data)
@@ -91,14 +91,14 @@ async def lun_0(cluster: Cluster) -> str:
 
 @area.check("SAM-6 clause 4.7", disk, windows=WindowsTest.ALL_DISKS)
 async def luns(cluster: Cluster) -> str:
-    """The list of LUNs is usable.
+    """The LUN list is usable.
 
-    Each disk is listed once, with a number that Windows supports.
+    Each disk is listed once, with a LUN that Windows supports.
     """
     listed = decode_luns((await cluster.first.good(requests.report_luns(), lun=0)).data)
     text = ", ".join(map(str, listed)) or "none"
     if unusable := [lun for lun in listed if lun > _LUN_MAXIMUM]:
-        raise Failed(f"LUN {unusable[0]:X}h", "single level LUNs up to 255", warns=True)
+        raise Failed(f"LUN {unusable[0]:X}h", "single-level LUNs up to 255", warns=True)
     if len(set(listed)) != len(listed):
         raise Failed(f"LUNs {text}", "each LUN once")
     return f"LUNs {text}; disks {', '.join(map(str, cluster.disks))}"
@@ -108,7 +108,8 @@ async def luns(cluster: Cluster) -> str:
 async def one_lun(cluster: Cluster) -> str:
     """A single LUN can be scanned.
 
-    Linux adds a single disk with INQUIRY alone, first for 36 bytes. A LUN without a disk says so.
+    Linux adds a single disk using only INQUIRY, starting with a 36-byte request. An unmapped LUN
+    must report that no device is present.
     """
     listed = decode_luns((await cluster.first.good(requests.report_luns(), lun=0)).data)
     absent = next(lun for lun in range(_LUN_MAXIMUM, -1, -1) if lun not in listed)
@@ -120,7 +121,7 @@ async def one_lun(cluster: Cluster) -> str:
             raise Failed(f"{len(short)} bytes: {describe_bytes(short)}", "36 bytes, a disk")
         whole = (await scan.good(requests.inquiry(allocation_length=inquiry_length(short)))).data
         if whole[:_SCAN_LENGTH] != short:
-            raise Failed("other data with more room", "the same data")
+            raise Failed("different data with a larger buffer", "the same data")
         nothing = await scan.send(requests.inquiry(allocation_length=_SCAN_LENGTH), lun=absent)
     finally:
         await scan.log_out()
@@ -134,14 +135,16 @@ async def one_lun(cluster: Cluster) -> str:
 
 @area.check("SPC-5, Standard INQUIRY data", disk, windows=WindowsTest.CLUSTER_DISKS)
 async def inquiry(cluster: Cluster) -> str:
-    """INQUIRY describes a disk of SPC-2 or later.
+    """INQUIRY reports a disk that conforms to SPC-2 or later.
 
-    Only then does Windows ask for vital product data and persistent reservations.
+    Otherwise Windows does not use vital product data or persistent reservations.
     """
     data = (await cluster.first.good(requests.inquiry())).data
     length = inquiry_length(data)
     if len(data) != min(length, 255):
-        raise Failed(f"{len(data)} bytes, ADDITIONAL LENGTH says {length}", "all of them")
+        raise Failed(
+            f"{len(data)} bytes, but ADDITIONAL LENGTH implies {length}", "the complete data"
+        )
     if data[0] != PERIPHERAL_DISK:
         raise Failed(f"peripheral byte {data[0]:02X}h", "00h: a disk")
     if data[2] < _VERSION_MINIMUM:
@@ -154,9 +157,9 @@ async def inquiry(cluster: Cluster) -> str:
 
 @area.check("SPC-5, Standard INQUIRY data", disk, importance=Importance.RECOMMENDED)
 async def queueing(cluster: Cluster) -> str:
-    """INQUIRY announces command queueing and iSCSI.
+    """INQUIRY reports command queuing and iSCSI.
 
-    CMDQUE is 1, and iSCSI is among the version descriptors.
+    CMDQUE is set, and the version descriptors include iSCSI.
     """
     data = (await cluster.first.good(requests.inquiry())).data
     inquiry_length(data)
@@ -168,11 +171,11 @@ async def queueing(cluster: Cluster) -> str:
     return "CMDQUE=1, version descriptor 0960h"
 
 
-@area.check("SBC-4, READ CAPACITY commands", calm, windows=WindowsTest.CLUSTER_DISKS)
+@area.check("SBC-4, READ CAPACITY commands", no_attentions, windows=WindowsTest.CLUSTER_DISKS)
 async def capacity(cluster: Cluster) -> str:
-    """All nodes see the same size.
+    """All nodes see the same capacity.
 
-    Both READ CAPACITY commands return the same size to every node.
+    Both READ CAPACITY commands report the same size to every node.
     """
     short = (await cluster.first.good(requests.READ_CAPACITY_10)).data
     if len(short) != 8:
@@ -196,9 +199,9 @@ async def capacity(cluster: Cluster) -> str:
 
 @area.check("SBC-4, Caching mode page", disk)
 async def mode_caching(cluster: Cluster) -> str:
-    """MODE SENSE(6) returns the caching page.
+    """MODE SENSE(6) returns the Caching page.
 
-    Windows learns whether there is a write cache to flush.
+    Windows uses this page to find out whether there is a write cache to flush.
     """
     return f"WCE={await mode_pages.has_write_cache(cluster.first):d}"
 
@@ -207,7 +210,8 @@ async def mode_caching(cluster: Cluster) -> str:
 async def mode_all(cluster: Cluster) -> str:
     """MODE SENSE(6) returns all pages.
 
-    A buffer of 192 bytes gets as much as fits. If this fails, Windows asks for the caching page.
+    The response is truncated to fit a 192-byte buffer. If the command fails, Windows falls back to
+    the Caching page.
     """
     data = await read_mode_data(cluster.first, mode_pages.ALL)
     return f"{len(data)} of {data[0] + 1} bytes"
@@ -217,9 +221,9 @@ async def mode_all(cluster: Cluster) -> str:
     "SPC-5, Informational Exceptions Control mode page", disk, importance=Importance.RECOMMENDED
 )
 async def mode_exceptions(cluster: Cluster) -> str:
-    """MODE SENSE(6) returns the exceptions page.
+    """MODE SENSE(6) returns the Informational Exceptions page.
 
-    Windows learns whether the disk predicts its failure.
+    Windows uses this page to find out whether the disk supports failure prediction.
     """
     page = await read_mode_page(cluster.first, mode_pages.EXCEPTIONS)
     return f"DEXCPT={page[2] >> 3 & 1}"
@@ -227,24 +231,24 @@ async def mode_exceptions(cluster: Cluster) -> str:
 
 @area.check("SBC-4, Mode parameter header", disk, windows=WindowsTest.CLUSTER_DISKS)
 async def writable(cluster: Cluster) -> str:
-    """The disk is not write protected.
+    """The disk is not write-protected.
 
-    A cluster can use the disk.
+    A cluster requires a writable disk.
     """
     if await mode_pages.is_write_protected(cluster.first):
-        raise Failed("WP=1: the disk is write protected", "WP=0")
+        raise Failed("WP=1: the disk is write-protected", "WP=0")
     return "WP=0"
 
 
 @area.check("SBC-4, Mode parameter header", disk, importance=Importance.RECOMMENDED)
 async def dpofua(cluster: Cluster) -> str:
-    """The disk supports forced unit access.
+    """The disk supports force unit access (FUA).
 
-    Windows keeps the write cache on, and writes through it where it must. Without FUA it turns the
-    cache off.
+    Windows keeps write caching enabled and uses FUA for writes that must be durable. Without FUA,
+    it disables write caching.
     """
     if not await mode_pages.supports_fua(cluster.first):
-        raise Failed("DPOFUA=0: Windows turns write caching off", "DPOFUA=1")
+        raise Failed("DPOFUA=0: Windows disables write caching", "DPOFUA=1")
     return "DPOFUA=1"
 
 
@@ -252,14 +256,14 @@ async def dpofua(cluster: Cluster) -> str:
     "SBC-4, Block Limits VPD page", disk, importance=Importance.RECOMMENDED, windows=WindowsTest.VPD
 )
 async def vpd_block_limits(cluster: Cluster) -> str:
-    """Page B0h has the block limits.
+    """Page B0h reports the block limits.
 
-    Windows splits transfers and UNMAP requests so that the target can handle them.
+    Windows uses these limits to split transfers and UNMAP requests.
     """
     page = await _expected_page(cluster.first, BLOCK_LIMITS)
     if len(page) < _BLOCK_LIMITS_MINIMUM:
         raise Failed(
-            f"PAGE LENGTH {len(page):02X}h", "24h or more; with less, Windows ignores UNMAP limits"
+            f"PAGE LENGTH {len(page):02X}h", "24h or more; otherwise Windows ignores UNMAP limits"
         )
     return f"PAGE LENGTH {len(page):02X}h"
 
@@ -271,9 +275,9 @@ async def vpd_block_limits(cluster: Cluster) -> str:
     windows=WindowsTest.VPD,
 )
 async def vpd_characteristics(cluster: Cluster) -> str:
-    """Page B1h has the block device characteristics.
+    """Page B1h reports the block device characteristics.
 
-    Windows can tell a rotating disk from an SSD.
+    Windows uses this page to distinguish a hard disk from an SSD.
     """
     page = await _expected_page(cluster.first, CHARACTERISTICS)
     if len(page) != _CHARACTERISTICS_LENGTH:
@@ -289,9 +293,9 @@ async def vpd_characteristics(cluster: Cluster) -> str:
     windows=WindowsTest.VPD,
 )
 async def vpd_provisioning(cluster: Cluster) -> str:
-    """Page B2h has the provisioning type.
+    """Page B2h reports the provisioning type.
 
-    Windows can tell a thin disk from a fully provisioned one.
+    Windows uses this page to distinguish thin-provisioned from fully provisioned disks.
     """
     page = await _expected_page(cluster.first, PROVISIONING)
     if len(page) < 4:
@@ -308,9 +312,9 @@ async def _expected_page(nexus: Nexus, page: int) -> bytes:
 
 @area.check("SPC-5 clause 6.6", disk, importance=Importance.RECOMMENDED, windows=WindowsTest.VPD)
 async def vpd_unlisted(cluster: Cluster) -> str:
-    """The target refuses a page that it does not list.
+    """The target rejects requests for unlisted VPD pages.
 
-    No initiator mistakes one page for another.
+    An initiator cannot mistake one page for another.
     """
     listed = await read_page(cluster.first, SUPPORTED_PAGES)
     page = next((page for page in (0xDF, 0xDE, 0xDD) if page not in listed), None)

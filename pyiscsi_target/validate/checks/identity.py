@@ -1,6 +1,6 @@
-"""Checks of the disk's identity: the same for every node, on every path, after every reconnect.
+"""Identity checks: every node must see the same disk, on every path and after every reconnect.
 
-A cluster stores the designators of page 83h, and finds its disks again by them.
+A cluster stores the designators from VPD page 83h and uses them to find its disks.
 """
 
 import struct
@@ -14,7 +14,7 @@ from ...scsi.commands.vpd import (
 )
 from ..check import Area, Importance, WindowsTest
 from ..cluster import Cluster
-from ..gates import all_nodes, calm, disk
+from ..gates import all_nodes, disk, no_attentions
 from ..nodes import Nexus
 from ..outcome import Failed, Skipped
 from ..vpd import (
@@ -37,16 +37,16 @@ _MANDATORY = (SUPPORTED_PAGES, DEVICE_IDENTIFICATION)
 
 @area.check("SPC-5, Supported VPD Pages", disk, windows=WindowsTest.VPD)
 async def vpd_pages(cluster: Cluster) -> str:
-    """The list of vital product data pages is sorted.
+    """The list of vital product data (VPD) pages is sorted.
 
-    Windows finds every page. It stops reading at the first page that is out of order.
+    Windows stops reading the list at the first page that is out of order.
     """
     listed = await read_page(cluster.first, SUPPORTED_PAGES)
     text = " ".join(f"{page:02X}h" for page in listed)
     if not listed or listed[0] != SUPPORTED_PAGES or list(listed) != sorted(set(listed)):
         raise Failed(text or "an empty list", "00h first, then strictly ascending")
     if missing := [f"{page:02X}h" for page in _MANDATORY if page not in listed]:
-        raise Failed(f"{text}: without {', '.join(missing)}", "pages 00h and 83h")
+        raise Failed(f"{text}: missing {', '.join(missing)}", "pages 00h and 83h")
     for page in listed:
         await read_page(cluster.first, page)
     return text
@@ -56,7 +56,7 @@ async def vpd_pages(cluster: Cluster) -> str:
 async def serial_number(cluster: Cluster) -> str:
     """The disk has a serial number.
 
-    Page 80h has printable text that people and tools can compare.
+    Page 80h contains printable text that administrators and tools can compare.
     """
     serial = await page_if_listed(cluster.first, SERIAL_NUMBER)
     if serial is None:
@@ -65,7 +65,7 @@ async def serial_number(cluster: Cluster) -> str:
     if not text.strip() or not all(0x20 <= byte < 0x7F for byte in text):
         raise Failed(describe_bytes(serial), "printable ASCII, not only spaces")
     if text != serial:
-        raise Failed(f"{field_text(text)} and a zero byte", "printable ASCII", warns=True)
+        raise Failed(f"{field_text(text)} followed by a NUL byte", "printable ASCII", warns=True)
     return field_text(serial)
 
 
@@ -76,37 +76,35 @@ async def serial_number(cluster: Cluster) -> str:
     fix="configure an NAA or EUI-64 designator for the disk on the target",
 )
 async def world_wide_name(cluster: Cluster) -> str:
-    """The disk has a world wide name.
+    """The disk has a World Wide Name (WWN).
 
-    The cluster can find the disk again. A T10 vendor designator alone is not enough.
+    The cluster identifies the disk by its WWN. A T10 vendor ID alone is not sufficient.
     """
     found = await designators(cluster.first)
     if names := unit_names(found):
         return ", ".join(map(str, names))
     flaws = [d.flaw for d in found if d.association == ASSOCIATION_LOGICAL_UNIT]
     raise Failed(
-        "; ".join(dict.fromkeys(flaws)) or "no designator of the logical unit",
-        "an NAA, EUI-64 or SCSI name of the logical unit, in its code set",
+        "; ".join(dict.fromkeys(flaws)) or "no logical unit designator",
+        "an NAA, EUI-64 or SCSI name designator with the correct code set",
     )
 
 
 @area.check("SPC-5 clause 7.7.6", disk, importance=Importance.RECOMMENDED, windows=WindowsTest.VPD)
 async def designators_sound(cluster: Cluster) -> str:
-    """The designators of the disk are well formed.
+    """The disk's designators are well formed.
 
     Code sets and lengths match the designator types.
     """
     found = await designators(cluster.first)
     if flaws := [d.flaw for d in found if d.type in WORLD_WIDE and d.flaw]:
-        raise Failed("; ".join(flaws), "code sets and lengths of SPC-5 clause 7.7.6")
+        raise Failed("; ".join(flaws), "code sets and lengths as in SPC-5 clause 7.7.6")
     return f"{len(found)} designators"
 
 
-@area.check(
-    "SPC-5 clause 7.7.6", disk, windows=WindowsTest.VPD, fix="give each disk its own identity"
-)
+@area.check("SPC-5 clause 7.7.6", disk, windows=WindowsTest.VPD, fix="give each disk a unique WWN")
 async def names_unique(cluster: Cluster) -> str:
-    """No two disks have the same name.
+    """Every disk has a unique WWN.
 
     The cluster cannot mistake one disk for another.
     """
@@ -117,8 +115,8 @@ async def names_unique(cluster: Cluster) -> str:
         for name in map(str, unit_names(await designators(cluster.first, lun=lun))):
             other = owners.setdefault(name, lun)
             if other != lun:
-                raise Failed(f"LUN {other} and LUN {lun} are both {name}", "a name for each disk")
-    return f"{len(owners)} names of {len(cluster.disks)} disks, all different"
+                raise Failed(f"LUN {other} and LUN {lun} are both {name}", "a unique WWN per disk")
+    return f"{len(owners)} names on {len(cluster.disks)} disks, all unique"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,11 +144,11 @@ async def _expect_same(before: Identity, nexus: Nexus, when: str) -> None:
         raise Failed(f"{when}: {after}", f"as before: {before}")
 
 
-@area.check("SPC-5 clause 7.7.6", calm, windows=WindowsTest.CLUSTER_DISKS)
+@area.check("SPC-5 clause 7.7.6", no_attentions, windows=WindowsTest.CLUSTER_DISKS)
 async def same_for_nodes(cluster: Cluster) -> str:
     """All nodes see the same disk.
 
-    Designators and serial number do not depend on the node that asks.
+    The designators and the serial number are the same for every node.
     """
     identity = await _identity(cluster.first)
     for nexus in cluster.members[1:]:
@@ -158,11 +156,11 @@ async def same_for_nodes(cluster: Cluster) -> str:
     return f"{identity}, for {len(cluster.nodes)} nodes"
 
 
-@area.check("SPC-5 clause 7.7.6", calm, windows=WindowsTest.MPIO)
+@area.check("SPC-5 clause 7.7.6", no_attentions, windows=WindowsTest.MPIO)
 async def same_on_paths(cluster: Cluster) -> str:
-    """The disk is the same on every path.
+    """The disk has the same identity on every path.
 
-    Multipath I/O combines the paths into one disk.
+    Multipath I/O can combine the paths into one disk.
     """
     if len(cluster.usable_portals) < 2:
         raise Skipped("there is only one path to the target")
@@ -177,11 +175,11 @@ async def same_on_paths(cluster: Cluster) -> str:
     return f"{identity}, through {len(cluster.usable_portals)} portals"
 
 
-@area.check("SPC-5 clause 7.7.6", calm, windows=WindowsTest.VPD)
+@area.check("SPC-5 clause 7.7.6", no_attentions, windows=WindowsTest.VPD)
 async def same_after_reconnect(cluster: Cluster) -> str:
-    """The disk is the same after a reconnect.
+    """The disk keeps its identity after a reconnect.
 
-    Neither a logout nor a lost connection changes the disk's identity.
+    Neither a logout nor a lost connection changes the designators or the serial number.
     """
     nexus = cluster.members[1]
     identity = await _identity(nexus)
@@ -202,9 +200,9 @@ async def same_after_reconnect(cluster: Cluster) -> str:
     windows=WindowsTest.MPIO,
 )
 async def target_port(cluster: Cluster) -> str:
-    """Page 83h names the target port.
+    """Page 83h identifies the target port.
 
-    Multipath I/O can tell paths and registrations apart by target port.
+    Multipath I/O uses the target port to distinguish paths and registrations.
     """
     ports = [
         (nexus.portal, _relative_port(await designators(nexus)))
@@ -228,4 +226,4 @@ def _relative_port(found: list[Designator]) -> int:
             DESIGNATOR_RELATIVE_TARGET_PORT,
         ) and len(designator.value) == 4:
             return int(struct.unpack(">xxH", designator.value)[0])
-    raise Failed("page 83h names no relative target port", "a designator of type 4")
+    raise Failed("page 83h reports no relative target port", "a designator of type 4")

@@ -1,4 +1,4 @@
-"""Checks of PREEMPT, with which a node takes the disk over from another."""
+"""Checks of PREEMPT, which a node uses to take over the disk from another node."""
 
 from .. import pr
 from ..check import Area, Importance, WindowsTest
@@ -10,11 +10,11 @@ from .reservations import UNSAFE, expect_fenced, expect_writable
 
 area = Area("Preemption", free_disk, windows=WindowsTest.PERSISTENT_RESERVATION)
 
-_NO_TYPE = 0  # SPC-5 clause 6.16.3.4 does not define it
+_NO_TYPE = 0  # not a valid type in SPC-5 clause 6.16.3.4
 
 
 async def _owner_and_challenger(cluster: Cluster) -> tuple[Nexus, Nexus]:
-    """Let node 2 own the disk, and register node 1, which will preempt it."""
+    """Make node 2 the owner, and register node 1 as the challenger."""
     challenger, owner = cluster.members[:2]
     await pr.hold(owner)
     await pr.register(challenger)
@@ -23,23 +23,23 @@ async def _owner_and_challenger(cluster: Cluster) -> tuple[Nexus, Nexus]:
 
 @area.check("SPC-5 clause 5.14.11.4")
 async def preempt(cluster: Cluster) -> str:
-    """PREEMPT takes the disk over.
+    """PREEMPT transfers ownership of the disk.
 
-    The reservation moves to the new owner in one step. The old owner's registration is gone.
+    The reservation moves to the new owner atomically, and the old owner's registration is removed.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     await pr.preempt(challenger, owner.key)
     for nexus in (challenger, owner):
         await pr.expect_holder(nexus, challenger.key)
         await pr.expect_keys(nexus, challenger.key)
-    return "the challenger holds the reservation, the owner's registration is gone"
+    return "the challenger holds the reservation and the old owner is unregistered"
 
 
 @area.check("SPC-5 clause 5.14.11.4", unprotected, third_nexus)
 async def preempt_bystanders(cluster: Cluster) -> str:
     """PREEMPT does not affect other nodes.
 
-    A failover leaves healthy nodes registered, and they can write.
+    After a failover, healthy nodes remain registered and can still write.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     bystander = cluster.bystander()
@@ -47,14 +47,14 @@ async def preempt_bystanders(cluster: Cluster) -> str:
     await pr.preempt(challenger, owner.key)
     await pr.expect_keys(bystander, challenger.key, bystander.key)
     await expect_writable(cluster, bystander)
-    return f"{bystander} is registered and writes as before"
+    return f"{bystander} is still registered and can write"
 
 
 @area.check("SPC-5 clause 5.14.11.4", third_nexus)
 async def preempt_attention(cluster: Cluster) -> str:
-    """PREEMPT notifies the preempted node only.
+    """PREEMPT notifies only the preempted node.
 
-    It gets unit attention 2Ah/05h, and so learns that it was preempted.
+    The preempted node receives unit attention 2Ah/05h.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     bystander = cluster.bystander()
@@ -70,7 +70,7 @@ async def preempt_attention(cluster: Cluster) -> str:
 async def preempt_fences(cluster: Cluster) -> str:
     """A preempted node cannot write.
 
-    Two nodes never own the disk at the same time. This protects the data.
+    Two nodes never own the disk at the same time, which would corrupt its data.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     await expect_writable(cluster, owner)
@@ -79,28 +79,28 @@ async def preempt_fences(cluster: Cluster) -> str:
     again = owner.reservations.reserve(owner.key, WE_RO)
     await pr.refused(owner, "RESERVE by the preempted node", again)
     await expect_writable(cluster, challenger)
-    return "writes of the preempted node end in RESERVATION CONFLICT"
+    return "writes from the preempted node fail with RESERVATION CONFLICT"
 
 
 @area.check("SPC-5 clause 5.14.7", unprotected, windows=WindowsTest.FAILOVER)
 async def preempt_return(cluster: Cluster) -> str:
-    """A preempted node can come back.
+    """A preempted node can rejoin.
 
-    It registers and writes again, and the new owner stays the owner.
+    It can register and write again, and the new owner keeps the reservation.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     await pr.preempt(challenger, owner.key)
     await pr.register(owner)
     await expect_writable(cluster, owner)
     await pr.expect_holder(owner, challenger.key)
-    return "it can write after it has registered"
+    return "the node can write after registering again"
 
 
 @area.check("SPC-5 clause 5.14.11.4", windows=WindowsTest.ARBITRATION)
 async def preempt_registrant(cluster: Cluster) -> str:
     """The owner can preempt another registrant.
 
-    A living owner defends its disk this way: it removes the challenger's registration.
+    This is how a live owner defends its disk: it removes the challenger's registration.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     await pr.preempt(owner, challenger.key)
@@ -109,14 +109,14 @@ async def preempt_registrant(cluster: Cluster) -> str:
     await expect_fenced(cluster, challenger)
     late = challenger.reservations.preempt(challenger.key, owner.key, WE_RO)
     await pr.refused(challenger, "PREEMPT by the preempted node", late)
-    return "the registration is gone, the reservation is unchanged"
+    return "the registration was removed and the reservation is unchanged"
 
 
 @area.check("SPC-5 clause 5.14.11.4", importance=Importance.RECOMMENDED, windows="")
 async def preempt_registrant_type(cluster: Cluster) -> str:
-    """PREEMPT of a mere registrant ignores the type.
+    """PREEMPT ignores the type if the victim does not hold the reservation.
 
-    Only a new reservation has a type. Here the owner keeps the one that it has.
+    The type applies only to a new reservation. In this case the owner keeps its existing one.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     pending = owner.reservations.preempt(owner.key, challenger.key, _NO_TYPE)
@@ -128,7 +128,7 @@ async def preempt_registrant_type(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.11.4", windows=WindowsTest.MULTIPLE_ARBITRATION)
 async def preempt_unknown(cluster: Cluster) -> str:
-    """PREEMPT of an unregistered key conflicts.
+    """PREEMPT of an unregistered key fails with a conflict.
 
     If two nodes preempt the same key, the second one learns that it has lost.
     """
@@ -141,7 +141,7 @@ async def preempt_unknown(cluster: Cluster) -> str:
 
 
 async def _preempt_all_paths(cluster: Cluster) -> list[Nexus]:
-    """Let node 2 own the disk on two paths, and node 1 preempt it. Return the two paths."""
+    """Register node 2 as the owner on two paths, preempt it from node 1, and return its paths."""
     paths = cluster.nodes[1].nexuses[:2]
     for nexus in paths:
         await pr.register(nexus)
@@ -161,14 +161,14 @@ async def preempt_paths(cluster: Cluster) -> str:
     await pr.expect_keys(cluster.first, cluster.first.key)
     for nexus in paths:
         await expect_fenced(cluster, nexus)
-    return "both registrations of the node are gone"
+    return "both of the node's registrations were removed"
 
 
 @area.check("SPC-5 clause 5.14.11.4", second_paths, windows=WindowsTest.MPIO)
 async def preempt_paths_attention(cluster: Cluster) -> str:
     """PREEMPT notifies every path of the preempted node.
 
-    Each path gets unit attention 2Ah/05h.
+    Each path receives unit attention 2Ah/05h.
     """
     paths = await _preempt_all_paths(cluster)
     for nexus in paths:
@@ -181,13 +181,13 @@ async def preempt_paths_attention(cluster: Cluster) -> str:
 @area.check(
     "SPC-5 clause 5.14.11.5",
     importance=Importance.RECOMMENDED,
-    fix="only needed for Pacemaker's fence_scsi, not for Windows",
+    fix="Windows does not need this command, but Pacemaker's fence_scsi does",
     windows="",
 )
 async def preempt_abort(cluster: Cluster) -> str:
     """PREEMPT AND ABORT works.
 
-    Fence agents of other clusters, such as fence_scsi, can use the disk.
+    Fence agents such as Pacemaker's fence_scsi can use the disk.
     """
     owner, challenger = await _owner_and_challenger(cluster)
     await pr.preempt(challenger, owner.key, abort=True)

@@ -1,6 +1,6 @@
-"""Checks of thin provisioning and copy offload, if the target offers them.
+"""Checks of thin provisioning and copy offload, for targets that support them.
 
-Windows reads each page on its own, so the pages must agree with each other.
+Windows reads each VPD page separately, so the pages must be consistent with each other.
 """
 
 import struct
@@ -8,7 +8,7 @@ import struct
 from .. import requests
 from ..check import Area, Importance
 from ..cluster import SCRATCH_BLOCKS, Cluster
-from ..gates import calm, disk, free_disk, thin_disk, writes
+from ..gates import disk, free_disk, no_attentions, thin_disk, writes
 from ..outcome import Failed, Skipped
 from ..vpd import BLOCK_LIMITS, PROVISIONING, page_if_listed
 
@@ -21,7 +21,7 @@ _UNMAP_LIMITS = slice(16, 24)  # MAXIMUM UNMAP LBA COUNT, ... BLOCK DESCRIPTOR C
 _STATUS_HEADER_LENGTH = 8
 _3PC = 0x08
 
-# SPC-5, Third-party Copy VPD page: descriptor types, and the commands of ODX
+# SPC-5, Third-party Copy VPD page: descriptor types, and the ODX commands
 _ROD_TOKEN_LIMITS, _SUPPORTED_COMMANDS = 0x0000, 0x0001
 _ODX_COMMANDS = {
     (0x83, 0x10): "POPULATE TOKEN",
@@ -32,9 +32,9 @@ _ODX_COMMANDS = {
 
 @area.check("SBC-4, Logical block provisioning management", disk, importance=Importance.RECOMMENDED)
 async def thin(cluster: Cluster) -> str:
-    """The data about thin provisioning is consistent.
+    """Thin provisioning is reported consistently.
 
-    READ CAPACITY(16) and pages B0h and B2h agree, so Windows recognizes a thin disk and can unmap
+    READ CAPACITY(16) agrees with pages B0h and B2h, so Windows recognizes a thin disk and can unmap
     blocks.
     """
     capacity = await cluster.first.capacity()
@@ -70,7 +70,9 @@ async def _expect_unmap_limits(cluster: Cluster) -> None:
         )
 
 
-@area.check("SBC-4, GET LBA STATUS command", calm, thin_disk, importance=Importance.RECOMMENDED)
+@area.check(
+    "SBC-4, GET LBA STATUS command", no_attentions, thin_disk, importance=Importance.RECOMMENDED
+)
 async def lba_status(cluster: Cluster) -> str:
     """GET LBA STATUS works.
 
@@ -90,10 +92,10 @@ async def lba_status(cluster: Cluster) -> str:
 async def unmap(cluster: Cluster) -> str:
     """UNMAP changes only the blocks in its range.
 
-    Deleted files give their space back, and no other data is lost.
+    The space of deleted files is reclaimed without affecting other data.
     """
     if not _supports_unmap(await page_if_listed(cluster.first, PROVISIONING)):
-        raise Skipped("UNMAP is not offered (LBPU=0)")
+        raise Skipped("UNMAP is not supported (LBPU=0)")
     disk = cluster.disk
     await cluster.write_scratch(cluster.first, b"\xa5" * (SCRATCH_BLOCKS * disk.block_size))
     written = await cluster.read_scratch(cluster.first)
@@ -105,8 +107,8 @@ async def unmap(cluster: Cluster) -> str:
     if not any(left):
         return "the blocks read as zeroes"
     if left != written and disk.reads_zeroes:
-        raise Failed("the blocks hold neither zeroes nor what was written", "LBPRZ=1: zeroes")
-    return "accepted; the range is smaller than what the disk can deallocate"
+        raise Failed("the blocks contain neither zeroes nor the written data", "LBPRZ=1: zeroes")
+    return "accepted; the range is smaller than the disk's unmap granularity"
 
 
 async def _read_neighbours(cluster: Cluster) -> list[bytes]:
@@ -121,13 +123,13 @@ async def _read_neighbours(cluster: Cluster) -> list[bytes]:
 
 @area.check("SPC-5, Third-party Copy VPD page", disk, importance=Importance.RECOMMENDED)
 async def odx(cluster: Cluster) -> str:
-    """Copy offload is complete if it is offered.
+    """Copy offload (ODX) is complete if it is advertised.
 
-    Windows can let the target copy data, and need not fall back to reads and writes.
+    Windows can offload copies to the target instead of falling back to reads and writes.
     """
     page = await page_if_listed(cluster.first, _THIRD_PARTY_COPY)
     if page is None:
-        raise Skipped("ODX is not offered (page 8Fh is not listed)")
+        raise Skipped("ODX is not supported (page 8Fh is not listed)")
     inquiry = (await cluster.first.good(requests.inquiry())).data
     if len(inquiry) < 6 or not inquiry[5] & _3PC:
         raise Failed("page 8Fh is listed, but 3PC=0 in INQUIRY", "3PC=1")
@@ -135,11 +137,11 @@ async def odx(cluster: Cluster) -> str:
     commands = _supported_commands(found.get(_SUPPORTED_COMMANDS, b""))
     if _ROD_TOKEN_LIMITS not in found:
         if commands.isdisjoint(_ODX_COMMANDS):
-            raise Skipped("ODX is not offered (page 8Fh is for EXTENDED COPY)")
+            raise Skipped("ODX is not supported (page 8Fh is for EXTENDED COPY)")
         raise Failed("no block device ROD token limits", "descriptor 0000h, which Windows needs")
     if missing := [name for code, name in _ODX_COMMANDS.items() if code not in commands]:
-        raise Failed(f"without {', '.join(missing)}", "the three commands of ODX")
-    return f"{len(found)} descriptors, all commands of ODX"
+        raise Failed(f"missing {', '.join(missing)}", "all three ODX commands")
+    return f"{len(found)} descriptors, all ODX commands"
 
 
 def _descriptors(page: bytes) -> dict[int, bytes]:
@@ -148,11 +150,11 @@ def _descriptors(page: bytes) -> dict[int, bytes]:
     offset = 0
     while offset < len(page):
         if len(page) - offset < 4:
-            raise Failed("page 8Fh ends within a descriptor", "whole descriptors")
+            raise Failed("page 8Fh ends within a descriptor", "complete descriptors")
         kind, length = struct.unpack_from(">HH", page, offset)
         end = offset + 4 + length
         if end > len(page):
-            raise Failed(f"descriptor {kind:04X}h reaches beyond page 8Fh", "whole descriptors")
+            raise Failed(f"descriptor {kind:04X}h overruns page 8Fh", "complete descriptors")
         found[kind] = page[offset + 4 : end]
         offset = end
     return found

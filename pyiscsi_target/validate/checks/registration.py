@@ -26,7 +26,7 @@ _PR_MISSING = "enable SCSI-3 persistent reservations for this disk on the target
     fix=_PR_MISSING,
 )
 async def read_keys(cluster: Cluster) -> str:
-    """READ KEYS answers every node.
+    """READ KEYS succeeds on every node.
 
     The disk supports persistent reservations.
     """
@@ -38,9 +38,9 @@ async def read_keys(cluster: Cluster) -> str:
     "SPC-5 clause 5.14.7", free_disk, windows=WindowsTest.PERSISTENT_RESERVATION, fix=_PR_MISSING
 )
 async def register(cluster: Cluster) -> str:
-    """A node registers with a key of its choice.
+    """A node can register a key.
 
-    REGISTER AND IGNORE EXISTING KEY registers a key, and replaces it if it is sent again.
+    REGISTER AND IGNORE EXISTING KEY registers a key, or replaces the node's existing key.
     """
     nexus, reader = cluster.members[:2]
     before, _ = await pr.read_keys(nexus)
@@ -62,14 +62,14 @@ async def register_all(cluster: Cluster) -> str:
         await pr.register(nexus)
     for nexus in cluster.members:
         await pr.expect_keys(nexus, *(one.key for one in cluster.members))
-    return f"{len(cluster.nodes)} keys, as every node reads them"
+    return f"{len(cluster.nodes)} keys, visible to every node"
 
 
 @area.check("SPC-5 clause 5.14.7", free_disk, windows=WindowsTest.PERSISTENT_RESERVATION)
 async def register_key(cluster: Cluster) -> str:
-    """REGISTER needs the registered key.
+    """REGISTER requires the currently registered key.
 
-    No node changes a registration by mistake.
+    A node cannot change a registration by accident.
     """
     (nexus, second), other = cluster.members[:2], cluster.new_key()
     await pr.done(nexus, "REGISTER", nexus.reservations.register(nexus.key))
@@ -82,14 +82,14 @@ async def register_key(cluster: Cluster) -> str:
     stolen = second.reservations.register(second.key, existing=other)
     await pr.refused(second, "REGISTER with the key of another node", stolen)
     await pr.expect_keys(nexus, other)
-    return "the right key changes it, a wrong one conflicts"
+    return "the correct key succeeds and a wrong key conflicts"
 
 
 @area.check("SPC-5 clause 5.14.11.3", free_disk, windows=WindowsTest.PERSISTENT_RESERVATION)
 async def unregister(cluster: Cluster) -> str:
-    """A node unregisters only itself.
+    """Unregistering affects only the sending node.
 
-    Key 0 removes one registration and keeps those of other nodes.
+    Registering key 0 removes the sender's registration and keeps all others.
     """
     first, second = cluster.members[:2]
     await pr.register(first)
@@ -97,7 +97,7 @@ async def unregister(cluster: Cluster) -> str:
     await pr.register(first, 0)
     await pr.expect_keys(second, second.key)
     zero = second.reservations.register(0, existing=second.key)
-    await pr.done(second, "REGISTER of zero", zero)
+    await pr.done(second, "REGISTER with key 0", zero)
     await pr.expect_keys(second)
     return "by REGISTER AND IGNORE EXISTING KEY and by REGISTER"
 
@@ -111,7 +111,7 @@ async def unregister(cluster: Cluster) -> str:
 async def unregister_twice(cluster: Cluster) -> str:
     """Unregistering twice is harmless.
 
-    Key 0 from a nexus that is not registered ends in GOOD. Windows begins this way.
+    Registering key 0 from an unregistered nexus returns GOOD. Windows starts with this command.
     """
     stranger, registrant = cluster.members[:2]
     await pr.register(registrant)
@@ -141,7 +141,7 @@ async def generation(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.7", free_disk, second_paths, windows=WindowsTest.MPIO)
 async def same_key_paths(cluster: Cluster) -> str:
-    """One key on two paths makes two registrations.
+    """The same key on two paths creates two registrations.
 
     Multipath I/O registers its key on every path.
     """
@@ -151,14 +151,14 @@ async def same_key_paths(cluster: Cluster) -> str:
     await pr.expect_keys(cluster.members[1], key, key)
     await pr.register(paths[1], 0)
     await pr.expect_keys(cluster.members[1], key)
-    return "one key twice, once for each path"
+    return "the key is listed once per path"
 
 
 @area.check("SPC-5 clause 6.16.2", free_disk, importance=Importance.RECOMMENDED)
 async def keys_truncated(cluster: Cluster) -> str:
     """READ KEYS works with a short buffer.
 
-    The answer has the length of the whole list, so a node learns how much room it needs.
+    The response reports the length of the full list, so a node can retry with a larger buffer.
     """
     for nexus in cluster.members[:2]:
         await pr.register(nexus)
@@ -178,9 +178,9 @@ async def keys_truncated(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 6.17.1", free_disk, importance=Importance.RECOMMENDED)
 async def list_length(cluster: Cluster) -> str:
-    """The target refuses parameter lists of a wrong length.
+    """The target rejects parameter lists with an invalid length.
 
-    A broken request changes nothing.
+    A malformed request changes nothing.
     """
     nexus = cluster.first
     for length in (_LIST_LENGTH - 1, _LIST_LENGTH + 8):
@@ -193,19 +193,19 @@ async def list_length(cluster: Cluster) -> str:
         if result.good:
             raise Failed(f"a list of {length} bytes: {result}", "PARAMETER LIST LENGTH ERROR")
         await pr.expect_keys(nexus)
-    return "23 and 32 bytes are refused"
+    return "23-byte and 32-byte lists are rejected"
 
 
 @area.check(
     "SPC-5 clause 5.14.5",
     free_disk,
     importance=Importance.RECOMMENDED,
-    fix="let the target store reservations, or always stop the cluster before the target",
+    fix="make the target persist reservations, or always stop the cluster before the target",
 )
 async def aptpl(cluster: Cluster) -> str:
-    """Registrations can survive a power loss of the target.
+    """Registrations can persist through a power loss on the target.
 
-    The target accepts APTPL=1: after a restart it still knows who owns the disk.
+    The target accepts APTPL=1, so it still knows the disk's owner after a restart.
     """
     nexus, key = cluster.first, cluster.first.key
     await pr.done(
@@ -219,7 +219,7 @@ async def aptpl(cluster: Cluster) -> str:
     except CommandFailed:
         return "accepted"
     if not found.persist_through_power_loss_activated:
-        raise Failed("accepted, but REPORT CAPABILITIES says PTPL_A=0", "PTPL_A=1")
+        raise Failed("accepted, but REPORT CAPABILITIES reports PTPL_A=0", "PTPL_A=1")
     return "accepted, PTPL_A=1"
 
 

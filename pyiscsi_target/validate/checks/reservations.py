@@ -1,4 +1,4 @@
-"""Checks of RESERVE, RELEASE and CLEAR, and of what other nodes may do while a disk is reserved."""
+"""Checks of RESERVE, RELEASE and CLEAR, and of other nodes' access to a reserved disk."""
 
 from ...client import CommandFailed, ReservationType
 from ...scsi.sense import Asc
@@ -22,7 +22,7 @@ _OTHER_TYPES = tuple(kind for kind in ReservationType if kind is not WE_RO)
 
 @area.check("SPC-5 clause 5.14")
 async def windows_sequence(cluster: Cluster) -> str:
-    """The commands of Windows' validation work in its order.
+    """The command sequence of Windows cluster validation succeeds.
 
     Two nodes register, clear, reserve, read, preempt, release and unregister.
     """
@@ -43,7 +43,7 @@ async def windows_sequence(cluster: Cluster) -> str:
     await pr.expect_holder(other, None)
     await pr.register(other, 0)
     await pr.expect_keys(owner)
-    return "06h, CLEAR, 06h, RESERVE, 06h, PREEMPT, RELEASE, 06h of zero, with reads in between"
+    return "register, CLEAR, register, RESERVE, register, PREEMPT, RELEASE, unregister"
 
 
 @area.check("SPC-5 clause 5.14.9")
@@ -59,15 +59,15 @@ async def reserve(cluster: Cluster) -> str:
     await pr.reserve(owner)
     for nexus in cluster.members:
         await pr.expect_holder(nexus, owner.key)
-    return f"{describe_key(owner.key)}, type {int(WE_RO)}, as every node reads it"
+    return f"{describe_key(owner.key)}, type {int(WE_RO)}, visible to every node"
 
 
 @area.check("SPC-5 clause 5.14.9")
 async def reserve_again(cluster: Cluster) -> str:
     """The owner can repeat its RESERVE.
 
-    This changes nothing, so a node can send RESERVE again if it got no answer. It cannot change the
-    type this way.
+    The command is idempotent, so a node can retry it after a lost response. It cannot change the
+    reservation type.
     """
     owner, other = await cluster.owned()
     await pr.reserve(owner)
@@ -114,7 +114,7 @@ async def one_owner(cluster: Cluster) -> str:
 async def wrong_key(cluster: Cluster) -> str:
     """A wrong key changes nothing.
 
-    RESERVE, RELEASE, CLEAR and PREEMPT conflict if the key is not that of the nexus.
+    RESERVE, RELEASE, CLEAR and PREEMPT conflict if the key is not registered for the nexus.
     """
     owner, other = await cluster.owned()
     reservations, wrong = owner.reservations, other.key
@@ -153,12 +153,12 @@ async def expect_powerless(nexus: Nexus, key: int) -> None:
 async def outsiders_read(cluster: Cluster) -> str:
     """Unregistered nodes can read.
 
-    A node finds its disks while another node owns them.
+    A node can detect its disks while another node owns them.
     """
     _, other = await cluster.owned()
     if wrong := await wrongly_refused(cluster, other):
         raise Failed(f"unregistered: {'; '.join(wrong)}", "GOOD")
-    return "reads, INQUIRY, REPORT LUNS, READ CAPACITY, TEST UNIT READY, PERSISTENT RESERVE IN"
+    return "READ, INQUIRY, REPORT LUNS, READ CAPACITY, TEST UNIT READY, PERSISTENT RESERVE IN"
 
 
 @area.check("SPC-5 tables 71 and 72, SBC-4 table 15", fix=UNSAFE)
@@ -170,33 +170,33 @@ async def outsiders_write(cluster: Cluster) -> str:
     _, other = await cluster.owned()
     if wrong := await wrongly_accepted(other, writing(cluster)):
         raise Failed(f"unregistered: {'; '.join(wrong)}", "RESERVATION CONFLICT")
-    return f"{harmless_write(cluster).name} ends in RESERVATION CONFLICT"
+    return f"{harmless_write(cluster).name} fails with RESERVATION CONFLICT"
 
 
 @area.check("SPC-5 tables 71 and 72, SBC-4 table 15", importance=Importance.RECOMMENDED, windows="")
 async def outsiders_control(cluster: Cluster) -> str:
     """Unregistered nodes cannot control the disk.
 
-    They can neither flush its cache nor change its mode pages. This does not concern the data.
+    They can neither flush its cache nor change its mode pages. Neither command puts data at risk.
     """
     _, other = await cluster.owned()
     if wrong := await wrongly_accepted(other, CONTROLLING):
         raise Failed(f"unregistered: {'; '.join(wrong)}", "RESERVATION CONFLICT")
-    return "SYNCHRONIZE CACHE and MODE SELECT end in RESERVATION CONFLICT"
+    return "SYNCHRONIZE CACHE and MODE SELECT fail with RESERVATION CONFLICT"
 
 
 @area.check("SPC-5 clause 5.14.10", unprotected)
 async def registrants_write(cluster: Cluster) -> str:
     """All registered nodes can write.
 
-    Cluster shared volumes need this: type 5 gives access to every registrant, not only to the
-    owner.
+    Cluster Shared Volumes require this: type 5 grants write access to every registrant, not only to
+    the owner.
     """
     owner, other = await cluster.owned()
     await pr.register(other)
     for nexus in (owner, other):
         await expect_writable(cluster, nexus)
-    return "the owner and another registrant write"
+    return "the owner and another registrant can write"
 
 
 async def expect_writable(cluster: Cluster, nexus: Nexus) -> None:
@@ -214,7 +214,7 @@ async def expect_fenced(cluster: Cluster, nexus: Nexus) -> None:
 async def paths_apart(cluster: Cluster) -> str:
     """Each path needs its own registration.
 
-    A registration is valid for one I_T nexus, not for the whole node.
+    A registration applies to one I_T nexus, not to the whole node.
     """
     _, other = await cluster.owned()
     await pr.register(other)
@@ -223,14 +223,14 @@ async def paths_apart(cluster: Cluster) -> str:
     await expect_fenced(cluster, second)
     await pr.register(second)
     await expect_writable(cluster, second)
-    return "a path can write after it has registered"
+    return "a path can write only after registering"
 
 
 @area.check("SPC-5 clause 5.14.11.2")
 async def release(cluster: Cluster) -> str:
-    """RELEASE ends the reservation and keeps registrations.
+    """RELEASE removes the reservation and keeps the registrations.
 
-    The owner can hand the disk over.
+    The owner can hand the disk over to another node.
     """
     owner, registrant = cluster.members[:2]
     await pr.register(registrant)
@@ -245,7 +245,7 @@ async def release(cluster: Cluster) -> str:
 async def release_attention(cluster: Cluster) -> str:
     """RELEASE notifies the other registrants.
 
-    They get unit attention 2Ah/04h, and no other node does.
+    Only the other registrants receive unit attention 2Ah/04h.
     """
     owner, registrant, *outsiders = cluster.members
     await pr.register(registrant)
@@ -259,9 +259,9 @@ async def release_attention(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.11.2")
 async def release_others(cluster: Cluster) -> str:
-    """Only the owner can release.
+    """Only the owner can release the reservation.
 
-    RELEASE by another registrant ends in GOOD and changes nothing.
+    RELEASE from another registrant returns GOOD and changes nothing.
     """
     owner, registrant = await cluster.owned()
     await pr.register(registrant)
@@ -272,9 +272,9 @@ async def release_others(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.11.2", windows="")
 async def release_type(cluster: Cluster) -> str:
-    """RELEASE with a wrong type releases nothing.
+    """RELEASE with the wrong type releases nothing.
 
-    The owner learns that the disk is reserved in another way than it thought.
+    The error tells the owner that the reservation has a different type than it assumed.
     """
     owner, other = await cluster.owned()
     seen = "GOOD"
@@ -294,9 +294,9 @@ async def release_type(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.11.3")
 async def owner_unregisters(cluster: Cluster) -> str:
-    """The reservation ends when its owner unregisters.
+    """The reservation is released when its owner unregisters.
 
-    No reservation without an owner is left behind.
+    No orphaned reservation is left behind.
     """
     owner, registrant = cluster.members[:2]
     await pr.register(registrant)
@@ -304,14 +304,14 @@ async def owner_unregisters(cluster: Cluster) -> str:
     await pr.register(owner, 0)
     await pr.expect_holder(registrant, None)
     await pr.expect_keys(registrant, registrant.key)
-    return "no reservation, the other's registration kept"
+    return "no reservation, the other registration kept"
 
 
 @area.check("SPC-5 clause 5.14.11.3", importance=Importance.RECOMMENDED, windows="")
 async def owner_unregisters_attention(cluster: Cluster) -> str:
     """The other registrants are notified when the owner unregisters.
 
-    They get unit attention 2Ah/04h.
+    They receive unit attention 2Ah/04h.
     """
     owner, registrant = cluster.members[:2]
     await pr.register(registrant)
@@ -326,7 +326,7 @@ async def owner_unregisters_attention(cluster: Cluster) -> str:
 async def clear(cluster: Cluster) -> str:
     """CLEAR removes all registrations and the reservation.
 
-    Any registrant can start from scratch.
+    Any registrant can reset the disk's reservation state.
     """
     owner, registrant = await cluster.owned()
     await pr.register(registrant)
@@ -340,7 +340,7 @@ async def clear(cluster: Cluster) -> str:
 async def clear_attention(cluster: Cluster) -> str:
     """CLEAR notifies the other registrants.
 
-    They get unit attention 2Ah/03h. The node that sent CLEAR gets none.
+    They receive unit attention 2Ah/03h. The node that sent CLEAR does not.
     """
     owner, registrant = await cluster.owned()
     await pr.register(registrant)
@@ -354,7 +354,7 @@ async def clear_attention(cluster: Cluster) -> str:
 async def other_types(cluster: Cluster) -> str:
     """The other five reservation types work.
 
-    Clusters other than Windows' can use the type that they need.
+    Cluster software other than Windows may require these types.
     """
     nexus, key = cluster.first, cluster.first.key
     await pr.register(nexus)
@@ -368,7 +368,7 @@ async def other_types(cluster: Cluster) -> str:
             missing.append(f"type {int(kind)}: {error.result}")
             continue
         if found is None or found.type != kind:
-            missing.append(f"type {int(kind)}: READ RESERVATION returns another")
+            missing.append(f"type {int(kind)}: READ RESERVATION reports a different type")
     if missing:
         raise Failed("; ".join(missing), "all six types")
     return "types 1, 3, 6, 7 and 8"

@@ -25,14 +25,14 @@ async def loss(cluster: Cluster) -> str:
     await pr.expect_keys(other, owner.key)
     await pr.expect_holder(other, owner.key)
     await expect_fenced(cluster, other)
-    return "registration and reservation are unchanged, and others cannot write"
+    return "registration and reservation are unchanged, and other nodes cannot write"
 
 
 @area.check("SPC-5 clause 5.14.1, RFC 7143 section 4.4.3", unprotected)
 async def loss_return(cluster: Cluster) -> str:
-    """The owner is still the owner after it reconnects.
+    """The owner keeps the disk after it reconnects.
 
-    A short network failure does not cost a node its disk.
+    A brief network outage does not cause a node to lose its disk.
     """
     owner, other = await cluster.owned()
     await cluster.disconnect(owner)
@@ -41,14 +41,14 @@ async def loss_return(cluster: Cluster) -> str:
     await pr.expect_holder(owner, owner.key)
     await pr.reserve(owner)
     await pr.expect_keys(other, owner.key)
-    return "it writes and reserves without registering again"
+    return "the owner can write and reserve without registering again"
 
 
 @area.check("SPC-5 clause 5.14.1", unprotected)
 async def loss_registrant(cluster: Cluster) -> str:
     """Registrations survive a lost connection.
 
-    The other nodes continue after a network failure, without registering again.
+    The other nodes can resume I/O after a network outage without registering again.
     """
     owner, other = await cluster.owned()
     await pr.register(other)
@@ -56,14 +56,14 @@ async def loss_registrant(cluster: Cluster) -> str:
     await pr.expect_keys(owner, owner.key, other.key)
     await other.connect()
     await expect_writable(cluster, other)
-    return "it writes without registering again"
+    return "the node can write without registering again"
 
 
 @area.check("SPC-5 clause 5.14.1", unprotected, windows=WindowsTest.SIMULTANEOUS_FAILOVER)
 async def loss_everybody(cluster: Cluster) -> str:
     """Registrations survive when all nodes lose their connections.
 
-    A failed switch does not undo the cluster's reservations.
+    A failed switch does not remove the cluster's reservations.
     """
     for nexus in cluster.members:
         await pr.register(nexus)
@@ -83,7 +83,7 @@ async def loss_everybody(cluster: Cluster) -> str:
 async def loss_logout(cluster: Cluster) -> str:
     """Registrations survive a logout.
 
-    A node that logs out in order keeps its registration and reservation.
+    A node that logs out cleanly keeps its registration and reservation.
     """
     owner, other = await cluster.owned()
     await owner.log_out()
@@ -92,14 +92,14 @@ async def loss_logout(cluster: Cluster) -> str:
     await owner.connect()
     await expect_writable(cluster, owner)
     await pr.reserve(owner)
-    return "the owner is still the owner after logout and login"
+    return "the owner keeps the disk after logout and login"
 
 
 @area.check("RFC 7143 section 6.3.5", unprotected)
 async def loss_replaced(cluster: Cluster) -> str:
     """Registrations survive session reinstatement.
 
-    A node that logs in again before the target noticed the loss is the same nexus.
+    A node that logs in again before the target detects the connection loss is still the same nexus.
     """
     owner, other = await cluster.owned()
     old = owner.session
@@ -113,9 +113,9 @@ async def loss_replaced(cluster: Cluster) -> str:
 
 @area.check("SPC-5 clause 5.14.11.2")
 async def loss_release(cluster: Cluster) -> str:
-    """A node that reconnected can release.
+    """The owner can release the reservation after it reconnects.
 
-    The disk can be moved to another node after a short network failure.
+    The disk can be moved to another node after a brief network outage.
     """
     owner, other = await cluster.owned()
     await cluster.disconnect(owner)
@@ -129,9 +129,10 @@ async def loss_release(cluster: Cluster) -> str:
 
 @area.check("RFC 7143 section 4.4.3.1", second_paths, windows=WindowsTest.MPIO, fix="")
 async def loss_isid(cluster: Cluster) -> str:
-    """Another ISID is another nexus.
+    """A different ISID is a different nexus.
 
-    A stranger that uses the name of the owner can neither write nor remove the reservation.
+    A session with the owner's initiator name but a different ISID can neither write nor remove the
+    reservation.
     """
     owner, stranger = cluster.nodes[0].nexuses[:2]
     await pr.hold(owner)

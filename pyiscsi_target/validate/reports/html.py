@@ -1,6 +1,6 @@
-"""The report as a single HTML file, without scripts, fonts or pictures from elsewhere.
+"""The report as a self-contained HTML file, without scripts, external fonts or images.
 
-`fill` escapes every value that it puts into the page, except `Markup`.
+`fill` escapes every value that it inserts into the page, except `Markup`.
 """
 
 from collections.abc import Iterable
@@ -48,7 +48,7 @@ _PAGE = """<!DOCTYPE html>
 </head>
 <body>
 <header class="{conclusion}">
-<p class="kind">Cluster readiness of an iSCSI target</p>
+<p class="kind">iSCSI target cluster validation report</p>
 <h1>{verdict}</h1>
 <p class="headline">{headline}</p>
 <ul class="counts">{counts}</ul>
@@ -68,7 +68,7 @@ _AREA = """<section class="area">
 <h2>{area}<span>{summary}</span></h2>
 <table>
 <colgroup><col class="verdicts"><col class="checks"><col></colgroup>
-<thead><tr><th>Verdict</th><th>Check</th><th>Seen</th></tr></thead>
+<thead><tr><th>Result</th><th>Check</th><th>Details</th></tr></thead>
 <tbody>
 {rows}</tbody>
 </table>
@@ -92,13 +92,13 @@ _VERDICTS = {
 _LABELS = {
     Verdict.PASS: "passed",
     Verdict.FAIL: "failed",
-    Verdict.WARN: "warned",
+    Verdict.WARN: "with warnings",
     Verdict.SKIP: "skipped",
 }
 
 
 def as_html(report: Report) -> str:
-    """Return the whole page."""
+    """Return the report as an HTML document."""
     return fill(
         _PAGE,
         title=f"{_VERDICTS[report.conclusion]}: {report.target.name}",

@@ -1,4 +1,4 @@
-"""How the HTML report looks: light, dark and on paper."""
+"""The style sheet of the HTML report, with light, dark and print variants."""
 
 STYLE = """
 :root {

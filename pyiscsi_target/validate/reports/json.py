@@ -1,4 +1,4 @@
-"""The report as JSON, for programs. docs/validate.md documents its keys."""
+"""The report as JSON. Its keys are documented in docs/validator.md."""
 
 import json
 from dataclasses import asdict
@@ -7,7 +7,7 @@ from typing import Any
 from ... import __version__
 from ..report import CheckResult, Report
 
-SCHEMA = 1  # changes if a key changes its meaning or disappears, not if a new key is added
+SCHEMA = 1  # incremented when a key is removed or changes its meaning, not when one is added
 
 
 def as_json(report: Report) -> str:

@@ -1,6 +1,7 @@
-"""The report for people: tables on a terminal, plain lines elsewhere.
+"""The human-readable report: tables on a terminal, and plain lines otherwise.
 
-The last line is the verdict. Text of the target is neither markup nor control characters.
+The last line is the verdict. Text from the target is never interpreted as markup or control
+characters.
 """
 
 from collections.abc import Iterator
@@ -28,7 +29,7 @@ _CONCLUSION_STYLES = {
 
 
 def print_report(report: Report, console: Console) -> None:
-    """Print tables if the console is a terminal, else plain lines."""
+    """Print the report as tables if the console is a terminal, and as plain lines otherwise."""
     lines = list(describe_target(report))
     if console.is_terminal:
         console.print()
@@ -64,7 +65,7 @@ def describe_target(report: Report) -> Iterator[str]:
 
 
 def remarks(result: CheckResult) -> Iterator[tuple[str, str]]:
-    """Yield labels and texts to show below a check that did not pass."""
+    """Yield the (label, text) pairs to show below a check that did not pass."""
     if result.expected:
         yield "expected", printable(result.expected)
     if result.fix:
@@ -74,7 +75,7 @@ def remarks(result: CheckResult) -> Iterator[tuple[str, str]]:
 
 
 def plain_lines(report: Report) -> Iterator[str]:
-    """Yield the results without colours."""
+    """Yield the results as plain text."""
     for area, results in by_area(report):
         yield ""
         yield area

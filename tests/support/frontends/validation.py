@@ -66,7 +66,7 @@ async def assert_fails(
     required = result.check.importance is Importance.REQUIRED
     assert result.verdict in ((Verdict.FAIL,) if required else (Verdict.WARN,)), result
     assert result.expected
-    assert "the check itself broke" not in result.seen
+    assert "internal error in the check" not in result.seen
     return result
 
 

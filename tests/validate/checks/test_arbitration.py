@@ -106,7 +106,7 @@ async def test_a_challenger_does_not_preempt_others(live, breaker):
     breaker.reservations(taken, ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY)
     result = await judge(live, "dead-defender")
     assert (result.verdict, result.prevented) == (Verdict.SKIP, True)
-    assert result.seen == "others own the disk: 000000000000F00Dh"
+    assert result.seen == "another initiator owns the disk: 000000000000F00Dh"
     state = live.app._units["disk"].reservations
     assert state.reservation == Reservation(WE_RO, STRANGER)
     assert state.registrations == {STRANGER: 0xF00D}

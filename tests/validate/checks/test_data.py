@@ -151,7 +151,7 @@ async def test_the_disk_is_restored(live, content):
     report = await run(live, *WRITING, allow_writes=True)
     assert report.counts[Verdict.PASS] == len(WRITING) + 2
     assert live.app._units["disk"].statistics.write_bytes > 0
-    assert "the scratch blocks are restored" in report.results[-1].seen
+    assert "scratch blocks restored" in report.results[-1].seen
 
 
 @pytest.mark.parametrize("breakage", BROKEN[5:-2], ids=names(BROKEN[5:-2]))

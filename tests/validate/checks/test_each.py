@@ -35,6 +35,6 @@ async def test_it_fails(live, breaker, breakage):
 
 
 def test_every_check_can_fail():
-    assert {check.id for check in CHECKS} == {
+    assert {check.id for check in CHECKS} - {"clean-up"} == {  # test_run.py breaks the cleanup
         check_id for file in FILES for check_id, _ in file.BROKEN
     }

@@ -98,4 +98,4 @@ async def test_one_disk_and_one_portal(tmp_path):
 async def test_a_serial_number_that_ends_with_a_zero_byte(live, breaker):
     breaker.page(0x80, lambda *_: b"S1\0")
     result = await judge(live, "serial-number")
-    assert (result.verdict, result.seen) == (Verdict.WARN, "S1 and a zero byte")
+    assert (result.verdict, result.seen) == (Verdict.WARN, "S1 followed by a NUL byte")

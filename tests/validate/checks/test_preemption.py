@@ -123,7 +123,7 @@ async def test_two_nodes_have_a_bystander(live, breaker):
     ids = ("preempt-bystanders", "preempt-attention")
     report = await run(live, *ids, initiator_names=node_names(2))
     assert report.counts[Verdict.PASS] == 4
-    assert "path 2 of node 1 is registered" in report.results[1].seen
+    assert "path 2 of node 1 is still registered" in report.results[1].seen
     breaker.reservations(EVERYBODY, PREEMPT)
     report = await run(live, *ids, initiator_names=node_names(2))
     attention = report.results[2]

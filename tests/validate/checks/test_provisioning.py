@@ -114,7 +114,7 @@ async def test_complete_copy_offload_passes(live, breaker):
     result = await judge(live, "odx")
     assert (result.verdict, result.seen) == (
         Verdict.PASS,
-        "2 descriptors, all commands of ODX",
+        "2 descriptors, all ODX commands",
     )
 
 
@@ -132,4 +132,4 @@ async def test_a_disk_that_unmaps_in_larger_pieces(live, breaker):
     breaker.instead(UNMAP, lambda task: Result())
     result = await judge(live, "unmap", allow_writes=True)
     assert result.verdict is Verdict.PASS
-    assert "smaller than what the disk can deallocate" in result.seen
+    assert "smaller than the disk's unmap granularity" in result.seen

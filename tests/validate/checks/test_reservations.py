@@ -185,7 +185,7 @@ async def test_a_wrong_release_with_another_error(live, breaker):
 async def test_who_passed_what_is_told(live, breaker):
     conflicts(lambda *_: False)(breaker)
     result = await judge(live, "outsiders-write")
-    assert result.seen == ("unregistered: WRITE of zero blocks: GOOD; UNMAP of nothing: GOOD")
+    assert result.seen == ("unregistered: WRITE of zero blocks: GOOD; empty UNMAP: GOOD")
     assert "do not use this target" in result.fix
 
 

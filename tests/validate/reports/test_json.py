@@ -42,7 +42,7 @@ def test_a_check(document):
         "id": "preempt-fences",
         "area": "Preemption",
         "title": "A preempted node cannot write",
-        "proves": "Two nodes never own the disk at the same time. This protects the data.",
+        "proves": "Two nodes never own the disk at the same time, which would corrupt its data.",
         "clause": "SPC-5 clause 5.14.11.4",
         "windows_test": "Validate Disk Failover",
         "importance": "required",

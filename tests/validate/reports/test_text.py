@@ -27,7 +27,7 @@ def test_plain_lines():
         "writes: allowed, on two scratch blocks",
         "",
         "Data",
-        "  PASS  Reads are fast enough: serial <script>alert(1)</script>\\x1b[2J{style}[bold]",
+        "  PASS  Read latency is acceptable: serial <script>alert(1)</script>\\x1b[2J{style}[bold]",
         "",
         "Preemption",
         "  FAIL  A preempted node cannot write: node 2: WRITE of zero blocks: GOOD <b>&amp;",
