@@ -1,4 +1,4 @@
-"""`pyiscsi-target bench`: how fast a disk of any iSCSI target is, or which of two is faster."""
+"""`pyiscsi-target bench`: benchmark a disk on any iSCSI target, or compare two disks."""
 
 import asyncio
 import logging
@@ -10,18 +10,18 @@ import click
 
 from ..client import ClientError, Initiator, TargetUrl
 from ..config.values import format_size
-from ..speed.disk import NotMeasured, Seen, look
+from ..speed.disk import NotMeasured, ProbeResult, probe
 from ..speed.load import LOADS, Load, Measured, run
 from .initiator import chap_file_option, credentials_of, target_url, timeout_option
 from .output import json_option, print_table, say_json, tell
 
-ROUNDS = 3  # of a comparison: the disks take turns, because the machine may change meanwhile
+ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time
 _PERCENTILES = (50.0, 99.0, 99.9)
 
 
 def _urls(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> list[TargetUrl]:
     if len(values) > 2:
-        raise click.BadParameter("one or two disks can be measured")
+        raise click.BadParameter("specify one or two URLs")
     return [target_url(ctx, param, value) for value in values]
 
 
@@ -32,19 +32,19 @@ def _urls(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> 
     type=click.FloatRange(0.1, 3600),
     default=5.0,
     show_default=True,
-    help="How long each load runs.",
+    help="Duration of each workload, in seconds.",
 )
 @click.option(
     "--allow-writes",
     is_flag=True,
-    help="Also measure writes. They destroy what is on the disk, so it must be empty.",
+    help="Also measure writes. This destroys the data on the disk, so it must be empty.",
 )
 @click.option(
     "--overwrite",
     metavar="SERIAL",
-    help="With --allow-writes: the disk with this serial number may lose its data.",
+    help="With --allow-writes, overwrite the disk with this serial number even if it is in use.",
 )
-@click.option("--initiator-name", "name", help="Name to log in with, if the target asks for one.")
+@click.option("--initiator-name", "name", help="Initiator name (IQN) to log in with.")
 @chap_file_option
 @timeout_option(30.0)
 @json_option
@@ -58,15 +58,16 @@ def bench(
     timeout_s: float,
     as_json: bool,
 ) -> None:
-    """Measure how fast the disk at URL is, or compare two. It can be a disk of any iSCSI target.
+    """Benchmark a disk on any iSCSI target, or compare two disks.
 
-    URL is iscsi://HOST[:PORT]/TARGET[/LUN]. Without a LUN, the first disk is measured. Nothing is
-    written without --allow-writes. Stop other loads on the disk, the target and this machine first.
+    URL is iscsi://HOST[:PORT]/TARGET[/LUN]. If the LUN is omitted, the first disk is used. The
+    benchmark is read-only unless you pass --allow-writes. For accurate results, stop other
+    workloads on the disk, the target and this machine first.
 
-    Exit status: 0 on success, 1 if a disk cannot be measured, 2 if the command is wrong.
+    Exit status: 0 on success, 1 if a disk cannot be measured, 2 on a usage error.
     """
     if overwrite is not None and not allow_writes:
-        raise click.UsageError("--overwrite needs --allow-writes")
+        raise click.UsageError("--overwrite requires --allow-writes")
     credentials = credentials_of(chap_file)
     initiator = (
         Initiator(credentials=credentials)
@@ -76,15 +77,15 @@ def bench(
     loads = [load for load in LOADS if allow_writes or not load.writes]
     try:
         disks = [
-            asyncio.run(look(url, initiator, timeout_s, writes=allow_writes, overwrite=overwrite))
+            asyncio.run(probe(url, initiator, timeout_s, writes=allow_writes, overwrite=overwrite))
             for url in urls
         ]
         for url, disk in zip(urls, disks, strict=True):
-            if disk.place.portal != url.portal:
-                tell(logging.WARNING, f"{url}: redirects to {disk.place.portal}, which is measured")
+            if disk.info.portal != url.portal:
+                tell(logging.WARNING, f"{url}: redirected; measuring {disk.info.portal}")
             if disk.warning:
                 tell(logging.WARNING, disk.warning)
-        urls = [replace(url, lun=disk.place.lun) for url, disk in zip(urls, disks, strict=True)]
+        urls = [replace(url, lun=disk.info.lun) for url, disk in zip(urls, disks, strict=True)]
         measured = [(load, _measure(disks, load, seconds, timeout_s)) for load in loads]
     except ClientError as error:
         raise NotMeasured(str(error)) from error
@@ -94,21 +95,23 @@ def bench(
         _print(measured, urls)
 
 
-def _measure(disks: Sequence[Seen], load: Load, seconds: float, timeout_s: float) -> list[Measured]:
-    """Run the load on each disk, in turns if there are several."""
+def _measure(
+    disks: Sequence[ProbeResult], load: Load, seconds: float, timeout_s: float
+) -> list[Measured]:
+    """Run the workload on each disk, alternating between them if there are two."""
     results = [Measured() for _ in disks]
     rounds = ROUNDS if len(disks) > 1 else 1
     for _ in range(rounds):
         for disk, result in zip(disks, results, strict=True):
-            one = run(disk.place, load, seconds / rounds, timeout_s)
-            result.took_s += one.took_s
+            one = run(disk.info, load, seconds / rounds, timeout_s)
+            result.elapsed_s += one.elapsed_s
             result.latencies.merge(one.latencies)
     return results
 
 
 def _describe(load: Load, results: Sequence[Measured], urls: Sequence[TargetUrl]) -> object:
     return {
-        "load": load.title,
+        "load": load.name,
         "block_bytes": load.block_bytes,
         "in_flight": load.depth,
         "writes": load.writes,
@@ -128,7 +131,7 @@ def _describe(load: Load, results: Sequence[Measured], urls: Sequence[TargetUrl]
 
 
 def _print(measured: Sequence[tuple[Load, list[Measured]]], urls: Sequence[TargetUrl]) -> None:
-    titles = ["Load", "IOPS", "Throughput", "Median", "99 %", "99.9 %"]
+    titles = ["Load", "IOPS", "Throughput", "Median", "p99", "p99.9"]
     rows: list[list[str]] = []
     for load, results in measured:
         for number, one in enumerate(results):
@@ -146,7 +149,7 @@ def _print(measured: Sequence[tuple[Load, list[Measured]]], urls: Sequence[Targe
     if len(urls) > 1:
         for number, url in enumerate(urls):
             tell(logging.INFO, f"{chr(ord('A') + number)}: {url}")
-        titles[1:1], titles[len(titles) + 1 :] = ["Disk"], ["To A"]
+        titles[1:1], titles[len(titles) + 1 :] = ["Disk"], ["vs. A"]
     print_table(titles, rows, borders=False)
 
 

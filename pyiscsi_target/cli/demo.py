@@ -1,4 +1,4 @@
-"""`pyiscsi-target demo`: demonstrations that need no other machine."""
+"""`pyiscsi-target demo`: self-contained demonstrations."""
 
 import asyncio
 import sys
@@ -21,64 +21,70 @@ from ..demo.outcome import summary
 from ..demo.scene import WINDOWS, Timing
 from ..demo.server import DemoServer, demo_server
 from ..demo.shared_log import DemoFailed
-from ..demo.stage import UNHURRIED, Stage
 from ..demo.timeline import LiveTimeline, print_event
+from ..demo.web_demo import WEB_TIMING, WebDemo
 from .output import say
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
 WEB_PORT = 9860
 
-Played = TypeVar("Played")
+T = TypeVar("T")
 
 
 class Interrupted(Exception):
-    """Ctrl-C or SIGTERM."""
+    """The demo was stopped by Ctrl-C or SIGTERM."""
 
 
 @click.group()
 def demo() -> None:
-    """Demonstrations with a server and simulated nodes on this machine."""
+    """Run a demonstration with a temporary server and simulated nodes."""
 
 
-@demo.command(short_help="Watch one node take over from another.")
+@demo.command(short_help="Simulate a failover between two cluster nodes.")
 @click.option(
-    "--plain", is_flag=True, help="Print one line per event (the default without a terminal)."
+    "--plain", is_flag=True, help="Print one line per event (default if not on a terminal)."
 )
-@click.option("--web", is_flag=True, help="Play on a web page, with buttons that break things.")
+@click.option(
+    "--web", is_flag=True, help="Show the demo in the web UI, with buttons to inject faults."
+)
 @click.option(
     "--seed",
     type=click.IntRange(0, SEED_MAXIMUM),
     default=CLASSIC_SEED,
-    help="Another number lets other things go wrong. The same number repeats a play.",
+    help="Random seed that selects the failures. The same seed repeats the same scenario.",
 )
 @click.option(
     "--windows-timing",
     is_flag=True,
-    help="Wait as long as Windows: 10 heartbeats of 1 s, renewals every 3 s, a challenge of 7 s.",
+    help="Use Windows timing: 10 missed 1 s heartbeats, renewals every 3 s, and a 7 s challenge.",
 )
 def failover(plain: bool, web: bool, seed: int, windows_timing: bool) -> None:
-    """Two nodes share a quorum disk. One loses its power, and the other takes over.
+    """Simulate a failover: two nodes share a quorum disk, and its owner loses power.
 
-    The command starts its own server with a temporary disk. Exit status: 0 if the failover worked,
-    1 if it did not, 130 after Ctrl-C. With --web, Ctrl-C is the normal end.
+    The command starts a temporary server with a temporary disk. With --web, it runs until you press
+    Ctrl-C.
+
+    Exit status: 0 if the failover succeeded, 1 if it failed, 130 after Ctrl-C (without --web).
     """
     running: Coroutine[Any, Any, None]
     if web:
-        running = _play_on_page(seed, WINDOWS if windows_timing else UNHURRIED)
+        running = _run_in_web_ui(seed, WINDOWS if windows_timing else WEB_TIMING)
     else:
-        running = _play(seed, WINDOWS if windows_timing else Timing(), Console(), plain=plain)
+        running = _run_on_terminal(
+            seed, WINDOWS if windows_timing else Timing(), Console(), plain=plain
+        )
     # The server owns its sockets and needs add_reader, which Windows' default loop lacks.
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         sys.exit(runner.run(_with_status(running)))
 
 
 async def _with_status(running: Coroutine[Any, Any, None]) -> int:
-    """Return the exit status."""
+    """Run the demo and return the exit status."""
     try:
         await running
     except Interrupted:
-        say("Interrupted. The server and its disk are removed.", err=True)
+        say("Interrupted. The temporary server and its disk were removed.", err=True)
         return EXIT_INTERRUPTED
     except (DemoFailed, ClientError, StartError) as error:
         say(f"Error: {error}", err=True)
@@ -86,57 +92,57 @@ async def _with_status(running: Coroutine[Any, Any, None]) -> int:
     return 0
 
 
-async def _play(seed: int, timing: Timing, console: Console, *, plain: bool) -> None:
-    """Play once on the terminal. Raises Interrupted, DemoFailed, ClientError, StartError."""
+async def _run_on_terminal(seed: int, timing: Timing, console: Console, *, plain: bool) -> None:
+    """Run the demo on the terminal. Raises Interrupted, DemoFailed, ClientError, StartError."""
     live = LiveTimeline(console) if console.is_terminal and not plain else None
-    tell = live.tell if live else partial(print_event, console)
+    on_event = live.on_event if live else partial(print_event, console)
     with tempfile.TemporaryDirectory(prefix="pyiscsi-target-demo-") as directory:
         async with demo_server(Path(directory)) as server:
-            play = server.play(plan(seed), timing, tell)
+            simulation = server.simulation(plan(seed), timing, on_event)
             try:
-                async with live.watching(play) if live else nullcontext():
-                    outcome = await _unless_stopped(server, server.perform(play))
+                async with live.watching(simulation) if live else nullcontext():
+                    outcome = await _unless_stopped(server, server.perform(simulation))
             finally:
-                await play.close()
+                await simulation.close()
     for line in summary(outcome):
         say(line)
 
 
-async def _play_on_page(seed: int, timing: Timing) -> None:
-    """Play on the web page until Ctrl-C. Raises DemoFailed, StartError."""
+async def _run_in_web_ui(seed: int, timing: Timing) -> None:
+    """Run the demo in the web UI until Ctrl-C. Raises DemoFailed, StartError."""
     with tempfile.TemporaryDirectory(prefix="pyiscsi-target-demo-") as directory:
         async with demo_server(Path(directory)) as server:
-            stage, web = Stage(server, seed, timing), _web_process(server)
+            web_demo, web = WebDemo(server, seed, timing), _web_process(server)
             web.start()
             try:
                 say(f"Open {url_with_token(f'{web.url}?seed={seed}', server.state_dir)}")
-                say("The play begins when the page is open. Ctrl-C ends it.")
+                say("The demo starts when you open the page. Press Ctrl-C to stop.")
                 with suppress(Interrupted):
-                    await _unless_stopped(server, stage.run())
+                    await _unless_stopped(server, web_demo.run())
             finally:
                 web.stop()
-            if stage.failures:
-                raise DemoFailed("; ".join(stage.failures))
+            if web_demo.failures:
+                raise DemoFailed("; ".join(web_demo.failures))
 
 
 def _web_process(server: DemoServer) -> WebProcess:
-    """Bind the usual port of the page, or a free one if a server uses that."""
+    """Bind the web UI to its default port, or to a free one if that port is in use."""
     try:
         return WebProcess(Endpoint("127.0.0.1", WEB_PORT), server.state_dir)
     except OSError:
         return WebProcess(Endpoint("127.0.0.1", 0), server.state_dir)
 
 
-async def _unless_stopped(server: DemoServer, playing: Coroutine[Any, Any, Played]) -> Played:
-    """Play to the end. Raises Interrupted if Ctrl-C or SIGTERM stops the server before."""
-    play = asyncio.create_task(playing)
+async def _unless_stopped(server: DemoServer, running: Coroutine[Any, Any, T]) -> T:
+    """Await `running`. Raises Interrupted if Ctrl-C or SIGTERM stops the server first."""
+    work = asyncio.create_task(running)
     stop = asyncio.create_task(server.app.run_until_stopped())
     try:
-        await asyncio.wait({play, stop}, return_when=asyncio.FIRST_COMPLETED)
-        if not play.done():
+        await asyncio.wait({work, stop}, return_when=asyncio.FIRST_COMPLETED)
+        if not work.done():
             raise Interrupted
-        return play.result()
+        return work.result()
     finally:
-        for task in (play, stop):
+        for task in (work, stop):
             task.cancel()
-        await asyncio.gather(play, stop, return_exceptions=True)
+        await asyncio.gather(work, stop, return_exceptions=True)

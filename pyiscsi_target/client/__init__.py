@@ -1,18 +1,18 @@
-"""An asyncio iSCSI initiator for scripts. It works with any target, and it is a public API.
+"""An asyncio iSCSI initiator for scripts. It is a public API and works with any target.
 
 ::
 
     from pyiscsi_target.client import Portal, Reservations, ReservationType, Session
 
     async with Session.connect(Portal("127.0.0.1"), "iqn.2026-11.lab.example:cluster") as session:
-        await session.ready(0)  # takes the unit attentions of a new session
+        await session.ready(0)  # clears the unit attentions of a new session
         await session.write(0, 100, bytes(4096), fua=True)
         reservations = Reservations(session, 0)
         await reservations.register(0x1)
         await reservations.reserve(0x1, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
 
 A session has one connection, at error recovery level 0. The client retries nothing and hides no
-unit attention, so tests and the validator see exactly what the target answers.
+unit attention, so tests and the validator see exactly what the target returns.
 """
 
 from ..iscsi.chap import Credentials

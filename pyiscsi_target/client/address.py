@@ -11,7 +11,7 @@ SCHEME = "iscsi"
 URL_FORM = f"{SCHEME}://HOST[:PORT]/TARGET[/LUN]"
 
 _PORT_MAXIMUM = 65535
-_LUN_MAXIMUM = 16383  # of flat space addressing (SAM-6 clause 4.7.7.3)
+_LUN_MAXIMUM = 16383  # the limit of flat space addressing (SAM-6 clause 4.7.7.3)
 _TARGET_NAME = re.compile(r"(?:iqn|eui|naa)\.[^\s/]+")
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<v6>[^\]]+)\]|(?P<host>[^:\[\]]+))(?::(?P<port>\d+))?")
 
@@ -32,10 +32,12 @@ class Portal:
         """Parse `HOST`, `HOST:PORT`, `[V6]` or `[V6]:PORT`. Raises ValueError."""
         match = _HOST_AND_PORT.fullmatch(text)
         if match is None:
-            raise ValueError(f"{text!r} is not HOST[:PORT]; put an IPv6 address in brackets")
+            raise ValueError(
+                f"{text!r} is not of the form HOST[:PORT]; enclose an IPv6 address in brackets"
+            )
         port = int(match["port"] or ISCSI_PORT)
         if not 0 < port <= _PORT_MAXIMUM:
-            raise ValueError(f"the port of {text!r} is not between 1 and {_PORT_MAXIMUM}")
+            raise ValueError(f"the port in {text!r} must be between 1 and {_PORT_MAXIMUM}")
         return cls(match["v6"] or match["host"], port)
 
 
@@ -51,7 +53,7 @@ class TargetAddress:
         """Parse `domainname[:port][,portal-group-tag]`. Raises ValueError."""
         address, comma, tag = text.partition(",")
         if comma and not (tag.isascii() and tag.isdigit()):
-            raise ValueError(f"the portal group tag of {text!r} is not a number")
+            raise ValueError(f"the portal group tag in {text!r} is not a number")
         return cls(Portal.parse(address), int(tag) if comma else None)
 
 
@@ -71,24 +73,22 @@ class TargetUrl:
 def parse_url(url: str) -> TargetUrl:
     """Parse `iscsi://HOST[:PORT]/TARGET[/LUN]`. Raises ValueError.
 
-    A URL must not have a user or a password, because shell histories and process lists would show
-    it. Use `read_chap_file` for secrets.
+    The URL must not contain credentials, because they would appear in shell histories and process
+    lists. Use `read_chap_file` for CHAP secrets.
     """
     scheme, separator, _ = url.partition("://")
     if not separator or scheme.lower() != SCHEME:
-        raise ValueError(f"{url.partition('@')[2] or url!r} is not {URL_FORM}")
+        raise ValueError(f"{url.partition('@')[2] or url!r} is not of the form {URL_FORM}")
     parts = urlsplit(url)
     if "@" in parts.netloc:
-        raise ValueError(f"a URL must not have credentials; use {URL_FORM} and a CHAP file")
+        raise ValueError(f"the URL must not contain credentials; use {URL_FORM} and a CHAP file")
     if parts.query or parts.fragment:
-        raise ValueError(f"nothing may follow the LUN; use {URL_FORM}")
+        raise ValueError(f"the URL must not have a query or fragment; use {URL_FORM}")
     if not parts.netloc:
         raise ValueError(f"the host is missing; use {URL_FORM}")
     target, _, lun = unquote(parts.path).removeprefix("/").partition("/")
     if not _TARGET_NAME.fullmatch(target):
-        raise ValueError(
-            f"{target!r} is not a target name, which begins with iqn., eui. or naa.; use {URL_FORM}"
-        )
+        raise ValueError(f"{target!r} is not a target name (iqn.*, eui.* or naa.*); use {URL_FORM}")
     return TargetUrl(Portal.parse(parts.netloc), target, _parse_lun(lun))
 
 
@@ -96,5 +96,5 @@ def _parse_lun(text: str) -> int | None:
     if not text:
         return None
     if not (text.isascii() and text.isdigit()) or int(text) > _LUN_MAXIMUM:
-        raise ValueError(f"{text!r} is not a LUN, which is a number up to {_LUN_MAXIMUM}")
+        raise ValueError(f"{text!r} is not a valid LUN; use a number from 0 to {_LUN_MAXIMUM}")
     return int(text)

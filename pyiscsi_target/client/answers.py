@@ -1,6 +1,6 @@
-"""Decode the data of common commands (SPC-5, SBC-4).
+"""Decode the data that common commands return (SPC-5, SBC-4).
 
-Every function compares the lengths in the data with the data itself. Raises BadAnswer.
+Every function checks the length fields against the actual data, and raises BadAnswer on a mismatch.
 """
 
 import struct
@@ -19,10 +19,10 @@ _LUN_LENGTH = 8
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """The answer to READ CAPACITY(16) (SBC-4 clause 5.21).
+    """The result of READ CAPACITY(16) (SBC-4 clause 5.21).
 
-    A physical block has 2 ** `physical_exponent` logical blocks. `thin` is LBPME, `reads_zeroes`
-    is LBPRZ. `raw` has the undecoded data.
+    A physical block contains 2 ** `physical_exponent` logical blocks. `thin` is LBPME,
+    `reads_zeroes` is LBPRZ, and `raw` is the undecoded data.
     """
 
     block_count: int
@@ -35,14 +35,14 @@ class Capacity:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the disk."""
+        """The size of the disk in bytes."""
         return self.block_count * self.block_size
 
 
 def decode_capacity(raw: bytes) -> Capacity:
-    """Decode READ CAPACITY(16) data. Old targets send 12 bytes; the rest counts as zero."""
+    """Decode READ CAPACITY(16) data. Old targets send 12 bytes; the rest is treated as zero."""
     if len(raw) < 12:
-        raise BadAnswer(f"READ CAPACITY(16): {len(raw)} bytes")
+        raise BadAnswer(f"READ CAPACITY(16): short response ({len(raw)} bytes)")
     fields = CAPACITY_16.parse(raw.ljust(CAPACITY_LENGTH, b"\0"))
     flags = fields.flags
     if not fields.block_length:
@@ -59,9 +59,9 @@ def decode_capacity(raw: bytes) -> Capacity:
 
 
 def lun_list_length(raw: bytes) -> int:
-    """Return the length of the whole REPORT LUNS data in bytes, even if `raw` is cut."""
+    """Return the full length of the REPORT LUNS data in bytes, even if `raw` is truncated."""
     if len(raw) < _LUN_LIST_HEADER_LENGTH:
-        raise BadAnswer(f"REPORT LUNS: {len(raw)} bytes")
+        raise BadAnswer(f"REPORT LUNS: short response ({len(raw)} bytes)")
     return _LUN_LIST_HEADER_LENGTH + int.from_bytes(raw[:4], "big")
 
 
@@ -75,7 +75,7 @@ def decode_luns(raw: bytes) -> list[int]:
 
 
 def inquiry_length(raw: bytes) -> int:
-    """Return the length of the whole standard INQUIRY data in bytes, even if `raw` is cut."""
+    """Return the full length of the standard INQUIRY data in bytes, even if `raw` is truncated."""
     if len(raw) < _STANDARD_INQUIRY_MINIMUM:
         raise BadAnswer(
             f"INQUIRY: {len(raw)} bytes instead of at least {_STANDARD_INQUIRY_MINIMUM}"
@@ -84,10 +84,10 @@ def inquiry_length(raw: bytes) -> int:
 
 
 def page_length(raw: bytes, page: int) -> int:
-    """Return the length of the whole vital product data page in bytes, even if `raw` is cut."""
+    """Return the full length of a VPD page in bytes, even if `raw` is truncated."""
     if len(raw) < _PAGE_HEADER.size:
-        raise BadAnswer(f"vital product data page {page:02X}h: {len(raw)} bytes")
+        raise BadAnswer(f"VPD page {page:02X}h: short response ({len(raw)} bytes)")
     _, code, length = _PAGE_HEADER.unpack_from(raw)
     if code != page:
-        raise BadAnswer(f"vital product data page {page:02X}h: the target sent page {code:02X}h")
+        raise BadAnswer(f"VPD page {page:02X}h: the target sent page {code:02X}h")
     return _PAGE_HEADER.size + int(length)

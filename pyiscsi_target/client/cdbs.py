@@ -1,4 +1,4 @@
-"""Make the command descriptor blocks of common commands (SPC-5, SBC-4)."""
+"""Build the command descriptor blocks of common commands (SPC-5, SBC-4)."""
 
 import struct
 

@@ -1,11 +1,11 @@
-"""One connection: an asyncio protocol around the initiator's engine.
+"""A connection: the asyncio protocol that drives the initiator engine.
 
-Every request has a future, found by its task tag. When the connection ends, all pending futures end
-with ConnectionLost.
+Each request has a future, keyed by its task tag. When the connection closes, all pending futures
+fail with ConnectionLost.
 
-The engine can be strict, and tests use that to check this project's target. The client is not
-strict, because it must work with any target. It ignores errors that do no harm at error recovery
-level 0: an ExpDataSN that does not count R2Ts (tgtd), and answers to aborted commands.
+The engine has a strict mode, which the tests use to check this project's target. The client is
+lenient, because it must work with any target. It ignores violations that are harmless at error
+recovery level 0: an ExpDataSN that does not count R2Ts (tgtd), and responses to aborted commands.
 """
 
 import asyncio
@@ -36,9 +36,11 @@ from .address import Portal
 from .errors import ConnectionLost, LoginRefused, ProtocolViolated, TimedOut
 from .errors import RequestRejected as Rejected
 
-Answer = asyncio.Future[Any]  # the engine's event that ends a request
+ResponseFuture = asyncio.Future[Any]  # resolves to the engine event that completes a request
 OnMessage = Callable[[AsyncMessageReceived], None]
-Answered = CommandFinished | PingReturned | TextFinished | TaskManagementFinished | LogoutFinished
+ResponseEvent = (
+    CommandFinished | PingReturned | TextFinished | TaskManagementFinished | LogoutFinished
+)
 
 # SO_LINGER with time 0: closing sends RST and drops unsent data (socket(7)).
 _NO_LINGER = struct.pack("hh" if os.name == "nt" else "ii", 1, 0)
@@ -49,7 +51,7 @@ _ANNOUNCED = {
 
 
 class Connection(asyncio.BufferedProtocol):
-    """A TCP connection with a login. `open_connection` makes it."""
+    """A TCP connection and its login. Use `open_connection` to create one."""
 
     def __init__(
         self, portal: Portal, settings: InitiatorSettings, queue_depth: int, on_message: OnMessage
@@ -58,47 +60,47 @@ class Connection(asyncio.BufferedProtocol):
         self.engine = InitiatorConnection(settings, secrets.token_bytes)
         self.gone = asyncio.Event()
         self.login: asyncio.Future[LoginFinished] = asyncio.get_running_loop().create_future()
-        self._room = asyncio.Semaphore(queue_depth)
+        self._slots = asyncio.Semaphore(queue_depth)
         self._on_message = on_message
         self._transport: asyncio.Transport | None = None
-        self._answers: dict[int, Answer] = {}
+        self._responses: dict[int, ResponseFuture] = {}
         self._may_write = False
         self._close_reason = "the target closed the connection"
-        self._error: ConnectionLost | None = None  # why it ended or will end
+        self._error: ConnectionLost | None = None  # why the connection is closed or closing
 
     # Requests
 
     @property
     def closed(self) -> bool:
-        """Whether the connection has ended or is about to."""
+        """Whether the connection is closed or closing."""
         return self._error is not None
 
-    def ask(self, queue: Callable[[InitiatorConnection], int]) -> tuple[int, Answer]:
-        """Send the request that `queue` makes. Return its task tag and the future of its answer.
+    def send(self, queue: Callable[[InitiatorConnection], int]) -> tuple[int, ResponseFuture]:
+        """Send the request that `queue` creates. Return its task tag and its response future.
 
         Raises ConnectionLost.
         """
         if self._error is not None:
             raise self._loss()
         tag = queue(self.engine)
-        answer: Answer = asyncio.get_running_loop().create_future()
-        self._answers[tag] = answer
+        answer: ResponseFuture = asyncio.get_running_loop().create_future()
+        self._responses[tag] = answer
         self._flush()
         return tag, answer
 
-    async def ask_in_turn(self, queue: Callable[[InitiatorConnection], int]) -> Answer:
-        """Like `ask`, but wait while as many requests are pending as the queue depth allows."""
-        await self._room.acquire()
+    async def send_when_ready(self, queue: Callable[[InitiatorConnection], int]) -> ResponseFuture:
+        """Like `send`, but first wait for a free slot if the queue depth has been reached."""
+        await self._slots.acquire()
         try:
-            _, answer = self.ask(queue)
+            _, answer = self.send(queue)
         except BaseException:
-            self._room.release()
+            self._slots.release()
             raise
-        answer.add_done_callback(lambda _: self._room.release())
+        answer.add_done_callback(lambda _: self._slots.release())
         return answer
 
-    async def wait(self, answer: Answer, what: str, timeout_s: float) -> Any:
-        """Wait for the event that ends a request. Cancelling the caller does not abort the request.
+    async def wait(self, answer: ResponseFuture, what: str, timeout_s: float) -> Any:
+        """Wait for the event that completes a request. Cancelling does not abort the request.
 
         Raises ConnectionLost, RequestRejected, TimedOut.
         """
@@ -109,22 +111,22 @@ class Connection(asyncio.BufferedProtocol):
             raise self.timed_out(what, timeout_s) from None
 
     def timed_out(self, what: str, timeout_s: float) -> TimedOut:
-        """Return the error for a request without an answer."""
-        return TimedOut(f"{self.portal}: no answer to {what} within {timeout_s:g} s")
+        """Return the error for a request that has timed out."""
+        return TimedOut(f"{self.portal}: no response to {what} within {timeout_s:g} s")
 
-    def give_up(self, tag: int, error: Exception) -> None:
-        """Forget a command that gets no answer. Its future ends with `error`."""
+    def abandon(self, tag: int, error: Exception) -> None:
+        """Forget a command that will get no response, and fail its future with `error`."""
         self.engine.forget(tag)
-        self._fail(self._answers.pop(tag, None), error)
+        self._fail(self._responses.pop(tag, None), error)
 
-    # The end
+    # Closing
 
     def end(self, reason: str) -> None:
-        """Close without a logout. The system still sends its buffers."""
+        """Close without a logout. The kernel still sends the data in its buffers."""
         self._end(ConnectionLost(self.portal, reason))
 
     def cut(self, reason: str) -> None:
-        """Close as in a power failure: with RST, and without sending the buffers."""
+        """Close as in a power failure: send RST and discard unsent data."""
         if self._transport is not None and not self._transport.is_closing():
             own = cast(socket.socket, self._transport.get_extra_info("socket"))
             own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
@@ -142,10 +144,10 @@ class Connection(asyncio.BufferedProtocol):
         return type(self._error)(self.portal, self._error.reason)
 
     @staticmethod
-    def _fail(answer: Answer | None, error: Exception) -> None:
+    def _fail(answer: ResponseFuture | None, error: Exception) -> None:
         if answer is not None and not answer.done():
             answer.set_exception(error)
-            answer.exception()  # asyncio does not warn if nobody waits
+            answer.exception()  # prevents asyncio's warning about an unretrieved exception
 
     # asyncio.BufferedProtocol
 
@@ -158,9 +160,9 @@ class Connection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         reason = self._close_reason if exc is None else reason_of(exc)
         self._end(ConnectionLost(self.portal, reason))
-        for answer in (cast(Answer, self.login), *self._answers.values()):
+        for answer in (cast(ResponseFuture, self.login), *self._responses.values()):
             self._fail(answer, self._loss())
-        self._answers.clear()
+        self._responses.clear()
         self.gone.set()
 
     def pause_writing(self) -> None:
@@ -187,7 +189,7 @@ class Connection(asyncio.BufferedProtocol):
         if outgoing := self.engine.take_outgoing():
             self._transport.writelines(outgoing)
 
-    # Events of the engine
+    # Engine events
 
     def _on_login_finished(self, event: LoginFinished) -> None:
         if not self.login.done():
@@ -195,21 +197,21 @@ class Connection(asyncio.BufferedProtocol):
 
     def _on_login_failed(self, event: LoginFailed) -> None:
         refusal = LoginRefused(self.portal, event.status, event.target_address)
-        self._fail(cast(Answer, self.login), refusal)
+        self._fail(cast(ResponseFuture, self.login), refusal)
         self.end("login refused")
 
-    def _on_answer(self, event: Answered) -> None:
-        answer = self._answers.pop(event.itt, None)
+    def _on_response(self, event: ResponseEvent) -> None:
+        answer = self._responses.pop(event.itt, None)
         if answer is not None and not answer.done():
             answer.set_result(event)
 
     def _on_logout(self, event: LogoutFinished) -> None:
-        self._on_answer(event)
+        self._on_response(event)
         if not event.response:
             self.end("logged out")
 
     def _on_reject(self, event: RequestRejected) -> None:
-        self._fail(self._answers.pop(event.itt, None), Rejected(self.portal, event.reason))
+        self._fail(self._responses.pop(event.itt, None), Rejected(self.portal, event.reason))
 
     def _on_async_message(self, event: AsyncMessageReceived) -> None:
         for announced, reason in _ANNOUNCED.items():
@@ -218,16 +220,16 @@ class Connection(asyncio.BufferedProtocol):
         self._on_message(event)
 
     def _on_failed(self, event: TargetFailed) -> None:
-        self._end(ProtocolViolated(self.portal, f"protocol violated: {event.error}"))
+        self._end(ProtocolViolated(self.portal, f"protocol error: {event.error}"))
 
 
 _HANDLERS: Mapping[type[InitiatorEvent], Callable[[Connection, Any], None]] = {
     LoginFinished: Connection._on_login_finished,
     LoginFailed: Connection._on_login_failed,
-    CommandFinished: Connection._on_answer,
-    PingReturned: Connection._on_answer,
-    TextFinished: Connection._on_answer,
-    TaskManagementFinished: Connection._on_answer,
+    CommandFinished: Connection._on_response,
+    PingReturned: Connection._on_response,
+    TextFinished: Connection._on_response,
+    TaskManagementFinished: Connection._on_response,
     LogoutFinished: Connection._on_logout,
     RequestRejected: Connection._on_reject,
     AsyncMessageReceived: Connection._on_async_message,
@@ -236,7 +238,7 @@ _HANDLERS: Mapping[type[InitiatorEvent], Callable[[Connection, Any], None]] = {
 
 
 def reason_of(error: Exception) -> str:
-    """Say in words why there is no connection, without the address, which asyncio repeats."""
+    """Describe a connection error without the address, which asyncio includes in its messages."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, socket.gaierror):
         return os.strerror(error.errno)
     return getattr(error, "strerror", "") or str(error) or type(error).__name__
@@ -245,9 +247,9 @@ def reason_of(error: Exception) -> str:
 async def open_connection(
     portal: Portal, settings: InitiatorSettings, queue_depth: int, on_message: OnMessage
 ) -> Connection:
-    """Connect and log in, without a time limit.
+    """Connect and log in, without a timeout.
 
-    Raises ConnectionLost, and LoginRefused, also if the target has moved.
+    Raises ConnectionLost, and LoginRefused, which includes redirects.
     """
     connection = Connection(portal, settings, queue_depth, on_message)
     try:

@@ -27,24 +27,24 @@ async def discover(
 ) -> list[DiscoveredTarget]:
     """Ask a portal for its targets (SendTargets=All).
 
-    A target without an address is at the portal that was asked. Raises LoginRefused,
+    A target that lists no address is reachable at the queried portal. Raises LoginRefused,
     ConnectionLost, TimedOut, and BadAnswer for a malformed address.
     """
     connection = await log_in(
         portal, None, initiator or Initiator(), lambda message: None, timeout_s
     )
     try:
-        _, answer = connection.ask(lambda engine: engine.send_targets())
+        _, answer = connection.send(lambda engine: engine.send_targets())
         event = await connection.wait(answer, "SendTargets", timeout_s)
-        _, logout = connection.ask(lambda engine: engine.logout())
+        _, logout = connection.send(lambda engine: engine.logout())
         await connection.wait(logout, "Logout", timeout_s)
     finally:
-        connection.end("discovery is done")
+        connection.end("discovery finished")
     return _targets(event.pairs, connection.portal)
 
 
 def _targets(pairs: Iterable[tuple[str, str]], portal: Portal) -> list[DiscoveredTarget]:
-    """Group the pairs. The TargetAddress keys after a TargetName belong to it."""
+    """Group the pairs by target. Each TargetAddress belongs to the preceding TargetName."""
     found: list[tuple[str, list[TargetAddress]]] = []
     for name, value in pairs:
         if name == "TargetName":

@@ -1,4 +1,4 @@
-"""The errors of the client. No message ever has a secret."""
+"""The client's exceptions. Their messages never contain secrets."""
 
 from ..iscsi.constants import LoginStatus, RejectReason
 from .address import Portal
@@ -14,13 +14,13 @@ _REJECT_REASONS = {reason.value: reason.name.replace("_", " ").lower() for reaso
 
 
 class ClientError(Exception):
-    """The base of all errors of this package."""
+    """The base class of all client exceptions."""
 
 
 class ConnectionLost(ClientError):
-    """The connection ended or could not be made. `reason` says why.
+    """The connection was closed or could not be established. `reason` gives the cause.
 
-    The target may or may not have done the pending requests.
+    The target may or may not have executed the pending requests.
     """
 
     def __init__(self, portal: Portal, reason: str) -> None:
@@ -34,7 +34,7 @@ class ProtocolViolated(ConnectionLost):
 
 
 class LoginRefused(ClientError):
-    """The target refused the login. `status` is class and detail (RFC 7143 section 11.13.5)."""
+    """The target denied the login. `status` is class and detail (RFC 7143 section 11.13.5)."""
 
     def __init__(self, portal: Portal, status: int, target_address: str | None = None) -> None:
         name = _LOGIN_STATUSES.get(status, "unknown status")
@@ -45,7 +45,7 @@ class LoginRefused(ClientError):
 
 
 class TimedOut(ClientError, TimeoutError):
-    """The target did not answer in time. It may still do the request."""
+    """The target did not respond in time. It may still execute the request."""
 
 
 class RequestRejected(ClientError):
@@ -58,7 +58,7 @@ class RequestRejected(ClientError):
 
 
 class TaskAborted(ClientError):
-    """Task management of this session ended the command, so it gets no answer."""
+    """A task management request from this session aborted the command, so it gets no response."""
 
 
 class BadAnswer(ClientError):
@@ -66,7 +66,7 @@ class BadAnswer(ClientError):
 
 
 class CommandFailed(ClientError):
-    """A command did not end in GOOD. `result` is the whole answer."""
+    """A command did not return GOOD. `result` is the complete response."""
 
     def __init__(self, command: str, lun: int, result: Result) -> None:
         super().__init__(f"{command} to LUN {lun}: {result}")

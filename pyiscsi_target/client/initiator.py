@@ -20,15 +20,15 @@ def random_isid() -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Initiator:
-    """An initiator port. A target identifies it by its name and ISID.
+    """An initiator port, which a target identifies by its name and ISID.
 
-    The same name and ISID at the same portal are the same I_T nexus. It keeps its registrations
+    The same name and ISID at the same portal form the same I_T nexus: it keeps its registrations
     when it reconnects, and its new session replaces the old one. Without `isid`, every `Initiator`
     is a new port.
 
     With `header_digest` or `data_digest`, the login fails unless the target supports CRC32C.
-    `limits` has the other login parameters. `Session.execute` sends up to `queue_depth` commands at
-    the same time. Raises ValueError if the ISID does not have six bytes.
+    `limits` holds the other login parameters. `Session.execute` keeps up to `queue_depth` commands
+    in flight. Raises ValueError if the ISID is not six bytes long.
     """
 
     name: str = DEFAULT_NAME
@@ -52,7 +52,7 @@ class Initiator:
 
     @property
     def transport_id(self) -> bytes:
-        """The TransportID, with which others can register this port (SPC-5 clause 7.6.4.6)."""
+        """The TransportID that other nodes use to register this port (SPC-5 clause 7.6.4.6)."""
         return transport_ids.encode(self.port_name)
 
     def settings(self, target: str | None) -> InitiatorSettings:

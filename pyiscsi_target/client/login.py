@@ -1,4 +1,4 @@
-"""Log in, and follow the target if it has moved."""
+"""Log in to a target, following redirects."""
 
 import asyncio
 
@@ -17,9 +17,9 @@ async def log_in(
     on_message: OnMessage,
     timeout_s: float,
 ) -> Connection:
-    """Log in to `target`, or for discovery if it is None. Follows redirections.
+    """Log in to `target`, or for discovery if it is None, and follow redirects.
 
-    Raises LoginRefused, and ConnectionLost, also after `timeout_s`.
+    Raises LoginRefused, and ConnectionLost, including when `timeout_s` expires.
     """
     settings = initiator.settings(target)
     try:
@@ -32,12 +32,12 @@ async def log_in(
                 except LoginRefused as refusal:
                     portal = _moved_to(refusal)
     except TimeoutError:
-        raise ConnectionLost(portal, f"no login within {timeout_s:g} s") from None
+        raise ConnectionLost(portal, f"login timed out after {timeout_s:g} s") from None
     raise ConnectionLost(portal, f"redirected more than {REDIRECTIONS_MAXIMUM} times")
 
 
 def _moved_to(refusal: LoginRefused) -> Portal:
-    """Return the portal of a redirection (RFC 7143 section 11.13.5). Raises other refusals."""
+    """Return the portal of a redirect (RFC 7143 section 11.13.5). Re-raises any other refusal."""
     if refusal.status not in MOVED or refusal.target_address is None:
         raise refusal
     try:

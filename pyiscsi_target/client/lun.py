@@ -1,4 +1,4 @@
-"""Convert LUNs between numbers and their eight bytes in PDUs (SAM-6 clause 4.7)."""
+"""Convert between LUN numbers and the 8-byte LUN field in PDUs (SAM-6 clause 4.7)."""
 
 from ..scsi.commands.report_luns import encode_lun as encode_number
 
@@ -15,7 +15,7 @@ def encode_lun(lun: int) -> int:
     if 0 <= lun <= FLAT_MAXIMUM:
         return encode_number(lun)
     if lun >> 64 or not lun >> 32:
-        raise ValueError(f"{lun} is not a LUN")
+        raise ValueError(f"{lun} is not a valid LUN")
     return lun
 
 

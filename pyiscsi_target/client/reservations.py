@@ -40,7 +40,7 @@ class ListFlag(IntFlag):
 
 
 class HeldReservation(NamedTuple):
-    """The answer to READ RESERVATION. `key` is 0 for the all registrants types."""
+    """The result of READ RESERVATION. `key` is 0 for the All Registrants types."""
 
     generation: int
     key: int
@@ -49,7 +49,7 @@ class HeldReservation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReservationCapabilities:
-    """The answer to REPORT CAPABILITIES (SPC-5 clause 6.16.4). `types` may be None."""
+    """The result of REPORT CAPABILITIES (SPC-5 clause 6.16.4). `types` may be None."""
 
     replace_lost_reservation: bool
     compatible_reservation_handling: bool
@@ -76,7 +76,7 @@ class Registration:
 
     @property
     def initiator_port(self) -> str | None:
-        """The port name `iqn...,i,0x...` in lower case, or None for other protocols than iSCSI."""
+        """The lowercase port name `iqn...,i,0x...`, or None if the protocol is not iSCSI."""
         try:
             return transport_ids.decode(self.transport_id, 0).name
         except ScsiError:
@@ -84,9 +84,9 @@ class Registration:
 
 
 class Reservations:
-    """The persistent reservations of one logical unit, used by the session's nexus.
+    """The persistent reservations of one logical unit, accessed through the session's nexus.
 
-    Commands have the HEAD OF QUEUE attribute, like those of Windows. Each call raises CommandFailed
+    Commands have the HEAD OF QUEUE attribute, as they do on Windows. Each call raises CommandFailed
     unless the status is GOOD (`error.result.status` is 18h for a RESERVATION CONFLICT), BadAnswer
     for malformed data, and the errors of `Session.execute`.
     """
@@ -101,7 +101,9 @@ class Reservations:
         """Return PRGENERATION and the key of each registration."""
         generation, body = await self._read(READ_KEYS, "READ KEYS")
         if len(body) % _KEY.size:
-            raise BadAnswer(f"READ KEYS: {len(body)} bytes are not whole keys")
+            raise BadAnswer(
+                f"READ KEYS: the list length ({len(body)} bytes) is not a multiple of 8"
+            )
         return generation, [key for (key,) in _KEY.iter_unpack(body)]
 
     async def read_reservation(self) -> HeldReservation | None:
@@ -110,7 +112,7 @@ class Reservations:
         if not body:
             return None
         if len(body) != _RESERVATION.size:
-            raise BadAnswer(f"READ RESERVATION: a descriptor of {len(body)} bytes")
+            raise BadAnswer(f"READ RESERVATION: invalid descriptor length ({len(body)} bytes)")
         key, scope_and_type = _RESERVATION.unpack(body)
         if scope_and_type >> 4:
             raise BadAnswer(f"READ RESERVATION: scope {scope_and_type >> 4:X}h, not LU_SCOPE")
@@ -126,7 +128,7 @@ class Reservations:
             attribute=TaskAttribute.HEAD_OF_QUEUE,
         )
         if len(raw) < _CAPABILITIES.size:
-            raise BadAnswer(f"REPORT CAPABILITIES: {len(raw)} bytes")
+            raise BadAnswer(f"REPORT CAPABILITIES: short response ({len(raw)} bytes)")
         _, capable, activated, mask = _CAPABILITIES.unpack_from(raw)
         return ReservationCapabilities(
             replace_lost_reservation=bool(capable & 0x80),
@@ -246,9 +248,9 @@ def _flags(aptpl: bool, all_target_ports: bool) -> ListFlag:
 
 
 def _length_of(data: bytes, name: str) -> int:
-    """Return the length of the whole parameter data in bytes, even if `data` is cut."""
+    """Return the full length of the parameter data in bytes, even if `data` is truncated."""
     if len(data) < _HEADER.size:
-        raise BadAnswer(f"{name}: {len(data)} bytes")
+        raise BadAnswer(f"{name}: short response ({len(data)} bytes)")
     return _HEADER.size + int.from_bytes(data[4:8], "big")
 
 
@@ -262,11 +264,11 @@ def _registrations(body: bytes) -> list[Registration]:
     offset = 0
     while offset < len(body):
         if len(body) - offset < _FULL_STATUS.size:
-            raise BadAnswer("READ FULL STATUS: part of a descriptor")
+            raise BadAnswer("READ FULL STATUS: truncated descriptor")
         key, flags, scope_and_type, port, length = _FULL_STATUS.unpack_from(body, offset)
         offset += _FULL_STATUS.size
         if length > len(body) - offset:
-            raise BadAnswer("READ FULL STATUS: a TransportID reaches beyond the end")
+            raise BadAnswer("READ FULL STATUS: a TransportID overruns the data")
         found.append(
             Registration(
                 key,

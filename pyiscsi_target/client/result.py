@@ -1,4 +1,4 @@
-"""The answer to a SCSI command."""
+"""The result of a SCSI command."""
 
 from dataclasses import dataclass
 from typing import Self
@@ -12,12 +12,12 @@ _STATUSES = frozenset(Status)
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The answer to a SCSI command.
+    """The result of a SCSI command.
 
     `status` is the SAM-6 status, `data` the data-in, and `raw_sense` the sense data, which `sense`
     decodes. `residual_bytes` is positive for an overflow (the target had more data than requested)
-    and negative for an underflow. If `response` is not 0, the target has failed, and `status` has
-    no meaning (RFC 7143 section 11.4.3).
+    and negative for an underflow. A nonzero `response` indicates a target failure, in which case
+    `status` is undefined (RFC 7143 section 11.4.3).
     """
 
     status: int

@@ -1,6 +1,6 @@
 """Decode sense data in fixed and descriptor format (SPC-5 clause 4.4).
 
-Accepts short and padded data, because targets send it.
+Short and padded data is accepted, because real targets send both.
 """
 
 import struct
@@ -28,7 +28,7 @@ _ASC_NAMES = {asc.value: asc.name.replace("_", " ") for asc in Asc}
 class Sense:
     """Decoded sense data. `information` and `command_specific` are None if they are not valid.
 
-    For an ILLEGAL REQUEST, `field` can point to the wrong byte and bit of the command.
+    For an ILLEGAL REQUEST, `field` may identify the invalid byte and bit in the command.
     """
 
     key: int

@@ -1,7 +1,7 @@
-"""A session: one connection, over which commands go to the logical units of a target.
+"""A session: a single connection that carries commands to a target's logical units.
 
-A command whose caller has timed out or was cancelled still runs on the target, as the standard
-says. It keeps its place in the queue until the target answers.
+As the standard specifies, a command keeps running on the target after its caller has timed out or
+been cancelled. It occupies its queue slot until the target responds.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from ..iscsi.target.responses import Buffer
 from ..scsi.task import TaskAttribute
 from . import answers, cdbs
 from .address import Portal
-from .command import Command, ended_by, name_of, queue_command
+from .command import Command, aborted_by, name_of, queue_command
 from .connection import Connection
 from .errors import BadAnswer, ClientError, CommandFailed, ConnectionLost, TaskAborted
 from .initiator import Initiator
@@ -29,34 +29,35 @@ from .result import Result
 TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 5.0
 MESSAGES_KEPT = 64
-ATTENTIONS_MAXIMUM = 64  # a unit with more in a row will never be ready
-_ALLOCATION_LENGTH = 4096  # bytes, enough for most answers
+ATTENTIONS_MAXIMUM = 64  # a unit that reports more in a row will never become ready
+_ALLOCATION_LENGTH = 4096  # bytes, enough for most responses
 _ALLOCATION_LENGTH_MAXIMUM = 0xFFFF  # of INQUIRY
-_INQUIRY_LENGTH = 255  # bytes, the maximum of old targets
+_INQUIRY_LENGTH = 255  # bytes, the maximum that old targets accept
 
-# Responses after which the task is gone (RFC 7143 section 11.6.1)
+# Responses that mean that the task no longer exists (RFC 7143 section 11.6.1)
 _DONE, _NO_SUCH_TASK = 0, 1
 
 
 class Session:
-    """A session with one connection. `Session.connect` makes it.
+    """A session with a single connection. Use `Session.connect` to create one.
 
-    `execute` sends any command and returns the answer, whatever it is. The methods for common
-    commands raise CommandFailed unless the status is GOOD. The first commands of a new session end
-    in unit attentions (29h, POWER ON or RESET); `ready` takes and returns them.
+    `execute` sends any command and returns its result, whatever the status. The methods for common
+    commands raise CommandFailed unless the status is GOOD. A new session starts with pending unit
+    attentions (29h, POWER ON or RESET), which `ready` clears and returns.
 
-    Every call raises TimedOut after its `timeout_s`, by default that of the session, and
-    ConnectionLost if the connection is gone. `reconnect` makes a new one for the same I_T nexus.
+    Every call raises TimedOut after its `timeout_s`, which defaults to the session's, and
+    ConnectionLost if the connection is closed. `reconnect` opens a new connection for the same I_T
+    nexus.
 
-    `messages` has the last Asynchronous Messages (RFC 7143 section 11.9): event 1 asks for a
-    logout, 2 and 3 announce the end of the connection or session. Each is also passed to
-    `on_message`.
+    `messages` holds the most recent Asynchronous Messages (RFC 7143 section 11.9): event 1 requests
+    a logout, and events 2 and 3 announce that the connection or session will be dropped. Each
+    message is also passed to `on_message`.
     """
 
     def __init__(
         self, portal: Portal, target: str, initiator: Initiator, *, timeout_s: float = TIMEOUT_S
     ) -> None:
-        """Make a session that is not connected yet. See `connect`."""
+        """Create a session that is not connected yet. See `connect`."""
         self.initiator = initiator
         self.portal = portal
         self.target = target
@@ -79,10 +80,10 @@ class Session:
     ) -> "Connecting":
         """Log in: `session = await Session.connect(...)`, or `async with Session.connect(...) as`.
 
-        The second form logs out at the end of the block. The login follows redirections.
-        `timeout_s` is the time limit of the login, and then the default of the session.
+        The second form logs out at the end of the block. The login follows redirects. `timeout_s`
+        applies to the login and becomes the session's default timeout.
 
-        Raises LoginRefused, and ConnectionLost if the target cannot be reached, does not answer in
+        Raises LoginRefused, and ConnectionLost if the target is unreachable, does not respond in
         time or fails mutual CHAP.
         """
         return Connecting(cls(portal, target, initiator or Initiator(), timeout_s=timeout_s))
@@ -90,12 +91,12 @@ class Session:
     async def reconnect(self) -> None:
         """Log in again as the same I_T nexus, with the same name and ISID.
 
-        If there still is a session, the target ends it (session reinstatement, RFC 7143 section
-        6.3.5), and pending calls raise ConnectionLost. Raises the errors of `connect`; the old
-        connection then stays as it is.
+        If the old session still exists, the target closes it (session reinstatement, RFC 7143
+        section 6.3.5), and pending calls raise ConnectionLost. Raises the same errors as `connect`,
+        in which case the old connection is left unchanged.
         """
         connection = await log_in(
-            self.portal, self.target, self.initiator, self._take_message, self.timeout_s
+            self.portal, self.target, self.initiator, self._record_message, self.timeout_s
         )
         if self._connection is not None:
             self._connection.end("replaced by a new login of the same nexus")
@@ -110,7 +111,7 @@ class Session:
         """
         connection = self._connected
         try:
-            _, answer = connection.ask(InitiatorConnection.logout)
+            _, answer = connection.send(InitiatorConnection.logout)
             event = await connection.wait(answer, "Logout", self.timeout_s)
             if event.response:
                 raise ClientError(f"{connection.portal}: logout refused, code {event.response}")
@@ -119,17 +120,17 @@ class Session:
         await connection.gone.wait()
 
     def drop(self) -> None:
-        """Cut the connection as in a power failure: with RST and without a logout."""
+        """Drop the connection as in a power failure: send RST, without a logout."""
         if self._connection is not None:
-            self._connection.cut("dropped by this side")
+            self._connection.cut("dropped by the initiator")
 
     @property
     def closed(self) -> bool:
-        """Whether the connection is gone."""
+        """Whether the connection is closed."""
         return self._connection is None or self._connection.closed
 
     async def wait_closed(self) -> None:
-        """Wait until the connection is gone, without a time limit."""
+        """Wait until the connection is closed, without a timeout."""
         if self._connection is not None:
             await self._connection.gone.wait()
 
@@ -154,18 +155,18 @@ class Session:
         return self._connected.engine.tsih
 
     async def close(self) -> None:
-        """Log out if there still is a connection, and close it. Raises nothing."""
+        """Log out if the session is still connected, and close the connection. Never raises."""
         connection = self._connection
         if connection is None:
             return
         try:
             if not connection.closed:
-                _, answer = connection.ask(InitiatorConnection.logout)
+                _, answer = connection.send(InitiatorConnection.logout)
                 await connection.wait(answer, "Logout", min(self.timeout_s, CLOSE_TIMEOUT_S))
         except ClientError:
             pass  # the connection is closed anyway
         finally:
-            connection.end("closed by this side")
+            connection.end("closed by the initiator")
         await connection.gone.wait()
 
     @property
@@ -174,7 +175,7 @@ class Session:
             raise ConnectionLost(self.portal, "not connected yet")
         return self._connection
 
-    def _take_message(self, message: AsyncMessageReceived) -> None:
+    def _record_message(self, message: AsyncMessageReceived) -> None:
         self.messages.append(message)
         if self.on_message is not None:
             self.on_message(message)
@@ -191,16 +192,16 @@ class Session:
         attribute: int = TaskAttribute.SIMPLE,
         immediate: bool = False,
     ) -> Command:
-        """Send a command, without waiting for the answer.
+        """Send a command without waiting for the response.
 
-        It either sends `data_out` or receives up to `read_length` bytes. It waits while the
-        target's command window is closed, unless it is `immediate` (RFC 7143 section 4.2.2.1).
-        Unlike `execute`, this does not limit the number of pending commands. Raises ConnectionLost,
-        and ValueError for both directions.
+        The command either sends `data_out` or receives up to `read_length` bytes. It is queued
+        while the target's command window is closed, unless it is `immediate` (RFC 7143 section
+        4.2.2.1). Unlike `execute`, this does not limit the number of pending commands. Raises
+        ConnectionLost, and ValueError if both `data_out` and `read_length` are given.
         """
         queue = queue_command(lun, cdb, data_out, read_length, attribute, immediate=immediate)
         connection = self._connected
-        return Command(connection, *connection.ask(queue), lun, self.timeout_s)
+        return Command(connection, *connection.send(queue), lun, self.timeout_s)
 
     async def execute(
         self,
@@ -212,18 +213,18 @@ class Session:
         attribute: int = TaskAttribute.SIMPLE,
         timeout_s: float | None = None,
     ) -> Result:
-        """Send a command and return the answer, whatever its status is.
+        """Send a command and return its result, whatever the status.
 
-        If `Initiator.queue_depth` commands are pending, it waits. Cancelling the caller does not
-        abort the command on the target. Raises ConnectionLost, RequestRejected, TaskAborted,
-        TimedOut, and ValueError like `submit`.
+        Waits first if `Initiator.queue_depth` commands are already pending. Cancelling the caller
+        does not abort the command on the target. Raises ConnectionLost, RequestRejected,
+        TaskAborted, TimedOut, and ValueError like `submit`.
         """
         connection = self._connected
         queue = queue_command(lun, cdb, data_out, read_length, attribute)
         within_s = self.timeout_s if timeout_s is None else timeout_s
         try:
             async with asyncio.timeout(within_s):
-                return Result.of(await asyncio.shield(await connection.ask_in_turn(queue)))
+                return Result.of(await asyncio.shield(await connection.send_when_ready(queue)))
         except TimeoutError:
             raise connection.timed_out(name_of(lun), within_s) from None
 
@@ -232,27 +233,27 @@ class Session:
     ) -> int:
         """Send a task management request. Return the response, 0 for success.
 
-        ABORT TASK and QUERY TASK need the `Command.tag` of their task. Commands of this session
-        that the function ends get no answer, and raise TaskAborted. Raises ConnectionLost,
-        RequestRejected, TimedOut. See RFC 7143 section 11.6.1 for the responses.
+        ABORT TASK and QUERY TASK need the `Command.tag` of their task. This session's commands that
+        the function aborts get no response and raise TaskAborted. Raises ConnectionLost,
+        RequestRejected, TimedOut. See RFC 7143 section 11.6.1 for the response codes.
         """
         connection = self._connected
         raw_lun = encode_lun(lun)
-        ended = ended_by(function, connection.engine, raw_lun, tag)
-        _, answer = connection.ask(lambda engine: engine.task_management(function, raw_lun, tag))
+        ended = aborted_by(function, connection.engine, raw_lun, tag)
+        _, answer = connection.send(lambda engine: engine.task_management(function, raw_lun, tag))
         response = (await connection.wait(answer, function.name, self.timeout_s)).response
         if response in (_DONE, _NO_SUCH_TASK):
             for command in ended:
-                connection.give_up(command, TaskAborted(f"ended by {function.name}"))
+                connection.abandon(command, TaskAborted(f"aborted by {function.name}"))
         return int(response)
 
     async def ping(self) -> None:
-        """Send a NOP-Out, and wait for the answer.
+        """Send a NOP-Out and wait for the NOP-In.
 
         Raises ConnectionLost, RequestRejected, TimedOut.
         """
         connection = self._connected
-        _, answer = connection.ask(InitiatorConnection.nop_out)
+        _, answer = connection.send(InitiatorConnection.nop_out)
         await connection.wait(answer, "a ping", self.timeout_s)
 
     # Common commands. Each raises CommandFailed unless GOOD, and the errors of `execute`.
@@ -267,9 +268,9 @@ class Session:
         read_length: int = 0,
         attribute: int = TaskAttribute.SIMPLE,
     ) -> bytes:
-        """Send a command that must end in GOOD, and return its data-in.
+        """Send a command that must return GOOD, and return its data-in.
 
-        Raises CommandFailed, which has `name`, and the errors of `execute`.
+        Raises CommandFailed, whose message includes `name`, and the errors of `execute`.
         """
         result = await self.execute(
             lun, cdb, data_out=data_out, read_length=read_length, attribute=attribute
@@ -287,10 +288,10 @@ class Session:
         *,
         attribute: int = TaskAttribute.SIMPLE,
     ) -> bytes:
-        """Like `good`, for data that has its own length: long data is read again with more room.
+        """Like `good`, but retry with a larger buffer if the data reports that it was truncated.
 
-        `cdb` makes the command for an allocation length. `length_of` reads the length of the whole
-        data. Raises BadAnswer if data is missing.
+        `cdb` builds the command for an allocation length, and `length_of` extracts the full length
+        from the data. Raises BadAnswer if the data is still incomplete.
         """
         length = _ALLOCATION_LENGTH
         data = await self.good(name, lun, cdb(length), read_length=length, attribute=attribute)
@@ -298,7 +299,7 @@ class Session:
             length = min(length_of(data), _ALLOCATION_LENGTH_MAXIMUM)
             data = await self.good(name, lun, cdb(length), read_length=length, attribute=attribute)
         if length_of(data) > len(data):
-            raise BadAnswer(f"{name}: {len(data)} bytes of {length_of(data)}")
+            raise BadAnswer(f"{name}: received {len(data)} of {length_of(data)} bytes")
         return data[: length_of(data)]
 
     async def ready(self, lun: int) -> list[tuple[int, int]]:
@@ -337,7 +338,7 @@ class Session:
         )
 
     async def capacity(self, lun: int) -> answers.Capacity:
-        """Send READ CAPACITY(16). `read` and `write` use its last block size."""
+        """Send READ CAPACITY(16), and cache the block size for `read` and `write`."""
         length = answers.CAPACITY_LENGTH
         cdb = cdbs.read_capacity_16(length)
         raw = await self.good("READ CAPACITY(16)", lun, cdb, read_length=length)
@@ -361,12 +362,14 @@ class Session:
         """
         block_size = await self._block_size(lun)
         if len(data) % block_size:
-            raise ValueError(f"{len(data)} bytes are not whole blocks of {block_size} bytes")
+            raise ValueError(
+                f"{len(data)} bytes is not a multiple of the block size ({block_size})"
+            )
         cdb = cdbs.write_16(lba, len(data) // block_size, fua=fua)
         await self.good("WRITE(16)", lun, cdb, data_out=data)
 
     async def flush(self, lun: int) -> None:
-        """Send SYNCHRONIZE CACHE(10), which moves all written data to the medium."""
+        """Send SYNCHRONIZE CACHE(10), which flushes all written data to the medium."""
         await self.good("SYNCHRONIZE CACHE(10)", lun, cdbs.synchronize_cache_10())
 
     async def _block_size(self, lun: int) -> int:

@@ -1,1 +1,1 @@
-"""Demonstrations with a server and simulated nodes on this machine."""
+"""The failover demo: a temporary server and two simulated cluster nodes in one process."""

@@ -1,23 +1,23 @@
-"""What goes wrong in a play, and when. A seed decides it, so that a play can be repeated."""
+"""The failures to simulate. They are generated from a seed, so that a run can be repeated."""
 
 from dataclasses import dataclass
 from random import Random
 from typing import Literal, get_args
 
-CLASSIC_SEED = 15  # the owner loses its power, and nothing else happens
-SEED_MAXIMUM = 9999  # short enough to be read out
+CLASSIC_SEED = 15  # a single failure: the owner loses power
+SEED_MAXIMUM = 9999  # short enough to read aloud
 
 
 IncidentType = Literal["power", "network", "slow"]
-"""What goes wrong."""
+"""The kind of failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """Something goes wrong after both nodes have been well for a while.
+    """A failure that occurs after both nodes have been healthy for some time.
 
-    - `node`: whose power fails; the other incidents concern both
-    - `wait`: the while, as a multiple of `Timing.lead_s`
+    - `node`: the node that loses power; the other kinds of failure affect both nodes
+    - `wait`: the delay before the failure, as a multiple of `Timing.lead_s`
     """
 
     type: IncidentType
@@ -26,11 +26,9 @@ class Incident:
 
 
 def plan(seed: int) -> list[Incident]:
-    """Return the incidents of a play."""
-    draw = Random(seed)
+    """Generate the incidents for a seed."""
+    rng = Random(seed)
     return [
-        Incident(
-            draw.choice(get_args(IncidentType)), draw.choice("AB"), draw.choice((1.0, 1.5, 2.0))
-        )
-        for _ in range(draw.randint(1, 3))
+        Incident(rng.choice(get_args(IncidentType)), rng.choice("AB"), rng.choice((1.0, 1.5, 2.0)))
+        for _ in range(rng.randint(1, 3))
     ]

@@ -1,9 +1,9 @@
-"""A cluster node, and the rules by which it acts.
+"""A simulated cluster node and its arbitration rules.
 
-The nodes arbitrate as Windows does. The owner writes, and reads the registered keys at every
-renewal. A node that hears no heartbeats changes its key: that is a challenge. A living owner
-preempts the changed key. If the key survives two renewals, the owner is dead, and the challenger
-takes the disk over.
+The nodes arbitrate like Windows. The owner writes, and reads the registered keys at every renewal.
+A node that stops receiving heartbeats challenges the owner by changing its own key. A live owner
+preempts the changed key. If the key survives two renewals, the owner has failed, and the challenger
+takes over the disk.
 """
 
 import asyncio
@@ -20,18 +20,17 @@ from ..client import (
 )
 from . import story
 from .outcome import Takeover
-from .records import Record
 from .scene import Scene
-from .shared_log import DemoFailed, expect
+from .shared_log import DemoFailed, Record, expect
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 CHALLENGE = 1 << 63  # a node sets this bit in its key while it challenges
-MSFT = int.from_bytes(b"Msft", "big")  # the low half of the keys of Windows nodes
+MSFT = int.from_bytes(b"Msft", "big")  # the low half of a Windows node's key
 
 
 @dataclass(slots=True)
 class Wait:
-    """What a node waits for, since when and for how long."""
+    """A wait in progress, shown as a progress bar."""
 
     what: str
     since_s: float
@@ -39,12 +38,12 @@ class Wait:
 
 
 class Node:
-    """A node with its session, and the state that is shown of it. `other` is the other node."""
+    """A node with its session and its displayed state. `other` is its peer."""
 
     other: "Node"
 
     def __init__(self, name: str, portal: Portal, target: str, scene: Scene) -> None:
-        """Its name and its ISID are the same in every session."""
+        """The initiator name and ISID are fixed, so that every session is the same I_T nexus."""
         initiator = Initiator(
             f"iqn.2026-11.org.pyiscsi-target:node-{name.lower()}",
             isid=bytes([0x80, 0, 0, 0, 0, ord(name)]),
@@ -57,9 +56,9 @@ class Node:
         self.challenging = False
         self.last_record: int | None = None
         self.wait: Wait | None = None
-        self._missed = 0  # heartbeats of the other node, one after the other
+        self._missed = 0  # consecutive heartbeats missed from the peer
         self._heartbeat = asyncio.Event()
-        self._unfinished: int | None = None  # the record that it was writing when its power failed
+        self._unfinished: int | None = None  # the record in flight when the node lost power
         self._scene = scene
         self._log = scene.log
         self._disk = Reservations(self.session, scene.lun)
@@ -70,14 +69,14 @@ class Node:
         return ord(self.name) << 32 | MSFT | (CHALLENGE if self.challenging else 0)
 
     @property
-    def is_well(self) -> bool:
-        """Whether it can write, or take the disk over."""
+    def is_healthy(self) -> bool:
+        """Whether the node can write or take over the disk."""
         return self.has_power and self.registered and not self.challenging
 
-    def say(self, line: story.Line, **values: object) -> None:
-        self._scene.say(self.name, line, other=self.other.name, **values)
+    def emit(self, line: story.Line, **values: object) -> None:
+        self._scene.emit(self.name, line, other=self.other.name, **values)
 
-    # From the start to the end
+    # Lifecycle
 
     async def log_in(self) -> None:
         await self.session.reconnect()
@@ -87,9 +86,9 @@ class Node:
         self._missed = 0
 
     async def clear_disk(self) -> None:
-        """Remove the records, registrations and reservation of an earlier play.
+        """Remove the records, registrations and reservation of an earlier run.
 
-        It writes first. Otherwise the server would take the new play for a failover.
+        The write comes first, because the server would otherwise report the new run as a failover.
         """
         await self._disk.register_and_ignore(self.key)
         await self._log.erase(self.session)
@@ -98,16 +97,16 @@ class Node:
     async def register(self, line: story.Line = story.REGISTERS) -> None:
         await self._disk.register(self.key, aptpl=True)
         self.registered = True
-        self.say(line, key=self.key)
+        self.emit(line, key=self.key)
 
     async def reserve(self) -> None:
         """Become the first owner."""
         await self._disk.reserve(self.key, TYPE)
         self._scene.owner = self.name
-        self.say(story.RESERVES)
+        self.emit(story.RESERVES)
 
-    def take_heartbeat(self, *, heard: bool) -> None:
-        """Hear the other node, or miss its heartbeat."""
+    def on_heartbeat(self, *, heard: bool) -> None:
+        """Record a heartbeat from the peer as received or missed."""
         self._missed = 0 if heard else self._missed + 1
         self._heartbeat.set()
 
@@ -115,19 +114,19 @@ class Node:
         self._heartbeat.clear()
         await self._heartbeat.wait()
 
-    async def live(self) -> None:
-        """Act by the rules, until cancelled. Raises DemoFailed, ClientError."""
+    async def run(self) -> None:
+        """Follow the arbitration rules until cancelled. Raises DemoFailed, ClientError."""
         while True:
-            await self.session.ready(self._scene.lun)  # takes the unit attention of a PREEMPT
+            await self.session.ready(self._scene.lun)  # clears the unit attention of a PREEMPT
             if self.key not in await self.keys():
-                await self._come_back()
+                await self._rejoin()
             elif await self.sees_owner(self):
                 await self._own()
             else:
                 await self._stand_by()
 
     def lose_power(self) -> None:
-        """Stop: as the owner, in the middle of a record. The caller has cancelled `live`."""
+        """Power off; an owner does so in mid-write. The caller has already cancelled `run`."""
         line = story.LOSES_POWER_IDLE
         if self._scene.owner == self.name:
             self._unfinished = self._log.begin(self.session, self.name).number
@@ -136,17 +135,17 @@ class Node:
         self.has_power = False
         self.state = "no power"
         self.wait = None
-        self.say(line, count=self._unfinished)
+        self.emit(line, count=self._unfinished)
 
-    # What the disk says
+    # Reservation state
 
     async def keys(self) -> set[int]:
-        """The registered keys."""
+        """Return the registered keys."""
         _, keys = await self._disk.read_keys()
         return set(keys)
 
     async def sees_owner(self, owner: "Node") -> bool:
-        """Whether a node has registered and reserved the disk."""
+        """Return True if `owner` is registered and holds the reservation."""
         held = await self._disk.read_reservation()
         is_holder = held is not None and (held.key, held.type) == (owner.key, TYPE)
         return is_holder and owner.key in await self.keys()
@@ -154,9 +153,9 @@ class Node:
     # As the owner
 
     async def _own(self) -> None:
-        """Write and renew, until another node has taken the disk."""
+        """Write records and defend the reservation until another node takes over the disk."""
         if confirmed := await self._log.check(self.session):
-            self.say(story.READS_BACK, count=confirmed)
+            self.emit(story.READS_BACK, count=confirmed)
         self.state = "writing"
         renewed_at_s = self._scene.now_s()
         while True:
@@ -166,7 +165,7 @@ class Node:
                     await self._renew()
                 await self._write()
             except CommandFailed:
-                await self.session.ready(self._scene.lun)  # takes the unit attention of a PREEMPT
+                await self.session.ready(self._scene.lun)  # clears the unit attention of a PREEMPT
                 if self.key in await self.keys():
                     raise
                 return
@@ -177,20 +176,20 @@ class Node:
         for key in await self.keys():
             if key & CHALLENGE:
                 await self._disk.preempt(self.key, key, TYPE)
-                self.say(story.DEFENDS)
+                self.emit(story.DEFENDS)
 
     async def _write(self) -> None:
         number = self.last_record = await self._log.append(self.session, self.name)
         self._scene.acknowledged(number, self.name)
-        self.say(story.WRITES, count=number)
+        self.emit(story.WRITES, count=number)
 
-    # As the other node
+    # As the standby node
 
     async def _stand_by(self) -> None:
-        """Wait until the owner is silent, challenge it, and take the disk over if it is dead."""
+        """Wait for the owner's heartbeats to stop, challenge it, and take over if it has failed."""
         await self._until_silent()
         timing, other = self._scene.timing, self.other
-        self.say(story.MISSES, count=timing.heartbeats_missed, silence_s=timing.silence_s)
+        self.emit(story.MISSES, count=timing.heartbeats_missed, silence_s=timing.silence_s)
         expect(
             await self.sees_owner(other),
             f"the disk lost the registration or the reservation of node {other.name}",
@@ -203,7 +202,7 @@ class Node:
         timing = self._scene.timing
         while self._missed < timing.heartbeats_missed:
             if self._missed:
-                self.state = f"misses node {self.other.name}"
+                self.state = f"no heartbeat from {self.other.name}"
                 missing_s = self._missed * timing.heartbeat_s
                 self.wait = Wait("heartbeats", self._scene.now_s() - missing_s, timing.silence_s)
             else:
@@ -212,24 +211,24 @@ class Node:
         self.wait = None
 
     async def _challenge(self) -> bool:
-        """Change the key, which a living owner preempts. Return whether the owner is dead."""
+        """Change the key, which a live owner would preempt. Return True if the owner has failed."""
         challenge_s = self._scene.timing.challenge_s
         await self._disk.register(self.key | CHALLENGE, existing=self.key)
         self.challenging = True
         self.state = "challenging"
-        self.say(story.CHALLENGES, challenge_s=challenge_s)
+        self.emit(story.CHALLENGES, challenge_s=challenge_s)
         self.wait = Wait("challenge", self._scene.now_s(), challenge_s)
         await asyncio.sleep(challenge_s)
         self.wait = None
-        await self.session.ready(self._scene.lun)  # takes the unit attention of a PREEMPT
+        await self.session.ready(self._scene.lun)  # clears the unit attention of a PREEMPT
         if self.key in await self.keys():
-            self.say(story.NO_DEFENCE)
+            self.emit(story.NO_DEFENCE)
             return True
         self.challenging = self.registered = False
         self.state = "preempted"
-        self.say(story.IS_PREEMPTED)
+        self.emit(story.IS_PREEMPTED)
         name = self.other.name
-        expect(self.other.has_power, f"node {self.name} was preempted, but node {name} is dead")
+        expect(self.other.has_power, f"node {self.name} was preempted, but node {name} is off")
         return False
 
     async def _take_over(self, noticed_at_s: float) -> None:
@@ -257,14 +256,14 @@ class Node:
         other.registered = False
         scene.owner = self.name
         scene.results.append(takeover)
-        self.say(story.TAKES_OVER)
+        self.emit(story.TAKES_OVER)
 
-    # After it has lost the disk
+    # After losing the disk
 
-    async def _come_back(self) -> None:
-        """Write without a registration, which the disk must refuse, and register again later."""
+    async def _rejoin(self) -> None:
+        """Attempt a write while unregistered, which the disk must reject, then register again."""
         self.registered = False
-        await self._write_in_vain(self._unfinished or len(self._log.writers))
+        await self._attempt_fenced_write(self._unfinished or len(self._log.writers))
         self._unfinished = None
         await asyncio.sleep(self._scene.timing.refused_s)
         while self._missed:
@@ -272,8 +271,8 @@ class Node:
         await self.register(story.REGISTERS_AGAIN)
         await self._write()
 
-    async def _write_in_vain(self, number: int) -> None:
-        """Try to overwrite a record."""
+    async def _attempt_fenced_write(self, number: int) -> None:
+        """Try to overwrite a record, and check that the disk rejects the write."""
         lun = self._scene.lun
         before = await self.session.read(lun, number, 1)
         try:
@@ -284,6 +283,6 @@ class Node:
         else:
             raise DemoFailed(f"node {self.name} could write without a registration")
         after = await self.session.read(lun, number, 1)
-        expect(after == before, "a refused write has changed the disk")
+        expect(after == before, "a rejected write modified the disk")
         self.state = "refused"
-        self.say(story.IS_REFUSED, count=number)
+        self.emit(story.IS_REFUSED, count=number)

@@ -1,4 +1,4 @@
-"""What came of a play, in words."""
+"""The results of a simulation, and their summary."""
 
 from dataclasses import dataclass
 
@@ -7,11 +7,11 @@ from .incidents import IncidentType
 
 @dataclass(slots=True)
 class Takeover:
-    """A node takes the disk from another one.
+    """A failover from node `old` to node `new`.
 
-    The time without writes has three parts: `noticed_s` until the new owner noticed the silence,
-    `challenge_s` for the challenge, and `target_s` for the commands until its first record.
-    `unfinished`: whether the old owner was writing another record when it failed.
+    The I/O pause has three parts: `noticed_s` until the new owner detected the failure,
+    `challenge_s` for the challenge, and `target_s` for the commands up to its first write.
+    `unfinished` is True if the old owner had a write in flight when it failed.
     """
 
     old: str
@@ -21,7 +21,7 @@ class Takeover:
     noticed_s: float
     challenge_s: float
     challenged_at_s: float
-    first_record: int = 0  # it has written none yet
+    first_record: int = 0  # 0 until the new owner has written
     target_s: float = 0.0
 
     @property
@@ -32,7 +32,7 @@ class Takeover:
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """The owner has kept the disk in an incident."""
+    """An incident in which the owner kept the disk."""
 
     incident: IncidentType
     owner: str
@@ -41,7 +41,7 @@ class Kept:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What came of each incident, and how many records there are."""
+    """The result of each incident, and the total number of records."""
 
     results: list[Takeover | Kept]
     last_record: int
@@ -58,9 +58,9 @@ def summary(outcome: Outcome) -> list[str]:
 
 
 _KEPT = {
-    "power": "Node {other} lost its power. Node {owner} went on writing.",
-    "network": "The network was cut. Node {owner} was alive, and kept the disk.",
-    "slow": "The disk was slow. Node {owner} stayed its owner.",
+    "power": "Node {other} lost power. Node {owner} continued writing.",
+    "network": "The network was partitioned. Node {owner} defended and kept the disk.",
+    "slow": "The disk was slow. Node {owner} remained the owner.",
 }
 
 
@@ -70,7 +70,7 @@ def _describe(it: Takeover | Kept) -> list[str]:
     return [
         f"Failover: {it.gap_s:.2f} s between record {it.last_record} of node {it.old}"
         f" and record {it.first_record} of node {it.new}",
-        f"  {it.noticed_s:6.2f} s  until node {it.new} noticed the missing heartbeats",
+        f"  {it.noticed_s:6.2f} s  until node {it.new} detected the missing heartbeats",
         f"  {it.challenge_s:6.2f} s  waiting for the old owner to defend the disk",
         f"  {it.target_s:6.2f} s  on the target: PREEMPT, reading all records, first write",
     ]

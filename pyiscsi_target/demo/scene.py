@@ -1,4 +1,4 @@
-"""What the nodes of a play have in common: the clock, the log on the disk, and who owns it."""
+"""The state that the nodes of a simulation share: the clock, the log and the current owner."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,13 +11,14 @@ from .story import Event, Line
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Durations in seconds. With the defaults, a play with one power failure takes about 14 s.
+    """Durations in seconds. With the defaults, a run with one power failure takes about 14 s.
 
-    A node is dead after `heartbeats_missed` heartbeats, one every `heartbeat_s`. The owner renews
-    every `renew_s`, and writes a record every `record_s`. A challenger waits for `challenge_s`,
-    which is more than two renewals. Something goes wrong when both nodes have been well for
-    `lead_s`, and lasts until the new owner has written for `alone_s`. A refused node registers
-    again after `refused_s`. The play ends when both nodes have been well for `together_s`.
+    A node is presumed failed after `heartbeats_missed` heartbeats, which are sent every
+    `heartbeat_s`. The owner renews every `renew_s` and writes a record every `record_s`. A
+    challenger waits for `challenge_s`, which is more than two renewals. An incident starts once
+    both nodes have been healthy for `lead_s`, and lasts until the new owner has written for
+    `alone_s`. A fenced node registers again after `refused_s`. The run ends once both nodes have
+    been healthy for `together_s`.
     """
 
     record_s: float = 0.2
@@ -32,39 +33,39 @@ class Timing:
 
     @property
     def silence_s(self) -> float:
-        """How long a node is silent before it counts as dead."""
+        """How long a node must be silent before it is presumed failed."""
         return self.heartbeat_s * self.heartbeats_missed
 
     @property
     def slow_s(self) -> float:
-        """How long a slow disk takes for a record: less than a renewal."""
+        """The write latency of a slow disk, which is shorter than the renewal interval."""
         return 4 * self.record_s
 
     @property
     def incident_s(self) -> float:
-        """How long something is wrong that needs no new owner."""
+        """The duration of an incident that causes no failover."""
         return self.silence_s + self.challenge_s + self.alone_s
 
 
-# The arbitration of Windows, and the heartbeats of Windows Server 2016 and later
+# Windows arbitration timing, with the heartbeat defaults of Windows Server 2016 and later
 WINDOWS = Timing(heartbeat_s=1.0, heartbeats_missed=10, renew_s=3.0, challenge_s=7.0, lead_s=6.0)
 
 
 class Scene:
-    """What the nodes have in common.
+    """The state that the nodes share.
 
-    - `owner`: the name of the node that has reserved the disk
-    - `acknowledged_at_s`: when the disk had written the last record
+    - `owner`: the name of the node that holds the reservation
+    - `acknowledged_at_s`: when the disk acknowledged the most recent record
     """
 
-    def __init__(self, lun: int, timing: Timing, tell: Callable[[Event], None]) -> None:
+    def __init__(self, lun: int, timing: Timing, on_event: Callable[[Event], None]) -> None:
         self.lun = lun
         self.timing = timing
         self.log = SharedLog(lun)
         self.owner: str | None = None
         self.acknowledged_at_s = 0.0
         self.results: list[Takeover | Kept] = []  # one for each incident
-        self._tell = tell
+        self._on_event = on_event
         self._loop = asyncio.get_running_loop()
         self._started_s: float | None = None
 
@@ -76,20 +77,20 @@ class Scene:
         """Return the seconds since the start."""
         return 0.0 if self._started_s is None else self._loop.time() - self._started_s
 
-    def say(self, node: str, line: Line, **values: object) -> None:
-        """Tell that something happens to a node."""
-        self._tell(line.event(self.now_s(), node, **values))
+    def emit(self, node: str, line: Line, **values: object) -> None:
+        """Emit an event for a node."""
+        self._on_event(line.event(self.now_s(), node, **values))
 
     def acknowledged(self, number: int, writer: str) -> None:
-        """Note that a record is on the disk. The first one of a new owner ends its takeover."""
+        """Record an acknowledged write. A new owner's first write completes its takeover."""
         self.acknowledged_at_s = self.now_s()
-        takeover = self.takes_over
+        takeover = self.pending_takeover
         if takeover is not None and takeover.new == writer:
             takeover.first_record = number
             takeover.target_s = self.acknowledged_at_s - takeover.challenged_at_s
 
     @property
-    def takes_over(self) -> Takeover | None:
+    def pending_takeover(self) -> Takeover | None:
         """The takeover whose new owner has not written yet."""
         last = self.results[-1] if self.results else None
         return last if isinstance(last, Takeover) and not last.first_record else None

@@ -1,4 +1,4 @@
-"""The server of a demonstration: in this process, on a free loopback port, with one disk."""
+"""The demo's server, which runs in this process on a free loopback port and serves one disk."""
 
 import contextlib
 import logging
@@ -12,9 +12,9 @@ from ..client import Portal
 from ..config.load import load_config
 from .incidents import Incident
 from .outcome import Outcome
-from .play import Play
 from .scene import Timing
 from .shared_log import DemoFailed
+from .simulation import Simulation
 from .story import Event
 
 TARGET = "iqn.2026-11.org.pyiscsi-target:demo"
@@ -55,29 +55,29 @@ class DemoServer:
 
     @property
     def state_dir(self) -> Path:
-        """Where its control socket is."""
+        """The directory that contains the control socket."""
         return self.app.service.config.server.state_dir
 
-    def play(
-        self, incidents: Iterable[Incident], timing: Timing, tell: Callable[[Event], None]
-    ) -> Play:
-        """Return a play on the disk of this server."""
-        return Play(
+    def simulation(
+        self, incidents: Iterable[Incident], timing: Timing, on_event: Callable[[Event], None]
+    ) -> Simulation:
+        """Create a simulation that uses this server's disk."""
+        return Simulation(
             self.portal,
             TARGET,
             LUN,
             incidents=incidents,
             slow_disk=self._slow_disk,
             timing=timing,
-            tell=tell,
+            on_event=on_event,
         )
 
-    async def perform(self, play: Play) -> Outcome:
-        """Play to the end. Raises DemoFailed, also if the server logs an error, and ClientError."""
+    async def perform(self, simulation: Simulation) -> Outcome:
+        """Run a simulation. Raises ClientError, and DemoFailed even if only the server fails."""
         self.errors.clear()
-        outcome = await play.run()
+        outcome = await simulation.run()
         if self.errors:
-            raise DemoFailed(f"the server has logged errors: {', '.join(self.errors)}")
+            raise DemoFailed(f"the server logged errors: {', '.join(self.errors)}")
         return outcome
 
     def _slow_disk(self, latency_s: float) -> Callable[[], object]:

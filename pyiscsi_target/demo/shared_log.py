@@ -1,15 +1,26 @@
-"""The log that the nodes write by turns, and the check that the disk loses and invents nothing."""
+"""The log that the nodes write to the shared disk, and the check that it is intact.
+
+Each block holds one record, which fills it with the record's number and writer and ends with a
+checksum, so that a reader can detect a torn, stale or foreign block.
+"""
 
 import asyncio
+import struct
+from dataclasses import dataclass
+from typing import Self
+
+from crc32c import crc32c
 
 from ..client import Session, cdbs
-from .records import Record
 
 CHUNK_BLOCKS = 128  # per READ and WRITE
+_MAGIC = b"FAILOVER"
+_HEADER = struct.Struct(">8sQ16s")  # magic, number, writer
+_CHECKSUM = struct.Struct(">I")
 
 
 class DemoFailed(Exception):
-    """The disk did something wrong."""
+    """The disk misbehaved during the demo."""
 
 
 def expect(condition: bool, message: str) -> None:
@@ -18,23 +29,48 @@ def expect(condition: bool, message: str) -> None:
         raise DemoFailed(message)
 
 
+@dataclass(frozen=True, slots=True)
+class Record:
+    """A record. Numbers begin at 1, and `writer` is the name of a node."""
+
+    number: int
+    writer: str
+
+    def encode(self, block_size: int) -> bytes:
+        """Return the whole block."""
+        head = _HEADER.pack(_MAGIC, self.number, self.writer.encode())
+        body = head * (block_size // len(head))
+        body = body[: block_size - _CHECKSUM.size].ljust(block_size - _CHECKSUM.size, b"\0")
+        return body + _CHECKSUM.pack(crc32c(body))
+
+    @classmethod
+    def decode(cls, block: bytes) -> Self | None:
+        """Return the record in a block, or None if the block is not a valid record."""
+        magic, number, writer = _HEADER.unpack_from(block)
+        name = writer.rstrip(b"\0")
+        if magic != _MAGIC or not name.isascii():
+            return None
+        record = cls(number, name.decode())
+        return record if record.encode(len(block)) == block else None
+
+
 class SharedLog:
     """The records on the disk. Record 1 is in block 1.
 
-    - `writers`: the node that has written each record which the disk has acknowledged
-    - `turn`: held while a record is written, so that none is under way for who holds it
-    - `unfinished`: the record that a node was writing when its power failed; it may arrive or not
+    - `writers`: the node that wrote each acknowledged record
+    - `lock`: held during each write, so that its holder knows that no other write is in flight
+    - `unfinished`: the record in flight when a node lost power; it may or may not reach the disk
     """
 
     def __init__(self, lun: int) -> None:
         self.writers: dict[int, str] = {}
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         self.unfinished: Record | None = None
         self._lun = lun
         self._block_size = 0
 
     async def erase(self, session: Session) -> None:
-        """Begin the log anew."""
+        """Erase the log."""
         self._block_size = (await session.capacity(self._lun)).block_size
         blocks = 1 + len(await self.read(session))
         for start in range(1, 1 + blocks, CHUNK_BLOCKS):
@@ -43,7 +79,7 @@ class SharedLog:
 
     async def append(self, session: Session, writer: str) -> int:
         """Write the next record, with FUA, and return its number."""
-        async with self.turn:
+        async with self.lock:
             number = len(self.writers) + 1
             await self.write(session, Record(number, writer))
             self.writers[number] = writer
@@ -54,7 +90,7 @@ class SharedLog:
         await session.write(self._lun, record.number, data, fua=True)
 
     def begin(self, session: Session, writer: str) -> Record:
-        """Send the next record, and do not wait for the answer."""
+        """Send the next record without waiting for the response."""
         self.unfinished = Record(len(self.writers) + 1, writer)
         data = self.unfinished.encode(self._block_size)
         session.submit(self._lun, cdbs.write_16(self.unfinished.number, 1, fua=True), data_out=data)
@@ -73,27 +109,28 @@ class SharedLog:
                 found.append(record)
 
     async def check(self, session: Session) -> int:
-        """Compare all records with those that were acknowledged, and return their number.
+        """Compare the records on the disk with the acknowledged ones, and return their number.
 
-        The unfinished record counts from now on if it has arrived. Raises DemoFailed.
+        If the unfinished record has reached the disk, it becomes part of the log. Raises
+        DemoFailed.
         """
-        async with self.turn:
+        async with self.lock:
             acknowledged = len(self.writers)
             found = await self.read(session)
         for number, writer in self.writers.items():
             expect(
                 number <= len(found),
-                f"record {number} of node {writer} was acknowledged, but is lost",
+                f"record {number} of node {writer} was acknowledged but is missing",
             )
             actual = found[number - 1].writer
             expect(
                 actual == writer,
-                f"node {actual} has overwritten record {number} of node {writer}",
+                f"node {actual} overwrote record {number} of node {writer}",
             )
         for record in found[acknowledged:]:
             expect(
                 record == self.unfinished,
-                f"record {record.number} is on the disk, but no node has written it",
+                f"record {record.number} is on the disk, but no node wrote it",
             )
             self.writers[record.number] = record.writer
         self.unfinished = None

@@ -1,4 +1,4 @@
-"""Shows a play: a live picture on a terminal, one line per event elsewhere."""
+"""Display a simulation: a live view on a terminal, and one line per event otherwise."""
 
 import asyncio
 import contextlib
@@ -13,10 +13,10 @@ from rich.table import Table
 from rich.text import Text
 
 from .node import Node
-from .play import Play
+from .simulation import Simulation
 from .story import Event
 
-FRAME_S = 0.1  # between two pictures
+FRAME_S = 0.1  # the refresh interval
 WIDTH_MAXIMUM = 100
 _LOG_LINES_MINIMUM = 6
 _LINES_BELOW = 2  # for the cursor, and for ^C
@@ -68,29 +68,29 @@ class LiveTimeline:
         self._console = console
         self._rows: list[Row] = []
 
-    def tell(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         add_row(self._rows, event)
 
     @contextlib.asynccontextmanager
-    async def watching(self, play: Play) -> AsyncIterator[None]:
+    async def watching(self, simulation: Simulation) -> AsyncIterator[None]:
         with Live(console=self._console, auto_refresh=False) as live:
-            drawing = asyncio.create_task(self._draw(live, play))
+            drawing = asyncio.create_task(self._draw(live, simulation))
             try:
                 yield
             finally:
                 drawing.cancel()
                 await asyncio.gather(drawing, return_exceptions=True)
-                live.update(self.picture(play), refresh=True)
+                live.update(self.picture(simulation), refresh=True)
 
-    async def _draw(self, live: Live, play: Play) -> None:
+    async def _draw(self, live: Live, simulation: Simulation) -> None:
         while True:
-            live.update(self.picture(play), refresh=True)
+            live.update(self.picture(simulation), refresh=True)
             await asyncio.sleep(FRAME_S)
 
-    def picture(self, play: Play) -> RenderableType:
-        """Return the picture of the current state."""
+    def picture(self, simulation: Simulation) -> RenderableType:
+        """Render the current state."""
         width = min(self._console.width, WIDTH_MAXIMUM)
-        heads = _heads(play, width)
+        heads = _heads(simulation, width)
         room = max(_LOG_LINES_MINIMUM, self._console.height - self._lines_of(heads) - _LINES_BELOW)
         rows = self._rows[-room:]
         while len(rows) > 1 and self._lines_of(_log(rows, width)) > room:
@@ -101,34 +101,36 @@ class LiveTimeline:
         return len(self._console.render_lines(part, pad=False))
 
 
-def _heads(play: Play, width: int) -> Table:
+def _heads(simulation: Simulation, width: int) -> Table:
     table = Table.grid(expand=True)
     for _ in range(3):
         table.add_column(ratio=1)
     table.width = width
     table.add_row(
-        _node(play, play.nodes["A"], "cyan"), _disk(play), _node(play, play.nodes["B"], "magenta")
+        _node(simulation, simulation.nodes["A"], "cyan"),
+        _disk(simulation),
+        _node(simulation, simulation.nodes["B"], "magenta"),
     )
     return table
 
 
-def _node(play: Play, node: Node, colour: str) -> Panel:
+def _node(simulation: Simulation, node: Node, colour: str) -> Panel:
     key = Text(f"key {node.key:016X}") if node.registered else Text("not registered", "dim")
     last = "no record yet" if node.last_record is None else f"last record {node.last_record}"
     lines: list[RenderableType] = [
         Text(node.state, _STATE_STYLES.get(node.state, "bold")),
         key,
         Text(last),
-        _progress(play, node),
+        _progress(simulation, node),
     ]
     return Panel(Group(*lines), title=f"Node {node.name}", border_style=colour)
 
 
-def _progress(play: Play, node: Node) -> RenderableType:
+def _progress(simulation: Simulation, node: Node) -> RenderableType:
     wait = node.wait
     if wait is None:
         return Text("")
-    waited_s = min(play.scene.now_s() - wait.since_s, wait.length_s)
+    waited_s = min(simulation.scene.now_s() - wait.since_s, wait.length_s)
     table = Table.grid(padding=(0, 1))
     table.add_row(
         Text(wait.what, "yellow"),
@@ -137,15 +139,15 @@ def _progress(play: Play, node: Node) -> RenderableType:
     return table
 
 
-def _disk(play: Play) -> Panel:
+def _disk(simulation: Simulation) -> Panel:
     owner = Text("not reserved", "dim")
-    if play.scene.owner is not None:
-        owner = Text(f"owned by node {play.scene.owner}", "bold green")
+    if simulation.scene.owner is not None:
+        owner = Text(f"owned by node {simulation.scene.owner}", "bold green")
     lines = (
         owner,
-        Text("type 5, WE-RO" if play.scene.owner else ""),
-        Text(f"{len(play.scene.log.writers)} records"),
-        Text(f"{play.scene.now_s():.1f} s", "dim"),
+        Text("type 5, WE-RO" if simulation.scene.owner else ""),
+        Text(f"{len(simulation.scene.log.writers)} records"),
+        Text(f"{simulation.scene.now_s():.1f} s", "dim"),
     )
     return Panel(Group(*lines), title="Disk", border_style="white")
 

@@ -1,1 +1,1 @@
-"""How fast a disk of any iSCSI target is: what `pyiscsi-target bench` measures."""
+"""The benchmark behind `pyiscsi-target bench`, which works with any iSCSI target."""

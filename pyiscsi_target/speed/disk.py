@@ -1,4 +1,4 @@
-"""Look at a disk before it is measured: where it is, and whether writes would destroy something."""
+"""Probe a disk before benchmarking it: find its LUN, and check that writing to it is safe."""
 
 import shlex
 from dataclasses import dataclass
@@ -6,33 +6,33 @@ from dataclasses import dataclass
 from ..client import ClientError, CommandFailed, Initiator, Reservations, Session, TargetUrl, cdbs
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
-from .load import DiskPlace
+from .load import DiskInfo
 
-_FIRST_BYTES = 1 << 20  # every common file system and partition table has data in these
-_SAMPLES = 64  # blocks all over the disk
+_FIRST_BYTES = 1 << 20  # every common file system and partition table has data in this range
+_SAMPLES = 64  # blocks sampled across the disk
 _SERIAL_PAGE = 0x80
 _DISK_TYPE = 0x00  # peripheral qualifier 0, device type 0 (SPC-5)
 _DISKS_MAXIMUM = 32
 
 
 class NotMeasured(ExpectedError):
-    """The disk is not measured. The message says why."""
+    """The disk cannot be benchmarked. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """A disk that can be measured. `warning`: why its figures may mislead, or nothing."""
+class ProbeResult:
+    """A disk that can be benchmarked. `warning`, if set, explains why results may mislead."""
 
-    place: DiskPlace
+    info: DiskInfo
     warning: str = ""
 
 
-async def look(
+async def probe(
     url: TargetUrl, initiator: Initiator, timeout_s: float, *, writes: bool, overwrite: str | None
-) -> Seen:
-    """Find the disk. With `writes`, make sure that nobody needs its content.
+) -> ProbeResult:
+    """Find the disk. With `writes`, also check that it is not in use.
 
-    `overwrite`: the serial number of a disk whose content may be lost. Raises NotMeasured, and
+    `overwrite` is the serial number of a disk whose data may be destroyed. Raises NotMeasured,
     ClientError.
     """
     async with Session.connect(url.portal, url.target, initiator, timeout_s=timeout_s) as session:
@@ -40,24 +40,27 @@ async def look(
         await session.ready(lun)
         capacity = await session.capacity(lun)
         size_bytes = capacity.block_size * capacity.block_count
-        place = DiskPlace(
+        info = DiskInfo(
             session.connected_to, url.target, lun, capacity.block_size, size_bytes, initiator
         )
         if size_bytes < _FIRST_BYTES:
-            raise NotMeasured(f"{url}: has only {size_bytes} bytes; measure a larger disk")
-        has_data = await _has_data(session, place)
+            raise NotMeasured(
+                f"{url}: the disk is too small ({size_bytes} bytes); use a larger one"
+            )
+        has_data = await _has_data(session, info)
         if writes:
-            await _require_unused(session, url, place, overwrite, has_data=has_data)
+            await _require_unused(session, url, info, overwrite, has_data=has_data)
     if has_data:
-        return Seen(place)
+        return ProbeResult(info)
     warning = (
-        "looks empty, so a target may answer reads without its storage; write data to it first"
+        "the disk appears to be empty, so the target may serve reads without accessing its"
+        " storage; write data to it first"
     )
-    return Seen(place, "" if writes else f"{url}: {warning}")
+    return ProbeResult(info, "" if writes else f"{url}: {warning}")
 
 
 async def _find_lun(session: Session, url: TargetUrl) -> int:
-    """The LUN of the URL, else that of the first disk. LUN 0 of some targets is a controller."""
+    """Return the URL's LUN, or else the first disk's. On some targets LUN 0 is a controller."""
     if url.lun is not None and await _is_disk(session, url.lun):
         return url.lun
     disks: list[int] = []
@@ -67,10 +70,10 @@ async def _find_lun(session: Session, url: TargetUrl) -> int:
         if len(disks) == _DISKS_MAXIMUM or (disks and url.lun is None):
             break
     if not disks:
-        raise NotMeasured(f"{url}: the target shows no disk to this initiator")
+        raise NotMeasured(f"{url}: the target presents no disks to this initiator")
     if url.lun is not None:
         found = ", ".join(map(str, disks))
-        raise NotMeasured(f"{url}: LUN {url.lun} is not a disk; the target has these: {found}")
+        raise NotMeasured(f"{url}: LUN {url.lun} is not a disk; available LUNs: {found}")
     return disks[0]
 
 
@@ -78,36 +81,37 @@ async def _is_disk(session: Session, lun: int) -> bool:
     return (await session.inquiry(lun))[0] == _DISK_TYPE
 
 
-async def _has_data(session: Session, place: DiskPlace) -> bool:
-    step = 65536 // place.block_size
-    for lba in range(0, _FIRST_BYTES // place.block_size, step):
-        if any(await session.read(place.lun, lba, step)):
+async def _has_data(session: Session, info: DiskInfo) -> bool:
+    step = 65536 // info.block_size
+    for lba in range(0, _FIRST_BYTES // info.block_size, step):
+        if any(await session.read(info.lun, lba, step)):
             return True
-    count = place.size_bytes // place.block_size
+    count = info.size_bytes // info.block_size
     for number in range(_SAMPLES):
-        if any(await session.read(place.lun, (count - 1) * (number + 1) // _SAMPLES, 1)):
+        if any(await session.read(info.lun, (count - 1) * (number + 1) // _SAMPLES, 1)):
             return True
     return False
 
 
 async def _require_unused(
-    session: Session, url: TargetUrl, place: DiskPlace, overwrite: str | None, *, has_data: bool
+    session: Session, url: TargetUrl, info: DiskInfo, overwrite: str | None, *, has_data: bool
 ) -> None:
-    reasons = ["holds data"] if has_data else []
+    reasons = ["contains data"] if has_data else []
     try:
-        if (await Reservations(session, place.lun).read_keys())[1]:
-            reasons.append("hosts are registered on it")
+        if (await Reservations(session, info.lun).read_keys())[1]:
+            reasons.append("has registered hosts")
     except CommandFailed:
-        pass  # the target has no persistent reservations
-    serial = await _serial(session, place.lun)
+        pass  # the target does not support persistent reservations
+    serial = await _serial(session, info.lun)
     if not reasons or (overwrite is not None and overwrite == serial):
         return
     hint = (
-        f"if its content may be lost, add: --overwrite {shlex.quote(serial)}"
+        f"to overwrite it anyway, add --overwrite {shlex.quote(serial)}"
         if serial
-        else "it has no serial number, by which you could choose it; measure an empty disk"
+        else "it has no serial number to pass to --overwrite, so use an empty disk"
     )
-    raise NotMeasured(f"{url}: {' and '.join(reasons)}, and writes would destroy that; {hint}")
+    reason = " and ".join(reasons)
+    raise NotMeasured(f"{url}: the disk {reason}, and writes would destroy its contents; {hint}")
 
 
 async def _serial(session: Session, lun: int) -> str:
@@ -119,5 +123,5 @@ async def _serial(session: Session, lun: int) -> str:
 
 
 def serial_in(page: bytes) -> str:
-    """The serial number in VPD page 80h. That of the Linux kernel's target ends in a zero byte."""
+    """Return the serial number in VPD page 80h. The Linux target (LIO) appends a NUL byte."""
     return one_line(page[4 : 4 + page[3]].decode("ascii", "replace").strip("\0 "))

@@ -1,7 +1,7 @@
-"""One load on a disk: random reads or writes of one size, with a number of them in flight.
+"""Run one workload on a disk: random reads or writes of a fixed size at a fixed queue depth.
 
-It has a connection and a blocking socket of its own. With asyncio, which the package's client uses,
-each command would cost this side more time than a fast target needs for it.
+This module uses a dedicated connection with a blocking socket. With asyncio, which the package's
+client uses, each command would take longer on the initiator than on a fast target.
 """
 
 import random
@@ -36,28 +36,42 @@ _ATTENTIONS_MAXIMUM = 64
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """`depth` commands of `block_bytes` bytes each are in flight."""
+    """A workload that keeps `depth` commands of `block_bytes` bytes in flight."""
 
-    title: str
     block_bytes: int
     depth: int
     writes: bool = False
 
+    @property
+    def title(self) -> str:
+        return f"{self._pattern}, queue depth {self.depth}"
+
+    @property
+    def name(self) -> str:
+        """The workload's identifier in the JSON output, which scripts may match on."""
+        return f"{self._pattern}, {self.depth} in flight"
+
+    @property
+    def _pattern(self) -> str:
+        kib = self.block_bytes >> 10
+        size = f"{kib} KiB" if kib < 1024 else f"{kib >> 10} MiB"
+        return f"{size} random {'write' if self.writes else 'read'}"
+
 
 LOADS = (
-    Load("4 KiB random read, 1 in flight", 4096, 1),
-    Load("4 KiB random read, 32 in flight", 4096, 32),
-    Load("64 KiB random read, 8 in flight", 65536, 8),
-    Load("1 MiB random read, 4 in flight", 1 << 20, 4),
-    Load("4 KiB random write, 1 in flight", 4096, 1, writes=True),
-    Load("4 KiB random write, 32 in flight", 4096, 32, writes=True),
-    Load("1 MiB random write, 4 in flight", 1 << 20, 4, writes=True),
+    Load(4096, 1),
+    Load(4096, 32),
+    Load(65536, 8),
+    Load(1 << 20, 4),
+    Load(4096, 1, writes=True),
+    Load(4096, 32, writes=True),
+    Load(1 << 20, 4, writes=True),
 )
 
 
 @dataclass(frozen=True, slots=True)
-class DiskPlace:
-    """Where a disk is, and as whom to log in."""
+class DiskInfo:
+    """A disk's address and geometry, and the initiator to log in as."""
 
     portal: Portal
     target: str
@@ -69,18 +83,18 @@ class DiskPlace:
 
 @dataclass(slots=True)
 class Measured:
-    """What a load has moved, in one or more runs."""
+    """The results of a workload, accumulated over one or more runs."""
 
-    took_s: float = 0.0
+    elapsed_s: float = 0.0
     latencies: Latencies = field(default_factory=Latencies)
 
     @property
     def per_second(self) -> float:
-        return self.latencies.count / self.took_s
+        return self.latencies.count / self.elapsed_s
 
 
-def run(disk: DiskPlace, load: Load, seconds: float, timeout_s: float) -> Measured:
-    """Keep the load on the disk for some time. Blocking.
+def run(disk: DiskInfo, load: Load, seconds: float, timeout_s: float) -> Measured:
+    """Run the workload for `seconds`. Blocking.
 
     Raises LoginRefused, ConnectionLost, and CommandFailed if a command fails.
     """
@@ -91,7 +105,7 @@ def run(disk: DiskPlace, load: Load, seconds: float, timeout_s: float) -> Measur
 class _Connection:
     """A session that sends one kind of command."""
 
-    def __init__(self, disk: DiskPlace, timeout_s: float) -> None:
+    def __init__(self, disk: DiskInfo, timeout_s: float) -> None:
         self._disk = disk
         self._timeout_s = timeout_s
         self._lun = encode_lun(disk.lun)
@@ -122,7 +136,7 @@ class _Connection:
         self._socket.close()
 
     def _take_attentions(self) -> None:
-        """The first commands of a new session end in unit attentions."""
+        """Clear the unit attentions that a new session starts with."""
         for _ in range(_ATTENTIONS_MAXIMUM):
             self._engine.command(self._lun, test_unit_ready())
             result = self._one_result()
@@ -140,28 +154,28 @@ class _Connection:
 
     def run(self, load: Load, seconds: float) -> Measured:
         clock, engine, latencies = time.perf_counter_ns, self._engine, Latencies()
-        begun_ns: dict[int, int] = {}
+        submitted_ns: dict[int, int] = {}
         data = random.randbytes(load.block_bytes) if load.writes else b""
         read_length = 0 if load.writes else load.block_bytes
         make_cdb = write_16 if load.writes else read_16
         blocks = load.block_bytes // self._disk.block_size
-        places = self._disk.size_bytes // load.block_bytes
+        positions = self._disk.size_bytes // load.block_bytes
         started_ns = clock()
         end_ns = started_ns + int(seconds * 1e9)
 
         def start() -> None:
-            cdb = make_cdb(random.randrange(places) * blocks, blocks)
+            cdb = make_cdb(random.randrange(positions) * blocks, blocks)
             tag = engine.command(self._lun, cdb, data_out=data, read_length=read_length)
-            begun_ns[tag] = clock()
+            submitted_ns[tag] = clock()
 
         for _ in range(load.depth):
             start()
-        while begun_ns:
+        while submitted_ns:
             for event in self._exchange():
                 if not isinstance(event, CommandFinished):
                     continue
                 now_ns = clock()
-                latencies.add(now_ns - begun_ns.pop(event.itt))
+                latencies.add(now_ns - submitted_ns.pop(event.itt))
                 if event.status or event.response:
                     self._check(Result.of(event), "WRITE(16)" if load.writes else "READ(16)")
                 if now_ns < end_ns:
@@ -169,18 +183,18 @@ class _Connection:
         return Measured((clock() - started_ns) / 1e9, latencies)
 
     def _check(self, result: Result, name: str) -> None:
-        """A unit attention tells of something else. Its command has still taken its time."""
+        """Raise CommandFailed, except for a unit attention, which is unrelated to the command."""
         if result.sense is None or not result.sense.is_unit_attention:
             raise CommandFailed(name, self._disk.lun, result)
 
     def _exchange(self) -> list[InitiatorEvent]:
-        """Send what is queued, and return what has come."""
+        """Send the queued PDUs, receive once, and return the resulting events."""
         self._send()
         try:
             length = self._socket.recv_into(self._engine.writable())
         except TimeoutError:
             raise ConnectionLost(
-                self._disk.portal, f"no answer within {self._timeout_s:g} s"
+                self._disk.portal, f"no response within {self._timeout_s:g} s"
             ) from None
         except OSError as error:
             raise self._lost(error) from error
@@ -189,7 +203,7 @@ class _Connection:
         events = self._engine.receive(length)
         for event in events:
             if isinstance(event, TargetFailed):
-                reason = f"protocol violated: {event.error}"
+                reason = f"protocol error: {event.error}"
                 raise ProtocolViolated(self._disk.portal, reason)
             if isinstance(event, LoginFailed):
                 raise LoginRefused(self._disk.portal, event.status)

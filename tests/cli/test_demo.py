@@ -12,9 +12,9 @@ from rich.console import Console
 from pyiscsi_target.app import StartError
 from pyiscsi_target.cli import main
 from pyiscsi_target.demo.outcome import Outcome
-from pyiscsi_target.demo.play import Play
 from pyiscsi_target.demo.scene import WINDOWS
 from pyiscsi_target.demo.shared_log import DemoFailed
+from pyiscsi_target.demo.simulation import Simulation
 from pyiscsi_target.demo.story import Event
 from tests.support.scenarios.fast_failover import FAST
 
@@ -60,7 +60,7 @@ def test_errors_are_reported(monkeypatch, error):
     async def fails(play):
         raise error
 
-    monkeypatch.setattr(Play, "run", fails)
+    monkeypatch.setattr(Simulation, "run", fails)
     result = demo("--plain")
     assert result.exit_code == 1
     assert result.stderr == f"Error: {error}\n"
@@ -71,7 +71,7 @@ def test_errors_of_the_server_are_reported(monkeypatch):
         importlib.import_module("logging").getLogger("pyiscsi_target.app").error("disk_is_ill")
         return OUTCOME
 
-    monkeypatch.setattr(Play, "run", complains)
+    monkeypatch.setattr(Simulation, "run", complains)
     result = demo()
     assert result.exit_code == 1
     assert "the server has logged errors: disk_is_ill" in result.stderr
@@ -81,12 +81,12 @@ def test_errors_of_the_server_are_reported(monkeypatch):
 def test_ctrl_c_ends_it_cleanly(monkeypatch, number):
     told: list[Event] = []
 
-    def tell(console, event):
+    def on_event(console, event):
         told.append(event)
         if event.type == "power":
             os.kill(os.getpid(), number)
 
-    monkeypatch.setattr(importlib.import_module("pyiscsi_target.cli.demo"), "print_event", tell)
+    monkeypatch.setattr(importlib.import_module("pyiscsi_target.cli.demo"), "print_event", on_event)
     result = demo()
     assert result.exit_code == 130
     assert result.stderr == "Interrupted. The server and its disk are removed.\n"
@@ -101,7 +101,7 @@ def test_timing(monkeypatch, arguments, timing):
         assert play.scene.timing == timing
         return OUTCOME
 
-    monkeypatch.setattr(Play, "run", told)
+    monkeypatch.setattr(Simulation, "run", told)
     result = demo(*arguments)
     assert result.exit_code == 0, result.output
     assert result.stdout.startswith("All 3 records")

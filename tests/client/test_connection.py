@@ -71,7 +71,7 @@ class TestTheEnd:
         session = await connect(fake, queue_depth=2)
         ends = await self.under_way(fake, session, ProtocolViolated)
         fake.say(frame(ScsiResponse(itt=0x7777, stat_sn=99)))
-        assert (await ends).startswith("protocol violated: ")
+        assert (await ends).startswith("protocol error: ")
         await fake.until(lambda: bool(fake.losses))
 
     async def test_drop(self, fake):
@@ -79,7 +79,7 @@ class TestTheEnd:
         ends = await self.under_way(fake, session, ConnectionLost)
         session.drop()
         assert session.closed
-        assert await ends == "dropped by this side"
+        assert await ends == "dropped by the initiator"
         await fake.until(lambda: bool(fake.losses))
         assert isinstance(fake.losses[0], ConnectionResetError), "a RST, no FIN"
 
@@ -146,7 +146,7 @@ class TestMessages:
 class TestTimeAndCancellation:
     async def test_a_command_that_times_out(self, fake):
         session = await holding(fake)
-        with pytest.raises(TimedOut, match=r"no answer to a command to LUN 0 within 0\.01 s"):
+        with pytest.raises(TimedOut, match=r"no response to a command to LUN 0 within 0\.01 s"):
             await session.execute(0, TEST_UNIT_READY, timeout_s=0.01)
         command = session.submit(0, TEST_UNIT_READY)
         with pytest.raises(TimedOut):
@@ -175,7 +175,7 @@ class TestTimeAndCancellation:
         session = await connect(fake)
         session.timeout_s = 0.01
         fake.silent = True
-        with pytest.raises(TimedOut, match="no answer to Logout"):
+        with pytest.raises(TimedOut, match="no response to Logout"):
             await session.logout()
         assert session.closed
         await fake.until(lambda: bool(fake.losses))

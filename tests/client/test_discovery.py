@@ -72,7 +72,7 @@ async def test_credentials():
 async def test_a_target_that_never_answers():
     async with fake_target() as fake:
         fake.silent = True
-        with pytest.raises(ConnectionLost, match="no login within"):
+        with pytest.raises(ConnectionLost, match="login timed out after"):
             await discover(fake.portal, timeout_s=0.01)
 
 
@@ -85,6 +85,6 @@ async def test_a_target_that_stops_answering():
             return b"" if logged_in else target.feed(data)
 
         fake.script = only_log_in
-        with pytest.raises(TimedOut, match="no answer to SendTargets"):
+        with pytest.raises(TimedOut, match="no response to SendTargets"):
             await discover(fake.portal, timeout_s=0.5)
         await fake.until(lambda: bool(fake.losses))

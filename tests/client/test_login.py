@@ -142,7 +142,7 @@ async def test_a_redirection_to_a_malformed_address():
 async def test_a_target_that_hangs():
     async with fake_target() as fake:
         fake.silent = True
-        with pytest.raises(ConnectionLost, match=r"no login within 0\.05 s"):
+        with pytest.raises(ConnectionLost, match=r"login timed out after 0\.05 s"):
             await Session.connect(fake.portal, TARGET_NAME, timeout_s=0.05)
         await fake.until(lambda: bool(fake.losses))
 

@@ -76,7 +76,7 @@ class TestTheSameNexusAgain:
         if drop:
             session.drop()
             assert session.closed
-            with pytest.raises(ConnectionLost, match="dropped by this side"):
+            with pytest.raises(ConnectionLost, match="dropped by the initiator"):
                 await session.read(0, 0, 1)
         first_tsih = session.tsih
         await session.reconnect()

@@ -8,8 +8,8 @@ from rich.console import Console
 
 from pyiscsi_target.client import Portal
 from pyiscsi_target.demo.node import Wait
-from pyiscsi_target.demo.play import Play
 from pyiscsi_target.demo.scene import Timing
+from pyiscsi_target.demo.simulation import Simulation
 from pyiscsi_target.demo.story import Event
 from pyiscsi_target.demo.timeline import LiveTimeline, Row, add_row, print_event
 
@@ -27,14 +27,14 @@ def console(*, terminal, height=24, width=80):
 
 
 async def a_play():
-    return Play(
+    return Simulation(
         Portal("127.0.0.1"),
         "iqn.2026-11.x:y",
         0,
         incidents=[],
         slow_disk=lambda latency_s: lambda: None,
         timing=Timing(),
-        tell=lambda event: None,
+        on_event=lambda event: None,
     )
 
 
@@ -82,7 +82,7 @@ async def picture(height=24, events=0, width=80):
     play.scene.owner = "A"
     play.scene.log.writers = dict.fromkeys(range(1, 16), "A")
     for number in range(events):
-        timeline.tell(Event(number, "AB"[number % 2], "step", f"event {number}", "disk"))
+        timeline.on_event(Event(number, "AB"[number % 2], "step", f"event {number}", "disk"))
     printer.print(timeline.picture(play))
     return output.getvalue().splitlines()
 
@@ -128,7 +128,7 @@ async def test_the_last_event_is_visible_if_lines_wrap():
     printer, output = console(terminal=True, height=20, width=60)
     timeline = LiveTimeline(printer)
     for number in range(100):
-        timeline.tell(Event(number, "A", "step", f"says what it takes two lines for: {number}"))
+        timeline.on_event(Event(number, "A", "step", f"says what it takes two lines for: {number}"))
     printer.print(timeline.picture(await a_play()))
     lines = output.getvalue().splitlines()
     assert len(lines) < 20
@@ -141,5 +141,5 @@ async def test_it_is_drawn_while_the_failover_runs():
     async with timeline.watching(await a_play()):
         while "Node A" not in output.getvalue():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0)
-        timeline.tell(Event(1.0, "A", "step", "the last event"))
+        timeline.on_event(Event(1.0, "A", "step", "the last event"))
     assert "the last event" in output.getvalue()

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.client import Initiator, parse_url
-from pyiscsi_target.speed.disk import NotMeasured, look, serial_in
+from pyiscsi_target.speed.disk import NotMeasured, probe, serial_in
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
 
@@ -20,7 +20,7 @@ def tgt(tmp_path_factory):
 
 
 def find(url):
-    return asyncio.run(look(parse_url(url), Initiator(), 30, writes=False, overwrite=None)).place
+    return asyncio.run(probe(parse_url(url), Initiator(), 30, writes=False, overwrite=None)).info
 
 
 def test_without_a_lun_the_first_disk_is_taken(tgt):

@@ -1,7 +1,7 @@
-"""The demo on the web page: plays one play after the other, and takes the buttons.
+"""The demo in the web UI: runs one simulation after another and handles the buttons.
 
-The page shows `report`, which is the key `demo` of the status. Its buttons come as requests on the
-control socket.
+The web UI displays `report`, which is the `demo` key of the status. Button presses arrive as
+requests on the control socket.
 """
 
 import asyncio
@@ -18,10 +18,10 @@ from .server import DemoServer
 from .shared_log import DemoFailed
 from .story import Event
 
-EVENTS_MAXIMUM = 100  # on the page; who presses many buttons makes a long play
+EVENTS_MAXIMUM = 100  # shown in the web UI; button presses can prolong a run indefinitely
 
-# There is time to read each sentence, and to press a button before the end.
-UNHURRIED = Timing(
+# Slow enough to read each sentence, and to press a button before the run ends
+WEB_TIMING = Timing(
     lead_s=8.0,
     heartbeat_s=0.5,
     heartbeats_missed=6,
@@ -33,17 +33,17 @@ UNHURRIED = Timing(
 )
 
 _INCIDENTS = {
-    "power": "Pull the power of node {owner}",
-    "network": "Cut the network",
-    "slow": "Slow the disk down",
+    "power": "Power off node {owner}",
+    "network": "Disconnect the network",
+    "slow": "Slow down the disk",
 }
 _AGAIN, _ANOTHER = "again", "another"
 
 
-class Stage:
-    """Plays until it is cancelled. The first play begins when somebody looks at the page.
+class WebDemo:
+    """Runs simulations until it is cancelled. The first one starts when the page is opened.
 
-    `failures`: what the disk did wrong.
+    `failures` lists the errors that the simulations have detected.
     """
 
     def __init__(self, server: DemoServer, seed: int, timing: Timing) -> None:
@@ -51,53 +51,53 @@ class Stage:
         self._server = server
         self._timing = timing
         self._seed = seed
-        self._begins = asyncio.Event()  # the next play
-        self._was_seen = False
+        self._start_requested = asyncio.Event()  # set to start the next run
+        self._was_opened = False
         self._prepare()
-        server.app.status.demo = self._look
-        server.app.handlers["demo"] = self._answer
+        server.app.status.demo = self._on_status_request
+        server.app.handlers["demo"] = self._on_request
 
     def _prepare(self) -> None:
         self._story: deque[Event] = deque(maxlen=EVENTS_MAXIMUM)
         self._outcome: list[str] | None = None
-        self._play = self._server.play(plan(self._seed), self._timing, self._tell)
+        self._simulation = self._server.simulation(plan(self._seed), self._timing, self._on_event)
 
-    def _tell(self, event: Event) -> None:
-        if event.type != "record":  # the nodes show their last one
+    def _on_event(self, event: Event) -> None:
+        if event.type != "record":  # each node already shows its latest record
             self._story.append(event)
 
     async def run(self) -> None:
-        """Play, and wait for the next play, which may begin before this one is over."""
+        """Run a simulation on each request. A new request interrupts the current run."""
         while True:
-            await self._begins.wait()
-            self._begins.clear()
+            await self._start_requested.wait()
+            self._start_requested.clear()
             self._prepare()
-            playing = asyncio.create_task(self._perform())
+            running = asyncio.create_task(self._perform())
             try:
-                await self._begins.wait()
+                await self._start_requested.wait()
             finally:
-                playing.cancel()
-                await asyncio.gather(playing, return_exceptions=True)
-                await self._play.close()
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+                await self._simulation.close()
 
     async def _perform(self) -> None:
         try:
-            self._outcome = summary(await self._server.perform(self._play))
+            self._outcome = summary(await self._server.perform(self._simulation))
         except (DemoFailed, ClientError) as error:
             self.failures.append(f"seed {self._seed}: {error}")
-            self._outcome = [f"The disk has failed: {error}"]
+            self._outcome = [f"The demo failed: {error}"]
 
-    # The page
+    # The web UI
 
-    def _look(self) -> DemoReport:
-        if not self._was_seen:
-            self._was_seen = True
-            self._begins.set()
+    def _on_status_request(self) -> DemoReport:
+        if not self._was_opened:
+            self._was_opened = True
+            self._start_requested.set()
         return self.report()
 
     def report(self) -> DemoReport:
-        """What the page shows."""
-        scene, nodes = self._play.scene, self._play.nodes.values()
+        """Return the state to display in the web UI."""
+        scene, nodes = self._simulation.scene, self._simulation.nodes.values()
         return {
             "seed": self._seed,
             "nodes": [
@@ -122,20 +122,20 @@ class Stage:
 
     def _actions(self) -> list[DemoAction]:
         if self._outcome is not None:
-            return [_action(_AGAIN, "Play it again"), _action(_ANOTHER, "Play another one")]
-        owner, is_calm = self._play.scene.owner or "A", self._play.is_calm
+            return [_action(_AGAIN, "Run again"), _action(_ANOTHER, "Run another scenario")]
+        owner, is_steady = self._simulation.scene.owner or "A", self._simulation.is_steady
         return [
-            _action(type, label.format(owner=owner), enabled=is_calm)
+            _action(type, label.format(owner=owner), enabled=is_steady)
             for type, label in _INCIDENTS.items()
         ]
 
-    async def _answer(self, request: Json) -> Json:
-        """Press a button. With a `seed`, "again" plays that one, and does not wait for the end."""
+    async def _on_request(self, request: Json) -> Json:
+        """Handle a button press. "again" restarts immediately, with `seed` if one is given."""
         action, seed = request.get("action"), request.get("seed")
         if action in _INCIDENTS:
-            self._play.press(action)
+            self._simulation.press(action)
         elif action == _ANOTHER:
-            self._play_next(random.randint(0, SEED_MAXIMUM))
+            self._restart(random.randint(0, SEED_MAXIMUM))
         elif action == _AGAIN:
             if (
                 isinstance(seed, bool)
@@ -143,14 +143,14 @@ class Stage:
                 or not 0 <= (seed or 0) <= SEED_MAXIMUM
             ):
                 raise ControlError(f"seed: must be a number from 0 to {SEED_MAXIMUM}")
-            self._play_next(self._seed if seed is None else seed)
+            self._restart(self._seed if seed is None else seed)
         else:
             raise ControlError(f"unknown action {action!r}")
         return {"seed": self._seed}
 
-    def _play_next(self, seed: int) -> None:
+    def _restart(self, seed: int) -> None:
         self._seed = seed
-        self._begins.set()
+        self._start_requested.set()
 
 
 def _action(action: str, label: str, *, enabled: bool = True) -> DemoAction:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyiscsi_target.demo.records import Record
+from pyiscsi_target.demo.shared_log import Record
 
 
 @pytest.mark.parametrize("block_size", [512, 4096])

@@ -9,7 +9,7 @@ from pyiscsi_target.admin.control import ControlError, Json, ask
 from pyiscsi_target.client import Reservations
 from pyiscsi_target.demo.incidents import CLASSIC_SEED
 from pyiscsi_target.demo.server import demo_server
-from pyiscsi_target.demo.stage import Stage
+from pyiscsi_target.demo.web_demo import WebDemo
 from tests.support.scenarios.fast_failover import FAST
 
 ENDLESS = replace(FAST, lead_s=60.0, together_s=60.0)  # until a button is pressed
@@ -45,7 +45,7 @@ def labels(demo):
 
 
 async def test_it_plays_when_somebody_looks_and_again_when_asked(server):
-    stage, page = Stage(server, CLASSIC_SEED, FAST), Page(server)
+    stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
     playing = asyncio.create_task(stage.run())
     before = stage.report()
     assert (before["owner"], before["story"], before["outcome"], labels({**before})) == (
@@ -58,7 +58,7 @@ async def test_it_plays_when_somebody_looks_and_again_when_asked(server):
         demo = await page.until(lambda demo: demo["outcome"])
         assert demo["outcome"][0].startswith("Failover: ")
         assert demo["owner"] == "B"
-        assert labels(demo) == ["Play it again", "Play another one"]
+        assert labels(demo) == ["Run again", "Run another scenario"]
         told = [f"{event['node']} {event['text']}" for event in demo["story"]]
         assert told[0] == "A connects to the disk."
         assert not any("{" in text for text in told)
@@ -69,10 +69,10 @@ async def test_it_plays_when_somebody_looks_and_again_when_asked(server):
 
 
 async def test_buttons_and_seeds(server):
-    stage, page = Stage(server, CLASSIC_SEED, ENDLESS), Page(server)
+    stage, page = WebDemo(server, CLASSIC_SEED, ENDLESS), Page(server)
     playing = asyncio.create_task(stage.run())
     demo = await page.until(labels)
-    assert labels(demo) == ["Pull the power of node A", "Cut the network", "Slow the disk down"]
+    assert labels(demo) == ["Power off node A", "Disconnect the network", "Slow down the disk"]
     await page.press("power")
     demo = await page.until(lambda demo: demo["owner"] == "B")
     await page.press("again", seed=7)  # as an address with this seed does
@@ -89,7 +89,7 @@ async def test_a_disk_that_fails_is_reported(server, monkeypatch):
         """Do nothing, with status GOOD."""
 
     monkeypatch.setattr(Reservations, "clear", nothing)
-    stage, page = Stage(server, CLASSIC_SEED, FAST), Page(server)
+    stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
     playing = asyncio.create_task(stage.run())
     demo = await page.until(lambda demo: demo["outcome"])
     assert demo["outcome"] == ["The disk has failed: a node is still registered after CLEAR"]

@@ -10,10 +10,9 @@ from pyiscsi_target.client import ClientError, CommandFailed, Reservations, Resu
 from pyiscsi_target.demo.incidents import Incident
 from pyiscsi_target.demo.node import Node
 from pyiscsi_target.demo.outcome import Kept, Takeover
-from pyiscsi_target.demo.records import Record
 from pyiscsi_target.demo.scene import WINDOWS, Timing
 from pyiscsi_target.demo.server import demo_server
-from pyiscsi_target.demo.shared_log import DemoFailed
+from pyiscsi_target.demo.shared_log import DemoFailed, Record
 from pyiscsi_target.demo.story import Event, EventType
 from pyiscsi_target.scsi.reservations import State
 from tests.support.scenarios.fast_failover import FAST
@@ -39,7 +38,7 @@ class Played:
         self.prepare(POWER_OF_A)
 
     def prepare(self, *incidents, timing=FAST):
-        self.play = self._server.play(incidents, timing, self._tell)
+        self.play = self._server.simulation(incidents, timing, self._on_event)
         self.a, self.b = self.play.nodes.values()
 
     async def run(self, *incidents, timing=FAST):
@@ -49,7 +48,7 @@ class Played:
     def at(self, type, who, hook):
         self._hooks[type, who] = hook
 
-    def _tell(self, event):
+    def _on_event(self, event):
         self.events.append(event)
         if hook := self._hooks.pop((event.type, event.node), None):
             hook()
@@ -172,7 +171,7 @@ class TestIncidents:
         """What it breaks comes before what is planned, and only when all is well."""
         played.prepare(POWER_OF_B, timing=replace(FAST, lead_s=0.5))
         played.play.press("slow")  # nothing has begun
-        assert not played.play.is_calm
+        assert not played.play.is_steady
         played.at("record", "A", lambda: played.play.press("power"))
         played.at("power", "A", lambda: played.play.press("slow"))
         outcome = await played.play.run()
