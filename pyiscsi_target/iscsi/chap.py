@@ -4,10 +4,10 @@ The initiator proves that it knows a secret without sending it:
 
     initiator                             target
     CHAP_A=7,5                            CHAP_A=7  CHAP_I=identifier  CHAP_C=challenge
-    CHAP_N=name  CHAP_R=response          (the login goes on)
+    CHAP_N=name  CHAP_R=response          (the login continues)
 
 The response is a hash of identifier, secret and challenge. With mutual CHAP, the initiator sends
-its own CHAP_I and CHAP_C along with the response, and the target answers with CHAP_N and CHAP_R.
+its own CHAP_I and CHAP_C along with the response, and the target replies with CHAP_N and CHAP_R.
 
 No message, error or `repr` contains a secret.
 """
@@ -37,11 +37,11 @@ class Credentials:
     mutual_name: str | None = None
     mutual_secret: bytes | None = field(default=None, repr=False)
     algorithms: tuple[str, ...] = ("8", "7", "6", "5")
-    doubt: str | None = None  # why the secret may be a mistake, for the message of a refusal
+    doubt: str | None = None  # why the configured secret may be wrong, for the error message
 
 
 class AuthenticationFailure(ProtocolError):
-    """The login fails with status 0201h. The message says why."""
+    """The login fails with status 0201h. The message gives the reason."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, status=LoginStatus.AUTHENTICATION_FAILURE)
@@ -62,7 +62,7 @@ def chap_response(algorithm: str, identifier: int, secret: bytes, challenge: byt
 
 
 class ChapAuthenticator:
-    """The CHAP exchange of one login, the target's side. Each of the `credentials` is valid."""
+    """The target's side of one CHAP exchange. Any of the `credentials` is accepted."""
 
     def __init__(
         self, credentials: Sequence[Credentials], random_bytes: Callable[[int], bytes]
@@ -73,7 +73,7 @@ class ChapAuthenticator:
         self._algorithm = ""
         self._identifier = 0
         self._challenge = b""
-        self.user: str | None = None  # who has proved to know the secret
+        self.user: str | None = None  # the authenticated CHAP name
 
     @property
     def done(self) -> bool:
@@ -109,7 +109,7 @@ class ChapAuthenticator:
         name = pairs["CHAP_N"].encode()
         response = _binary(pairs, "CHAP_R", _digest_length(self._algorithm))
         matching = None
-        for credentials in self._credentials:  # always all, so that the time tells nothing
+        for credentials in self._credentials:  # always check all, to avoid a timing leak
             expected = chap_response(
                 self._algorithm, self._identifier, credentials.secret, self._challenge
             )
@@ -125,16 +125,15 @@ class ChapAuthenticator:
         return answer
 
     def _answer_challenge(self, pairs: dict[str, str], credentials: Credentials) -> Pairs:
-        """Answer the challenge of the initiator if it has sent one (mutual CHAP)."""
+        """Respond to the initiator's challenge, if it sent one (mutual CHAP)."""
         if not {"CHAP_I", "CHAP_C"} & pairs.keys():
             return []
         if credentials.mutual_name is None or credentials.mutual_secret is None:
             raise AuthenticationFailure("the initiator wants mutual CHAP, which is not configured")
         challenge = _binary(pairs, "CHAP_C")
         if hmac.compare_digest(challenge, self._challenge):
-            raise AuthenticationFailure(
-                "the initiator has reflected our challenge"
-            )  # section 9.2.1
+            # Section 9.2.1 requires this check.
+            raise AuthenticationFailure("the initiator has reflected our challenge")
         try:
             identifier = parse_number(pairs.get("CHAP_I", ""), 0, 255)
         except ValueError as error:
@@ -153,7 +152,7 @@ class ChapAuthenticator:
 
 
 class ChapInitiator:
-    """The CHAP exchange of one login, the initiator's side."""
+    """The initiator's side of one CHAP exchange."""
 
     def __init__(self, credentials: Credentials, random_bytes: Callable[[int], bytes]) -> None:
         self._credentials = credentials

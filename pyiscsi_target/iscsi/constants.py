@@ -33,9 +33,9 @@ class Opcode(IntEnum):
 
 
 OPCODE_MASK = 0x3F
-IMMEDIATE = 0x40  # I bit, in the byte of the opcode: the command does not wait for its turn
+IMMEDIATE = 0x40  # I bit, in the opcode byte: the command bypasses CmdSN ordering
 FINAL = 0x80  # F bit: the last PDU of a sequence
-CONTINUE = 0x40  # C bit of login and text PDUs: the text goes on in the next PDU
+CONTINUE = 0x40  # C bit of login and text PDUs: the text continues in the next PDU
 TRANSIT = 0x80  # T bit of login PDUs: go to the next stage
 
 
@@ -101,7 +101,7 @@ class RejectReason(IntEnum):
 
 
 class TaskManagement(IntEnum):
-    """Functions of RFC 7143 section 11.5.1, and from QUERY_TASK on of RFC 7144 section 4.1."""
+    """The functions of RFC 7143 section 11.5.1 and, from QUERY_TASK, RFC 7144 section 4.1."""
 
     ABORT_TASK = 1
     ABORT_TASK_SET = 2

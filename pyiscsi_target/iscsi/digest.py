@@ -20,5 +20,5 @@ def digest(*parts: bytes | bytearray | memoryview) -> bytes:
 def matches(
     covered: bytes | bytearray | memoryview, wire: bytes | bytearray | memoryview, offset: int
 ) -> bool:
-    """Whether the digest at `offset` of `wire` is the one of `covered`."""
+    """Whether the digest at `offset` of `wire` matches `covered`."""
     return bool(crc32c(covered) == _DIGEST.unpack_from(wire, offset)[0])

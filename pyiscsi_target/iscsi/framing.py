@@ -8,12 +8,12 @@ A PDU has these parts. All but the first are optional, and all are multiples of 
     Data segment                  padded with zeroes
     Data digest                   CRC32C of data and padding, if negotiated
 
-Nothing else marks where a PDU begins. So after a wrong header digest or an impossible length, the
-connection must end.
+Nothing else marks the start of a PDU, so the connection must be closed after a bad header digest
+or an invalid length.
 
-Connections share a few receive buffers. A connection keeps one only while a large part of an
-unfinished PDU is in it; a small part is copied out. So idle sessions hold no buffer, and the buffer
-in use stays in the processor's cache. The alternative, a buffer for each connection that grows
+Connections share a small pool of receive buffers. A connection keeps a buffer only while it holds a
+large part of an incomplete PDU; a small part is copied out. Idle sessions therefore hold no buffer,
+and the buffer in use stays in the CPU cache. The alternative, a per-connection buffer that grows
 under load, needs more code and more memory.
 """
 
@@ -23,10 +23,10 @@ from .digest import DIGEST_LENGTH, matches
 from .pdu import DATA_SEGMENT_LENGTH_MASK, LENGTHS
 from .text import ProtocolError
 
-RECEIVE_BUFFER_LENGTH = 512 * 1024  # bytes; the most that is read from a socket at once
+RECEIVE_BUFFER_LENGTH = 512 * 1024  # bytes; the maximum size of one socket read
 SMALL_REST_LENGTH = 16 * 1024  # bytes; up to this, an unfinished PDU is copied out of the buffer
 
-# Takes the place of a data segment with a wrong digest.
+# A sentinel that replaces a data segment with a bad digest.
 BAD_DIGEST = memoryview(b"")
 
 _NO_MEMORY = memoryview(b"")
@@ -36,7 +36,7 @@ Frame = tuple[int, memoryview | None, bytes]
 
 
 class BufferPool:
-    """Free buffers of one size. The last one returned is the first one used again."""
+    """A LIFO pool of free buffers of one size."""
 
     __slots__ = ("_free", "_keep", "size_bytes")
 
@@ -50,12 +50,12 @@ class BufferPool:
         return self._free.pop() if self._free else page_aligned(self.size_bytes)
 
     def give(self, buffer: memoryview) -> None:
-        """Return a buffer to the pool. Nobody may use it any more."""
+        """Return a buffer to the pool. The caller must not use it afterwards."""
         if len(self._free) < self._keep and len(buffer) == self.size_bytes:
             self._free.append(buffer)
 
     def shrink(self) -> None:
-        """Free the buffer that was unused for the longest time. The owner calls this regularly."""
+        """Free the least recently used buffer. The owner calls this periodically."""
         if self._free:
             del self._free[0]
 
@@ -63,9 +63,9 @@ class BufferPool:
 class Framer:
     """The receive buffer of one connection, and the PDUs in it.
 
-    A round has three steps: put bytes into `writable()` and tell `received()`, process `frames()`,
-    and end with `settle()`. What `frames()` returns is valid until then. Once `broken` is set,
-    there are no more frames.
+    Each round has three steps: fill `writable()` and call `received()`, process `frames()`, and
+    finish with `settle()`. The frames are valid until then. Once `broken` is set, no more frames
+    are returned.
     """
 
     __slots__ = (
@@ -157,7 +157,7 @@ class Framer:
         return following
 
     def _data_intact(self, data_start: int, following: int) -> bool:
-        """Check the data digest, which covers the padding too (section 11.2.3)."""
+        """Check the data digest, which also covers the padding (section 11.2.3)."""
         covered_end = following - DIGEST_LENGTH
         return matches(self.memory[data_start:covered_end], self.memory, covered_end)
 
@@ -192,7 +192,7 @@ class Framer:
         return int.from_bytes(lun, "big") if len(lun) == 8 else -1
 
     def _unfinished_length(self, position: int) -> int:
-        """Return how long the PDU at `position` can be at most."""
+        """Return the maximum length of the PDU at `position`."""
         lengths: int = LENGTHS.unpack_from(self.memory, position)[0]
         return (
             BHS_LENGTH

@@ -11,7 +11,7 @@ they are sent as zero and ignored when received. All headers have 48 bytes and b
 
 Both sides number what they send. Requests carry CmdSN and the StatSN that the initiator expects
 next, so they acknowledge responses. Responses carry StatSN, ExpCmdSN and MaxCmdSN, so they
-acknowledge requests and move the command window (see `window`).
+acknowledge requests and move the command window (see `command_window`).
 """
 
 from collections.abc import Callable

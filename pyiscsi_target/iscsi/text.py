@@ -1,8 +1,8 @@
-"""Key=value text, which login and text PDUs carry (RFC 7143 sections 6.1 and 6.2).
+"""The key=value text that login and text PDUs carry (RFC 7143 sections 6.1 and 6.2).
 
-A data segment holds pairs like `HeaderDigest=CRC32C,None`, each with a NUL byte at its end. Text
-that is too long for one PDU continues in the next one. The C bit tells so, and the other side
-answers with empty PDUs until it has all of it. `keys` knows what the keys mean.
+A data segment holds NUL-terminated pairs such as `HeaderDigest=CRC32C,None`. Text that is too long
+for one PDU continues in the next, as indicated by the C bit, and the peer responds with empty PDUs
+until it has received all of it. The meaning of each key is defined in `keys`.
 """
 
 import base64
@@ -18,15 +18,16 @@ KEYS_PER_REQUEST = 256
 
 _KEY_NAME = re.compile(rb"[A-Za-z][A-Za-z0-9.\-+@_#]{0,62}\Z")
 _NUMBER = re.compile(r"(?:0[xX][0-9A-Fa-f]+|0|[1-9][0-9]*)\Z")
-_NUMBER_DIGITS = 20  # as many as the largest 64-bit number has
+_NUMBER_DIGITS = 20  # the length of the largest 64-bit number
 
 Pairs = list[tuple[str, str]]
 
 
 class ProtocolError(Exception):
-    """The other side has violated RFC 7143.
+    """The peer has violated RFC 7143.
 
-    The answer is a Login Response with `status` during the login, and a Reject with `reason` later.
+    The response is a Login Response with `status` during login, and a Reject with `reason`
+    afterwards.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ def parse_number(value: str, lowest: int, highest: int) -> int:
 def parse_binary(value: str, limit_bytes: int = LARGE_BINARY_LENGTH) -> bytes:
     """Parse a binary-value: hexadecimal after 0x, or base64 after 0b (section 6.1).
 
-    Raises ValueError, also if the value is longer than `limit_bytes`.
+    Raises ValueError if the value is malformed or longer than `limit_bytes`.
     """
     prefix, digits = value[:2].lower(), value[2:]
     if prefix == "0x":

@@ -1,5 +1,5 @@
-"""SCSI disks (SPC-5, SBC-4): runs the commands that arrive as tasks. It knows nothing of iSCSI.
+"""The SCSI engine (SPC-5, SBC-4), which executes tasks and knows nothing about iSCSI.
 
-A task passes `target_device` (which logical unit?), `device_server` (may the command run now?) and
-a handler in `commands`, which works on the `logical_unit`.
+A task passes through `target_device`, which selects the logical unit, and `device_server`, which
+checks whether the command may run. A handler in `commands` then executes it on the `logical_unit`.
 """

@@ -239,7 +239,7 @@ PAGES_BY_KEY: Mapping[PageKey, ModePage] = {page.key: page for page in PAGES}
 
 
 def first_refused_bit(before: bytes, after: bytes, changeable: bytes) -> tuple[int, int] | None:
-    """Return byte and bit of the first difference that `changeable` does not allow, or None."""
+    """Return the byte and bit of the first change that `changeable` does not allow, or None."""
     for byte, (old, new, mask) in enumerate(zip(before, after, changeable, strict=True)):
         if refused := (old ^ new) & ~mask:
             return byte, refused.bit_length() - 1
@@ -248,7 +248,7 @@ def first_refused_bit(before: bytes, after: bytes, changeable: bytes) -> tuple[i
 
 @lru_cache
 def _pages_of(settings: DiskSettings) -> tuple[Mapping[PageKey, bytes], Mapping[PageKey, bytes]]:
-    """The default values, and what is changeable. Servers with many disks have few settings."""
+    """Return the default and changeable values. Cached, because many disks share settings."""
     return (
         {page.key: page.build(page.defaults(settings)) for page in PAGES},
         {page.key: page.build(page.changeable(settings)) for page in PAGES},
@@ -258,7 +258,7 @@ def _pages_of(settings: DiskSettings) -> tuple[Mapping[PageKey, bytes], Mapping[
 class ModeState:
     """The mode pages of one logical unit, without their headers.
 
-    The bits that commands depend on are attributes too: `descriptor_sense` (D_SENSE),
+    The bits that commands depend on are also attributes: `descriptor_sense` (D_SENSE),
     `task_aborted_status` (TAS), `software_write_protect` (SWP) and `write_cache_enabled` (WCE).
     """
 
@@ -278,9 +278,10 @@ class ModeState:
         self._update_bits()
 
     def take(self, settings: DiskSettings) -> bool:
-        """Use other settings, and return whether any value has changed.
+        """Apply new settings, and return whether any value has changed.
 
-        A page whose default changes gets the new one. Others keep what initiators have set.
+        A page whose default changes is reset to it. Other pages keep the values that initiators
+        set.
         """
         before, new = self.current, ModeState(settings)
         self.changeable = new.changeable
@@ -298,9 +299,10 @@ class ModeState:
         self._update_bits()
 
     def check(self, key: PageKey, body: bytes, offset: int) -> None:
-        """Raise ScsiError if a new page body would change a bit that may not change.
+        """Raise ScsiError if a new page body would modify a bit that is not changeable.
 
-        `offset` is its place in the parameter list, for the field pointer (SPC-5, MODE SELECT).
+        `offset` is the body's position in the parameter list, for the field pointer (SPC-5, MODE
+        SELECT).
         """
         refused = first_refused_bit(self.current[key], body, self.changeable[key])
         if refused is not None:

@@ -1,17 +1,18 @@
-"""Persistent reservations: `change` takes a state and a request, and returns a Change (SPC-5 5.14).
+"""Persistent reservations (SPC-5 5.14): `change` maps a state and a request to a Change.
 
-The functions here only compute. `LogicalUnit.change_reservations` saves the new state, makes it
-current, queues the unit attentions and aborts tasks, in this order.
+The functions here are pure. `LogicalUnit.change_reservations` persists the new state, commits it,
+queues the unit attentions and aborts tasks, in that order.
 
-A registrant is a name, not a session: the initiator port name (which contains the ISID) and the
-relative target port. So a registration survives a logout, a lost connection and a restart. A target
-has one such port at each portal, and the server stores their numbers, so that editing the
-configuration does not change them. A disk in several targets has one state for all of them.
+A registrant is identified not by its session but by its initiator port name (which contains the
+ISID) and relative target port, so a registration survives a logout, a lost connection and a
+restart. A target has one target port per portal, and the server stores their numbers so that
+editing the configuration does not change them. A disk that is mapped to several targets has a
+single state.
 
-If the stored state of a disk cannot be read, its reservations are lost (SPC-4 clause 5.13.5.3).
-Then every command that uses data ends with PERSISTENT RESERVATION INFORMATION LOST, until an
-initiator sends REPLACE LOST RESERVATION or the operator clears the state. The disk may have been
-fenced, and guessing "no reservation" could let two nodes write.
+If a disk's stored state cannot be read, its reservations are lost (SPC-4 clause 5.13.5.3). Every
+command that accesses data then fails with PERSISTENT RESERVATION INFORMATION LOST, until an
+initiator sends REPLACE LOST RESERVATION or the administrator clears the state. A node may have been
+fenced, and assuming "no reservation" could let two nodes write.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -32,17 +33,17 @@ from .transport_ids import device_name
 
 NexusKey = tuple[str, int]  # initiator port name, relative target port: `Nexus.key`
 
-# A registration beyond these is refused: a state is saved as a whole, so it must stay small.
+# Further registrations are rejected, because the state is saved as a whole and must stay small.
 REGISTRATIONS_MAXIMUM = 1024
 
 _GENERATION_MASK = 0xFFFF_FFFF
 
 
 class Access(Enum):
-    """What a command does to the disk, a column of the command table.
+    """How a command accesses the disk. This is a column of the command table.
 
-    It decides whether a reservation of another nexus forbids the command. For persistent
-    reservations see SPC-5 tables 71 and 72 and SBC-4 table 15, for RESERVE see SPC-2 table 10.
+    It determines whether another nexus's reservation forbids the command. For persistent
+    reservations see SPC-5 tables 71 and 72 and SBC-4 table 15; for RESERVE see SPC-2 table 10.
     """
 
     ALWAYS = auto()  # no reservation forbids it
@@ -131,7 +132,7 @@ class State:
     - `registrations`: the reservation key of each registered nexus, never zero
     - `generation`: PRGENERATION, which counts the changes
     - `aptpl`: whether all of this survives a loss of power
-    - `lost`: the stored state could not be read, so nobody has access (SPC-4 clause 5.13.5.3.2)
+    - `lost`: the stored state could not be read, so all access is denied (SPC-4 clause 5.13.5.3.2)
     """
 
     registrations: Mapping[NexusKey, int] = field(default_factory=dict)
@@ -142,7 +143,7 @@ class State:
 
     @property
     def holder_name(self) -> str | None:
-        """The initiator that holds the reservation, for people."""
+        """The reservation holder's name, for display."""
         if self.reservation is None:
             return None
         holder = self.reservation.holder
@@ -157,17 +158,17 @@ class State:
         return self.reservation.holder == nexus
 
     def has_full_access(self, nexus: NexusKey) -> bool:
-        """Whether the reservation gives the nexus all commands (SPC-5 table 70)."""
+        """Whether the reservation allows the nexus to send every command (SPC-5 table 70)."""
         if self.reservation is not None and self.reservation.type in _FOR_REGISTRANTS:
             return nexus in self.registrations
         return self.is_holder(nexus)
 
     @property
     def unrestricted(self) -> frozenset[NexusKey] | None:
-        """The nexuses that may send every command, or None if that is everybody.
+        """The nexuses that may send every command, or None if all of them may.
 
-        If there are registrations but no reservation, it is nobody: RESERVE and RELEASE conflict
-        with registrations.
+        The set is empty if there are registrations but no reservation, because RESERVE and RELEASE
+        conflict with registrations.
         """
         if not self.registrations:
             return frozenset() if self.lost else None
@@ -192,11 +193,11 @@ NOTHING = State()
 
 
 class ReservationsNotSaved(ExpectedError):
-    """The new state could not be made durable; the old one still counts. The message says why."""
+    """The new state could not be persisted, so the old state remains in effect."""
 
 
 class ReservationStore(Protocol):
-    """Keeps the persistent reservations of logical units by their names."""
+    """Persists the reservations of logical units by name."""
 
     async def save(self, name: str, state: State) -> None:
         """Make `state` durable. Raises ReservationsNotSaved."""
@@ -225,7 +226,7 @@ class Request:
 
     @property
     def name(self) -> str:
-        """What it asks for, in the words of the log."""
+        """The name of the action in log events."""
         if self.action in _REGISTERING:
             return "register" if self.action_key else "unregister"
         return self.action.name.lower()
@@ -233,7 +234,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What a request does: the new state, the unit attentions, and whose tasks are aborted."""
+    """The effect of a request: the new state, the unit attentions, and the nexuses to abort."""
 
     state: State
     attentions: Mapping[NexusKey, Asc] = field(default_factory=dict)
@@ -243,10 +244,10 @@ class Change:
 def change(
     state: State, requester: NexusKey, request: Request, target_ports: Collection[int] = ()
 ) -> Change:
-    """Return what a request of a nexus does to the state.
+    """Compute the effect of a request from `requester`.
 
     `target_ports` are the relative target ports through which the logical unit can be reached.
-    Raises ReservationConflict, and ScsiError if a parameter is wrong.
+    Raises ReservationConflict, and ScsiError for an invalid parameter.
     """
     ports = {*target_ports, requester[1]}
     return _ACTIONS[request.action](state, requester, request, ports)
@@ -263,8 +264,8 @@ def _register(state: State, requester: NexusKey, request: Request, ports: set[in
         raise ReservationConflict
     if held is None and not request.action_key:
         return Change(state)
-    own = _through(requester[0], request, requester, ports)
-    # With ALL_TG_PT=1 the request counts for each target port, and a conflict at one refuses it.
+    own = _nexuses_of(requester[0], request, requester, ports)
+    # With ALL_TG_PT=1 the request applies to every target port, and any conflict rejects it.
     if any(registered.get(nexus, request.key) != request.key for nexus in own):
         raise ReservationConflict
     if held is not None:
@@ -272,7 +273,7 @@ def _register(state: State, requester: NexusKey, request: Request, ports: set[in
             raise invalid_parameter_field(20, 3)
         return _set_keys(state, requester, request, [nexus for nexus in own if nexus in registered])
     for name in request.initiator_ports or ():
-        listed = _through(name, request, requester, ports)
+        listed = _nexuses_of(name, request, requester, ports)
         if any(nexus in registered for nexus in listed if nexus not in own):
             raise invalid_parameter_field(24, 7)
         own += listed
@@ -283,7 +284,7 @@ def _register_and_ignore(
     state: State, requester: NexusKey, request: Request, ports: set[int]
 ) -> Change:
     """SPC-5 table 74: replace or remove the key, whatever it is."""
-    own = _through(requester[0], request, requester, ports)
+    own = _nexuses_of(requester[0], request, requester, ports)
     if not request.action_key:
         own = [nexus for nexus in own if nexus in state.registrations]
         if not own:
@@ -291,8 +292,10 @@ def _register_and_ignore(
     return _set_keys(state, requester, request, own)
 
 
-def _through(name: str, request: Request, requester: NexusKey, ports: set[int]) -> list[NexusKey]:
-    """The nexuses of an initiator port: at the requester's target port, or at all (ALL_TG_PT=1)."""
+def _nexuses_of(
+    name: str, request: Request, requester: NexusKey, ports: set[int]
+) -> list[NexusKey]:
+    """Return an initiator port's nexus at the requester's target port, or all (ALL_TG_PT=1)."""
     if request.all_target_ports:
         return [(name, port) for port in sorted(ports)]
     return [(name, requester[1])]
@@ -301,13 +304,13 @@ def _through(name: str, request: Request, requester: NexusKey, ports: set[int]) 
 def _set_keys(
     state: State, requester: NexusKey, request: Request, nexuses: list[NexusKey]
 ) -> Change:
-    state = _next(replace(state, aptpl=request.aptpl))
+    state = _next_generation(replace(state, aptpl=request.aptpl))
     if request.action_key:
-        return Change(_registering(state, dict.fromkeys(nexuses, request.action_key)))
+        return Change(_with_keys(state, dict.fromkeys(nexuses, request.action_key)))
     return _unregister(state, requester, nexuses)
 
 
-def _registering(state: State, keys: Mapping[NexusKey, int]) -> State:
+def _with_keys(state: State, keys: Mapping[NexusKey, int]) -> State:
     registrations = {**state.registrations, **keys}
     if len(registrations) > max(REGISTRATIONS_MAXIMUM, len(state.registrations)):
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.INSUFFICIENT_REGISTRATION_RESOURCES)
@@ -315,13 +318,13 @@ def _registering(state: State, keys: Mapping[NexusKey, int]) -> State:
 
 
 def _unregister(state: State, requester: NexusKey, nexuses: list[NexusKey]) -> Change:
-    """Remove registrations. The reservation ends with its holder's (SPC-5 clause 5.14.11.3)."""
+    """Remove registrations, and the reservation if its holder is one (SPC-5 clause 5.14.11.3)."""
     remaining = {n: key for n, key in state.registrations.items() if n not in nexuses}
     reservation = state.reservation
     attentions: Mapping[NexusKey, Asc] = {}
     if reservation is not None and not _still_held(reservation, remaining):
         if reservation.type in _REGISTRANTS_ONLY:
-            attentions = _tell(remaining, requester, Asc.RESERVATIONS_RELEASED)
+            attentions = _attentions_for(remaining, requester, Asc.RESERVATIONS_RELEASED)
         reservation = None
     return Change(replace(state, registrations=remaining, reservation=reservation), attentions)
 
@@ -349,7 +352,7 @@ def _register_and_move(
         raise invalid_parameter_field(18, 7)
     if destination[0] == requester[0]:
         raise invalid_parameter_field(24, 7)
-    moved = _registering(state, {destination: request.action_key})
+    moved = _with_keys(state, {destination: request.action_key})
     registrations = dict(moved.registrations)
     if request.unregister:
         del registrations[requester]
@@ -357,7 +360,7 @@ def _register_and_move(
         State(
             registrations,
             replace(reservation, holder=destination),
-            _next(state).generation,
+            _next_generation(state).generation,
             request.aptpl,
         )
     )
@@ -384,15 +387,15 @@ def _release(state: State, requester: NexusKey, request: Request, ports: set[int
     if request.scope_and_type != reservation.type:
         asc = Asc.INVALID_RELEASE_OF_PERSISTENT_RESERVATION
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, asc)
-    told = state.registrations if reservation.type in _FOR_REGISTRANTS else ()
-    attentions = _tell(told, requester, Asc.RESERVATIONS_RELEASED)
+    notified = state.registrations if reservation.type in _FOR_REGISTRANTS else ()
+    attentions = _attentions_for(notified, requester, Asc.RESERVATIONS_RELEASED)
     return Change(replace(state, reservation=None), attentions)
 
 
 def _clear(state: State, requester: NexusKey, request: Request, ports: set[int]) -> Change:
     _check_key(state, requester, request)
-    attentions = _tell(state.registrations, requester, Asc.RESERVATIONS_PREEMPTED)
-    return Change(replace(_next(state), registrations={}, reservation=None), attentions)
+    attentions = _attentions_for(state.registrations, requester, Asc.RESERVATIONS_PREEMPTED)
+    return Change(replace(_next_generation(state), registrations={}, reservation=None), attentions)
 
 
 # Preempting (SPC-5 clauses 5.14.11.4 and 5.14.11.5)
@@ -400,22 +403,22 @@ def _clear(state: State, requester: NexusKey, request: Request, ports: set[int])
 
 def _preempt(state: State, requester: NexusKey, request: Request, ports: set[int]) -> Change:
     _check_key(state, requester, request)
-    identified = _identified(state, requester, request.action_key)
+    victims = _victims(state, requester, request.action_key)
     if not _takes_over(state, request.action_key):
-        if not identified:
+        if not victims:
             raise ReservationConflict
-        return _remove(state, requester, identified)
+        return _remove(state, requester, victims)
     remaining = {
         nexus: key
         for nexus, key in state.registrations.items()
-        if nexus == requester or nexus not in identified
+        if nexus == requester or nexus not in victims
     }
     taken = _reservation(_type_of(request), requester)
-    attentions = _tell(identified, requester, Asc.REGISTRATIONS_PREEMPTED)
+    attentions = _attentions_for(victims, requester, Asc.REGISTRATIONS_PREEMPTED)
     if state.reservation is not None and state.reservation.type != taken.type:
-        attentions |= _tell(remaining, requester, Asc.RESERVATIONS_RELEASED)
-    after = replace(_next(state), registrations=remaining, reservation=taken)
-    return Change(after, attentions, identified)
+        attentions |= _attentions_for(remaining, requester, Asc.RESERVATIONS_RELEASED)
+    after = replace(_next_generation(state), registrations=remaining, reservation=taken)
+    return Change(after, attentions, victims)
 
 
 def _takes_over(state: State, key: int) -> bool:
@@ -427,7 +430,7 @@ def _takes_over(state: State, key: int) -> bool:
     return state.registrations[state.reservation.holder] == key
 
 
-def _identified(state: State, requester: NexusKey, key: int) -> frozenset[NexusKey]:
+def _victims(state: State, requester: NexusKey, key: int) -> frozenset[NexusKey]:
     """The nexuses that a PREEMPT removes. Raises ScsiError if the key may not be zero."""
     if key:
         return frozenset(nexus for nexus, held in state.registrations.items() if held == key)
@@ -436,21 +439,21 @@ def _identified(state: State, requester: NexusKey, key: int) -> frozenset[NexusK
     return frozenset(state.registrations) - {requester}
 
 
-def _remove(state: State, requester: NexusKey, identified: frozenset[NexusKey]) -> Change:
+def _remove(state: State, requester: NexusKey, victims: frozenset[NexusKey]) -> Change:
     """Remove registrations, even the requester's, but let the holder keep its reservation."""
-    remaining = {n: key for n, key in state.registrations.items() if n not in identified}
+    remaining = {n: key for n, key in state.registrations.items() if n not in victims}
     reservation = state.reservation
     if reservation is not None and not _still_held(reservation, remaining):
         reservation = None
-    after = replace(_next(state), registrations=remaining, reservation=reservation)
-    return Change(after, _tell(identified, requester, Asc.REGISTRATIONS_PREEMPTED), identified)
+    after = replace(_next_generation(state), registrations=remaining, reservation=reservation)
+    return Change(after, _attentions_for(victims, requester, Asc.REGISTRATIONS_PREEMPTED), victims)
 
 
 # Recovering (SPC-4 clause 5.13.11.3)
 
 
 def _replace_lost(state: State, requester: NexusKey, request: Request, ports: set[int]) -> Change:
-    """Begin anew, with the requester as the only registrant and the holder."""
+    """Start a new state, with the requester as the only registrant and the holder."""
     if not state.lost:
         asc = Asc.INVALID_RELEASE_OF_PERSISTENT_RESERVATION
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, asc)
@@ -466,11 +469,11 @@ def _replace_lost(state: State, requester: NexusKey, request: Request, ports: se
 
 
 def purge(state: State, initiator: str) -> Change:
-    """Remove the registrations of an initiator that does not come back, for the operator.
+    """Remove the registrations of a retired initiator, at the administrator's request.
 
-    `initiator` is an initiator port name, or an initiator name for all of its ports, in upper or
-    lower case (RFC 3722). The other nexuses see a PREEMPT AND ABORT of these registrations, and a
-    release of their reservation.
+    `initiator` is an initiator port name, or an initiator name to match all of its ports, and is
+    case-insensitive (RFC 3722). To the other nexuses, this looks like a PREEMPT AND ABORT of these
+    registrations and a release of their reservation.
     """
     initiator = initiator.lower()  # as in registrations
     purged = frozenset(
@@ -478,14 +481,14 @@ def purge(state: State, initiator: str) -> Change:
     )
     if not purged:
         return Change(state)
-    nobody = ("", 0)
-    result = _unregister(_next(state), nobody, list(purged))
-    told = _tell(purged, nobody, Asc.REGISTRATIONS_PREEMPTED)
-    return Change(result.state, {**result.attentions, **told}, purged)
+    no_requester = ("", 0)
+    result = _unregister(_next_generation(state), no_requester, list(purged))
+    notified = _attentions_for(purged, no_requester, Asc.REGISTRATIONS_PREEMPTED)
+    return Change(result.state, {**result.attentions, **notified}, purged)
 
 
 def clear_lost(state: State, attached: Iterable[NexusKey]) -> Change:
-    """Replace lost reservations by none, for the operator, and tell the `attached` nexuses."""
+    """Reset lost reservations at the administrator's request, and notify `attached` nexuses."""
     if not state.lost:
         return Change(state)
     return Change(NOTHING, dict.fromkeys(attached, Asc.REGISTRATIONS_PREEMPTED))
@@ -501,7 +504,7 @@ def _preempt_and_keep_tasks(
 
 
 def _check_key(state: State, requester: NexusKey, request: Request) -> None:
-    """Only a registrant that gives its own key may do more than register (clause 5.14.1)."""
+    """Raise ReservationConflict unless the requester is registered with this key (5.14.1)."""
     if state.registrations.get(requester) != request.key:
         raise ReservationConflict
 
@@ -519,12 +522,14 @@ def _reservation(wanted: ReservationType, requester: NexusKey) -> Reservation:
     return Reservation(wanted, None if wanted in _ALL_REGISTRANTS else requester)
 
 
-def _next(state: State) -> State:
+def _next_generation(state: State) -> State:
     return replace(state, generation=state.generation + 1 & _GENERATION_MASK)
 
 
-def _tell(nexuses: Iterable[NexusKey], requester: NexusKey, asc: Asc) -> dict[NexusKey, Asc]:
-    """A unit attention for each nexus but the requester."""
+def _attentions_for(
+    nexuses: Iterable[NexusKey], requester: NexusKey, asc: Asc
+) -> dict[NexusKey, Asc]:
+    """Return a unit attention for every nexus except the requester."""
     return {nexus: asc for nexus in nexuses if nexus != requester}
 
 

@@ -1,14 +1,14 @@
-"""What the configuration says about a disk, as far as SCSI commands depend on it."""
+"""The configured disk settings that affect SCSI commands."""
 
 from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
 class DiskSettings:
-    """The settings of one disk. `space_warning_bytes` is the soft threshold of free space.
+    """The settings of one disk. `space_warning_bytes` is the soft threshold for free space.
 
-    `multi_writer`: hosts may write at the same time without a reservation. They don't see this, so
-    it does not count when settings are compared to tell them of a change.
+    `multi_writer` allows hosts to write concurrently without a reservation. Initiators cannot see
+    it, so it is excluded from the comparison that decides whether to notify them of a change.
     """
 
     block_size: int = 512

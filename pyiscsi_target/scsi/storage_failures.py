@@ -1,9 +1,10 @@
-"""The sense data of commands that a store fails. `sense` says what hosts do with each of them.
+"""Map storage failures to sense data. See `sense` for how initiators react to each code.
 
-Hosts repeat a command to a disk that is "becoming ready". That is right as long as nobody has to do
-anything: a host that starts before the file system of its disks is mounted loses no time, and none
-of its file systems becomes read-only. It would be wrong while another server has the disk. Then the
-command has to fail, so that a multipath driver takes the path to that server.
+Initiators retry a command while a disk is "becoming ready". That is appropriate when the problem
+clears without intervention: an initiator that starts before the server has mounted the disk's file
+system loses no time, and none of its own file systems turn read-only. It would be wrong while
+another server owns the disk. In that case the command must fail, so that the multipath driver
+switches to the path to that server.
 """
 
 from ..storage.base import StorageFault
@@ -22,9 +23,9 @@ _NOT_READY: dict[StorageFault, _Sense] = {
     StorageFault.BUSY: (SenseKey.NOT_READY, Asc.LOGICAL_UNIT_NOT_READY_CAUSE_NOT_REPORTABLE),
 }
 
-# WRITE ERROR (0Ch/00h) is not assigned to direct access devices (SPC-5 annex F), PERIPHERAL DEVICE
-# WRITE FAULT is. A device that is gone stays gone for this server: what was written to it and not
-# flushed is lost, so it is not opened again without a person who knows that.
+# WRITE ERROR (0Ch/00h) is not assigned to direct access devices (SPC-5 annex F), but PERIPHERAL
+# DEVICE WRITE FAULT is. A device that has disappeared is not reopened automatically, because its
+# unflushed writes are lost and an administrator must be aware of that.
 _READ: dict[StorageFault, _Sense] = {
     **_NOT_READY,
     StorageFault.GONE: _MANUAL,
@@ -41,10 +42,10 @@ _WRITE: dict[StorageFault, _Sense] = {
 
 
 def not_ready(fault: StorageFault) -> ScsiError:
-    """The error of a disk that cannot be opened because of `fault`."""
+    """Return the error for a disk that cannot be opened because of `fault`."""
     return ScsiError(*_NOT_READY.get(fault, _MANUAL))
 
 
 def sense_of(fault: StorageFault, *, writing: bool) -> _Sense:
-    """The sense key and code of a read or write that fails on an open disk."""
+    """Return the sense key and code for a failed read or write on an open disk."""
     return (_WRITE if writing else _READ).get(fault, _INTERNAL)

@@ -42,7 +42,7 @@ def decode(parameters: bytes, offset: int) -> TransportId:
     """Decode the TransportID at `offset` of a parameter list.
 
     The name is converted to lower case (RFC 7143 section 4.2.7.2). Raises ScsiError with a pointer
-    to the wrong field.
+    to the invalid field.
     """
     if len(parameters) - offset < _HEADER.size:
         raise invalid_parameter_field(offset, 7)

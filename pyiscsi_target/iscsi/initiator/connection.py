@@ -1,17 +1,17 @@
-"""The engine of one connection, the initiator's side: requests and bytes go in, events come out.
+"""The initiator's engine for one connection: requests and bytes in, events out.
 
-This is the counterpart of `target`, with the same layouts, framing and key table. Each request has
-a method, which returns its task tag; an event with this tag tells the result. The engine never
-retries. Its owner works in rounds:
+This is the counterpart of `target.connection`, and shares its layouts, framing and key table. Each
+request has a method that returns its task tag, and an event with that tag reports the result. The
+engine never retries. Its owner drives it in rounds:
 
     begin(), command() ...    queue requests
     take_outgoing()           send these buffers
     writable()                put received bytes there
     receive(length)           returns their events
 
-By default the engine checks everything that the RFC says about the target's numbers and lengths. So
-the tests can judge the target's engine by this one. The client is less strict, see
-`InitiatorSettings`.
+By default, the engine enforces everything that the RFC requires of the target's sequence numbers
+and lengths, so that the tests can use it to check the target's engine. The client is more lenient;
+see `InitiatorSettings`.
 """
 
 from collections.abc import Callable, Mapping
@@ -84,7 +84,7 @@ TEXT_PAIRS_MAXIMUM = 65536
 
 
 class PendingCommand:
-    """A SCSI command that has not ended. Lengths and offsets are bytes."""
+    """An outstanding SCSI command. Lengths and offsets are in bytes."""
 
     __slots__ = ("data_in", "data_out", "data_pdus", "header", "lun", "r2ts", "received")
 
@@ -99,7 +99,7 @@ class PendingCommand:
 
 
 class InitiatorConnection:
-    """A connection, and its session: there is one connection per session."""
+    """A connection and its session. Each session has exactly one connection."""
 
     def __init__(self, settings: InitiatorSettings, random_bytes: Callable[[int], bytes]) -> None:
         self.settings = settings
@@ -136,7 +136,7 @@ class InitiatorConnection:
         """Queue a SCSI command, with as much unsolicited data as allowed. Return its task tag.
 
         `lun` is the eight-byte LUN as an integer. A command has either `data_out`, or up to
-        `read_length` bytes of data-in. `CommandFinished` tells the result.
+        `read_length` bytes of data-in. `CommandFinished` reports the result.
         """
         assert not (len(data_out) and read_length), "bidirectional commands are not supported"
         itt = self._next_tag()
@@ -193,10 +193,10 @@ class InitiatorConnection:
         return itt
 
     def forget(self, itt: int) -> None:
-        """Forget a command that a task management request has ended.
+        """Forget a command that a task management request has aborted.
 
-        If it still waits for the command window, it is never sent. Answers to it are ignored, or a
-        protocol error with `strict`.
+        If it is still waiting for the command window, it is never sent. Responses to it are ignored
+        or, with `strict`, treated as a protocol error.
         """
         if self.commands.pop(itt, None) is not None:
             self.writer.withdraw(itt)
@@ -230,7 +230,7 @@ class InitiatorConnection:
         )
         self.writer.queue(header, data)
 
-    # Answers
+    # Responses
 
     def writable(self) -> memoryview:
         """Return the free part of the receive buffer, for the next bytes."""
@@ -291,7 +291,7 @@ class InitiatorConnection:
         """Return the command with this task tag, None if it is forgotten."""
         pending = self.commands.get(itt)
         if pending is None and itt not in self._forgotten:
-            raise ProtocolError(f"an answer to no command: its task tag is {itt:08x}h")
+            raise ProtocolError(f"a response with the unknown task tag {itt:08x}h")
         return pending
 
     def _on_data_in(self, header: Header, data: memoryview) -> None:

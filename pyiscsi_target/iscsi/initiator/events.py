@@ -1,4 +1,4 @@
-"""What the engine of an initiator tells its owner."""
+"""The events that the initiator's engine reports to its owner."""
 
 from dataclasses import dataclass
 
@@ -8,7 +8,7 @@ from ..text import Pairs, ProtocolError
 
 @dataclass(slots=True)
 class LoginFinished:
-    """The login has succeeded. `declared` has the keys that the target has declared."""
+    """The login succeeded. `declared` contains the keys that the target declared."""
 
     tsih: int
     parameters: Parameters
@@ -17,9 +17,9 @@ class LoginFinished:
 
 @dataclass(slots=True)
 class LoginFailed:
-    """The target has refused the login. `status` is a `LoginStatus` or a redirection.
+    """The target refused the login. `status` is a `LoginStatus` or a redirect.
 
-    `target_address` is where the target has moved, if it says so.
+    `target_address` is the target's new address, if it sent one.
     """
 
     status: int
@@ -28,9 +28,9 @@ class LoginFailed:
 
 @dataclass(slots=True)
 class CommandFinished:
-    """A SCSI command has ended.
+    """A SCSI command has completed.
 
-    `residual_bytes` is negative for an underflow, positive for an overflow. `sense` has the sense
+    `residual_bytes` is negative for an underflow and positive for an overflow. `sense` is the sense
     data without its length field.
     """
 
@@ -74,7 +74,7 @@ class LogoutFinished:
 
 @dataclass(slots=True)
 class AsyncMessageReceived:
-    """An Asynchronous Message (section 11.9). `event` tells what the parameters mean."""
+    """An Asynchronous Message (section 11.9). `event` determines the parameters' meaning."""
 
     event: int
     lun: int

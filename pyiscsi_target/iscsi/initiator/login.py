@@ -1,7 +1,7 @@
-"""The login, the initiator's side (RFC 7143 section 6.3).
+"""The initiator's side of the login (RFC 7143 section 6.3).
 
-`target_login` explains the stages. `InitiatorLogin` takes the header and
-text of each response, and returns flags and text of the next request.
+`target.login` explains the stages. `InitiatorLogin` takes the header and text of each response, and
+returns the flags and text of the next request.
 """
 
 from collections.abc import Callable
@@ -30,11 +30,11 @@ STATUS_CLASS_MASK = 0xFF00
 
 @dataclass(frozen=True, slots=True)
 class InitiatorSettings:
-    """Who logs in to which target (None: a discovery session), and what it offers.
+    """The initiator's identity, the target (None for a discovery session), and the offered keys.
 
-    The engine is strict by default, so it can test targets. Without `strict`, it tolerates errors
-    that do no harm at error recovery level 0: an ExpDataSN that does not count R2Ts (tgtd), and
-    answers to commands that task management has aborted.
+    The engine is strict by default, so that it can test targets. Without `strict`, it tolerates
+    violations that are harmless at error recovery level 0: an ExpDataSN that does not count R2Ts
+    (tgtd), and responses to commands that task management has aborted.
     """
 
     initiator_name: str
@@ -107,16 +107,16 @@ class InitiatorLogin:
 
     def _check_flags(self, flags: int) -> None:
         if flags >> 2 & 3 != self.stage:
-            raise ProtocolError("CSG of the response is not the one of the request")
+            raise ProtocolError("CSG of the response does not match the request")
         if not flags & TRANSIT:
             return
         if flags & CONTINUE or not self._last_flags & TRANSIT:
             raise ProtocolError("the T bit is set without being requested, or with the C bit")
         if flags & 3 != self._last_flags & 3:
-            raise ProtocolError("NSG of the response is not the one of the request")
+            raise ProtocolError("NSG of the response does not match the request")
 
     def _advance(self, flags: int, pairs: Pairs) -> tuple[int, bytes] | None:
-        answers = self._take(pairs)
+        answers = self._process_keys(pairs)
         following = Stage(flags & 3) if flags & TRANSIT else None
         if following is Stage.FULL_FEATURE:
             self._finish()
@@ -131,32 +131,32 @@ class InitiatorLogin:
     def _may_leave_security(self) -> bool:
         return self._chap is None or self._chap.answered
 
-    def _take(self, pairs: Pairs) -> Pairs:
+    def _process_keys(self, pairs: Pairs) -> Pairs:
         """Record the target's answers. Return our answers to its own keys."""
         chap_keys = {name: value for name, value in pairs if name.startswith("CHAP_")}
         answers: Pairs = []
         others: Pairs = []
         for name, value in pairs:
             if name == "AuthMethod":
-                answers += self._take_method(value)
+                answers += self._process_method(value)
             elif name in self._offered:
                 self._record(name, value)
             elif name not in chap_keys and value not in RESERVED_ANSWERS:
                 others.append((name, value))
         if self._chap is not None and chap_keys:
-            answers += self._take_chap(self._chap, chap_keys)
+            answers += self._process_chap(self._chap, chap_keys)
         phase = Phase.SECURITY if self.stage is Stage.SECURITY else Phase.OPERATIONAL
         return answers + self._negotiation.answer(others, phase)
 
-    def _take_method(self, method: str) -> Pairs:
+    def _process_method(self, method: str) -> Pairs:
         wanted = NONE if self._chap is None else "CHAP"
         if method != wanted:
             raise AuthenticationFailure(
-                f"the target has chosen AuthMethod={method[:32]} instead of {wanted}"
+                f"the target chose AuthMethod={method[:32]} instead of {wanted}"
             )
         return [] if self._chap is None else self._chap.begin()
 
-    def _take_chap(self, chap: ChapInitiator, keys: dict[str, str]) -> Pairs:
+    def _process_chap(self, chap: ChapInitiator, keys: dict[str, str]) -> Pairs:
         try:
             if not chap.answered:
                 return chap.respond(keys)

@@ -1,7 +1,7 @@
-"""What an initiator sends: numbered requests, and data for R2Ts (RFC 7143 section 4.2.2).
+"""The PDUs that an initiator sends: requests, and data for R2Ts (RFC 7143 section 4.2.2).
 
-This is the counterpart of `responses`. `window` explains the command window: a request waits here
-until the target allows its CmdSN. `outgoing` collects buffers, which are never copied together.
+This is the counterpart of `target.responses`. A request waits here until its CmdSN is within the
+command window (see `command_window`). `outgoing` collects the buffers without concatenating them.
 """
 
 from collections import deque
@@ -34,7 +34,7 @@ def _nothing() -> None:
 
 
 class RequestWriter:
-    """The PDUs that one connection sends, and its numbers."""
+    """The outgoing PDUs of one connection, and its sequence numbers."""
 
     __slots__ = (
         "_waiting",
@@ -136,9 +136,9 @@ class RequestWriter:
             data_sn += 1
 
     def acknowledge(self, pdu: TargetPdu, *, has_status: bool = True) -> None:
-        """Check the StatSN of a PDU, and take over its command window (section 4.2.2).
+        """Check a PDU's StatSN, and update the command window from it (section 4.2.2).
 
-        A PDU without status shows the next StatSN, but does not take it. Raises ProtocolError.
+        A PDU without status carries the next StatSN but does not advance it. Raises ProtocolError.
         """
         if pdu.stat_sn != self.exp_stat_sn:
             raise ProtocolError(f"StatSN is {pdu.stat_sn} instead of {self.exp_stat_sn}")
@@ -147,7 +147,7 @@ class RequestWriter:
         self.move_window(pdu.exp_cmd_sn, pdu.max_cmd_sn)
 
     def move_window(self, exp_cmd_sn: int, max_cmd_sn: int) -> None:
-        """Take over the target's command window, unless the known one is newer."""
+        """Update the command window, unless the values are stale."""
         if serial_distance((max_cmd_sn + 1) & SERIAL_MASK, exp_cmd_sn) >= _HALF:
             return  # MaxCmdSN is below ExpCmdSN - 1: ignore both (section 4.2.2.1)
         if serial_distance(exp_cmd_sn, self.exp_cmd_sn) < _HALF:

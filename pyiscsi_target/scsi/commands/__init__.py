@@ -1,1 +1,1 @@
-"""The commands of a disk: the command table and the handlers that its rows name."""
+"""The SCSI command table and the command handlers."""

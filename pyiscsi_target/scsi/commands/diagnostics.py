@@ -1,7 +1,7 @@
 """SEND DIAGNOSTIC and RECEIVE DIAGNOSTIC RESULTS (SPC-5).
 
-The self-test reads the first block; there is no hardware to test. The only diagnostic page is the
-list of pages.
+There is no hardware to test, so the self-test only reads the first block. The only diagnostic page
+is the list of supported pages.
 """
 
 from collections.abc import Mapping
@@ -29,8 +29,8 @@ PAGES: Mapping[int, bytes] = {
 }
 _PAGE_HEADER_LENGTH = 4
 
-# SELF-TEST CODE field (SPC-5, SEND DIAGNOSTIC): the foreground tests. Background tests would need a
-# log page for their results.
+# SELF-TEST CODE field (SPC-5, SEND DIAGNOSTIC). Only foreground tests are supported, because
+# background tests would need a log page for their results.
 FOREGROUND_SHORT = 0b101
 FOREGROUND_EXTENDED = 0b110
 
@@ -78,7 +78,7 @@ def send_diagnostic(lu: LogicalUnit, task: Task) -> Outcome:
 
 
 def receive_diagnostic_results(lu: LogicalUnit, task: Task) -> Result:
-    """RECEIVE DIAGNOSTIC RESULTS. With PCV=0 it returns the only page too (SPC-5)."""
+    """RECEIVE DIAGNOSTIC RESULTS. Returns the only page, even if PCV=0 (SPC-5)."""
     cdb = task.cdb
     page_code = cdb[2]
     if page_code not in PAGES or (page_code and not cdb[1] & PCV):

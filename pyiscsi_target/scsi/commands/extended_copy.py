@@ -1,11 +1,11 @@
 """EXTENDED COPY(LID1) and RECEIVE COPY RESULTS (SPC-4 clauses 6.3 and 6.21 to 6.24).
 
-A host names disks (CSCDs: copy sources and copy destinations) and ranges to copy (segments). The
-disks are found only among the LUNs of its own session. Other targets looked at all disks that they
-had, so that every host could read and write the disks of all others (CVE-2020-28374 and
+The initiator specifies disks (CSCDs: copy sources and copy destinations) and the ranges to copy
+(segments). Disks are looked up only among the LUNs of the initiator's own session. Other targets
+searched all of their disks, which let any initiator read and write every disk (CVE-2020-28374 and
 CVE-2021-3139).
 
-The whole list is checked before anything is copied. Nothing but the status of a copy is kept.
+The entire parameter list is validated before anything is copied. Only a copy's status is retained.
 """
 
 import struct
@@ -36,37 +36,37 @@ _NO_IDENTIFIER = 0x18  # LIST ID USAGE 11b
 CSCD = struct.Struct(">BBxxBBxB20sxxxx")
 _Cscd = tuple[int, int, int, int, int, bytes]
 BY_DESIGNATOR = 0xE4
-_NULL = 0x20  # there is no such disk
+_NULL = 0x20  # the descriptor refers to no device
 _KIND = 0x3F  # ASSOCIATION (0: logical unit) and DESIGNATOR TYPE
 
-# Block device to block device segment descriptors: type, flags, length, index of the source and of
-# the destination, how much to copy, first LBA of each. The second type counts bytes, and adds the
-# offsets in the first blocks.
+# Block device to block device segment descriptors: type, flags, length, source index, destination
+# index, amount to copy, source LBA and destination LBA. The second type counts bytes, and adds the
+# byte offsets within the first blocks.
 SEGMENT = struct.Struct(">BBHHHIQQ")
 OFFSETS = struct.Struct(">HH")
 BLOCKS, BYTES = 0x02, 0x0A
 _SEGMENT_LENGTHS = {BLOCKS: SEGMENT.size, BYTES: SEGMENT.size + OFFSETS.size}
-_DC = 0x02  # the blocks are those of the destination
+_DC = 0x02  # the count is in destination blocks
 
-# After AVAILABLE DATA: COPY MANAGER STATUS, segments that are done, and the unit and the number of
-# what is copied
+# After AVAILABLE DATA: COPY MANAGER STATUS, segments processed, transfer count units and transfer
+# count
 _COPY_STATUS = struct.Struct(">IBHBI")
 _IN_BYTES = 0
-# After AVAILABLE DATA: how many CSCDs and segments, the length of the list and of a segment, how
-# many copies at a time in all and for a nexus, the granularity of segments, how many descriptor
-# types. Zeroes: no inline, held or stream data.
+# After AVAILABLE DATA: the maximum CSCD and segment counts, the maximum list and segment lengths,
+# the concurrent copies in total and per nexus, the segment granularity, and the number of
+# descriptor types. The zeroes mean that inline, held and stream data are not supported.
 _OPERATING_PARAMETERS = struct.Struct(">4xHHII14xHBBxx3xB")
 
 # COPY MANAGER STATUS
-RUNS, ENDED, FAILED = 0, 1, 2
-_RESULTS_MAXIMUM = 16  # that a nexus may ask for
+IN_PROGRESS, COMPLETED, FAILED = 0, 1, 2
+_RESULTS_MAXIMUM = 16  # results retained per nexus
 
 
 @dataclass(slots=True)
 class CopyResult:
-    """What RECEIVE COPY STATUS tells."""
+    """The progress of a copy, as reported by RECEIVE COPY STATUS."""
 
-    status: int = RUNS
+    status: int = IN_PROGRESS
     segments: int = 0
     copied_bytes: int = 0
 
@@ -75,7 +75,7 @@ class CopyResult:
 
 
 def parameter_list_length(lu: LogicalUnit, cdb: bytes) -> int:
-    """How many bytes of data-out an EXTENDED COPY has."""
+    """Return the length of an EXTENDED COPY's data-out. Raises ScsiError."""
     length = int.from_bytes(cdb[10:14], "big")
     if length > limits.MAXIMUM_COPY_LIST_LENGTH_BYTES:
         raise parameter_list_length_error()
@@ -83,7 +83,7 @@ def parameter_list_length(lu: LogicalUnit, cdb: bytes) -> int:
 
 
 def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
-    """EXTENDED COPY(LID1). It may be sent to any disk that the host may use."""
+    """EXTENDED COPY(LID1). The command may be sent to any disk that the initiator can access."""
     length = parameter_list_length(lu, task.cdb)
     if not length:
         return Result(data_out_length=0)
@@ -91,7 +91,7 @@ def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
     ranges = parse_list(task.nexus, data)
     result = CopyResult()
     if data[1] & _NO_IDENTIFIER != _NO_IDENTIFIER:
-        # QEMU runs several copies with the same identifier at once: the last one counts.
+        # QEMU runs concurrent copies with the same identifier. Report the most recent one.
         results = task.nexus.copies
         results.pop(data[0], None)
         results[data[0]] = result
@@ -101,12 +101,12 @@ def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
 
 
 async def _copy(lu: LogicalUnit, task: Task, ranges: list[Range], result: CopyResult) -> Result:
-    lu.tasks.queue(task)  # a reload or PREEMPT waits for the piece that is copied, not for all
+    lu.tasks.queue(task)  # a reload or PREEMPT waits only for the current chunk
     try:
-        for what in ranges:
-            await copy(task, what, result.count)
+        for copy_range in ranges:
+            await copy(task, copy_range, result.count)
             result.segments += 1
-        result.status = ENDED
+        result.status = COMPLETED
     except CopyFailed as failed:
         if failed.lu is lu:
             raise failed.reason from None
@@ -114,10 +114,10 @@ async def _copy(lu: LogicalUnit, task: Task, ranges: list[Range], result: CopyRe
     except TaskAborted:
         if task.aborted:
             raise
-        # Only its part on a disk was, by a reset for example.
+        # Only its subtask on one of the disks was aborted, for example by a reset.
         raise copy_aborted(Asc.THIRD_PARTY_DEVICE_FAILURE, result.segments) from None
     finally:
-        if result.status == RUNS:
+        if result.status == IN_PROGRESS:
             result.status = FAILED
     return Result(data_out_length=int.from_bytes(task.cdb[10:14], "big"))
 
@@ -126,7 +126,7 @@ async def _copy(lu: LogicalUnit, task: Task, ranges: list[Range], result: CopyRe
 
 
 def parse_list(nexus: Nexus, data: bytes) -> list[Range]:
-    """The ranges that a parameter list asks to copy. Raises ScsiError."""
+    """Return the ranges that a parameter list asks to copy. Raises ScsiError."""
     if len(data) < HEADER.size:
         raise parameter_list_length_error()
     _, _, cscds_length, segments_length, inline_length = HEADER.unpack_from(data)
@@ -135,19 +135,19 @@ def parse_list(nexus: Nexus, data: bytes) -> list[Range]:
     if end + inline_length > len(data) or cscds_length % CSCD.size:
         raise parameter_list_length_error()
     if inline_length:
-        raise _refusal(Asc.INLINE_DATA_LENGTH_EXCEEDED)
+        raise _illegal_request(Asc.INLINE_DATA_LENGTH_EXCEEDED)
     cscds = [*CSCD.iter_unpack(data[HEADER.size : start])]
     if len(cscds) > limits.MAXIMUM_CSCD_COUNT:
-        raise _refusal(Asc.TOO_MANY_TARGET_DESCRIPTORS)
+        raise _illegal_request(Asc.TOO_MANY_TARGET_DESCRIPTORS)
     if any(cscd[0] != BY_DESIGNATOR for cscd in cscds):
-        raise _refusal(Asc.UNSUPPORTED_TARGET_DESCRIPTOR_TYPE_CODE)
+        raise _illegal_request(Asc.UNSUPPORTED_TARGET_DESCRIPTOR_TYPE_CODE)
     segments = [*_split_segments(data[start:end])]
     if len(segments) > limits.MAXIMUM_SEGMENT_COUNT:
-        raise _refusal(Asc.TOO_MANY_SEGMENT_DESCRIPTORS)
+        raise _illegal_request(Asc.TOO_MANY_SEGMENT_DESCRIPTORS)
     return [_range_of(nexus, cscds, segment) for segment in segments]
 
 
-def _refusal(asc: Asc) -> ScsiError:
+def _illegal_request(asc: Asc) -> ScsiError:
     return ScsiError(SenseKey.ILLEGAL_REQUEST, asc)
 
 
@@ -155,7 +155,7 @@ def _split_segments(data: bytes) -> Iterator[bytes]:
     while data:
         length = _SEGMENT_LENGTHS.get(data[0])
         if length is None:
-            raise _refusal(Asc.UNSUPPORTED_SEGMENT_DESCRIPTOR_TYPE_CODE)
+            raise _illegal_request(Asc.UNSUPPORTED_SEGMENT_DESCRIPTOR_TYPE_CODE)
         if len(data) < length:
             raise parameter_list_length_error()
         yield data[:length]
@@ -183,9 +183,9 @@ def _range_of(nexus: Nexus, cscds: Sequence[_Cscd], segment: bytes) -> Range:
 
 
 def _find_disk(nexus: Nexus, cscds: Sequence[_Cscd], index: int) -> LogicalUnit:
-    """The disk that a CSCD descriptor names, among those that the nexus may use.
+    """Find the disk that a CSCD descriptor identifies, among the LUNs of the nexus.
 
-    Initiators take its NAA designator, or its EUI-64.
+    Initiators identify a disk by its NAA designator or its EUI-64.
     """
     if index < len(cscds):
         _, flags, _, kind, length, designator = cscds[index]
@@ -205,7 +205,7 @@ def _find_disk(nexus: Nexus, cscds: Sequence[_Cscd], index: int) -> LogicalUnit:
 
 
 def receive_copy_status(lu: LogicalUnit, task: Task) -> Result:
-    """RECEIVE COPY STATUS(LID1): how far the copy with this list identifier is."""
+    """RECEIVE COPY STATUS(LID1): the progress of the copy with the given list identifier."""
     result: CopyResult | None = task.nexus.copies.get(task.cdb[2])
     if result is None:
         raise invalid_cdb_field(2, 7)

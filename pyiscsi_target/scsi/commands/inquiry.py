@@ -1,7 +1,7 @@
 """INQUIRY: standard data and vital product data (SPC-5, INQUIRY command).
 
-It also works for a LUN without logical unit and for the REPORT LUNS well-known logical unit. The
-contents of the vital product data pages are in `vpd`.
+The command also works on an unmapped LUN and on the REPORT LUNS well-known logical unit. The vital
+product data pages are built in `vpd`.
 """
 
 from construct import BitsInteger, BitStruct, Byte, Bytes, Const, Flag, Int16ub, Padding, Struct
@@ -19,7 +19,7 @@ PERIPHERAL_DISK = 0x00
 PERIPHERAL_WELL_KNOWN = 0x1E
 PERIPHERAL_ABSENT = 0x7F
 
-# SPC-4: some initiators do not know a newer version
+# Report SPC-4, because some initiators do not recognize later versions.
 VERSION_SPC_4 = 0x06
 
 # SPC-5, VERSION DESCRIPTOR values: SAM, transport, SPC, device type
@@ -106,9 +106,9 @@ def inquiry(lu: LogicalUnit, task: Task) -> Result:
     """INQUIRY to a disk. Raises ScsiError if the page does not exist."""
     page_code, allocation_length = _requested(task)
     if page_code is None:
-        has = lu.settings
+        settings = lu.settings
         data = standard_data(
-            PERIPHERAL_DISK, lu.identity, removable=has.removable, copies=has.copy_offload
+            PERIPHERAL_DISK, lu.identity, removable=settings.removable, copies=settings.copy_offload
         )
     elif page := vpd.pages_of(lu).get(page_code):
         content = page(lu, task.nexus)
@@ -119,7 +119,7 @@ def inquiry(lu: LogicalUnit, task: Task) -> Result:
 
 
 def absent_inquiry(task: Task) -> Result:
-    """INQUIRY to a LUN without logical unit: peripheral qualifier 011b, device type 1Fh."""
+    """INQUIRY to an unmapped LUN: peripheral qualifier 011b, device type 1Fh."""
     page_code, allocation_length = _requested(task)
     if page_code is None:
         return Result(data=_ABSENT_DATA[:allocation_length])

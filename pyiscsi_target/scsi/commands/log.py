@@ -1,7 +1,7 @@
 """LOG SENSE and the log pages (SPC-5 clause 7.3, SBC-4).
 
-Each page has a row in `PAGES`. A value that is not measured is left out, or reported as not
-available if its parameter is mandatory. No value is saved or can be changed.
+Each page has a row in `PAGES`. A value that is not measured is omitted or, if its parameter is
+mandatory, reported as not available. Values can be neither saved nor changed.
 """
 
 from collections.abc import Callable, Coroutine, Mapping
@@ -42,7 +42,7 @@ SHARED_WITH_OTHERS = 0x02
 
 NOT_AVAILABLE = 0xFF  # of a temperature (SPC-5, Temperature log page)
 _COUNT_MAXIMUM = 0xFFFF_FFFF
-_EXTENTS_AT_ONCE = 1024
+_EXTENTS_PER_QUERY = 1024
 
 # SPC-5 clause 7.3, log page structure
 LOG_PAGE = Struct(
@@ -68,9 +68,9 @@ class Parameter:
     value: bytes
 
     def encode(self, page_control: int) -> bytes:
-        """Encode the parameter with the value that PC asks for.
+        """Encode the parameter with the value that the PC field selects.
 
-        The threshold of a counter is the greatest value, and its default is zero.
+        A counter's threshold is its maximum value, and its default is zero.
         """
         value = self.value
         if self.format_and_linking == BOUNDED_COUNTER and page_control != CUMULATIVE:
@@ -112,10 +112,10 @@ def _verify_errors(lu: LogicalUnit) -> Parameters:
 
 
 async def _mapped_bytes(lu: LogicalUnit) -> int:
-    """How many bytes of the disk have space allocated."""
+    """Return the number of allocated bytes on the disk."""
     offset = mapped = 0
     while offset < lu.store.size_bytes:
-        extents = await lu.store.extents(offset, lu.store.size_bytes - offset, _EXTENTS_AT_ONCE)
+        extents = await lu.store.extents(offset, lu.store.size_bytes - offset, _EXTENTS_PER_QUERY)
         for extent in extents:
             if extent.state is not Provisioning.DEALLOCATED:
                 mapped += extent.length_bytes
@@ -126,7 +126,7 @@ async def _mapped_bytes(lu: LogicalUnit) -> int:
 async def _logical_block_provisioning(lu: LogicalUnit) -> Parameters:
     """Logical Block Provisioning (SBC-4): used and available space, in threshold sets.
 
-    The available space is that of the file system, if the store knows it.
+    The available space is the file system's free space, if the store reports it.
     """
     used_sets = -(-await _mapped_bytes(lu) // THRESHOLD_SET_BYTES)
     used = _resources(USED_LBA_MAPPING_RESOURCE_COUNT, used_sets, DEDICATED_TO_LOGICAL_UNIT)
@@ -225,14 +225,14 @@ def _page_result(page: LogPage, parameters: Parameters, cdb: bytes) -> Result:
     return Result(data=_encode_page(page.code, 0, encoded)[: cdb[7] << 8 | cdb[8]])
 
 
-async def _later(
+async def _deferred_page_result(
     lu: LogicalUnit, task: Task, page: LogPage, parameters: Coroutine[Any, Any, Parameters]
 ) -> Result:
     try:
-        async with lu.tasks.part(task):  # one command at a time waits for a disk that hangs
+        async with lu.tasks.part(task):  # limits a hung disk to one waiting command at a time
             return _page_result(page, await parameters, task.cdb)
     finally:
-        parameters.close()  # the command may have been aborted before
+        parameters.close()  # the command may have been aborted before it was awaited
 
 
 def log_sense(lu: LogicalUnit, task: Task) -> Outcome:
@@ -253,4 +253,4 @@ def log_sense(lu: LogicalUnit, task: Task) -> Outcome:
     parameters = page.parameters(lu)
     if isinstance(parameters, list):
         return _page_result(page, parameters, cdb)
-    return _later(lu, task, page, parameters)
+    return _deferred_page_result(lu, task, page, parameters)

@@ -1,6 +1,6 @@
 """REPORT LUNS: the LUNs that a nexus may use (SPC-5, REPORT LUNS command).
 
-It also works on LUN 0 without a logical unit, and on the REPORT LUNS well-known logical unit.
+The command also works on an unmapped LUN 0 and on the REPORT LUNS well-known logical unit.
 """
 
 from collections.abc import Mapping

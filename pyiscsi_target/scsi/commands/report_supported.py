@@ -1,6 +1,6 @@
 """REPORT SUPPORTED OPERATION CODES and REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS (SPC-5).
 
-The former is answered from the command table, which passes the rows of the disk.
+The list of operation codes is generated from the command table rows that the disk supports.
 """
 
 from collections.abc import Mapping
@@ -63,7 +63,7 @@ _EXTENDED_LENGTH = 0x0C
 
 
 def has_service_actions(commands: Commands, opcode: int) -> bool:
-    """Whether a disk has commands with this operation code that differ by their service action."""
+    """Whether the disk supports this operation code and it has service actions."""
     return opcode in SERVICE_ACTIONS and any(known == opcode for known, _ in commands)
 
 
@@ -87,7 +87,7 @@ def _command_descriptor(command: CommandRow, with_timeouts: bool) -> bytes:
     return descriptor + (_timeouts(command) if with_timeouts else b"")
 
 
-@cache  # it takes milliseconds, and there are few kinds of disks
+@cache  # encoding takes milliseconds, and there are only a few distinct command sets
 def _all_commands(commands: tuple[CommandRow, ...], with_timeouts: bool) -> bytes:
     descriptors = b"".join(_command_descriptor(command, with_timeouts) for command in commands)
     return len(descriptors).to_bytes(4, "big") + descriptors
@@ -96,7 +96,7 @@ def _all_commands(commands: tuple[CommandRow, ...], with_timeouts: bool) -> byte
 def _find(commands: Commands, options: int, opcode: int, service_action: int) -> CommandRow | None:
     """Return the command that the CDB asks about, None if it is not supported.
 
-    Raises ScsiError if the reporting option does not suit the operation code.
+    Raises ScsiError if the reporting option is invalid for the operation code.
     """
     if options == REPORT_OPCODE:
         if has_service_actions(commands, opcode):

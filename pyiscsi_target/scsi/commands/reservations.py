@@ -1,8 +1,8 @@
 """RESERVE, RELEASE, PERSISTENT RESERVE IN and PERSISTENT RESERVE OUT.
 
-This module converts CDBs and parameter lists. `scsi.reservations` computes what a PERSISTENT
-RESERVE OUT does, and `LogicalUnit.change_reservations` does it. The device server checks for
-conflicts before a handler runs.
+This module decodes CDBs and parameter lists. `scsi.reservations` computes the effect of a
+PERSISTENT RESERVE OUT, and `LogicalUnit.change_reservations` applies it. The device server checks
+for reservation conflicts before a handler runs.
 """
 
 import struct
@@ -14,15 +14,16 @@ from ..sense import StatusError, invalid_parameter_field, parameter_list_length_
 from ..task import Outcome, Result, Status, Task
 
 # RESERVE and RELEASE (SPC-2 clauses 7.20 to 7.23). Third-party and extent reservations are
-# obsolete: the command table refuses them.
+# obsolete, so the command table rejects them.
 
 
 def reserve(lu: LogicalUnit, task: Task) -> Result:
-    """RESERVE(6) and (10). The holder may repeat it.
+    """RESERVE(6) and (10). The holder may repeat the command.
 
-    BUSY while a PERSISTENT RESERVE OUT is being saved, so that there is never one of each kind. If
-    nexuses are registered, only those get here for which the command does nothing (SPC-5 clause
-    5.14.3). Later commands wait for writes of others that have begun.
+    Returns BUSY while a PERSISTENT RESERVE OUT is being persisted, so that both kinds of
+    reservation never coexist. If any nexus is registered, this handler is reached only by nexuses
+    for which the command is a no-op (SPC-5 clause 5.14.3). Later commands wait for other
+    initiators' in-flight writes.
     """
     if lu.reservations.registrations:
         return Result()
@@ -37,7 +38,7 @@ def reserve(lu: LogicalUnit, task: Task) -> Result:
 
 
 def release(lu: LogicalUnit, task: Task) -> Result:
-    """RELEASE(6) and (10). GOOD even if the nexus holds nothing."""
+    """RELEASE(6) and (10). Returns GOOD even if the nexus holds no reservation."""
     if lu.reserved_by is task.nexus:
         lu.reserved_by = None
     return Result()
@@ -52,9 +53,10 @@ _CAPABILITIES = struct.Struct(">HBBH2x")
 
 R_HOLDER = 0x01
 
-# Bytes 2 and 3 of REPORT CAPABILITIES. Supported are REPLACE LOST RESERVATION (RLR_C), RESERVE and
-# RELEASE for registrants (CRH), SPEC_I_PT, ALL_TG_PT and APTPL. ALLOW COMMANDS 011b: every type
-# allows TEST UNIT READY, and the write exclusive types allow commands such as MODE SENSE.
+# Bytes 2 and 3 of REPORT CAPABILITIES. The server supports REPLACE LOST RESERVATION (RLR_C),
+# RESERVE and RELEASE for registrants (CRH), SPEC_I_PT, ALL_TG_PT and APTPL. ALLOW COMMANDS is 011b:
+# every type allows TEST UNIT READY, and the Write Exclusive types allow commands such as MODE
+# SENSE.
 RLR_C, CRH, SIP_C, ATP_C, PTPL_C = 0x80, 0x10, 0x08, 0x04, 0x01
 TMV, ALLOW_COMMANDS, PTPL_A = 0x80, 0b011 << 4, 0x01
 
@@ -70,7 +72,7 @@ def _type_mask() -> int:
 _TYPE_MASK = _type_mask()
 
 
-def _answer(task: Task, data: bytes) -> Result:
+def _truncated(task: Task, data: bytes) -> Result:
     return Result(data=data[: task.cdb[7] << 8 | task.cdb[8]])
 
 
@@ -81,7 +83,7 @@ def _with_header(state: State, body: bytes) -> bytes:
 def read_keys(lu: LogicalUnit, task: Task) -> Result:
     """READ KEYS: one key for each registered nexus."""
     keys = b"".join(key.to_bytes(8, "big") for key in lu.reservations.registrations.values())
-    return _answer(task, _with_header(lu.reservations, keys))
+    return _truncated(task, _with_header(lu.reservations, keys))
 
 
 def read_reservation(lu: LogicalUnit, task: Task) -> Result:
@@ -91,24 +93,24 @@ def read_reservation(lu: LogicalUnit, task: Task) -> Result:
         holder = state.reservation.holder
         key = state.registrations[holder] if holder is not None else 0
         body = _RESERVATION.pack(key, state.reservation.type)
-    return _answer(task, _with_header(state, body))
+    return _truncated(task, _with_header(state, body))
 
 
 def report_capabilities(lu: LogicalUnit, task: Task) -> Result:
     """REPORT CAPABILITIES."""
     capable = RLR_C | CRH | SIP_C | ATP_C | PTPL_C
     activated = TMV | ALLOW_COMMANDS | (PTPL_A if lu.reservations.aptpl else 0)
-    return _answer(task, _CAPABILITIES.pack(_CAPABILITIES.size, capable, activated, _TYPE_MASK))
+    return _truncated(task, _CAPABILITIES.pack(_CAPABILITIES.size, capable, activated, _TYPE_MASK))
 
 
 def read_full_status(lu: LogicalUnit, task: Task) -> Result:
     """READ FULL STATUS: a descriptor with a TransportID for each registered nexus.
 
-    A registration at all target ports is stored for each of them, so ALL_TG_PT is always 0.
+    A registration on all target ports is stored once per port, so ALL_TG_PT is always 0.
     """
     state = lu.reservations
     body = b"".join(_full_status(state, *entry) for entry in state.registrations.items())
-    return _answer(task, _with_header(state, body))
+    return _truncated(task, _with_header(state, body))
 
 
 def _full_status(state: State, nexus: NexusKey, key: int) -> bytes:
@@ -229,9 +231,9 @@ def _check_length(parameters: bytes, field: slice) -> None:
 
 
 def _ports_of(lu: LogicalUnit, transport_id: transport_ids.TransportId, offset: int) -> list[str]:
-    """Return the initiator ports of a TransportID; for a device, all its known ports.
+    """Return the initiator port in a TransportID, or all known ports if it names a device.
 
-    Raises ScsiError if there is none.
+    Raises ScsiError if there are none.
     """
     if transport_id.is_port:
         return [transport_id.name]

@@ -1,13 +1,13 @@
 """The command table: one row for each command that a disk supports.
 
-The rows drive the dispatch, the check for reserved bits, the checks before a command runs (unit
-attention, reservations, medium, write protection), the length of the data-out, and REPORT SUPPORTED
-OPERATION CODES. A new command needs a handler and a row.
+The rows drive dispatch, the reserved-bit check, the admission checks (unit attention, reservations,
+medium, write protection), the data-out length, and REPORT SUPPORTED OPERATION CODES. To add a
+command, write a handler and add a row.
 
-Each row begins with the CDB, its bytes grouped by field. A one stands for a bit that the handler
-evaluates, and a command with any other bit set is refused. So RDPROTECT and the like (no protection
-information), RARC and NACA are refused. The group number (3F) is accepted and ignored, because no
-statistics are kept by group (GROUP_SUP=0).
+Each row starts with the CDB usage map, with its bytes grouped by field. A set bit is one that the
+handler evaluates, and a command with any other bit set is rejected. This rejects RARC, NACA, and
+RDPROTECT and similar fields (there is no protection information). The group number (3F) is accepted
+and ignored, because no per-group statistics are kept (GROUP_SUP=0).
 """
 
 from collections.abc import Mapping
@@ -51,7 +51,7 @@ _REPLACE_LOST = ServiceAction.REPLACE_LOST_RESERVATION
 
 
 def _length_at(first: int, end: int) -> DataOutLength:
-    """The PARAMETER LIST LENGTH field in these bytes of the CDB."""
+    """Return a function that reads PARAMETER LIST LENGTH from these bytes of the CDB."""
     return lambda _lu, cdb: int.from_bytes(cdb[first:end], "big")
 
 
@@ -199,9 +199,9 @@ COMMANDS: tuple[CommandRow, ...] = tuple(
 
 
 def commands_of(lu: LogicalUnit) -> Mapping[tuple[int, int], CommandRow]:
-    """The commands that a disk supports, by operation code and service action (0: none).
+    """Return the commands that a disk supports, by operation code and service action (or 0).
 
-    They depend on whether it can deallocate and anchor blocks (SBC-4 clause 4.7), and copy them.
+    The set depends on whether the disk can deallocate, anchor (SBC-4 clause 4.7) and copy blocks.
     """
     return _commands(lu.thin, lu.anchors, lu.settings.copy_offload)
 

@@ -1,4 +1,4 @@
-"""VERIFY and WRITE AND VERIFY: check that blocks can be read, and that they hold certain data."""
+"""VERIFY and WRITE AND VERIFY: check that blocks are readable and match the expected data."""
 
 from .. import limits
 from ..logical_unit import LogicalUnit
@@ -27,7 +27,7 @@ def _byte_check(cdb: bytes) -> int:
 
 
 def verify_length(lu: LogicalUnit, cdb: bytes) -> int:
-    """Bytes of data-out of a VERIFY: none, all the blocks, or one."""
+    """Return the data-out length of a VERIFY in bytes: nothing, all blocks, or one block."""
     lba, blocks = decode_extent(cdb)
     byte_check = _byte_check(cdb)
     if byte_check == COMPARE_ALL:
@@ -56,8 +56,9 @@ async def _verify(lu: LogicalUnit, task: Task, length: int) -> Result:
 async def _compare(lu: LogicalUnit, task: Task, lba: int, blocks: int, expected: bytes) -> None:
     """Read the blocks and compare them with `expected`.
 
-    That is the data of all blocks, or one block that all of them must equal, or nothing. Raises
-    ScsiError MISCOMPARE; its INFORMATION field is the LBA of the first block that differs.
+    `expected` is the data of all blocks, a single block that each of them must equal, or empty.
+    Raises ScsiError (MISCOMPARE) with the LBA of the first differing block in the INFORMATION
+    field.
     """
     statistics = lu.statistics
     size = lu.block_size
@@ -74,7 +75,7 @@ async def _compare(lu: LogicalUnit, task: Task, lba: int, blocks: int, expected:
             elif expected:
                 wanted = expected[first * size : (first + count) * size]
                 difference = first_difference(found, wanted)
-            del found  # free the memory before others have their turn
+            del found  # free the buffer before yielding to other commands
         if difference is not None:
             statistics.verify_errors += 1
             raise ScsiError(

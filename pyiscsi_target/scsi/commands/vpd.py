@@ -44,7 +44,7 @@ DESIGNATOR_RELATIVE_TARGET_PORT = 4
 DESIGNATOR_TARGET_PORT_GROUP = 5
 DESIGNATOR_SCSI_NAME_STRING = 8
 
-TARGET_PORT_GROUP = 1  # all ports are alike until there are access states to tell apart
+TARGET_PORT_GROUP = 1  # all ports are in one group, because there are no ALUA access states
 
 THIRD_PARTY_COPY = 0x8F
 COPY_DESCRIPTOR_TYPES = bytes((0x02, 0x0A, 0xE4))  # see `extended_copy`
@@ -101,7 +101,7 @@ BLOCK_LIMITS = Struct(
     "optimal_unmap_granularity" / Int32ub,
     "unmap_alignment" / BitStruct("ugavalid" / Flag, "granularity_alignment" / BitsInteger(31)),
     "maximum_write_same_length" / Int64ub,
-    Padding(5 * 4),  # the limits of WRITE ATOMIC: there is no such command
+    Padding(5 * 4),  # WRITE ATOMIC limits; the command is not supported
 )
 
 # SBC-4, Block Device Characteristics VPD page; Windows accepts only a page length of 3Ch
@@ -150,7 +150,7 @@ def scsi_name_string(name: str) -> bytes:
 
 
 def logical_unit_designations(lu: LogicalUnit) -> bytes:
-    """The names of the logical unit. They are the same on every path and never change."""
+    """The logical unit's designators, which are the same on every path and never change."""
     unit, identity = ASSOCIATION_LOGICAL_UNIT, lu.identity
     t10 = identity.vendor_field + identity.product_field + identity.serial_field
     name = scsi_name_string(identity.logical_unit_name)
@@ -166,7 +166,7 @@ def logical_unit_designations(lu: LogicalUnit) -> bytes:
 
 
 def target_designations(nexus: Nexus) -> bytes:
-    """The names of the nexus's target port, and of its target device.
+    """The designators of the nexus's target port and target device.
 
     The name of an iSCSI target port is the target name, `,t,0x` and the portal group tag (RFC 7143
     section 4.4.2).
@@ -303,9 +303,9 @@ def _logical_block_provisioning(lu: LogicalUnit, nexus: Nexus) -> bytes:
 
 
 def _third_party_copy(lu: LogicalUnit, nexus: Nexus) -> bytes:
-    """Third-Party Copy (SPC-4): which commands and descriptors there are, and their limits.
+    """Third-Party Copy (SPC-4): the supported commands and descriptors, and their limits.
 
-    Windows uses ODX if the page begins with the descriptor 0000h, Block Device ROD Limits.
+    Windows uses ODX if the page starts with descriptor 0000h, Block Device ROD Limits.
     """
     copies, segment_length = limits.CONCURRENT_COPIES, limits.MAXIMUM_SEGMENT_LENGTH_BYTES
     granularity = lu.block_size.bit_length() - 1
@@ -340,7 +340,7 @@ PAGES: Mapping[int, Callable[[LogicalUnit, Nexus], bytes]] = {
 
 
 def pages_of(lu: LogicalUnit) -> Mapping[int, Callable[[LogicalUnit, Nexus], bytes]]:
-    """The pages that a disk has."""
+    """Return the pages that a disk supports."""
     if lu.settings.copy_offload:
         return PAGES
     return {code: page for code, page in PAGES.items() if code != THIRD_PARTY_COPY}

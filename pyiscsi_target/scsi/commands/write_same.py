@@ -13,7 +13,7 @@ NDOB = 0x01  # no data-out buffer: zeroes; WRITE SAME(10) has no such bit
 
 
 def write_same_length(lu: LogicalUnit, cdb: bytes) -> int:
-    """How many bytes of data-out: one block, or none if NDOB=1. Raises ScsiError for a bad CDB."""
+    """Return the data-out length: one block, or 0 if NDOB=1. Raises ScsiError for a bad CDB."""
     _extent(lu, cdb)
     return _data_length(lu, cdb)
 
@@ -55,7 +55,7 @@ async def _write_same(lu: LogicalUnit, task: Task, lba: int, blocks: int) -> Res
     pattern = b"".join(task.data_out) or bytes(size)
     async with lu.ranges.hold(task, lba, lba + blocks):
         if pattern != bytes(size):
-            # Even with UNMAP=1: deallocated blocks would read as zeroes (LBPRZ=1).
+            # Write even if UNMAP=1, because deallocated blocks would read as zeroes (LBPRZ=1).
             await _repeat(lu, task, lba, blocks, pattern)
         elif task.cdb[1] & ANCHOR:
             await anchor(lu, task, lba, blocks)
@@ -76,4 +76,4 @@ async def _repeat(lu: LogicalUnit, task: Task, lba: int, blocks: int, pattern: b
             repeated = [pattern * min(part, blocks - first)]
             if not lu.store.write_now(offset, repeated):
                 await lu.store.write(offset, repeated)
-            del repeated  # free the memory before others have their turn
+            del repeated  # free the buffer before yielding to other commands

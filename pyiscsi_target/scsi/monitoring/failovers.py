@@ -1,13 +1,13 @@
-"""Notices failovers: the host that wrote last loses a disk, and another host goes on writing.
+"""Detect failovers: the last writer loses access to a disk, and another host starts writing.
 
-A host loses the disk with its reservation or with its registration. So these are failovers:
+A host loses access when it loses its reservation or its registration, so there are two cases:
 
 - Another host preempts the reservation, or reserves the disk after a release.
-- Another host removes only the registration, because it holds the reservation already. Nodes that
-  fence each other do so.
+- Another host that already holds the reservation removes the registration. Nodes that fence each
+  other do this.
 
-Only changes of reservations begin a failover. So hosts that write by turns cause none, as those of
-a cluster file system do.
+Only a reservation change starts a failover. Hosts that merely alternate writes, as with a cluster
+file system, do not cause one.
 """
 
 from collections import deque
@@ -18,24 +18,24 @@ from enum import IntEnum, StrEnum
 from ..reservations import State
 from ..transport_ids import device_name
 
-KEPT = 20  # failovers
-STEPS_MAX = 20  # of one failover; hosts may quarrel about a disk that nobody writes
+KEPT = 20  # the number of past failovers to keep
+STEPS_MAX = 20  # per failover; hosts may keep contending for a disk without writing to it
 
 
 class StepType(StrEnum):
-    """What happens in a failover."""
+    """The kinds of event in a failover."""
 
-    LAST_WRITE = "last_write"  # of the old host
-    DISCONNECTED = "disconnected"  # the last session of the old host has ended, for any reason
-    RELEASED = "released"  # the old host has given up its reservation or registration
-    PREEMPTED = "preempted"  # another host has removed it
+    LAST_WRITE = "last_write"  # by the old host
+    DISCONNECTED = "disconnected"  # the old host's last session closed, for any reason
+    RELEASED = "released"  # the old host gave up its reservation or registration
+    PREEMPTED = "preempted"  # another host removed the reservation or registration
     RESERVED = "reserved"
-    FIRST_WRITE = "first_write"  # of the new host
+    FIRST_WRITE = "first_write"  # by the new host
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What an initiator did. Times are seconds since 1970."""
+    """An action of an initiator. `time_s` is Unix time."""
 
     time_s: float
     type: StepType
@@ -44,9 +44,9 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Failover:
-    """A disk goes from one host to another. The last step is `FIRST_WRITE` when it is complete.
+    """The move of a disk from one host to another. It is complete after a `FIRST_WRITE` step.
 
-    `new` is None while it is not known which host takes the disk.
+    `new` is None until the new host is known.
     """
 
     old: str
@@ -55,7 +55,7 @@ class Failover:
 
     @property
     def gap_s(self) -> float | None:
-        """The time from the last write of the old host to the first one of the new host."""
+        """The time between the old host's last write and the new host's first write."""
         first, last = self.steps[0], self.steps[-1]
         if last.type is not StepType.FIRST_WRITE:
             return None
@@ -63,10 +63,10 @@ class Failover:
 
 
 class FailoverWatch:
-    """Watches one disk.
+    """Detects the failovers of one disk.
 
-    - `last_write_s`: when the host wrote that wrote last; each write sets it
-    - `past`: the last failovers that are complete, newest last
+    - `last_write_s`: the time of the most recent write, updated by every write
+    - `past`: the most recent completed failovers, newest last
     """
 
     __slots__ = ("_steps", "_writer", "last_write_s", "past")
@@ -78,7 +78,7 @@ class FailoverWatch:
         self._steps: list[Step] = []  # some may be older than the last write
 
     def wrote(self, host: str, time_s: float) -> Failover | None:
-        """Note that another host than before writes. Returns the failover that this completes."""
+        """Record that the writing host has changed. Return the failover this completes, if any."""
         steps = self._steps_since_last_write()
         old, self._writer = self._writer, host
         self._steps = []
@@ -90,17 +90,17 @@ class FailoverWatch:
         return failover
 
     def disconnected(self, host: str, time_s: float) -> None:
-        """Note that the last session of a host has ended. Once it has lost the disk, it may end."""
+        """Record that a host's last session closed, unless it has already lost the disk."""
         if host == self._writer and not self._steps_since_last_write():
             self._steps = [Step(time_s, StepType.DISCONNECTED, host)]
 
     def connected(self, host: str) -> None:
-        """Note a session of a host. If it still has the disk, its absence was no failover."""
+        """Record a host's new session. If it still owns the disk, there was no failover."""
         if host == self._writer and not _has_lost(self._steps):
             self._steps = []
 
     def reservations_changed(self, before: State, after: State, by: str, time_s: float) -> None:
-        """Note what a change by the initiator `by` means for the host that wrote last."""
+        """Record how a reservation change made by initiator `by` affects the last writer."""
         if self._writer is None:
             return
         had, has = _rights(before, self._writer), _rights(after, self._writer)
@@ -110,23 +110,23 @@ class FailoverWatch:
             if not steps or (steps[-1].type, steps[-1].initiator) != (type, by):
                 steps.append(Step(time_s, type, by))  # first the reservation, then the registration
         elif has > had and has is _Rights.RESERVED:
-            steps.clear()  # it has the disk back
+            steps.clear()  # the writer has regained the disk
         elif _has_lost(steps) and _holder(after) not in (None, _holder(before)):
             steps.append(Step(time_s, StepType.RESERVED, by))
         self._steps = steps[:STEPS_MAX]
 
     def current(self, state: State, connected: Collection[str]) -> Failover | None:
-        """The failover that is not complete, because its new host has not written yet.
+        """Return the failover in progress, whose new host has not written yet, or None.
 
-        It begins when the old host is no longer `connected`, if others wait for its reservation.
-        If several others may write, any of them may be the new one.
+        A failover also starts when the holder is no longer `connected` while other hosts are
+        registered. If several other hosts may write, the new host is not yet known.
         """
         old, holder, steps = self._writer, _holder(state), self._steps_since_last_write()
         if old is None or holder is None:
             return None
         hosts = {device_name(port) for port, _ in state.registrations}
-        is_one = _has_lost(steps) if holder != old else old not in connected and len(hosts) > 1
-        if not is_one:
+        in_progress = _has_lost(steps) if holder != old else old not in connected and len(hosts) > 1
+        if not in_progress:
             return None
         may_write = filter(state.has_full_access, state.registrations)
         others = {device_name(port) for port, _ in may_write} - {old}
@@ -142,7 +142,7 @@ def _has_lost(steps: list[Step]) -> bool:
 
 
 class _Rights(IntEnum):
-    """What a host has of a disk."""
+    """A host's level of access to a disk."""
 
     NOTHING = 0
     REGISTERED = 1
@@ -150,7 +150,7 @@ class _Rights(IntEnum):
 
 
 def _rights(state: State, host: str) -> _Rights:
-    """The rights of a host, which may have several ports."""
+    """Return the highest level of access among the host's ports."""
     own = [nexus for nexus in state.registrations if device_name(nexus[0]) == host]
     if any(state.is_holder(nexus) for nexus in own):
         return _Rights.RESERVED
@@ -158,7 +158,7 @@ def _rights(state: State, host: str) -> _Rights:
 
 
 def _holder(state: State) -> str | None:
-    """The only host that holds the reservation."""
+    """Return the host that holds the reservation, or None if there is no single holder."""
     if state.reservation is None or state.reservation.holder is None:
         return None
     return device_name(state.reservation.holder[0])

@@ -1,4 +1,4 @@
-"""Looking for damage and unused space in an open dynamic or differencing VHD."""
+"""Check an open dynamic or differencing VHD for damage and unused space."""
 
 from collections.abc import AsyncIterator
 
@@ -10,28 +10,30 @@ from .layout import free_places
 from .tables import Tables, clear_runs
 
 FOOTER_MISSING = (
-    "the footer at the end is missing: the image was not closed, or the file was not copied"
-    " completely; if it is a copy, copy it again"
+    "the footer at the end of the file is missing: the image was not closed cleanly, or it is an"
+    " incomplete copy; if it is a copy, copy it again"
 )
 
 
 async def findings(tables: Tables) -> list[Finding]:
-    """Everything unusual that did not keep the disk from being opened. Raises StorageError."""
+    """Return the problems that did not prevent opening the image. Raises StorageError."""
     found: list[Finding] = []
     if tables.layout.footer_offset is None:
-        text = "the footer at the end is damaged, its copy at the start is intact"
+        text = "the footer is damaged, but its copy at the start of the file is intact"
         if tables.layout.footer_missing:
             text = FOOTER_MISSING
         found.append(Finding(text, Remedy.REPAIR))
     if not tables.layout.copy_intact:
-        text = "the copy of the footer at the start is damaged, the footer at the end is intact"
+        text = "the footer copy at the start of the file is damaged, but the footer is intact"
         found.append(Finding(text, Remedy.REPAIR))
     unused = len(free_places(tables.layout, tables.file.size_bytes - FOOTER_BYTES))
     if unused:
         text = f"the file has unused space for {unused} blocks of {tables.block_bytes} bytes"
         found.append(Finding(text, Remedy.COMPACT))
     if tables.layout.is_table_behind:
-        text = "the block table is behind blocks, as after growing; XenServer refuses such a file"
+        text = (
+            "the block table follows data blocks, as after a resize; XenServer rejects such files"
+        )
         found.append(Finding(text, Remedy.COMPACT))
     if tables.footer.disk_type == DiskType.DYNAMIC:
         found += [finding async for finding in _hidden_data(tables)]
@@ -39,7 +41,7 @@ async def findings(tables: Tables) -> list[Finding]:
 
 
 async def _hidden_data(tables: Tables) -> AsyncIterator[Finding]:
-    """A dynamic disk's sectors are zeroes if their bits are clear, but QEMU ignores the bits."""
+    """Find data in sectors marked unused. They read as zeroes here, but QEMU ignores the bitmap."""
     for block in tables.blocks_in_file():
         if block * tables.block_bytes >= tables.disk_bytes:
             continue
@@ -47,8 +49,8 @@ async def _hidden_data(tables: Tables) -> AsyncIterator[Finding]:
         for first, end in clear_runs(bitmap, 0, tables.sectors(block)):
             if not await _is_zero_in_file(tables, block, first, end):
                 yield Finding(
-                    f"block {block} has data in sectors that its bitmap marks as unused: this"
-                    " program reads them as zeroes, others may not",
+                    f"block {block} has data in sectors that its bitmap marks as unused:"
+                    " pyiscsi-target reads them as zeroes, but other programs may not",
                     Remedy.NONE,
                 )
                 break

@@ -1,4 +1,4 @@
-"""Making the file of a dynamic or differencing VHD as short as its blocks allow."""
+"""Compact a dynamic or differencing VHD."""
 
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -12,19 +12,18 @@ from .format import SECTOR
 from .layout import free_places
 from .tables import Tables
 
-MOVED_AT_ONCE = 32  # blocks, which share two flushes
+MOVE_BATCH_BLOCKS = 32  # each batch costs two flushes
 
 Progress = Callable[[int, int], None]
-"""(blocks done, blocks to do)."""
+"""Called with (blocks done, total blocks)."""
 
 
 async def compact(
     disk: BlockImage, tables: Tables, allocator: Allocator, progress: Progress
 ) -> None:
-    """Free blocks of zeroes, and move the last blocks into the gaps.
+    """Free the blocks that contain only zeroes, and move the last blocks into the gaps.
 
-    Nothing else may use the disk. If the power fails meanwhile, no data is lost.
-    Raises StorageError.
+    The disk must not be in use. No data is lost if power fails. Raises StorageError.
     """
     used = tables.blocks_in_file()
     for done, block in enumerate(used):
@@ -33,12 +32,12 @@ async def compact(
         end = min(start + disk.block_bytes, disk.size_bytes)
         if await allocator.is_zero_below(block) and await first_data(disk, start, end) is None:
             await allocator.free([block])
-    await tables.flush()  # before other blocks are moved to the places of the freed ones
+    await tables.flush()  # before the freed space is reused
     async with disk.changing:
         await _bring_table_to_front(tables)
     moves = iter(_moves(tables))
     done = len(used)
-    while batch := list(islice(moves, MOVED_AT_ONCE)):
+    while batch := list(islice(moves, MOVE_BATCH_BLOCKS)):
         async with disk.changing:
             await _move(tables, batch)
         done += len(batch)
@@ -46,19 +45,19 @@ async def compact(
 
 
 async def _bring_table_to_front(tables: Tables) -> None:
-    """Move the table before all blocks, and those that are in its way behind them."""
+    """Move the block table in front of all blocks, relocating any blocks that are in the way."""
     per_sector = SECTOR // 4
     blocks = max(-(-tables.disk_bytes // tables.block_bytes), *tables.blocks_in_file(), 0) + 1
     entries = min(-(-blocks // per_sector) * per_sector, len(tables.blocks))
     start = tables.layout.front_bytes()
     end = start + -(-entries * 4 // SECTOR) * SECTOR
     if (at := tables.layout.header.table_offset) < end:
-        if entries < len(tables.blocks):  # the disk has become smaller
+        if entries < len(tables.blocks):  # the disk has shrunk
             await tables.put_table(at, entries)
         return
-    for place in tables.space.drain():
-        if place - tables.bitmap_bytes >= end:
-            tables.space.give_back(place)
+    for data_offset in tables.space.drain():
+        if data_offset - tables.bitmap_bytes >= end:
+            tables.space.give_back(data_offset)
     in_the_way = [
         block
         for block in tables.blocks_in_file()
@@ -69,7 +68,7 @@ async def _bring_table_to_front(tables: Tables) -> None:
 
 
 def _moves(tables: Tables) -> list[tuple[int, int]]:
-    """(block, its new place): the last blocks go into the first gaps."""
+    """Return (block, new offset) pairs that move the last blocks into the first gaps."""
     tables.space.drain()
     gaps = free_places(tables.layout, tables.layout.used_end_bytes())
     last = sorted(tables.blocks_in_file(), key=tables.place, reverse=True)
@@ -78,20 +77,20 @@ def _moves(tables: Tables) -> list[tuple[int, int]]:
 
 
 async def _move(tables: Tables, moves: Sequence[tuple[int, int]]) -> None:
-    for block, place in moves:
-        await _copy(tables, block, place)
+    for block, data_offset in moves:
+        await _copy(tables, block, data_offset)
     await tables.file.flush()
-    for block, place in moves:
-        await tables.write_entry(block, place)
+    for block, data_offset in moves:
+        await tables.write_entry(block, data_offset)
         if tables.blocks[block] > UNKNOWN:
-            tables.blocks[block] = place
+            tables.blocks[block] = data_offset
     await tables.file.flush()
 
 
-async def _copy(tables: Tables, block: int, place: int) -> None:
-    """Copy bitmap and data; zeroes become a hole."""
+async def _copy(tables: Tables, block: int, data_offset: int) -> None:
+    """Copy a block's bitmap and data, leaving holes in place of zeroes."""
     length = tables.bitmap_bytes + tables.block_bytes
-    source, target = tables.place(block) - tables.bitmap_bytes, place - tables.bitmap_bytes
+    source, target = tables.place(block) - tables.bitmap_bytes, data_offset - tables.bitmap_bytes
     await tables.file.punch(target, length)
     for start in range(0, length, CHUNK_BYTES):
         data = bytearray(min(CHUNK_BYTES, length - start))

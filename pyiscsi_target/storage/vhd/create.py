@@ -1,4 +1,4 @@
-"""The content of a new VHD of each kind. This module writes no file."""
+"""Build the contents of a new fixed, dynamic or differencing VHD. This module does no I/O."""
 
 from dataclasses import dataclass, replace
 from uuid import uuid4
@@ -25,14 +25,14 @@ from .format import (
 )
 from .layout import MAX_BLOCKS
 
-BLOCK_BYTES_MIN = 512 << 10  # Hyper-V makes blocks of 512 KiB or 2 MiB
+BLOCK_BYTES_MIN = 512 << 10  # Hyper-V uses 512 KiB or 2 MiB blocks
 BLOCK_BYTES_MAX = 256 << 20
 _TABLE_OFFSET = FOOTER_BYTES + HEADER_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class NewVhd:
-    """The length of a new file, and its data by offset; all else is zeroes."""
+    """The size of a new file, and its data as (offset, bytes) pairs. The rest is zeroes."""
 
     file_bytes: int
     pieces: tuple[tuple[int, bytes], ...]
@@ -40,7 +40,7 @@ class NewVhd:
 
 @dataclass(frozen=True, slots=True)
 class ParentOfNew:
-    """What a child records of its parent."""
+    """What a new differencing disk records about its parent."""
 
     name: str
     footer: Footer
@@ -48,7 +48,7 @@ class ParentOfNew:
 
 
 def new_fixed(size_bytes: int) -> NewVhd:
-    """A fixed disk: its bytes, then the footer. Raises StorageError (INVALID)."""
+    """Build a fixed disk: the data followed by the footer. Raises StorageError (INVALID)."""
     footer = _new_footer(DiskType.FIXED, size_bytes, FIXED_MAX_BYTES)
     return NewVhd(size_bytes + FOOTER_BYTES, ((size_bytes, footer.pack()),))
 
@@ -59,9 +59,10 @@ def new_dynamic(
     *,
     parent: ParentOfNew | None = None,
 ) -> NewVhd:
-    """A dynamic disk without blocks, or with a `parent` a differencing one.
+    """Build an empty dynamic disk, or a differencing disk if `parent` is given.
 
-    Copy of the footer, header, table, parent locators, footer. Raises StorageError (INVALID).
+    The layout is: footer copy, header, block table, parent locators, footer. Raises StorageError
+    (INVALID).
     """
     disk_type = DiskType.DIFFERENCING if parent else DiskType.DYNAMIC
     footer = _new_footer(disk_type, size_bytes, DYNAMIC_MAX_BYTES).pack()
@@ -74,7 +75,7 @@ def new_dynamic(
     if parent:
         locators: list[Locator] = []
         for code, data in encode_paths(parent.paths).items():
-            space = _whole_sectors(len(data))  # in bytes, as Hyper-V has it; VHD 1.0 says sectors
+            space = _whole_sectors(len(data))  # in bytes, like Hyper-V; VHD 1.0 specifies sectors
             locators.append(Locator(code, space, len(data), end))
             pieces.append((end, data))
             end += space
@@ -104,7 +105,7 @@ def _require_blocks(block_bytes: int, entries: int) -> None:
     if not allowed or block_bytes & (block_bytes - 1) or entries > MAX_BLOCKS:
         raise StorageError(
             StorageFault.INVALID,
-            f"a VHD's block size is a power of two from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
+            f"the VHD block size must be a power of two from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
             f" bytes, not {block_bytes}",
         )
 

@@ -1,10 +1,10 @@
-"""The structures of a VHD file: footer, header and parent locators.
+"""The on-disk structures of a VHD file: footer, header and parent locators.
 
-"Virtual Hard Disk Image Format Specification" version 1.0 (Microsoft, October 2006), called VHD 1.0
-here. Numbers are big-endian, times are seconds since 2000 in UTC.
+They are defined in the "Virtual Hard Disk Image Format Specification" version 1.0 (Microsoft,
+October 2006), cited here as VHD 1.0. Numbers are big-endian, and times are seconds since 2000 UTC.
 
-A class's fields are its Struct's items, in order, so one declaration reads and writes. Where the
-structures are in a file, and what follows from them, is the subject of `layout`.
+A class's fields match the items of its Struct, in order, so that one declaration serves for both
+reading and writing. The `layout` module locates and validates these structures in a file.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,25 +21,25 @@ SECTOR = 512
 FOOTER_BYTES = 512
 OLD_FOOTER_BYTES = 511  # VHD 1.0, "Hard Disk Footer Format": before Virtual PC 2004
 HEADER_BYTES = 1024
-UNUSED = 0xFFFFFFFF  # a BAT entry without a block
+UNUSED = 0xFFFFFFFF  # the BAT entry of an unallocated block
 NO_OFFSET = 0xFFFFFFFFFFFFFFFF
 VERSION_1_0 = 0x00010000
 DEFAULT_BLOCK_BYTES = 2 << 20
-ALIGNMENT_BYTES = 4096  # of the data of new blocks, so that pages of host and disk coincide
-DYNAMIC_MAX_BYTES = 2040 << 30  # what Hyper-V and QEMU accept
-DYNAMIC_READ_MAX_BYTES = 2 << 40  # what a block allocation table can address
+ALIGNMENT_BYTES = 4096  # of new blocks' data, so that disk pages line up with page cache pages
+DYNAMIC_MAX_BYTES = 2040 << 30  # the most that Hyper-V and QEMU accept
+DYNAMIC_READ_MAX_BYTES = 2 << 40  # the most that a block allocation table can address
 FIXED_MAX_BYTES = 16 << 40
 EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
-# New disks carry the creator "win ", which every reader takes to mean `current_size`. QEMU takes
-# unknown creators to mean the geometry.
+# New disks use the creator "win ", for which every reader takes the size from `current_size`. For
+# unknown creators, QEMU takes it from the geometry.
 CREATOR_APPLICATION = b"win "
 XEN_CREATOR = b"tap\0"
 GEOMETRY_CREATORS = frozenset({b"vpc ", b"vs  ", b"qemu"})  # see `Footer.geometry_bytes`
 
 
 class FormatError(ValueError):
-    """A structure has a value that is not supported, at the byte `field_offset` of it."""
+    """A structure has an unsupported value at byte `field_offset`."""
 
     def __init__(self, field_offset: int, message: str) -> None:
         super().__init__(message)
@@ -47,7 +47,7 @@ class FormatError(ValueError):
 
 
 class DamagedError(FormatError):
-    """The cookie or the checksum is wrong: the structure is damaged or not there."""
+    """The cookie or the checksum is wrong, so the structure is damaged or missing."""
 
 
 def checksum(structure: bytes | bytearray, field_offset: int) -> int:
@@ -58,15 +58,15 @@ def checksum(structure: bytes | bytearray, field_offset: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class _Structure:
-    """What footer and header have in common: a cookie at the start, and a checksum."""
+    """The base of the footer and the header, which both have a cookie and a checksum."""
 
     COOKIE: ClassVar[bytes]
     CHECKSUM_OFFSET: ClassVar[int]
-    LAYOUT: ClassVar[Struct]  # pad bytes: cookie, checksum, and what is reserved
+    LAYOUT: ClassVar[Struct]  # the pad bytes are the cookie, checksum and reserved fields
 
     @classmethod
     def unpack(cls, raw: bytes) -> Self:
-        """Raises DamagedError."""
+        """Parse the structure. Raises DamagedError."""
         if not raw.startswith(cls.COOKIE):
             raise DamagedError(0, f"the cookie is not {cls.COOKIE.decode()!r}")
         at = cls.CHECKSUM_OFFSET
@@ -76,7 +76,7 @@ class _Structure:
         return cls(*cls.LAYOUT.unpack(raw))
 
     def pack(self) -> bytes:
-        """The bytes of the structure."""
+        """Serialize the structure, including its cookie and checksum."""
         raw, at = bytearray(self.LAYOUT.pack(*astuple(self))), self.CHECKSUM_OFFSET
         raw[: len(self.COOKIE)] = self.COOKIE
         raw[at : at + 4] = checksum(raw, at).to_bytes(4)
@@ -151,7 +151,7 @@ class Footer(_Structure):
 
     @property
     def geometry_bytes(self) -> int | None:
-        """The size that some programs take from the geometry, if it differs from `current_size`.
+        """The size that some programs derive from the geometry, if it differs from `current_size`.
 
         Virtual PC, Virtual Server and old versions of QEMU round disks to whole cylinders.
         """
@@ -163,16 +163,16 @@ class Footer(_Structure):
 
     @property
     def least_bytes(self) -> int:
-        """The smallest size that the disk may have."""
+        """The smaller of the disk's possible sizes; see `geometry_bytes`."""
         return self.geometry_bytes or self.current_size
 
     @property
     def identity(self) -> tuple[bytes, int]:
-        """Unique id and time stamp, by which children know their parent."""
+        """The unique ID and time stamp, which children use to identify their parent."""
         return self.unique_id, self.time_stamp
 
     def resized(self, size_bytes: int) -> Self:
-        """The footer of the disk with another size, which every reader takes from it alike."""
+        """Return the footer for a new size, in a form that all readers interpret the same way."""
         cylinders, heads, sectors_per_track = geometry_of(size_bytes)
         return replace(
             self,
@@ -184,33 +184,33 @@ class Footer(_Structure):
         )
 
     def shown_as(self, size_bytes: int) -> Self:
-        """The footer of a disk that was shown with this size: every reader takes it from there."""
+        """Return the footer with an ambiguous size resolved to `size_bytes` for all readers."""
         if self.geometry_bytes is None:
             return self
         return replace(self, creator_application=CREATOR_APPLICATION, current_size=size_bytes)
 
     def stamped(self) -> Self:
-        """The footer with a later time stamp, so that existing children do not fit any more."""
+        """Return the footer with a later time stamp, which invalidates existing children."""
         return replace(self, time_stamp=max(now_stamp(), self.time_stamp + 1) & 0xFFFFFFFF)
 
     def without_map(self) -> Self:
-        """The footer of a disk that has no map of full blocks.
+        """Return the footer with the XenServer map of fully allocated blocks disabled.
 
-        XenServer and XCP-ng keep one behind the block table, if their version in the footer says so
-        (0.1 had another order of bits). Other programs do not update it.
+        XenServer and XCP-ng store this map after the block table if the creator version in the
+        footer indicates it (0.1 used a different bit order). Other programs do not update the map.
         """
         has_map = self.creator_application == XEN_CREATOR and self.creator_version > 1
         return replace(self, creator_version=0) if has_map else self
 
     def identified_as(self, other: "Footer") -> Self:
-        """The footer with the other's identity, so that the other's children fit this disk."""
+        """Return the footer with `other`'s identity, so that its children accept this disk."""
         return replace(self, unique_id=other.unique_id, time_stamp=other.time_stamp)
 
 
 def parse_footer(raw: bytes) -> Footer:
-    """The footer in 512 bytes, or in the 511 of old files. Raises FormatError.
+    """Parse a footer of 512 bytes, or 511 in old files. Raises FormatError.
 
-    Whether sizes and offsets fit the file is for the caller to check.
+    The caller must check that the sizes and offsets fit the file.
     """
     footer = Footer.unpack(raw.ljust(FOOTER_BYTES, b"\0"))
     _require_version(footer.version, 12)
@@ -226,10 +226,12 @@ def parse_footer(raw: bytes) -> Footer:
 
 
 def size_problem(size_bytes: int, maximum_bytes: int) -> str:
-    """Why a VHD cannot have this size; empty if it can."""
+    """Return why a VHD cannot have this size, or an empty string if it can."""
     if 0 < size_bytes <= maximum_bytes and not size_bytes % SECTOR:
         return ""
-    return f"size {size_bytes} is not a multiple of {SECTOR} bytes up to {maximum_bytes}"
+    return (
+        f"size {size_bytes} must be a positive multiple of {SECTOR} bytes, at most {maximum_bytes}"
+    )
 
 
 def _require_version(version: int, field_offset: int) -> None:
@@ -238,12 +240,12 @@ def _require_version(version: int, field_offset: int) -> None:
 
 
 def now_stamp() -> int:
-    """The time stamp of this moment."""
+    """Return the current time as a VHD time stamp."""
     return stamp_of(datetime.now(UTC).timestamp())
 
 
 def stamp_of(unix_time_s: float) -> int:
-    """The time stamp of a moment in Unix time; 0 before 2000."""
+    """Convert Unix time to a VHD time stamp. Times before 2000 become 0."""
     return min(max(0, int(unix_time_s - EPOCH.timestamp())), 0xFFFFFFFF)
 
 
@@ -251,7 +253,7 @@ def stamp_of(unix_time_s: float) -> int:
 
 
 class Locator(NamedTuple):
-    """VHD 1.0, "Dynamic Disk Header Format": where one spelling of the parent's path is stored."""
+    """VHD 1.0, "Dynamic Disk Header Format": the location of one form of the parent's path."""
 
     platform_code: bytes
     data_space: int
@@ -267,8 +269,7 @@ _LOCATORS_BYTES = 8 * _LOCATOR.size
 class Header(_Structure):
     """VHD 1.0, "Dynamic Disk Header Format".
 
-    Reserved bytes are kept, so a header that is read, changed and written differs only in what was
-    changed.
+    Reserved bytes are preserved, so rewriting a header changes only the modified fields.
     """
 
     COOKIE = b"cxsparse"
@@ -302,13 +303,13 @@ class Header(_Structure):
         return self.parent_unique_id, self.parent_time_stamp
 
     def with_parent(self, parent: Footer) -> Self:
-        """The header with the identity of the parent."""
+        """Return the header with the identity of `parent`."""
         unique_id, time_stamp = parent.identity
         return replace(self, parent_unique_id=unique_id, parent_time_stamp=time_stamp)
 
 
 def parse_header(raw: bytes) -> Header:
-    """The header of a dynamic or differencing disk in 1024 bytes. Raises FormatError."""
+    """Parse the 1024-byte header of a dynamic or differencing disk. Raises FormatError."""
     header = Header.unpack(raw)
     _require_version(header.version, 24)
     size = header.block_size
@@ -318,13 +319,13 @@ def parse_header(raw: bytes) -> Header:
 
 
 def unicode_name(name: str) -> bytes:
-    """The field `parent_unicode_name`; a name that is too long is cut between two characters."""
+    """Encode the `parent_unicode_name` field, truncating a long name at a character boundary."""
     whole = name.encode("utf-16-be")[:510]
     return whole.decode("utf-16-be", "ignore").encode("utf-16-be").ljust(512, b"\0")
 
 
 def locator_table(locators: list[Locator]) -> bytes:
-    """The field `parent_locators`."""
+    """Encode the `parent_locators` field."""
     return b"".join(_LOCATOR.pack(*one) for one in locators).ljust(_LOCATORS_BYTES, b"\0")
 
 
@@ -337,7 +338,7 @@ def bitmap_bytes(block_size: int) -> int:
     return -(-bits // (8 * SECTOR)) * SECTOR
 
 
-# Spellings of the parent's path
+# Parent path encodings
 
 
 def _utf_16(raw: bytes) -> str:
@@ -358,23 +359,23 @@ def _url(raw: bytes) -> str:
 
 
 RELATIVE, ABSOLUTE = b"W2ru", b"W2ku"
-# By platform code, the preferred spelling first. "Mac " is an alias, not a path.
-_SPELLINGS: dict[bytes, Callable[[bytes], str]] = {
+# Decoders by platform code, in order of preference. "Mac " is an alias, not a path.
+_DECODERS: dict[bytes, Callable[[bytes], str]] = {
     RELATIVE: _utf_16,
     ABSOLUTE: _utf_16,
     b"MacX": _url,
     b"Wi2r": _ansi,
     b"Wi2k": _ansi,
 }
-PATH_CODES = frozenset(_SPELLINGS)
+PATH_CODES = frozenset(_DECODERS)
 _RELATIVE_CODES = frozenset({RELATIVE, b"Wi2r"})
 
 
 def decode_paths(data: Mapping[bytes, bytes], parent_name: str) -> ParentPaths:
-    """The parent's paths from the locators' data, by platform code, and the header's name."""
+    """Decode the parent's paths from the locator data (by platform code) and the header's name."""
     relative: list[str] = []
     absolute: list[str] = []
-    for code, decode in _SPELLINGS.items():
+    for code, decode in _DECODERS.items():
         text = decode(data[code]).split("\0")[0] if code in data else ""
         if text:
             is_relative = code in _RELATIVE_CODES or text.startswith(".")
@@ -385,6 +386,6 @@ def decode_paths(data: Mapping[bytes, bytes], parent_name: str) -> ParentPaths:
 
 
 def encode_paths(paths: ParentPaths) -> dict[bytes, bytes]:
-    """The locators' data by platform code."""
+    """Encode the parent's paths as locator data, by platform code."""
     texts = {RELATIVE: paths.relative[:1], ABSOLUTE: paths.absolute[:1]}
     return {code: text[0].encode("utf-16-le") for code, text in texts.items() if text}

@@ -1,8 +1,8 @@
-"""Where the structures of a VHD file are, read and checked: later code relies on them.
+"""Locate and validate the structures of a VHD file, so that other code can trust them.
 
-The footer is at the end of the file. Dynamic and differencing disks have a copy of it at the start,
-then header, block allocation table, parent locators and blocks in any order. Every overlap is
-refused, and errors name the structure and its byte in the file.
+The footer is at the end of the file. Dynamic and differencing disks start with a copy of it,
+followed by the header, block allocation table (BAT), parent locators and blocks in any order. Any
+overlap is rejected, and errors identify the structure and its offset in the file.
 """
 
 from __future__ import annotations  # `array` takes no parameters before Python 3.12
@@ -42,11 +42,11 @@ Read = Callable[[int, int], bytes]
 """(offset_bytes, length_bytes) -> exactly those bytes of the file."""
 
 MAX_BLOCKS = 4 << 20  # 2040 GiB in blocks of 512 KiB; the table takes 16 MiB
-PATH_BYTES_MAX = 64 * 1024  # twice the longest path of Windows
-FREE_PLACES_MAX = 64 << 10  # remembered of a file full of gaps
-# XenServer keeps data of its own between the structures and the first block. These do not.
+PATH_BYTES_MAX = 64 * 1024  # twice the longest Windows path
+FREE_PLACES_MAX = 64 << 10  # limits the free offsets that are tracked for a fragmented file
+# XenServer stores private data between the structures and the first block. These creators do not.
 PLAIN_CREATORS = frozenset({CREATOR_APPLICATION, b"qemu", b"qem2", b"vpc "})
-SORT_BLOCKS = 512 << 10  # sorted at once, which limits the memory for Python's integers
+SORT_BLOCKS = 512 << 10  # entries per sorted run, which bounds the memory for Python integers
 
 T = TypeVar("T")
 
@@ -60,13 +60,17 @@ class _Extent:
 
 @dataclass(slots=True)
 class Layout:
-    """A VHD's structures.
+    """The structures of a VHD file.
 
-    `footer_offset` is None if the footer at the end is damaged; then `footer` is the copy at the
-    start. `footer_missing`: nothing there looks like one, so the file was not closed, or not copied
-    completely. Everything after that is for disks with blocks: `table` holds all entries of
-    the BAT, which may be more than the disk has blocks; `metadata` the start and end of each
-    structure except the footer, in whole sectors. `size_bytes` is the size of the disk.
+    If the footer at the end is damaged, `footer_offset` is None and `footer` is the copy from the
+    start. `footer_missing` means that not even its cookie is present, so the file was not closed
+    cleanly or is an incomplete copy.
+
+    The following fields apply only to dynamic and differencing disks. `table` holds all BAT
+    entries, which may outnumber the disk's blocks. `metadata` holds the sector-aligned start and
+    end of each structure except the footer.
+
+    `size_bytes` is the virtual size of the disk.
     """
 
     footer: Footer
@@ -88,8 +92,8 @@ class Layout:
             return self.footer_offset is not None and size_bytes <= self.footer_offset
         return size_bytes <= len(self.table) * self.header.block_size
 
-    def backend_of(self, offset_bytes: int) -> int | None:
-        """Where the file has this byte of the disk. None: it has no block for it."""
+    def file_offset_of(self, offset_bytes: int) -> int | None:
+        """Map a disk offset to a file offset. Return None if its block is not allocated."""
         if self.footer.disk_type == DiskType.FIXED:
             return offset_bytes
         size = self.header.block_size
@@ -98,17 +102,17 @@ class Layout:
         return None if entry == UNUSED else entry * SECTOR + bitmap_bytes(size) + within
 
     def front_bytes(self) -> int:
-        """Where the structures before the blocks end, without the table."""
+        """Return the end of the structures that precede the blocks, excluding the table."""
         table, first = self.header.table_offset, min(self.table, default=UNUSED) * SECTOR
         return max(end for start, end in self.metadata if start != table and start < first)
 
     @property
     def is_table_behind(self) -> bool:
-        """Whether blocks are before the table, as after growing. XenServer refuses that."""
+        """Whether any block precedes the table, as after a resize. XenServer rejects such files."""
         return min(self.table, default=UNUSED) * SECTOR < self.header.table_offset
 
     def used_end_bytes(self) -> int:
-        """Where the last structure or block ends."""
+        """Return the offset at which the last structure or block ends."""
         structures = max(end for _, end in self.metadata)
         last = max((entry for entry in self.table if entry != UNUSED), default=None)
         if last is None:
@@ -123,7 +127,7 @@ def read_layout(read: Read, file_bytes: int, name: str) -> Layout:
 
 
 def read_origin(read: Read, file_bytes: int, name: str) -> Layout:
-    """Read only the footer, and what a differencing disk says about its parent.
+    """Read only the footer and, for a differencing disk, the reference to its parent.
 
     Raises StorageError (INVALID).
     """
@@ -169,11 +173,11 @@ class _Reader:
     # Footers
 
     def _footers(self) -> Layout:
-        """The footer at the end, or if that is damaged, the copy that dynamic disks have."""
+        """Read the footer at the end, or a dynamic disk's copy of it if the footer is damaged."""
         try:
             offset, footer = self._footer_at_end()
         except DamagedError as damage:
-            is_missing = damage.field_offset == 0  # not even its cookie is there
+            is_missing = damage.field_offset == 0  # even the cookie is missing
             return Layout(self._footer_copy(damage), None, footer_missing=is_missing)
         if footer.disk_type == DiskType.FIXED:
             return Layout(footer, offset)
@@ -218,7 +222,7 @@ class _Reader:
     def _header(self, footer: Footer) -> Header:
         offset = footer.data_offset
         if offset % SECTOR or not FOOTER_BYTES <= offset <= self._file_bytes - HEADER_BYTES:
-            raise self._invalid("footer copy", 0, f"data offset {offset} is not in the file", 16)
+            raise self._invalid("footer copy", 0, f"data offset {offset} is invalid", 16)
         try:
             return self._parsed("dynamic disk header", offset, parse_header, HEADER_BYTES)
         except DamagedError as error:
@@ -234,7 +238,9 @@ class _Reader:
             raise self._header_error(footer, 16, f"invalid table offset {header.table_offset}")
         end = header.table_offset + entries * 4
         if end > self._file_bytes:
-            raise self._header_error(footer, 16, f"the table ends at {end}, after the file")
+            raise self._header_error(
+                footer, 16, f"the table ends at {end}, beyond the end of the file"
+            )
         table = array("I", self._read(header.table_offset, entries * 4))
         if sys.byteorder == "little":
             table.byteswap()
@@ -256,7 +262,7 @@ class _Reader:
         return extents
 
     def _parent_paths(self, header: Header, extents: list[_Extent]) -> ParentPaths:
-        """The paths that the locators name; the locators' data is added to `extents`."""
+        """Read the paths from the parent locators, and add their file ranges to `extents`."""
         data: dict[bytes, bytes] = {}
         for locator in header.locators:
             offset, length = locator.data_offset, locator.data_length
@@ -266,7 +272,7 @@ class _Reader:
             is_path = locator.platform_code in PATH_CODES
             if length > PATH_BYTES_MAX or offset + length > self._file_bytes:
                 if is_path:
-                    raise self._invalid(what, offset, f"{length} bytes are not in the file")
+                    raise self._invalid(what, offset, f"invalid length ({length} bytes)")
                 continue
             extents.append(_Extent(what, offset, offset + length))
             if is_path:
@@ -282,24 +288,24 @@ class _Reader:
                 raise self._invalid(after.what, after.start_bytes, f"overlaps the {before.what}")
 
     def _check_blocks(self, table: array[int], header: Header, extents: list[_Extent]) -> None:
-        """Refuse blocks that overlap anything or are not in the file."""
+        """Reject blocks that overlap anything or extend beyond the end of the file."""
         sectors = (header.block_size + bitmap_bytes(header.block_size)) // SECTOR
         end = 0
         for start in sorted_entries(table):
             if start < end:
-                raise self._block_error(header, table, start, "overlaps another")
+                raise self._block_error(header, table, start, "overlaps another block")
             end = start + sectors
             if end * SECTOR > self._file_bytes:
-                message = f"is not within the file of {self._file_bytes} bytes: was it cut short?"
+                message = f"is beyond the end of the file ({self._file_bytes} bytes; truncated?)"
                 raise self._block_error(header, table, start, message)
         for extent in extents:
             if extent.start_bytes < end * SECTOR and extent.end_bytes > min(table) * SECTOR:
-                self._check_beside(extent, table, sectors, header)
+                self._check_overlap(extent, table, sectors, header)
 
-    def _check_beside(
+    def _check_overlap(
         self, extent: _Extent, table: array[int], sectors: int, header: Header
     ) -> None:
-        """Refuse blocks that overlap the extent."""
+        """Reject blocks that overlap the extent."""
         first = extent.start_bytes // SECTOR - sectors  # a block that starts here ends before it
         last = -(-extent.end_bytes // SECTOR)
         for start in table:
@@ -320,7 +326,7 @@ class _Reader:
     # Errors
 
     def _parsed(self, what: str, offset: int, parse: Callable[[bytes], T], length: int) -> T:
-        """Raises DamagedError, and StorageError for other errors of the format."""
+        """Read and parse a structure. Raises DamagedError, or StorageError if it is unsupported."""
         try:
             return parse(self._read(offset, length))
         except DamagedError:
@@ -336,7 +342,7 @@ class _Reader:
 
 
 def free_places(layout: Layout, end_bytes: int) -> list[int]:
-    """Where the data of further blocks fits between the existing ones, before `end_bytes`."""
+    """Return the data offsets at which new blocks fit into the gaps before `end_bytes`."""
     bitmap, block = bitmap_bytes(layout.header.block_size), layout.header.block_size
     is_plain = layout.footer.creator_application in PLAIN_CREATORS
     begin = FOOTER_BYTES if is_plain else min(min(layout.table) * SECTOR, end_bytes)
@@ -344,28 +350,28 @@ def free_places(layout: Layout, end_bytes: int) -> list[int]:
         (entry * SECTOR, entry * SECTOR + bitmap + block) for entry in sorted_entries(layout.table)
     )
     structures = sorted(extent for extent in layout.metadata if extent[1] > begin)
-    places: list[int] = []
+    offsets: list[int] = []
     position = begin
     for start, end in heapq.merge(blocks, structures, [(end_bytes, end_bytes)]):
-        while len(places) < FREE_PLACES_MAX:
-            place = aligned_place(position, bitmap)
-            if place + block > start:
-                place = position + bitmap  # the gap of another tool's block, which was not aligned
-            if place + block > start:
+        while len(offsets) < FREE_PLACES_MAX:
+            data_offset = aligned_place(position, bitmap)
+            if data_offset + block > start:
+                data_offset = position + bitmap  # a gap left by another tool's unaligned block
+            if data_offset + block > start:
                 break
-            places.append(place)
-            position = place + block
+            offsets.append(data_offset)
+            position = data_offset + block
         position = max(position, -(-end // SECTOR) * SECTOR)
-    return places
+    return offsets
 
 
 def aligned_place(position: int, bitmap: int) -> int:
-    """The first aligned place for data whose bitmap may begin at `position`."""
+    """Return the first aligned data offset for a block whose bitmap can start at `position`."""
     return -(-(position + bitmap) // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
 
 
 def sorted_entries(table: array[int]) -> Iterator[int]:
-    """The used entries in order, in bounded memory."""
+    """Yield the used entries in ascending order, using bounded memory."""
     runs: list[Iterable[int]] = []
     for first in range(0, len(table), SORT_BLOCKS):
         used = [entry for entry in table[first : first + SORT_BLOCKS] if entry != UNUSED]

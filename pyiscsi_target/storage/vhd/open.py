@@ -1,4 +1,4 @@
-"""Opening a VHD of any kind with its parents, and restoring a damaged footer."""
+"""Open a VHD of any type, including its parents, and repair a damaged footer."""
 
 import logging
 import os
@@ -39,14 +39,15 @@ def open_vhd(
     served_bytes: int | None = None,
     accepts_parent: bool = False,
 ) -> FixedVhd | VhdDisk:
-    """The disk in an open, locked file, which it owns from now on; writable if the file is.
+    """Return the disk in an open, locked file, and take ownership of the file. Blocking.
 
-    Blocking, for startup. `find_parent` opens the parent of a differencing disk, read-only;
-    `punches` says whether the file takes holes; `served_bytes`: see `sizes`. With `accepts_parent`,
-    the parent may have changed, and a writable child records it as it is now.
+    The disk is writable if the file is. `find_parent` opens the parent of a differencing disk
+    read-only. `punches` indicates whether the file supports hole punching. For `served_bytes`, see
+    `choose_size`. With `accepts_parent`, a modified parent is accepted, and a writable child
+    records the parent's current identity.
 
-    Raises StorageError (INVALID naming structure and offset, or what reading and the parent raise);
-    the file is still the caller's then.
+    Raises StorageError: INVALID with the structure and offset, or an error from reading or from the
+    parent. In that case the caller still owns the file.
     """
     layout = read_layout(file.read_blocking, file.size_bytes, file.name)
     if layout.footer_missing:
@@ -75,9 +76,9 @@ def _capabilities(file: ImageFile, granularity_bytes: int) -> Capabilities:
 
 
 def _repair_footers(file: ImageFile, layout: Layout) -> None:
-    """Write the footer or its copy, whichever is damaged, from the other. Raises StorageError.
+    """Restore a damaged footer from its copy, or vice versa. Raises StorageError.
 
-    The footer at the end is missing if the power failed while the file was growing.
+    The footer at the end is missing if power failed while the file was being extended.
     """
     footer = layout.footer.pack()
     if layout.footer_offset is None:
@@ -108,8 +109,8 @@ def _open_parent(
             message = f"{file.name}: its parent is not a VHD"
             raise StorageError(StorageFault.INVALID, message)
         if accepts or layout.footer.identity == parent.footer.identity:
-            # If they are equal, the child was merged into the parent and not deleted yet: both hold
-            # the same data.
+            # Equal identities mean that the child was merged into the parent but not yet deleted,
+            # so both hold the same data.
             if not file.read_only:
                 _record_parent(file, layout, parent.footer)
         else:
@@ -139,15 +140,15 @@ def _check_parent(
     name, footer = parent.file.name, parent.footer
     if footer.unique_id != header.parent_unique_id:
         message = (
-            f"{file.name}: its parent {name} is another disk: its unique id is"
+            f"{file.name}: its parent {name} is a different disk: its unique ID is"
             f" {UUID(bytes=footer.unique_id)}, not {UUID(bytes=header.parent_unique_id)}"
         )
         raise StorageError(StorageFault.INVALID, f"{message}; {how_to_accept(file.name)}")
-    if _is_of_time(header.parent_time_stamp, footer, name):
+    if _time_stamp_matches(header.parent_time_stamp, footer, name):
         return
     message = (
-        f"its parent {name} was changed after this child was created (its time stamp is"
-        f" {footer.time_stamp}, not {header.parent_time_stamp}), so their data may not fit together"
+        f"its parent {name} was modified after this child was created (its time stamp is"
+        f" {footer.time_stamp}, not {header.parent_time_stamp}), so the data may be inconsistent"
     )
     if _is_by_this_program(child, header):
         message = f"{file.name}: {message}; {how_to_accept(file.name)}"
@@ -156,23 +157,24 @@ def _check_parent(
 
 
 def fits_parent(child: Layout, parent: Footer, parent_name: str) -> bool:
-    """Whether `_open_parent` would take this disk for the child's parent."""
+    """Whether `_open_parent` would accept this disk as the child's parent."""
     header = child.header
     return child.footer.identity == parent.identity or (
         parent.unique_id == header.parent_unique_id
         and (
-            _is_of_time(header.parent_time_stamp, parent, parent_name)
+            _time_stamp_matches(header.parent_time_stamp, parent, parent_name)
             or not _is_by_this_program(child.footer, header)
         )
     )
 
 
 def _is_by_this_program(footer: Footer, header: Header) -> bool:
-    """Whether the child was made by this program, which always records the parent's time stamp.
+    """Whether this program created the child, and therefore recorded the parent's time stamp.
 
-    Then the stamp is the only sign that the parent has changed. Others record 0 (Windows 10), or
-    the time of the parent's file (XenServer, VirtualBox, DiscUtils), which a copy does not keep.
-    Windows has the same creator, but leaves more space for the paths.
+    In that case the stamp is the only evidence that the parent has changed. Other programs record 0
+    (Windows 10) or the modification time of the parent file (XenServer, VirtualBox, DiscUtils),
+    which copying does not preserve. Windows uses the same creator code but reserves more space for
+    the paths.
     """
     return (
         footer.creator_application == CREATOR_APPLICATION
@@ -181,11 +183,11 @@ def _is_by_this_program(footer: Footer, header: Header) -> bool:
     )
 
 
-def _is_of_time(stamp: int, footer: Footer, name: str) -> bool:
-    """Whether the recorded time stamp is that of the parent.
+def _time_stamp_matches(stamp: int, footer: Footer, name: str) -> bool:
+    """Whether the recorded time stamp matches the parent.
 
-    Some tools record the time stamp of the parent's footer, others the modification time of its
-    file. The latter is later than the former, unless the parent was changed afterwards.
+    Some tools record the time stamp in the parent's footer, and others the modification time of its
+    file. The modification time is the later of the two, unless the parent was changed afterwards.
     """
     if stamp <= footer.time_stamp:
         return stamp == footer.time_stamp

@@ -1,9 +1,10 @@
-"""The size of a disk by Virtual PC, Virtual Server or an old QEMU, which may have two.
+"""Choose between the two possible sizes of a VHD from Virtual PC, Virtual Server or old QEMU.
 
-These programs round a disk down to whole cylinders, and show only what the geometry covers.
-Hyper-V, 7-Zip and libvhdi show `current_size`, up to 2 MB more, and so does this program. But a
-disk that was served with the size of the geometry keeps it, because hosts know it by that. So does
-one with a GPT whose backup is at the end of the geometry: its place is the last sector.
+These programs round a disk down to whole cylinders and expose only what the geometry covers.
+Hyper-V, 7-Zip and libvhdi expose `current_size`, which is up to 2 MB larger, and so does this
+program, with two exceptions. A disk that has been served with the geometry size keeps it, because
+hosts already know that size. So does a disk whose backup GPT is at the end of the geometry, because
+the backup GPT must be in the last sector.
 """
 
 from ..base import BackingStore
@@ -11,18 +12,18 @@ from ..blocks.image_file import ImageFile
 from .format import SECTOR, DiskType
 from .layout import Layout
 
-_GPT_SIGNATURE = b"EFI PART"  # UEFI 2.10, table 5.5: it begins the header in the last sector
+_GPT_SIGNATURE = b"EFI PART"  # UEFI 2.10, table 5.5: the start of the header in the last sector
 
 
 def choose_size(
     file: ImageFile, layout: Layout, parent: BackingStore | None, served_bytes: int | None
 ) -> None:
-    """Set the size of the layout.
+    """Set `layout.size_bytes`. Blocking. Raises StorageError.
 
-    `served_bytes`: the size with which the disk was served last. None: never; 0: by a version that
-    knew only the geometry. If it is neither of the two sizes, another file was served. When a disk
-    with blocks is served, its footers get the size, so that every program takes it from them alike.
-    Blocking. Raises StorageError.
+    `served_bytes` is the size with which the disk was last served: None if it was never served, or
+    0 if it was served by a version that used only the geometry. Any value other than the two
+    possible sizes means that a different file was served. When a dynamic or differencing disk is
+    served, the chosen size is written to its footers, so that all programs agree on it.
     """
     footer = layout.footer
     by_geometry = footer.geometry_bytes
@@ -45,5 +46,7 @@ def choose_size(
 
 
 def _has_backup_gpt(file: ImageFile, layout: Layout, end_bytes: int) -> bool:
-    place = layout.backend_of(end_bytes - SECTOR)
-    return place is not None and file.read_blocking(place, SECTOR).startswith(_GPT_SIGNATURE)
+    data_offset = layout.file_offset_of(end_bytes - SECTOR)
+    return data_offset is not None and file.read_blocking(data_offset, SECTOR).startswith(
+        _GPT_SIGNATURE
+    )

@@ -1,4 +1,4 @@
-"""Looking for damage and unused space in an open VHDX file, and repairing it."""
+"""Check an open VHDX file for damage and unused space, and repair it."""
 
 from ..base import Finding, Remedy
 from .format import MIB
@@ -9,13 +9,13 @@ from .tables import Tables
 
 
 def findings(tables: Tables) -> list[Finding]:
-    """Everything unusual that did not keep the file from being opened. Raises StorageError."""
+    """Return the problems that did not prevent opening the image. Raises StorageError."""
     damaged = {
         "header": damaged_headers(tables.file),
         "region table": damaged_region_tables(tables.file),
     }
     found = [
-        Finding(f"the {name} at byte {offset} is damaged, its copy is intact", Remedy.REPAIR)
+        Finding(f"the {name} at byte {offset} is damaged, but its copy is intact", Remedy.REPAIR)
         for name, offsets in damaged.items()
         for offset in offsets
     ]
@@ -23,15 +23,15 @@ def findings(tables: Tables) -> list[Finding]:
         text = f"the file has {tables.space.unused_bytes // MIB} MiB of unused space"
         found.append(Finding(text, Remedy.COMPACT))
     if isinstance(tables.file, OverlaidFile):
-        text = "the log has changes that are not in their places yet"
+        text = "the log contains changes that have not been replayed"
         found.append(Finding(text, Remedy.REPAIR))
     return found
 
 
 async def repair(tables: Tables) -> None:
-    """Write both headers anew, and a damaged region table from its copy.
+    """Rewrite both headers, and restore a damaged region table from its copy.
 
-    The log was replayed when the file was opened. Raises StorageError.
+    The log was already replayed when the file was opened. Raises StorageError.
     """
     await tables.headers.update()
     for offset, table in damaged_region_tables(tables.file).items():

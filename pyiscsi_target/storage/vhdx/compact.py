@@ -1,6 +1,6 @@
-"""Making a VHDX file as short as its blocks allow.
+"""Compact a VHDX file.
 
-The content of the disk does not change, nor does its DataWriteGuid, so its children go on to fit.
+Neither the disk's contents nor its DataWriteGuid change, so its children remain valid.
 """
 
 from collections.abc import Callable
@@ -15,16 +15,15 @@ from .resize import compact_bat
 from .tables import Tables
 
 Progress = Callable[[int, int], None]
-"""(blocks done, blocks to do)."""
+"""Called with (blocks done, total blocks)."""
 
 
 async def compact(
     disk: BlockImage, tables: Tables, allocator: Allocator, progress: Progress
 ) -> None:
-    """Free blocks of zeroes, and move the last blocks into the gaps.
+    """Free the blocks that contain only zeroes, and move the last blocks into the gaps.
 
-    Nothing else may use the disk. If the power fails meanwhile, no data is lost.
-    Raises StorageError.
+    The disk must not be in use. No data is lost if power fails. Raises StorageError.
     """
     blocks = [block async for block in tables.blocks_with_space(0)]
     for done, block in enumerate(blocks):
@@ -44,38 +43,38 @@ async def compact(
 
 
 async def _compact_bat(disk: BlockImage, tables: Tables) -> None:
-    await tables.flush()  # or the medium could still refer to what is punched now
+    await tables.flush()  # otherwise on-disk metadata could still refer to the punched ranges
     await tables.space.clean_gaps()
     await tables.flush()
     async with disk.changing:
         await compact_bat(tables)
-    await tables.space.clean_gaps()  # the old BAT: nothing refers to it any more
+    await tables.space.clean_gaps()  # the old BAT, which is no longer referenced
     await tables.flush()
 
 
 async def _move_down(tables: Tables, block: int) -> bool:
-    """Move the block into the first gap before it; False if there is none."""
-    place, state = placed(tables.blocks[block])
+    """Move the block into the first gap before it. Return False if there is none."""
+    data_offset, state = placed(tables.blocks[block])
     size = tables.bat.geometry.block_bytes
-    target = tables.space.take_clean(size) if place else None
+    target = tables.space.take_clean(size) if data_offset else None
     if target is None:
         return False
-    if target > place:
+    if target > data_offset:
         tables.space.give_back(target, size, clean=True)
         return False
-    await _copy(tables, place, target)
+    await _copy(tables, data_offset, target)
     await tables.file.flush()
     is_whole = state == BlockState.FULLY_PRESENT
     await tables.change({block: target if is_whole else ~(target | state)})
-    tables.space.give_back(place, size, clean=False)
+    tables.space.give_back(data_offset, size, clean=False)
     return True
 
 
-async def _copy(tables: Tables, place: int, target: int) -> None:
-    """Copy a block's data, of which only what is not zero is written."""
+async def _copy(tables: Tables, data_offset: int, target: int) -> None:
+    """Copy a block's data, skipping chunks of zeroes."""
     size = tables.bat.geometry.block_bytes
     for start in range(0, size, CHUNK_BYTES):
         data = bytearray(min(CHUNK_BYTES, size - start))
-        await tables.file.read(place + start, memoryview(data))
+        await tables.file.read(data_offset + start, memoryview(data))
         if not all_zero((data,)):
             await tables.file.write(target + start, (data,))

@@ -1,6 +1,6 @@
-"""Creating VHDX files ([MS-VHDX] section 2): fixed, dynamic or differencing.
+"""Create fixed, dynamic and differencing VHDX files ([MS-VHDX] section 2).
 
-The caller makes sure that the file gets its name only when it is complete.
+The caller must give the file its final name only after it is complete.
 """
 
 import sys
@@ -61,11 +61,11 @@ from .format import (
 CREATOR = f"pyiscsi-target {__version__}"
 METADATA_BYTES = MIB
 _LOG_START = HEADER_SECTION_BYTES
-# Small blocks are allocated often, and a full log has to be applied first. 1 MiB of log is enough
-# for 2 GiB of new blocks of 32 MiB.
+# Small blocks are allocated more often, and a full log must be applied before it can be reused. A 1
+# MiB log covers 2 GiB of new 32 MiB blocks.
 _LOG_BYTES_MAX = 4 * MIB
 _LOG_FOR_BLOCKS_OF_BYTES = 32 * MIB
-_BAT_ENTRIES_AT_ONCE = 1 << 17
+_BAT_BATCH_ENTRIES = 1 << 17
 
 
 DEFAULT_BLOCK_BYTES = {
@@ -85,7 +85,7 @@ class ParentLink:
 
 @dataclass(frozen=True, slots=True)
 class NewDisk:
-    """The properties of a new VHDX file. A block size of 0 means the default of the kind."""
+    """The properties of a new VHDX file. A block size of 0 selects the default for its kind."""
 
     disk_bytes: int
     kind: ImageKind = ImageKind.DYNAMIC
@@ -93,8 +93,8 @@ class NewDisk:
     logical_sector_bytes: int = 512
     physical_sector_bytes: int = 4096
     parent: ParentLink | None = None
-    disk_id: UUID | None = None  # a child has that of its parent
-    log_bytes: int = 0  # 0: enough for the block size
+    disk_id: UUID | None = None  # a child inherits its parent's ID
+    log_bytes: int = 0  # 0 selects a size that suits the block size
 
     @property
     def blocks_of_bytes(self) -> int:
@@ -114,7 +114,7 @@ class NewDisk:
 
     @property
     def geometry(self) -> Geometry:
-        """The numbers for its BAT."""
+        """The geometry that determines the BAT layout."""
         return Geometry(
             self.disk_bytes,
             self.blocks_of_bytes,
@@ -123,7 +123,7 @@ class NewDisk:
         )
 
     def problem(self) -> str:
-        """Why no disk can have these properties, or nothing."""
+        """Return why these properties are invalid, or an empty string if they are valid."""
         size = self.blocks_of_bytes
         if not BLOCK_BYTES_MIN <= size <= BLOCK_BYTES_MAX or size & (size - 1):
             return f"the block size {size} is not a power of 2 from 1 to 256 MiB"
@@ -131,19 +131,19 @@ class NewDisk:
             if sector not in SECTOR_SIZES:
                 return f"the sector size {sector} is neither 512 nor 4096"
         if not 0 < self.disk_bytes <= DISK_BYTES_MAX:
-            return f"the size {self.disk_bytes} is not above 0 and at most 64 TiB"
+            return f"the size {self.disk_bytes} must be greater than 0 and at most 64 TiB"
         if self.disk_bytes % self.logical_sector_bytes:
-            return f"the size {self.disk_bytes} is not one of whole sectors"
+            return f"the size {self.disk_bytes} is not a multiple of the sector size"
         if (self.kind is ImageKind.DIFFERENCING) != (self.parent is not None):
-            return "a differencing disk needs a parent, and no other has one"
+            return "a differencing disk must have a parent, and other disks must not"
         return ""
 
 
 def create_vhdx(file: ImageFile, disk: NewDisk) -> None:
-    """Make the empty `file` a VHDX file that is on the medium when this returns. Blocking.
+    """Write a new VHDX image to the empty `file`, and flush it. Blocking.
 
-    The signature is written last. If this fails, the caller has to delete the file.
-    Raises StorageError (INVALID if no disk can have these properties).
+    The signature is written last. On failure, the caller must delete the file. Raises StorageError
+    (INVALID if the properties are invalid).
     """
     problem = disk.problem()
     if problem:
@@ -154,8 +154,7 @@ def create_vhdx(file: ImageFile, disk: NewDisk) -> None:
     is_fixed = disk.kind is ImageKind.FIXED
     payload_bytes = geometry.block_count * geometry.block_bytes if is_fixed else 0
     file.set_size_blocking(blocks_start + payload_bytes)
-    # This allocates the space: changes of metadata must not fail for want of it, nor must writes to
-    # a fixed disk.
+    # Preallocate, so that metadata updates and writes to a fixed disk cannot run out of space.
     file.zero_blocking(_LOG_START, blocks_start + payload_bytes - _LOG_START)
     if is_fixed:
         _write_fixed_bat(file, disk, blocks_start)
@@ -191,10 +190,10 @@ def _region_table(disk: NewDisk, bat_bytes: int) -> bytes:
 
 
 def _write_fixed_bat(file: ImageFile, disk: NewDisk, start: int) -> None:
-    """Enter all blocks, which are contiguous. Entries of sector bitmaps stay empty."""
+    """Write the BAT entries for contiguous blocks. Sector bitmap entries stay empty."""
     geometry = disk.geometry
     ratio = geometry.chunk_ratio
-    step = max(1, _BAT_ENTRIES_AT_ONCE // ratio) * ratio  # whole chunks
+    step = max(1, _BAT_BATCH_ENTRIES // ratio) * ratio  # whole chunks
     for first in range(0, geometry.block_count, step):
         entries: list[int] = []
         for block in range(first, min(first + step, geometry.block_count)):
@@ -235,7 +234,7 @@ def _write_metadata(file: ImageFile, disk: NewDisk) -> None:
 
 
 def build_locator(parent: ParentLink) -> bytes:
-    """A Parent Locator item (section 2.6.2.6)."""
+    """Build a Parent Locator item (section 2.6.2.6)."""
     values = {PARENT_LINKAGE: f"{{{parent.data_write_guid}}}"}
     if parent.paths.relative:
         values[RELATIVE_PATH] = parent.paths.relative[0]

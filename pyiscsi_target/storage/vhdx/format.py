@@ -1,7 +1,7 @@
-"""The structures of a VHDX file ([MS-VHDX] v20240423), all little-endian.
+"""The on-disk structures of a VHDX file ([MS-VHDX] v20240423), all little-endian.
 
-A class's fields are its Struct's items, in order, so one declaration reads and writes. What fields
-must hold is checked where they are read.
+A class's fields match the items of its Struct, in order, so that one declaration serves for both
+reading and writing. Field values are validated by the code that reads them.
 """
 
 from dataclasses import dataclass, fields
@@ -20,7 +20,7 @@ GIB = 1 << 30
 TIB = 1 << 40
 
 DISK_BYTES_MAX = 64 * TIB  # section 2.6.2.2
-FILE_BYTES_MAX = 72 * TIB  # our limit: a full disk and its metadata fit, and it bounds our memory
+FILE_BYTES_MAX = 72 * TIB  # our limit, which fits a full disk with metadata and bounds memory use
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = MIB, 256 * MIB  # section 2.6.2.1
 SECTOR_SIZES = (512, 4096)  # sections 2.6.2.4 and 2.6.2.5
 NO_GUID = UUID(int=0)
@@ -30,9 +30,9 @@ CHECKSUM_OFFSET = 4  # in every structure that has a checksum
 
 @dataclass(frozen=True, slots=True)
 class Structure:
-    """What all structures have: a Struct, and perhaps a signature at the start.
+    """The base of all structures: a Struct with an optional leading signature.
 
-    Pad bytes in the Struct are the signature, the checksum, and what is reserved.
+    The pad bytes in the Struct are the signature, the checksum and reserved fields.
     """
 
     LAYOUT: ClassVar[Struct]
@@ -40,24 +40,24 @@ class Structure:
 
     @classmethod
     def unpack(cls, raw: bytes | bytearray, offset: int = 0) -> Self:
-        """The structure at `offset`, whatever its signature is."""
+        """Parse the structure at `offset` without checking its signature."""
         return cls(*map(_guid_or_same, cls.LAYOUT.unpack_from(raw, offset)))
 
     def pack(self) -> bytes:
-        """The bytes of the structure, with a checksum of zero."""
+        """Serialize the structure with a zero checksum."""
         items = (getattr(self, field.name) for field in fields(self))
         raw = self.LAYOUT.pack(*(getattr(item, "bytes_le", item) for item in items))
         return self.SIGNATURE + raw[len(self.SIGNATURE) :]
 
     @classmethod
     def is_intact(cls, raw: bytes) -> bool:
-        """Whether `raw`, all that the checksum covers, has the right signature and checksum."""
+        """Whether `raw`, the full checksummed range, has the correct signature and checksum."""
         stored = int.from_bytes(raw[CHECKSUM_OFFSET : CHECKSUM_OFFSET + 4], "little")
         return raw.startswith(cls.SIGNATURE) and stored == checksum(raw)
 
 
 def _guid_or_same(item: Any) -> Any:
-    """Every item of 16 bytes is a GUID."""
+    """Convert a 16-byte item to a GUID, and return any other item unchanged."""
     return UUID(bytes_le=item) if isinstance(item, bytes) and len(item) == 16 else item
 
 
@@ -70,19 +70,19 @@ def checksum(structure: bytes | bytearray | memoryview) -> int:
 
 
 def sealed(structure: bytes | bytearray) -> bytes:
-    """The structure with its checksum filled in."""
+    """Return the structure with its checksum filled in."""
     found = bytearray(structure)
     found[CHECKSUM_OFFSET : CHECKSUM_OFFSET + 4] = checksum(structure).to_bytes(4, "little")
     return bytes(found)
 
 
 def damaged(name: str, structure: str, offset_bytes: int, what: str) -> StorageError:
-    """The error for a structure of the file `name` that is not valid."""
+    """Return the error for an invalid structure in the file `name`."""
     message = f"{name}: {structure} at byte {offset_bytes}: {what}"
     return StorageError(StorageFault.INVALID, message, offset_bytes)
 
 
-# Section 2.2: the header section. Everything else follows it, in whole MiB.
+# Section 2.2: the header section. Everything else follows it, aligned to 1 MiB.
 
 HEADER_SECTION_BYTES = MIB
 FILE_IDENTIFIER_OFFSET = 0
@@ -103,7 +103,7 @@ class FileIdentifier(Structure):
     SIGNATURE = b"vhdxfile"
     LAYOUT = Struct("<8x512s")
 
-    creator: bytes  # UTF-16, perhaps ended by a NUL
+    creator: bytes  # UTF-16, optionally NUL-terminated
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +220,7 @@ class BlockState(IntEnum):
     UNDEFINED = 1
     ZERO = 2
     UNMAPPED = 3
-    UNMAPPED_EARLY = 5  # UNMAPPED in files from before the final format
+    UNMAPPED_EARLY = 5  # UNMAPPED in files that predate the final format
     FULLY_PRESENT = 6
     PARTIALLY_PRESENT = 7
 

@@ -21,9 +21,9 @@ from .format import (
 
 
 class Headers:
-    """Both headers of a file (section 2.2.2.1).
+    """The two headers of a file (section 2.2.2.1).
 
-    An update writes and flushes one header, then the other, so that one is valid at any time.
+    An update writes and flushes one header before the other, so that one is always valid.
     """
 
     def __init__(self, file: ImageFile, current: Header, current_index: int) -> None:
@@ -35,9 +35,9 @@ class Headers:
     async def update(
         self, *, data_write_guid: UUID | None = None, log_guid: UUID | None = None
     ) -> None:
-        """Change both headers. The first update also changes the FileWriteGuid.
+        """Update both headers. The first update also changes the FileWriteGuid.
 
-        Raises StorageError; then one header is valid, the old or the new one.
+        Raises StorageError, in which case either the old or the new header is valid.
         """
         self._change(data_write_guid, log_guid)
         for _ in HEADER_OFFSETS:
@@ -47,7 +47,7 @@ class Headers:
             self._index ^= 1
 
     def update_blocking(self, *, log_guid: UUID | None = None) -> None:
-        """As `update`."""
+        """The blocking version of `update`."""
         self._change(None, log_guid)
         for _ in HEADER_OFFSETS:
             self._file.write_blocking(*self._next())
@@ -73,10 +73,10 @@ class Headers:
 def read_headers(file: ImageFile) -> Headers:
     """Check that this is a VHDX file and find its current header. Raises StorageError."""
     if file.size_bytes < HEADER_SECTION_BYTES:
-        message = f"has {file.size_bytes} bytes, less than the header section"
+        message = f"the file is too small ({file.size_bytes} bytes) for the header section"
         raise damaged(file.name, "VHDX file", file.size_bytes, message)
     if file.size_bytes > FILE_BYTES_MAX:
-        message = f"has {file.size_bytes} bytes, more than any VHDX file needs"
+        message = f"the file is too large ({file.size_bytes} bytes)"
         raise damaged(file.name, "VHDX file", FILE_BYTES_MAX, message)
     signature = FileIdentifier.SIGNATURE
     if file.read_blocking(FILE_IDENTIFIER_OFFSET, len(signature)) != signature:
@@ -88,7 +88,7 @@ def read_headers(file: ImageFile) -> Headers:
         if (header := _read_header(file, offset)) is not None
     }
     if not found:
-        raise damaged(file.name, "header", HEADER_OFFSETS[0], "neither this nor the other is valid")
+        raise damaged(file.name, "header", HEADER_OFFSETS[0], "both headers are invalid")
     headers = list(found.values())
     if len({header.sequence_number for header in headers}) == 1 and headers[0] != headers[-1]:
         message = "both headers have the same SequenceNumber"
@@ -99,7 +99,7 @@ def read_headers(file: ImageFile) -> Headers:
 
 
 def damaged_headers(file: ImageFile) -> list[int]:
-    """The offsets of headers that are not valid: one at most, if the file could be opened."""
+    """Return the offsets of invalid headers. A file that could be opened has at most one."""
     return [offset for offset in HEADER_OFFSETS if _read_header(file, offset) is None]
 
 
@@ -116,14 +116,17 @@ def _check(file: ImageFile, offset: int, header: Header) -> None:
     require(header.version == HEADER_VERSION, f"Version {header.version} is not {HEADER_VERSION}")
     require(
         header.log_version == LOG_VERSION or header.log_guid == NO_GUID,
-        f"LogVersion {header.log_version} is not {LOG_VERSION}, and there is a log to replay",
+        f"LogVersion {header.log_version} is not {LOG_VERSION}, but there is a log to replay",
     )
     for name, value in (("LogOffset", header.log_offset), ("LogLength", header.log_length)):
         require(not value % MIB, f"{name} {value} is not a multiple of 1 MiB")
     if header.log_length or header.log_guid != NO_GUID:
         log_end = header.log_offset + header.log_length
-        require(header.log_length > 0, "LogLength is 0, and there is a log to replay")
-        require(header.log_offset >= HEADER_SECTION_BYTES, "the log is in the header section")
-        require(log_end <= file.size_bytes, f"the log ends at byte {log_end}, behind the file")
+        require(header.log_length > 0, "LogLength is 0, but there is a log to replay")
+        require(header.log_offset >= HEADER_SECTION_BYTES, "the log overlaps the header section")
+        require(
+            log_end <= file.size_bytes,
+            f"the log ends at byte {log_end}, beyond the end of the file",
+        )
     has_room = header.sequence_number < (1 << 64) - 8
-    require(has_room, "SequenceNumber has no room for an update")
+    require(has_room, "SequenceNumber would overflow")

@@ -1,4 +1,4 @@
-"""Building and parsing one entry of a VHDX file's log ([MS-VHDX] section 2.3.1)."""
+"""Build and parse VHDX log entries ([MS-VHDX] section 2.3.1)."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,15 +14,15 @@ from .format import (
     sealed,
 )
 
-ENTRY_BYTES_MAX = 16 << 20  # larger ones are not valid; usual entries have some KiB
-SECTORS_PER_ENTRY_MAX = 126  # in our entries: their descriptors fit into one sector
+ENTRY_BYTES_MAX = 16 << 20  # larger entries are rejected; typical ones are a few KiB
+SECTORS_PER_ENTRY_MAX = 126  # when writing, so that the descriptors fit into one sector
 
 _LEADING_BYTES, _TRAILING_BYTES = 8, 4
 
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """A change of the file at `file_offset`: `data` (one log sector), or `zero_bytes` of zeroes."""
+    """A write at `file_offset`: either `data` (one log sector) or `zero_bytes` of zeroes."""
 
     file_offset: int
     data: bytes | None
@@ -30,12 +30,12 @@ class Update:
 
     @property
     def length_bytes(self) -> int:
-        """How many bytes of the file it changes."""
+        """The number of bytes written."""
         return self.zero_bytes if self.data is None else len(self.data)
 
 
 def parse_header(sector: bytes, log_guid: UUID, log_length: int) -> LogEntryHeader | None:
-    """The header of an entry of this log, or None if there is no possible one."""
+    """Parse an entry header. Return None if it is invalid or belongs to a different log."""
     if not sector.startswith(LogEntryHeader.SIGNATURE):
         return None
     header = LogEntryHeader.unpack(sector)
@@ -52,7 +52,7 @@ def parse_header(sector: bytes, log_guid: UUID, log_length: int) -> LogEntryHead
 
 
 def parse_updates(header: LogEntryHeader, entry: bytes) -> list[Update] | None:
-    """All changes of an entry, or None if any part of it is not valid."""
+    """Return all updates in an entry, or None if any part of it is invalid."""
     if not LogEntryHeader.is_intact(entry):
         return None
     updates: list[Update] = []
@@ -73,7 +73,7 @@ def parse_updates(header: LogEntryHeader, entry: bytes) -> list[Update] | None:
 
 
 def _descriptor_bytes(count: int) -> int:
-    """How many bytes header and descriptors take, in whole log sectors."""
+    """Return the size of the header and descriptors, rounded up to whole log sectors."""
     length = LogEntryHeader.LAYOUT.size + count * LOG_DESCRIPTOR_BYTES
     return -(-length // LOG_SECTOR_BYTES) * LOG_SECTOR_BYTES
 
@@ -104,12 +104,12 @@ def _parse_data(header: LogEntryHeader, descriptor: bytes, sector: bytes) -> Upd
 
 
 def entry_length(sector_count: int) -> int:
-    """The length of an entry that writes so many sectors."""
+    """Return the length of an entry that writes `sector_count` sectors."""
     return _descriptor_bytes(sector_count) + sector_count * LOG_SECTOR_BYTES
 
 
 def build_entry(header: LogEntryHeader, sectors: Mapping[int, bytes]) -> bytes:
-    """An entry that writes each of the `sectors` (of LOG_SECTOR_BYTES) at its file offset."""
+    """Build an entry that writes each of `sectors` (LOG_SECTOR_BYTES each) at its file offset."""
     number = header.sequence_number
     descriptors = header.pack() + b"".join(
         DataDescriptor(data[-_TRAILING_BYTES:], data[:_LEADING_BYTES], offset, number).pack()

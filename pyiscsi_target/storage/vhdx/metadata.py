@@ -1,4 +1,4 @@
-"""The region table and the metadata region of a VHDX file: what kind of disk it is."""
+"""Read and validate the region table and the metadata region of a VHDX file."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -67,17 +67,17 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Regions:
-    """Where everything except blocks is. `spans` are all regions and the log."""
+    """The locations of everything except the blocks. `spans` lists all regions and the log."""
 
     bat: Span
     metadata: Span
     spans: tuple[Span, ...]
-    table_offset: int  # of the region table that says so
+    table_offset: int  # of the region table that was used
 
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A metadata item (section 2.6.1.2); `offset` counts from the start of the file."""
+    """A metadata item (section 2.6.1.2). `offset` is relative to the start of the file."""
 
     item_id: UUID
     offset: int
@@ -87,7 +87,7 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Metadata:
-    """What the known metadata items say (section 2.6.2)."""
+    """The values of the known metadata items (section 2.6.2)."""
 
     disk_bytes: int
     block_bytes: int
@@ -118,17 +118,17 @@ class Metadata:
 
 
 def read_regions(file: ImageFile, header: Header) -> Regions:
-    """Find the regions. They do not overlap and are in the file. Raises StorageError."""
+    """Read the regions, and check that they fit the file without overlap. Raises StorageError."""
     for offset in REGION_TABLE_OFFSETS:
         data = file.read_blocking(offset, REGION_TABLE_BYTES)
         if RegionTableHeader.is_intact(data):
             return _parse_regions(file, header, offset, data)
-    message = "neither this nor its copy is valid"
+    message = "both copies are invalid"
     raise damaged(file.name, "region table", REGION_TABLE_OFFSETS[0], message)
 
 
 def damaged_region_tables(file: ImageFile) -> dict[int, bytes]:
-    """For each damaged region table of an open file, by its offset, the bytes of its copy."""
+    """Map the offset of each damaged region table to the bytes of the intact copy."""
     tables = {at: file.read_blocking(at, REGION_TABLE_BYTES) for at in REGION_TABLE_OFFSETS}
     good = next(data for data in tables.values() if RegionTableHeader.is_intact(data))
     return {at: good for at, data in tables.items() if not RegionTableHeader.is_intact(data)}
@@ -148,33 +148,33 @@ def _parse_regions(file: ImageFile, header: Header, offset: int, data: bytes) ->
         entry = RegionEntry.unpack(data, at)
         span = _region_span(file, offset + at, entry)
         if entry.guid in known:
-            message = f"{entry.guid} is there twice"
+            message = f"duplicate region {entry.guid}"
             raise damaged(file.name, "region table entry", offset + at, message)
         known[entry.guid] = span
         spans.append(span)
-    _require_apart(file, spans)
+    _require_disjoint(file, spans)
     for guid, name in _REGIONS.items():
         if guid not in known:
-            raise damaged(file.name, "region table", offset, f"there is no {name} region")
+            raise damaged(file.name, "region table", offset, f"the {name} region is missing")
     return Regions(known[BAT_REGION], known[METADATA_REGION], tuple(spans), offset)
 
 
 def _region_span(file: ImageFile, at: int, entry: RegionEntry) -> Span:
     name = _REGIONS.get(entry.guid)
     if name is None and entry.required & 1:
-        message = f"region {entry.guid} is required, and this program does not know it"
+        message = f"region {entry.guid} is required but not supported"
         raise damaged(file.name, "region table entry", at, message)
     span = Span(f"{name or entry.guid} region", entry.file_offset, entry.length)
     if span.start % MIB or span.length % MIB or not span.length:
-        message = f"FileOffset {span.start} and Length {span.length} are not whole MiB"
+        message = f"FileOffset {span.start} and Length {span.length} must be multiples of 1 MiB"
         raise damaged(file.name, "region table entry", at, message)
     if span.start < HEADER_SECTION_BYTES or span.end > file.size_bytes:
-        message = f"bytes {span.start} to {span.end} are in the headers or not in the file"
+        message = f"bytes {span.start} to {span.end} overlap the headers or are outside the file"
         raise damaged(file.name, "region table entry", at, message)
     return span
 
 
-def _require_apart(file: ImageFile, spans: Iterable[Span]) -> None:
+def _require_disjoint(file: ImageFile, spans: Iterable[Span]) -> None:
     """Raise StorageError if spans overlap."""
     end, before = 0, ""
     for span in sorted(spans, key=lambda span: span.start):
@@ -185,7 +185,7 @@ def _require_apart(file: ImageFile, spans: Iterable[Span]) -> None:
 
 # Section 2.6: metadata
 
-_KNOWN = {  # name, bytes (0: any number)
+_KNOWN = {  # name and length in bytes (0 means variable)
     FILE_PARAMETERS_ITEM: ("File Parameters", FileParameters.LAYOUT.size),
     DISK_SIZE_ITEM: ("Virtual Disk Size", 8),
     DISK_ID_ITEM: ("Virtual Disk ID", 16),
@@ -196,7 +196,7 @@ _KNOWN = {  # name, bytes (0: any number)
 
 
 class _Items:
-    """The items in the metadata region, by their id. Raises StorageError where one is damaged."""
+    """The items in the metadata region, by ID. Raises StorageError for a damaged item."""
 
     def __init__(self, file: ImageFile, region: Span) -> None:
         self._file = file
@@ -204,16 +204,16 @@ class _Items:
         found = _read_table(file, region)
         for item in found:
             if item.flags & IS_REQUIRED and (item.flags & IS_USER or item.item_id not in _KNOWN):
-                message = f"{item.item_id} is required, and this program does not know it"
+                message = f"{item.item_id} is required but not supported"
                 raise damaged(file.name, "metadata item", item.offset, message)
         self.system = {item.item_id: item for item in found if not item.flags & IS_USER}
 
     def read(self, item_id: UUID) -> bytes:
-        """The content of an item that must be there."""
+        """Read a mandatory item."""
         name, length = _KNOWN[item_id]
         item = self.system.get(item_id)
         if item is None:
-            message = f"there is no {name} item"
+            message = f"the {name} item is missing"
             raise damaged(self._file.name, "metadata table", self._region.start, message)
         if length and item.length != length:
             raise self.damaged(item_id, f"has {item.length} bytes, not {length}")
@@ -240,7 +240,9 @@ def read_metadata(file: ImageFile, region: Span) -> Metadata:
     )
     disk_bytes = items.read_number(DISK_SIZE_ITEM)
     if not 0 < disk_bytes <= DISK_BYTES_MAX or disk_bytes % logical:
-        message = f"{disk_bytes} bytes are not whole sectors of at most 64 TiB"
+        message = (
+            f"size {disk_bytes} must be a positive multiple of the sector size, at most 64 TiB"
+        )
         raise items.damaged(DISK_SIZE_ITEM, message)
     return Metadata(
         disk_bytes=disk_bytes,
@@ -258,7 +260,7 @@ def read_metadata(file: ImageFile, region: Span) -> Metadata:
 def _read_sector_size(items: _Items, item_id: UUID) -> int:
     size = items.read_number(item_id)
     if size not in SECTOR_SIZES:
-        raise items.damaged(item_id, f"{size} bytes are neither 512 nor 4096")
+        raise items.damaged(item_id, f"sector size {size} is neither 512 nor 4096")
     return size
 
 
@@ -278,8 +280,8 @@ def _read_table(file: ImageFile, region: Span) -> list[Item]:
     if sum(bool(item.flags & IS_USER) for item in items) > METADATA_USER_ENTRIES_MAX:
         raise damaged(file.name, "metadata table", region.start, "too many user items")
     if len({(item.item_id, item.flags & IS_USER) for item in items}) < len(items):
-        raise damaged(file.name, "metadata table", region.start, "an ItemId is there twice")
-    _require_apart(
+        raise damaged(file.name, "metadata table", region.start, "duplicate ItemId")
+    _require_disjoint(
         file,
         (Span(f"metadata item {item.item_id}", item.offset, item.length) for item in items),
     )
@@ -289,7 +291,7 @@ def _read_table(file: ImageFile, region: Span) -> list[Item]:
 def _checked_item(file: ImageFile, region: Span, at: int, entry: MetadataEntry) -> Item:
     end = entry.offset + entry.length
     if entry.length > METADATA_ITEM_BYTES_MAX or end > region.length:
-        message = f"bytes {entry.offset} to {end} of the metadata region are too many, or not in it"
+        message = f"the item at bytes {entry.offset} to {end} is too large or outside the region"
         raise damaged(file.name, "metadata table entry", at, message)
     if entry.length and entry.offset < METADATA_TABLE_BYTES:
         message = f"Offset {entry.offset} is in the metadata table itself"
@@ -310,11 +312,11 @@ def _read_locator(items: _Items) -> dict[str, str]:
             raise items.damaged(PARENT_LOCATOR_ITEM, what)
 
     first, size = ParentLocatorHeader.LAYOUT.size, ParentLocatorEntry.LAYOUT.size
-    require(len(data) >= first, f"{len(data)} bytes have no room for its header")
+    require(len(data) >= first, f"the item is too short ({len(data)} bytes) for its header")
     header = ParentLocatorHeader.unpack(data)
     require(
         header.locator_type == VHDX_PARENT_LOCATOR,
-        f"LocatorType {header.locator_type} is not that of VHDX parents",
+        f"LocatorType {header.locator_type} is not the VHDX locator type",
     )
     count = header.key_value_count
     require(
@@ -327,15 +329,15 @@ def _read_locator(items: _Items) -> dict[str, str]:
         key_end = entry.key_offset + entry.key_length
         value_end = entry.value_offset + entry.value_length
         is_inside = max(key_end, value_end) <= len(data)
-        require(is_inside, f"the entry at byte {at} of it points outside of it")
+        require(is_inside, f"the entry at offset {at} points outside the item")
         try:
             key = data[entry.key_offset : key_end].decode("utf-16-le")
             value = data[entry.value_offset : value_end].decode("utf-16-le")
         except UnicodeDecodeError:
-            require(False, f"the entry at byte {at} of it is not UTF-16")
-        require(key not in found, f"the key {key!r} is there twice")
+            require(False, f"the entry at offset {at} is not valid UTF-16")
+        require(key not in found, f"duplicate key {key!r}")
         found[key] = value
-    require(PARENT_LINKAGE in found, f"there is no {PARENT_LINKAGE}")
+    require(PARENT_LINKAGE in found, f"{PARENT_LINKAGE} is missing")
     for key in (PARENT_LINKAGE, PARENT_LINKAGE_2):
         require(_is_guid(found.get(key)), f"{key} {found.get(key)!r} is not a GUID")
     return found
@@ -349,9 +351,9 @@ def _is_guid(text: str | None) -> bool:
 
 
 async def linkage_patch(file: ImageFile, metadata: Metadata, guid: UUID) -> dict[int, bytes]:
-    """The bytes of the Parent Locator item, by offset, that change for another `parent_linkage`.
+    """Return the bytes to write, by file offset, to change `parent_linkage` to `guid`.
 
-    The item keeps its length. Raises StorageError.
+    The length of the Parent Locator item does not change. Raises StorageError.
     """
     item = metadata.items[PARENT_LOCATOR_ITEM]
     data = bytearray(item.length)
@@ -360,7 +362,7 @@ async def linkage_patch(file: ImageFile, metadata: Metadata, guid: UUID) -> dict
     spellings = (f"{{{guid}}}", str(guid), guid.hex)
     text = next((text for text in spellings if len(text) == len(recorded)), None)
     if text is None:
-        message = f"{PARENT_LINKAGE} {recorded!r} has no room for another GUID"
+        message = f"{PARENT_LINKAGE} {recorded!r} cannot be replaced in place"
         raise damaged(file.name, "Parent Locator", item.offset, message)
     at = data.index(recorded.encode("utf-16-le"))
     return {item.offset + at: text.encode("utf-16-le")}

@@ -1,11 +1,11 @@
-"""Replaying the log of a VHDX file that was not closed cleanly ([MS-VHDX] sections 2.3.2, 2.3.3).
+"""Replay the log of a VHDX file that was not closed cleanly ([MS-VHDX] sections 2.3.2, 2.3.3).
 
-- The headers name a log, and it has no trace of an entry: nothing was logged, the file opens.
-- There are traces of entries, but no complete sequence: the file is damaged, and refused.
-- Otherwise the newest complete sequence is replayed in the file. If the file must not be written (a
-  read-only disk, or a parent in use), it is replayed in memory, with the same result.
+- If the headers refer to a log that contains no entries, nothing was logged and the file opens.
+- If there are entries but no complete sequence, the file is damaged and is rejected.
+- Otherwise the newest complete sequence is replayed. If the file must not be written (a read-only
+  disk, or a parent in use), it is replayed in memory, with the same result.
 
-Must not know what the updates mean. They may change neither the headers nor the log itself.
+This module does not interpret the updates, but they must not modify the headers or the log itself.
 """
 
 import logging
@@ -39,16 +39,16 @@ from .format import (
 from .header import Headers
 from .log_entry import Update, parse_header, parse_updates
 
-_LOG_BYTES_MAX = 256 * MIB  # usual logs have some MiB
-_CHECKED_BYTES_MIN = 64 * MIB  # may be checked in any log, besides four times its length
-_ZERO_BYTES_MAX = 4 * GIB  # that all zero descriptors together may clear
+_LOG_BYTES_MAX = 256 * MIB  # typical logs are a few MiB
+_CHECKED_BYTES_MIN = 64 * MIB  # checksum budget, in addition to four times the log's length
+_ZERO_BYTES_MAX = 4 * GIB  # the total that zero descriptors may clear
 _MEMORY_BYTES_MAX = 32 * MIB  # of entries that are replayed in memory
 _MEMORY_SECTORS_MAX = 1 << 18  # most of them zeroes, which share one buffer
 _REGION_TABLES = (REGION_TABLE_OFFSETS[0], REGION_TABLE_OFFSETS[-1] + REGION_TABLE_BYTES)
 
 _SHORTER = (
-    "%s: has %d bytes, and by its log it should have %d: what was written last and never flushed is"
-    " lost, as after a loss of power; if there was none, the file was cut short: restore it from a"
+    "%s: the file has %d bytes, but its log expects %d, so the last unflushed writes were lost;"
+    " this is normal after a power failure, but otherwise the file was truncated: restore it from a"
     " backup"
 )
 
@@ -73,33 +73,33 @@ class Log:
     def __init__(self, file: ImageFile, header: Header) -> None:
         self._file = file
         self._header = header
-        # Without a limit, entries that overlap could make the checksums take for ever.
-        self._unchecked_bytes = 4 * header.log_length + _CHECKED_BYTES_MIN
+        # Without a budget, overlapping entries could make checksumming take forever.
+        self._checksum_budget_bytes = 4 * header.log_length + _CHECKED_BYTES_MIN
 
     def _read(self, offset: int, length: int) -> bytes:
-        """Read from the log, which goes on at its start after its end."""
+        """Read from the log, wrapping around at its end."""
         start, size = self._header.log_offset, self._header.log_length
         first = min(length, size - offset)
         data = self._file.read_blocking(start + offset, first)
         return data + self._file.read_blocking(start, length - first) if first < length else data
 
     def _entry(self, offset: int) -> tuple[LogEntryHeader, list[Update]] | None:
-        """The entry at the offset, or None if there is no valid one."""
+        """Return the entry at `offset`, or None if there is no valid one."""
         sector = self._read(offset, LOG_SECTOR_BYTES)
         header = parse_header(sector, self._header.log_guid, self._header.log_length)
         if header is None:
             return None
-        self._unchecked_bytes -= header.entry_length
-        if self._unchecked_bytes < 0:
+        self._checksum_budget_bytes -= header.entry_length
+        if self._checksum_budget_bytes < 0:
             raise self._damaged("its entries overlap one another")
         updates = parse_updates(header, self._read(offset, header.entry_length))
         return None if updates is None else (header, updates)
 
     def active_sequence(self) -> ActiveSequence | None:
-        """The entries to replay (section 2.3.3), or None if nothing was ever logged.
+        """Return the entries to replay (section 2.3.3), or None if nothing was logged.
 
-        Raises StorageError if no complete sequence of entries is left, or if the file has been cut
-        short.
+        Raises StorageError if there is no complete sequence of entries, or if the file is
+        truncated.
         """
         self._require_bounded()
         best: ActiveSequence | None = None
@@ -110,12 +110,12 @@ class Log:
                 best is None or found.head.sequence_number > best.head.sequence_number
             ):
                 best = found
-        if best is None and self._has_traces():
+        if best is None and self._has_entries():
             raise self._damaged("no complete sequence of entries is left")
         if best is not None and best.head.flushed_file_offset > self._file.size_bytes:
             raise self._damaged(
                 f"the file had {best.head.flushed_file_offset} bytes and now has"
-                f" {self._file.size_bytes}: it was cut short; restore it from a backup"
+                f" {self._file.size_bytes}: it was truncated; restore it from a backup"
             )
         if best is not None and best.head.last_file_offset > FILE_BYTES_MAX:
             raise self._damaged(f"LastFileOffset {best.head.last_file_offset} is too large")
@@ -123,12 +123,13 @@ class Log:
 
     def _require_bounded(self) -> None:
         if self._header.log_length > _LOG_BYTES_MAX:
-            raise self._damaged(f"{self._header.log_length} bytes are more than any log has")
+            raise self._damaged(f"the log is too large ({self._header.log_length} bytes)")
 
     def _sequence_from(self, start: int) -> tuple[ActiveSequence | None, int]:
-        """The complete sequence whose first entry is at `start`, and where to search next.
+        """Return the complete sequence that starts at `start`, and the next offset to search.
 
-        A sequence without its tail is skipped as a whole, because no part of it has the tail.
+        A sequence that lacks its tail is skipped entirely, because no part of it can contain the
+        tail.
         """
         entries: list[tuple[int, LogEntryHeader]] = []
         offset = end = start
@@ -146,7 +147,7 @@ class Log:
                 return ActiveSequence(tuple(entries[index:])), end
         return None, end
 
-    def _has_traces(self) -> bool:
+    def _has_entries(self) -> bool:
         """Whether there are entries of this log, valid or not."""
         guid = self._header.log_guid.bytes_le
         for start in range(0, self._header.log_length, MIB):
@@ -157,17 +158,17 @@ class Log:
         return False
 
     def updates(self, sequence: ActiveSequence) -> Iterator[Update]:
-        """All updates of the sequence, in order. Raises StorageError if one is not allowed."""
+        """Yield the sequence's updates in order. Raises StorageError for a forbidden update."""
         zero_bytes = 0
         for offset, _ in sequence.entries:
             found = self._entry(offset)
             if found is None:  # it was valid before
-                raise self._damaged(f"the entry at byte {offset} of it changes")
+                raise self._damaged(f"the entry at offset {offset} changed while it was being read")
             for update in found[1]:
                 self._require_allowed(update)
                 zero_bytes += update.zero_bytes
                 if zero_bytes > _ZERO_BYTES_MAX:
-                    raise self._damaged("it clears more than any metadata takes")
+                    raise self._damaged("its entries clear an implausibly large range")
                 yield update
 
     def _require_allowed(self, update: Update) -> None:
@@ -179,7 +180,7 @@ class Log:
         if start < log_start + self._header.log_length and log_start < end:
             raise self._damaged(f"an entry writes into the log itself, at byte {start}")
         if end > FILE_BYTES_MAX:
-            raise self._damaged(f"an entry writes at byte {start}, where no VHDX file has anything")
+            raise self._damaged(f"an entry writes at byte {start}, beyond the maximum file size")
 
     def _damaged(self, what: str) -> StorageError:
         return damaged(self._file.name, "log", self._header.log_offset, what)
@@ -238,7 +239,7 @@ def _replay_in_memory(file: ImageFile, log: Log, sequence: ActiveSequence) -> "O
 def _too_large(file: ImageFile) -> StorageError:
     message = (
         f"{file.name}: was not closed cleanly, and its log is too large to be replayed in memory;"
-        " run `disk repair` on it where it can be written"
+        " run `disk repair` on it with write access"
     )
     return StorageError(StorageFault.READ_ONLY, message)
 
@@ -267,7 +268,7 @@ class OverlaidFile:
         return self._file.room_for_calls
 
     def _has_changed(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Whether any of the range has to come from the log, or is not in the file."""
+        """Whether any part of the range comes from the log or lies beyond the end of the file."""
         end = offset_bytes + length_bytes
         at = bisect_right(self._offsets, offset_bytes - LOG_SECTOR_BYTES)
         return end > self._file_bytes or (at < len(self._offsets) and self._offsets[at] < end)
@@ -287,7 +288,7 @@ class OverlaidFile:
         pass
 
     async def extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
-        """The log may have put data where the file has a hole."""
+        """Report everything as mapped, because the log may have data where the file has a hole."""
         return [Extent(at, end - at, Provisioning.MAPPED) for at, end in ranges[:limit]]
 
     async def available_bytes(self) -> int | None:
@@ -310,14 +311,14 @@ class OverlaidFile:
         self._file.close_blocking()
 
     def _length_in_file(self, offset_bytes: int, length_bytes: int) -> int:
-        """How much of the range is in the file. Raises StorageError (SHORT)."""
+        """Return how many bytes of the range are in the file. Raises StorageError (SHORT)."""
         if offset_bytes + length_bytes > self.size_bytes:
             message = f"{self.name}: ends at byte {self.size_bytes}"
             raise StorageError(StorageFault.SHORT, message, self.size_bytes)
         return max(0, min(length_bytes, self._file_bytes - offset_bytes))
 
     def _replay(self, offset_bytes: int, into: memoryview) -> None:
-        """Replace what was read from the file by the sectors of the log."""
+        """Overlay the log's sectors on data that was read from the file."""
         if not self._has_changed(offset_bytes, len(into)):
             return
         first = offset_bytes - offset_bytes % LOG_SECTOR_BYTES
@@ -341,37 +342,37 @@ class OverlaidFile:
         into[length:] = bytes(len(into) - length)
         self._replay(offset_bytes, into)
 
-    def _refuse(self) -> StorageError:
+    def _read_only_error(self) -> StorageError:
         return StorageError(StorageFault.READ_ONLY, f"{self.name}: opened read-only")
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
     ) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
-        raise self._refuse()
+        raise self._read_only_error()
 
     async def set_size(self, size_bytes: int) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     async def punch(self, offset_bytes: int, length_bytes: int) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     async def zero(self, offset_bytes: int, length_bytes: int) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     async def reserve(self, offset_bytes: int, length_bytes: int) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     def write_blocking(self, offset_bytes: int, data: Buffer) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     def flush_blocking(self) -> None:
         pass
 
     def set_size_blocking(self, size_bytes: int) -> None:
-        raise self._refuse()
+        raise self._read_only_error()
 
     def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
-        raise self._refuse()
+        raise self._read_only_error()

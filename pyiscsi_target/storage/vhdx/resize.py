@@ -1,8 +1,8 @@
-"""Making a VHDX disk larger, or smaller if there is no data after the new end.
+"""Expand a VHDX disk, or shrink it if there is no data beyond the new end.
 
-A disk that grows shows zeroes after its old end, at every instant. So what the new size needs is
-first put where the old one does not look. Then one entry of the log changes the size, together with
-the place of the BAT if that had to move.
+After an expansion, the new range must read as zeroes, even if the operation is interrupted.
+Everything that the new size needs is therefore prepared first, in space that the old size does not
+use. A single log entry then changes the size, along with the BAT's location if it had to move.
 """
 
 from dataclasses import replace
@@ -32,19 +32,19 @@ from .metadata import Span
 from .tables import Tables
 
 _COPY_BYTES = MIB
-_BLOCKS_AT_ONCE = 4096
+_BATCH_BLOCKS = 4096
 
 
 def require_size(name: str, size_bytes: int, sector_bytes: int) -> None:
-    """Raise StorageError (INVALID) if no disk can have this size."""
+    """Raise StorageError (INVALID) if the size is invalid for a VHDX disk."""
     if not 0 < size_bytes <= DISK_BYTES_MAX or size_bytes % sector_bytes:
-        message = f"{name}: {size_bytes} bytes are not whole sectors of at most 64 TiB"
+        message = f"{name}: size {size_bytes} must be a multiple of {sector_bytes}, up to 64 TiB"
         raise StorageError(StorageFault.INVALID, message)
 
 
 async def require_no_data_behind(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
     """Raise StorageError (INVALID) if the disk cannot shrink to this size."""
-    if disk.parent is not None:  # its data may show where the child has no space
+    if disk.parent is not None:  # parent data is visible wherever the child is unallocated
         await require_no_data(disk, disk.file.name, size_bytes, disk.size_bytes)
         return
     async for block in tables.blocks_with_space(size_bytes // disk.block_bytes):
@@ -54,25 +54,25 @@ async def require_no_data_behind(disk: BlockImage, tables: Tables, size_bytes: i
 
 
 async def shrink(disk: BlockImage, tables: Tables, allocator: Allocator, size_bytes: int) -> None:
-    """Make the disk smaller; there is no data after the new end. Raises StorageError."""
-    await _discard_behind(disk, tables, allocator, size_bytes)
+    """Shrink the disk, which must have no data beyond the new end. Raises StorageError."""
+    await _discard_beyond(disk, tables, allocator, size_bytes)
     async with disk.changing:
         await tables.open_log()
         await tables.settle()
         await tables.log.append(await _size_sectors(tables, size_bytes))
-        _take_size(disk, tables, size_bytes)
+        _set_size(disk, tables, size_bytes)
         tables.resize(size_bytes, tables.bat.region)
     await tables.flush()
 
 
-async def _discard_behind(
+async def _discard_beyond(
     disk: BlockImage, tables: Tables, allocator: Allocator, size_bytes: int
 ) -> None:
-    """Free the blocks that the smaller disk does not have."""
+    """Free the blocks beyond the new end of the disk."""
     blocks: list[int] = []
     async for block in tables.blocks_with_space(-(-size_bytes // disk.block_bytes)):
         blocks.append(block)
-        if len(blocks) == _BLOCKS_AT_ONCE:
+        if len(blocks) == _BATCH_BLOCKS:
             await allocator.discard(blocks)
             blocks.clear()
     if blocks:
@@ -80,26 +80,26 @@ async def _discard_behind(
 
 
 async def grow(disk: BlockImage, tables: Tables, allocator: Allocator, size_bytes: int) -> None:
-    """Make the disk larger. A fixed disk takes the space of its new blocks. Raises StorageError."""
-    await _own_last_block(disk, tables, allocator)
+    """Expand the disk. A fixed disk allocates its new blocks. Raises StorageError."""
+    await _copy_up_last_block(disk, tables, allocator)
     async with disk.changing:
         await tables.open_log()
         await tables.settle()
-        await _clear_behind_end(disk, tables)
+        await _clear_tail(disk, tables)
         await _add_blocks(disk, tables, size_bytes)
-        _take_size(disk, tables, size_bytes)
+        _set_size(disk, tables, size_bytes)
     await tables.flush()
 
 
-def _parent_goes_on(disk: BlockImage) -> bool:
-    """Whether the parent has data behind the disk's end, which must never show."""
+def _parent_is_larger(disk: BlockImage) -> bool:
+    """Whether the parent extends beyond the disk's end. That data must never become visible."""
     return disk.parent is not None and disk.parent.size_bytes > disk.size_bytes
 
 
-async def _own_last_block(disk: BlockImage, tables: Tables, allocator: Allocator) -> None:
-    """Make all of the disk's last block the child's own if the parent goes on in it."""
+async def _copy_up_last_block(disk: BlockImage, tables: Tables, allocator: Allocator) -> None:
+    """Copy the disk's partial last block into the child if the parent extends beyond it."""
     block, end = divmod(disk.size_bytes, disk.block_bytes)
-    if not end or not _parent_goes_on(disk):
+    if not end or not _parent_is_larger(disk):
         return
     while (pieces := tables.pieces(block, 0, end)) is None:
         await tables.load(block)
@@ -107,21 +107,21 @@ async def _own_last_block(disk: BlockImage, tables: Tables, allocator: Allocator
         await allocator.prepare(block, 0, end)
 
 
-async def _clear_behind_end(disk: BlockImage, tables: Tables) -> None:
-    """Zero the rest of the disk's last block, which may hold anything."""
+async def _clear_tail(disk: BlockImage, tables: Tables) -> None:
+    """Zero the rest of the disk's last block, whose contents are undefined."""
     block, end = divmod(disk.size_bytes, disk.block_bytes)
     if not end:
         return
     while tables.pieces(block, 0, end) is None:
         await tables.load(block)
-    place, state = placed(tables.blocks[block])
-    if place:
+    data_offset, state = placed(tables.blocks[block])
+    if data_offset:
         is_fixed = tables.metadata.leave_block_allocated
         clear = disk.file.zero if is_fixed else disk.file.punch
-        await clear(place + end, disk.block_bytes - end)
+        await clear(data_offset + end, disk.block_bytes - end)
         await disk.file.flush()
-    if _parent_goes_on(disk) and state == BlockState.PARTIALLY_PRESENT:
-        await tables.change({block: place})
+    if _parent_is_larger(disk) and state == BlockState.PARTIALLY_PRESENT:
+        await tables.change({block: data_offset})
 
 
 async def _add_blocks(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
@@ -140,7 +140,7 @@ async def _add_blocks(disk: BlockImage, tables: Tables, size_bytes: int) -> None
         if tables.metadata.leave_block_allocated:
             await _allocate_all(tables, first_new)
         elif disk.parent is not None:
-            await _hide_parent(tables, disk.parent.size_bytes, first_new)
+            await _mask_parent(tables, disk.parent.size_bytes, first_new)
         await tables.log.append(sectors)
     except BaseException:
         tables.resize(old_size_bytes, old_region)
@@ -149,31 +149,31 @@ async def _add_blocks(disk: BlockImage, tables: Tables, size_bytes: int) -> None
         raise
 
 
-def _take_size(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
+def _set_size(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
     tables.metadata = replace(tables.metadata, disk_bytes=size_bytes)
     disk.size_bytes = size_bytes
 
 
-async def _hide_parent(tables: Tables, parent_bytes: int, first_block: int) -> None:
+async def _mask_parent(tables: Tables, parent_bytes: int, first_block: int) -> None:
     """Make new blocks of a child read as zeroes where a larger parent has data."""
     parent_blocks = -(-parent_bytes // tables.bat.geometry.block_bytes)
     end_block = min(len(tables.blocks), parent_blocks)
-    for first in range(first_block, end_block, _BLOCKS_AT_ONCE):
-        blocks = range(first, min(first + _BLOCKS_AT_ONCE, end_block))
+    for first in range(first_block, end_block, _BATCH_BLOCKS):
+        blocks = range(first, min(first + _BATCH_BLOCKS, end_block))
         await tables.change(dict.fromkeys(blocks, ~int(BlockState.ZERO)))
 
 
 async def _allocate_all(tables: Tables, first_block: int) -> None:
-    """Allocate all new blocks of a fixed disk, one after the other."""
+    """Allocate all new blocks of a fixed disk contiguously."""
     count, size = len(tables.blocks) - first_block, tables.bat.geometry.block_bytes
     if count <= 0:
         return
-    place = await tables.space.take(count * size)
+    data_offset = await tables.space.take(count * size)
     try:
-        await tables.file.zero(place, count * size)
-        await tables.change({first_block + at: place + at * size for at in range(count)})
+        await tables.file.zero(data_offset, count * size)
+        await tables.change({first_block + at: data_offset + at * size for at in range(count)})
     except BaseException:
-        tables.space.give_back(place, count * size, clean=True)
+        tables.space.give_back(data_offset, count * size, clean=True)
         raise
 
 
@@ -181,39 +181,38 @@ async def _allocate_all(tables: Tables, first_block: int) -> None:
 
 
 async def _size_sectors(tables: Tables, size_bytes: int) -> dict[int, bytes]:
-    """The Virtual Disk Size item (section 2.6.2.2) with the new size."""
+    """Return the log sectors that set the Virtual Disk Size item (section 2.6.2.2)."""
     offset = tables.metadata.items[DISK_SIZE_ITEM].offset
     return await tables.patched({offset: size_bytes.to_bytes(8, "little")})
 
 
 async def _copy_bat(tables: Tables, entry_count: int) -> Span:
-    """Copy the BAT to a place where it has room for so many entries.
+    """Copy the BAT to a new region with room for `entry_count` entries.
 
-    Its old space is not used again until the file is opened anew, because the log may still write
-    there.
+    The old region is not reused until the file is reopened, because the log may still write to it.
     """
     length = -(-entry_count * BAT_ENTRY_BYTES // MIB) * MIB
     old, used = tables.bat.region, tables.bat.geometry.entry_count * BAT_ENTRY_BYTES
-    place = await tables.space.take(length)
+    data_offset = await tables.space.take(length)
     try:
-        # This allocates the space: changes of metadata must not fail for want of it.
-        await tables.file.zero(place, length)
+        # Preallocate, so that metadata updates cannot run out of space.
+        await tables.file.zero(data_offset, length)
         for at in range(0, used, _COPY_BYTES):
             part = memoryview(bytearray(min(_COPY_BYTES, used - at)))
             await tables.file.read(old.start + at, part)
             if not all_zero((part,)):
-                await tables.file.write(place + at, (part,))
+                await tables.file.write(data_offset + at, (part,))
         await tables.file.flush()
     except BaseException:
-        tables.space.give_back(place, length, clean=False)
+        tables.space.give_back(data_offset, length, clean=False)
         raise
-    return Span(old.name, place, length)
+    return Span(old.name, data_offset, length)
 
 
 async def compact_bat(tables: Tables) -> None:
-    """Put the BAT into the first gap before it, and give back the space that it does not need.
+    """Move the BAT into the first gap before it, and free the space that it does not need.
 
-    It was moved to the end of the file when the disk grew. Raises StorageError.
+    Expanding the disk may have moved the BAT to the end of the file. Raises StorageError.
     """
     old, entry_count = tables.bat.region, tables.bat.geometry.entry_count
     length = -(-entry_count * BAT_ENTRY_BYTES // MIB) * MIB
@@ -237,14 +236,14 @@ async def compact_bat(tables: Tables) -> None:
             tables.space.give_back(region.start, region.length, clean=False)
         raise
     await tables.settle()
-    await tables.log.end()  # or it could still write to the old place
+    await tables.log.end()  # otherwise a replay could still write to the old region
     unused = old.start if moves else region.end
     tables.space.give_back(unused, old.end - unused, clean=False)
     await tables.open_log()
 
 
 async def _region_sectors(tables: Tables, bat: Span) -> dict[int, bytes]:
-    """Both region tables (section 2.2.3) with the BAT in another place."""
+    """Return the log sectors that point both region tables (section 2.2.3) at a new BAT."""
     table = bytearray(REGION_TABLE_BYTES)
     await tables.file.read(tables.region_table_offset, memoryview(table))
     head, size = RegionTableHeader.LAYOUT.size, RegionEntry.LAYOUT.size

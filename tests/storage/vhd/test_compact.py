@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from pyiscsi_target.storage.vhd.compact import MOVED_AT_ONCE
+from pyiscsi_target.storage.vhd.compact import MOVE_BATCH_BLOCKS
 from pyiscsi_target.storage.vhd.format import parse_footer
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhd_files import (
@@ -59,8 +59,8 @@ async def test_the_file_becomes_as_short_as_its_blocks():
 
 
 async def test_the_power_goes_meanwhile(monkeypatch):
-    monkeypatch.setattr("pyiscsi_target.storage.vhd.compact.MOVED_AT_ONCE", 3)
-    assert MOVED_AT_ONCE > 3
+    monkeypatch.setattr("pyiscsi_target.storage.vhd.compact.MOVE_BATCH_BLOCKS", 3)
+    assert MOVE_BATCH_BLOCKS > 3
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))
     file = WatchedFile(raw, 3)
     disk = open_blocks(file)

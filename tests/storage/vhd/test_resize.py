@@ -127,7 +127,7 @@ async def test_what_shrinks_away_is_free_again():
 
 async def test_no_data_is_cut_off(empty):
     disk = open_raw(await filled(empty))
-    with pytest.raises(StorageError, match="holds data at byte") as caught:
+    with pytest.raises(StorageError, match="contains data at byte") as caught:
         await disk.resize(SIZE - 512)
     assert caught.value.fault is StorageFault.INVALID
     assert disk.size_bytes == SIZE

@@ -80,7 +80,7 @@ async def test_a_fixed_disk_has_no_gaps():
 
 
 async def test_a_disk_that_goes_on_after_it_was_compacted():
-    """Its next log must not record the old size, or the file would seem to be cut short."""
+    """Its next log must not record the old size, or the file would seem to be truncated."""
     file = new_file(SIZE)
     content = bytearray(await with_gaps(file))
     disk = open_disk(RecordingFile(file.killed()))

@@ -99,7 +99,7 @@ async def test_a_file_that_did_not_grow_before_the_power_went(caplog):
         assert left.is_replayed_in_memory == read_only
         assert await read(left, 0, 4 * MIB) == bytes(4 * MIB)
         await left.close()
-        assert "was cut short" in caplog.text  # or somebody did that
+        assert "was truncated" in caplog.text  # or somebody did that
         caplog.clear()
 
 
