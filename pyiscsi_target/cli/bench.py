@@ -12,7 +12,7 @@ from ..client import ClientError, Initiator, TargetUrl
 from ..config.values import format_size
 from ..speed.disk import NotMeasured, ProbeResult, probe
 from ..speed.load import LOADS, Load, Measured, run
-from .initiator import chap_file_option, credentials_of, target_url, timeout_option
+from .login_options import chap_file_option, credentials_of, target_url, timeout_option
 from .output import json_option, print_table, say_json, tell
 
 ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time

@@ -17,10 +17,10 @@ from ..base import (
     BackingStore,
     Buffer,
     Extent,
+    OnComplete,
     Provisioning,
     StorageError,
     StorageFault,
-    WriteNow,
 )
 from ..blocks.image_file import ImageFile
 from .format import (
@@ -281,8 +281,28 @@ class OverlaidFile:
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         return False
 
-    def before_flush(self, write_now: WriteNow, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        return not self._has_changed(offset_bytes, length_bytes) and self._file.submit_read(
+            offset_bytes, length_bytes, on_complete, token
+        )
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
         return False
+
+    async def drain(self) -> None:
+        await self._file.drain()
+
+    def measure_blocking(self) -> int:
+        return self.size_bytes
 
     async def flush(self) -> None:
         pass
