@@ -10,6 +10,7 @@ from hypothesis import settings
 
 from pyiscsi_target.storage.file import freeze
 from tests.support.ceph.cluster import running_ceph
+from tests.support.system.io_engines import ENGINES
 
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("thorough", deadline=None)  # the tests assert no timings
@@ -31,8 +32,15 @@ def unwatched_roots():
     because a freeze may follow.
     """
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(freeze, "_openings", SimpleNamespace(watch=lambda fd: False))
+        patch.setattr(freeze, "_hints", SimpleNamespace(watch=lambda fd: False))
         yield
+
+
+@pytest.fixture(params=ENGINES, ids=lambda engine: engine.name)
+def io_engine(request):
+    """Run the test on each I/O engine. Start server processes with `io_engine.command`."""
+    with request.param.selected():
+        yield request.param
 
 
 @pytest.fixture(scope="session")

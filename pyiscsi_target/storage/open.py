@@ -24,11 +24,13 @@ from .file.allocation import (
     can_anchor,
     can_punch,
     discard_granularity_bytes,
-    is_copy_on_write,
     logical_block_bytes,
+    make_sparse,
     physical_block_bytes,
+    set_length,
 )
 from .file.faults import open_error
+from .file.file_system import is_copy_on_write
 from .file.io import FileIo
 from .file.locks import Locks, open_locked, require_no_writer
 from .filters import filtered
@@ -104,7 +106,7 @@ def _open_memory(path: str, request: DiskRequest) -> BackingStore:
     _require_whole_blocks(path, size_bytes, request)
     memory = hasattr(os, "memfd_create")
     with _closed_on_error(_memory_file() if memory else _unlinked_file()) as fd:
-        os.ftruncate(fd, size_bytes)
+        set_length(fd, size_bytes)
         capabilities = _file_capabilities(fd, size_bytes, request, volatile=True)
         io = FileIo(fd, path, read_only=request.read_only, memory=memory)
         return RawStore(io, size_bytes, capabilities, request.block_size)
@@ -116,6 +118,7 @@ def _memory_file() -> int:
 
 def _unlinked_file(directory: Path | None = None) -> int:
     with tempfile.TemporaryFile(prefix="pyiscsi-target-", dir=directory) as file:
+        make_sparse(file.fileno())
         return os.dup(file.fileno())
 
 
@@ -322,7 +325,7 @@ def _require_length(image: Path, size_bytes: int) -> None:
     """Raise StorageError if the file system has no files of this length, as ext4 above 16 TiB."""
     with _closed_on_error(_unlinked_file(_existing(image.parent))) as fd:
         try:
-            os.ftruncate(fd, size_bytes)
+            set_length(fd, size_bytes)
         except OSError as error:
             if error.errno not in (errno.EFBIG, errno.EINVAL):
                 raise

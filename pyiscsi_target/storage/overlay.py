@@ -8,7 +8,7 @@ the process.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from .base import BackingStore, Buffer
+from .base import BackingStore, Buffer, OnComplete
 from .blocks.image import BlockImage
 from .blocks.image_file import ImageFile
 from .blocks.layout import Piece, Source
@@ -88,6 +88,16 @@ class OverlayStore(BlockImage):
             for block in there:
                 if block not in self.in_use:  # else the next write empties it
                     await self._empty(block)
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        return super().submit_write(offset_bytes, data, False, on_complete, token)
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False

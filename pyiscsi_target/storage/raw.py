@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from ..util.threads import run_in_thread
-from .base import BackingStore, Buffer, Capabilities, Extent, whole_blocks
+from .base import BackingStore, Buffer, Capabilities, Extent, OnComplete, whole_blocks
 from .blocks.content import require_no_data
 from .blocks.image_file import ImageFile
 
@@ -36,8 +36,20 @@ class RawStore(BackingStore):
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         return self.file.write_now(offset_bytes, data)
 
-    def write_before_flush(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        return self.file.before_flush(self.write_now, offset_bytes, data)
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        return self.file.submit_read(offset_bytes, length_bytes, on_complete, token)
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        return self.file.submit_write(offset_bytes, data, durable, on_complete, token)
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
@@ -78,7 +90,7 @@ class RawStore(BackingStore):
         self.size_bytes = size_bytes
 
     def measure(self) -> int:
-        return self.file.size_bytes
+        return self.file.measure_blocking()
 
     async def available_bytes(self) -> int | None:
         return await self.file.available_bytes()

@@ -7,7 +7,8 @@ import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.disks import changes
-from pyiscsi_target.storage.file import io, workers
+from pyiscsi_target.storage.file import blocking
+from pyiscsi_target.storage.file.aio import AioContext
 from tests.support.servers.live import MIB, config_of, serving
 
 DISKS = {"hanging": {"path": "hanging.img", "size": 4 * MIB}}
@@ -16,13 +17,10 @@ DISKS = {"hanging": {"path": "hanging.img", "size": 4 * MIB}}
 async def test_other_reloads_do_not_wait_for_it(tmp_path, monkeypatch):
     answers = threading.Event()
 
-    def no_syncs():
-        raise OSError
-
-    monkeypatch.setattr(workers, "KernelSyncs", no_syncs)
+    monkeypatch.setattr(AioContext, "acquire", lambda: None)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         live.allowed_error = "reload_failed"
-        monkeypatch.setattr(io, "sync_file", lambda fd, *, whole=False: answers.wait())
+        monkeypatch.setattr(blocking, "sync_file", lambda fd, *, whole=False: answers.wait())
         monkeypatch.setattr(changes, "PREPARE_TIMEOUT_S", 0.1)
         state_dir = live.app.service.config.server.state_dir
         before = (tmp_path / "config.toml").read_text()

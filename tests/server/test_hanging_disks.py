@@ -19,7 +19,8 @@ from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.scsi.scheduling import task_set
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file import io, workers
+from pyiscsi_target.storage.file import blocking
+from pyiscsi_target.storage.file.aio import AioContext
 from pyiscsi_target.storage.open import open_image
 from tests.support.protocol.peer import Peer
 from tests.support.protocol.reserving import (
@@ -246,12 +247,9 @@ async def test_a_snapshot_does_not_wait_for_a_flush_for_ever(tmp_path, monkeypat
         syncing.set()
         answers.wait()
 
-    def no_syncs():
-        raise OSError
-
-    monkeypatch.setattr(workers, "KernelSyncs", no_syncs)
+    monkeypatch.setattr(AioContext, "acquire", lambda: None)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
-        monkeypatch.setattr(io, "sync_file", sync)
+        monkeypatch.setattr(blocking, "sync_file", sync)
         monkeypatch.setattr(snapshots, "HOLD_TIMEOUT_S", 0.5)  # the sync must begin
         try:
             with pytest.raises(ControlError, match=r"'hanging'.* still works on commands"):

@@ -10,13 +10,11 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.file import workers
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import (
     restore_snapshot,
@@ -26,6 +24,7 @@ from pyiscsi_target.storage.images.snapshots import (
 )
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB, content_of
+from tests.support.storage.submitted import submit_write
 from tests.support.system.power_cut import cut_power, power_cut
 from tests.support.system.small_file_system import remount, small_file_system
 
@@ -125,7 +124,6 @@ def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
             shutil.rmtree(image.parent)
 
 
-@pytest.mark.parametrize("syncs_in", ["kernel", "threads"])
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
@@ -136,17 +134,15 @@ def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
         ("dynamic.vhdx", ImageKind.DYNAMIC),
     ],
 )
-def test_what_was_confirmed_as_durable_is_there(tmp_path, monkeypatch, name, kind, syncs_in):
+def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine):
     """The power goes while durable writes, flushes and cached writes are on their way."""
-    if syncs_in == "threads":
-        monkeypatch.setattr(workers, "KernelSyncs", Mock(side_effect=OSError))
     confirmed: dict[int, bytes] = {}
 
     async def write_one_by_one(disk, places):
         for at in places:
             data = bytes([at]) * 4 * KIB
-            if at % 2 and disk.write_before_flush(at * 32 * KIB, [data]):
-                await disk.flush()
+            if at % 2:
+                await submit_write(disk, at * 32 * KIB, data, durable=True)
             else:
                 await disk.write(at * 32 * KIB, [data], durable=True)
             confirmed[at * 32 * KIB] = data

@@ -20,6 +20,7 @@ from ..base import (
     Buffer,
     Capabilities,
     Extent,
+    OnComplete,
     StorageError,
     StorageFault,
     append,
@@ -70,7 +71,7 @@ class BlockImage(BackingStore):
         self.block_bytes = block_bytes
         self.table = table
         self.changing = asyncio.Lock()
-        self.in_use = BlocksInUse()
+        self.in_use = BlocksInUse(file.drain)
         self._shift = block_bytes.bit_length() - 1
         self._mask = block_bytes - 1
         self._writes_now = False  # whether the format lets blocks be written in place yet
@@ -175,6 +176,29 @@ class BlockImage(BackingStore):
             offset += piece.length_bytes
         return True
 
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
+        position, end = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK], start + length_bytes
+        if position > 0 and (end <= self.block_bytes or self._is_contiguous(block, position, end)):
+            return self.file.submit_read(position + start, length_bytes, on_complete, token)
+        piece, parent = self._single_piece(block, start, end), self.parent
+        if piece is None or piece.source is Source.ZEROES:
+            return False
+        if piece.source is Source.FILE:
+            return self.file.submit_read(piece.at_bytes, length_bytes, on_complete, token)
+        return (
+            parent is not None
+            and offset_bytes + length_bytes <= parent.size_bytes
+            and parent.submit_read(offset_bytes, length_bytes, on_complete, token)
+        )
+
+    def _single_piece(self, block: int, start: int, end: int) -> Piece | None:
+        """Return the source of [start, end) if it is loaded, uniform and within the block."""
+        pieces = self._pieces(block, start, end) if end <= self.block_bytes else None
+        return pieces[0] if pieces is not None and len(pieces) == 1 else None
+
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         for block, start, end, first in self._split(offset_bytes, len(into)):
             await self._read_block(block, start, into[first : first + end - start])
@@ -202,19 +226,38 @@ class BlockImage(BackingStore):
     # Writing
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
-        place = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK]
-        if place <= 0 or not self._writes_now:
+        length_bytes = len(data[0]) if len(data) == 1 else sum(map(len, data))
+        position = self._writable_position(offset_bytes, length_bytes)
+        return position > 0 and self._file_write_now(position, data)
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        position = self._writable_position(offset_bytes, sum(map(len, data)))
+        if not position or (durable and not self._metadata_is_durable()):
             return False
-        end = start + (len(data[0]) if len(data) == 1 else sum(map(len, data)))
-        if end <= self.block_bytes or self._is_one_run(block, place, end):
-            return self._file_write_now(place + start, data)
-        return False
+        return self.file.submit_write(position, data, durable, on_complete, token)
 
-    def write_before_flush(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        return self.file.before_flush(self.write_now, offset_bytes, data)
+    def _writable_position(self, offset_bytes: int, length_bytes: int) -> int:
+        """Return the file offset at which the range can be overwritten in one piece, or 0."""
+        if not self._writes_now:
+            return 0
+        block, start = offset_bytes >> self._shift, offset_bytes & self._mask
+        position, end = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK], start + length_bytes
+        if position > 0:
+            fits = end <= self.block_bytes or self._is_contiguous(block, position, end)
+            return position + start if fits else 0
+        if self.changing.locked():  # the sector bitmap may be about to change
+            return 0
+        piece = self._single_piece(block, start, end)
+        return piece.at_bytes if piece is not None and piece.source is Source.FILE else 0
 
-    def _is_one_run(self, block: int, place: int, length_bytes: int) -> bool:
+    def _is_contiguous(self, block: int, place: int, length_bytes: int) -> bool:
         """Whether the blocks of the range from the start of `block` are contiguous in the file."""
         return all(
             self.table[block + index] == place + (index << self._shift)
@@ -227,23 +270,27 @@ class BlockImage(BackingStore):
         await self._require_writing()
         parts = list(self._split(offset_bytes, sum(map(len, data))))
         alone = len(parts) == 1
+        is_synced = False
         for block, start, end, first in parts:
             part = data if alone else slice_buffers(data, first, end - start)
-            await self._write_block(block, start, end, part, durable=durable and alone)
-        if durable and not (alone and self._metadata_is_durable()):
+            is_synced = await self._write_block(block, start, end, part, durable=durable and alone)
+        if durable and not (is_synced and self._metadata_is_durable()):
             await self.flush()
 
     async def _write_block(
         self, block: int, start: int, end: int, data: Sequence[Buffer], *, durable: bool
-    ) -> None:
-        with self.in_use.using(block):  # before the look-up, or the space could be freed meanwhile
+    ) -> bool:
+        """Write within one block. Returns whether the data is known to be on the medium."""
+        with self.in_use.using(block):  # before the lookup, or the space could be freed meanwhile
             place = self.table[block]
             if place <= 0:
                 if all_zero(data) and await self._reads_zero(block, start, end):
-                    return
+                    return True
                 place = await uninterrupted(self._prepare(block, start, end))
+            durable = durable and self._metadata_is_durable()  # otherwise one flush covers both
             if durable or not self._file_write_now(place + start, data):
                 await self.file.write(place + start, data, durable=durable)
+            return durable
 
     async def _reads_zero(self, block: int, start: int, end: int) -> bool:
         """Whether the range is known to be zeroes and takes no space."""

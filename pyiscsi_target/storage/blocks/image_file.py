@@ -7,7 +7,7 @@ they compare every state that a crash may leave with a model of the disk.
 from collections.abc import Sequence
 from typing import Protocol
 
-from ..base import BackingStore, Buffer, Extent, WriteNow
+from ..base import BackingStore, Buffer, Extent, OnComplete
 
 
 class ImageFile(Protocol):
@@ -54,8 +54,23 @@ class ImageFile(Protocol):
     def write_now(self, offset_bytes: int, data: Sequence[Buffer], /) -> bool:
         """Write all buffers if that should not block; otherwise return False."""
 
-    def before_flush(self, write_now: WriteNow, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        """Write to the file by `write_now`, as `BackingStore.write_before_flush` does."""
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        """See `BackingStore.submit_read`."""
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        """See `BackingStore.submit_write`."""
+
+    async def drain(self) -> None:
+        """Wait for the submitted requests that are in flight now, but not for later ones."""
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
@@ -99,6 +114,9 @@ class ImageFile(Protocol):
 
     async def close(self) -> None:
         """Flush and close. Idempotent."""
+
+    def measure_blocking(self) -> int:
+        """Return the length of the file, including changes by other programs."""
 
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
         """The bytes of the range. Raises SHORT if the file ends before it."""

@@ -1,15 +1,19 @@
-"""Which blocks are being read or written, so that their space is not given away meanwhile."""
+"""Tracks the blocks that are being read or written, so that their space is not reused early."""
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count
 
 
 class BlocksInUse:
-    """The requests that use the space of blocks, perhaps in a thread."""
+    """The requests that use the space of blocks.
 
-    def __init__(self) -> None:
+    Submitted requests are not tracked individually, to keep them cheap: `drain` waits for them all.
+    """
+
+    def __init__(self, drain: Callable[[], Awaitable[None]]) -> None:
+        self._drain = drain
         self._users: dict[int, set[int]] = {}
         self._numbers = count()
         self._released = asyncio.Event()
@@ -19,7 +23,7 @@ class BlocksInUse:
 
     @contextmanager
     def using(self, block: int) -> Iterator[None]:
-        """The block's space is in use until the `with` statement ends."""
+        """Mark the block's space as in use until the `with` statement ends."""
         user = next(self._numbers)
         users = self._users.setdefault(block, set())
         users.add(user)
@@ -32,11 +36,12 @@ class BlocksInUse:
             self._released.set()
 
     async def wait(self, blocks: Iterable[int]) -> None:
-        """Wait until every request has ended that uses these blocks now.
+        """Wait for every request that uses these blocks now.
 
-        Later requests are not waited for, or an UNMAP would never end on a busy block.
+        Later requests are not waited for, because an UNMAP of a busy block would never finish.
         """
         begun = {block: frozenset(self._users.get(block, ())) for block in blocks}
+        await self._drain()
         while any(users & self._users.get(block, set()) for block, users in begun.items()):
             self._released.clear()
             await self._released.wait()

@@ -1,8 +1,8 @@
-"""Finds out by an access time whether writes to a file system would wait for a thaw.
+"""A freeze probe that uses access times, for systems that deny io_uring.
 
-Linux updates the access time of a file that is read, but not while the file system is frozen: a
-read must not wait for that. So an empty file without a name is read, and its access time put back
-each time. This takes 6 us and no privileges.
+Linux updates the access time of a file that is read, except while the file system is frozen,
+because a read must not block on that. The probe reads an empty, unnamed file, and then resets its
+access time. This takes 6 us and needs no privileges.
 """
 
 import errno
@@ -13,14 +13,14 @@ from contextlib import ExitStack
 _NEVER_READ = (0, 0)  # access and modification time
 
 
-def ask_access_time(fd: int, opened: ExitStack) -> Callable[[], bool]:
-    """Return what tells whether the open file can be written now; `opened` closes what it needs.
+def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
+    """Return a function that reports whether the file can be written now.
 
-    Waits while the file system is frozen. Raises OSError where access times are not updated
-    (`noatime`), and where no file without a name can be made beside the open one.
+    `opened` closes its resources. Blocks while the file system is frozen. Raises OSError if access
+    times are not updated (`noatime`), or if no unnamed file can be created in the same directory.
     """
-    folder = os.path.dirname(os.readlink(f"/proc/self/fd/{fd}"))
-    file = os.open(folder, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
+    directory = os.path.dirname(os.readlink(f"/proc/self/fd/{fd}"))
+    file = os.open(directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
     opened.callback(os.close, file)
     if os.fstat(file).st_dev != os.fstat(fd).st_dev:
         raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
@@ -32,7 +32,7 @@ def ask_access_time(fd: int, opened: ExitStack) -> Callable[[], bool]:
             if not os.fstat(file).st_atime_ns:
                 return False
             os.utime(file, ns=_NEVER_READ)
-        except OSError:  # the write in a thread finds out what is wrong
+        except OSError:  # the write in a thread reports the error
             return False
         return True
 

@@ -1,29 +1,31 @@
-"""The space of files and block devices: holes, reserved ranges, and what is allocated.
+"""Space allocation in files and block devices: holes, reserved ranges and extents.
 
-Linux files and block devices take the same `fallocate` (devices since Linux 4.9: a hole is a
-discard that is sure to read as zeroes, or an error). If the platform, the file system or the device
-does not support a function, it returns False, and the caller writes zeroes instead. All of these
-may block.
+Linux files and block devices accept the same `fallocate`. On devices (Linux 4.9), punching a hole
+is a discard that is guaranteed to read as zeroes, or else an error. If the platform, file system or
+device does not support an operation, the function returns False and the caller writes zeroes
+instead. All functions may block.
 
 A range is anchored (SBC-4) if it has space but no data. `fallocate` with ZERO_RANGE creates such
-ranges, and FIEMAP tells them apart from holes. Whether a file system does both is tried once, when
-a disk is opened, on a file without a name beside the image.
+ranges, and FIEMAP distinguishes them from holes. Whether a file system supports both is tested when
+a disk is opened, on an unnamed file next to the image.
 
-FIEMAP does not know what is only in the page cache. So only ranges that SEEK_DATA calls a hole are
-looked up there, and a mistake can only turn zeroes into data, never data into zeroes.
+FIEMAP does not see data that is only in the page cache. It is therefore used only for ranges that
+SEEK_DATA reports as holes, so that an error can turn zeroes into data, but never data into zeroes.
 """
 
 import ctypes
 import errno
 import os
+import shutil
 import sys
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
 
 from ..base import Extent, Provisioning
+from .file_system import NO_COPY_ON_WRITE, SET_FLAGS, c_library, inode_flags, reports_holes_reliably
 
 try:
     import fcntl
@@ -41,34 +43,47 @@ RESERVE = FALLOC_FL_KEEP_SIZE
 _UNSUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.ENOTTY})
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 _TRIAL_BYTES = 1 << 16
-_STATFS_BYTES = 512  # struct statfs has about 120, and begins with the type
-_COPY_ON_WRITE = frozenset({0x9123683E, 0xCA451A4E})  # linux/magic.h: btrfs, bcachefs
 
 
-def room_to_grow(file: int | Path, limit_bytes: int | None) -> int | None:
-    """How much a file can still grow, to `limit_bytes` at most. None: the system does not tell.
+def room_to_grow(file: int | Path, limit_bytes: int | None) -> int:
+    """Return how much a file (a descriptor or path) can still grow, up to `limit_bytes` in total.
 
-    `file`: its path or descriptor. Raises OSError.
+    Raises OSError.
     """
-    if not hasattr(os, "statvfs"):
-        return None
-    found = os.statvfs(file)
-    left_bytes = found.f_bavail * found.f_frsize
+    if sys.platform == "win32":
+        from .windows import path_of
+
+        path = path_of(file) if isinstance(file, int) else os.path.realpath(file, strict=True)
+        left_bytes = shutil.disk_usage(os.path.dirname(path)).free
+    else:
+        found = os.statvfs(file)
+        left_bytes = found.f_bavail * found.f_frsize
     if limit_bytes is None:
         return left_bytes
     return max(0, min(left_bytes, limit_bytes - os.stat(file).st_size))
 
 
-def _c_library() -> ctypes.CDLL | None:
-    try:
-        return ctypes.CDLL(None, use_errno=True)
-    except (OSError, TypeError):  # Windows
-        return None
+def make_sparse(fd: int) -> None:
+    """Let the file have holes, which Windows requires a flag for. Extend it with `set_length`."""
+    if sys.platform == "win32":
+        from .windows import set_sparse
+
+        set_sparse(fd)
+
+
+def set_length(fd: int, size_bytes: int) -> None:
+    """Like `os.ftruncate`, but without writing zeroes on Windows. Raises OSError."""
+    if sys.platform == "win32":
+        from .windows import set_end_of_file
+
+        set_end_of_file(fd, size_bytes)
+    else:
+        os.ftruncate(fd, size_bytes)
 
 
 def _load_fallocate() -> Callable[[int, int, int, int], int] | None:
     """The C library's `fallocate` if it has one; `os.posix_fallocate` has no modes."""
-    library = _c_library()
+    library = c_library()
     # The 64 in the name means offsets of 64 bits on 32-bit systems too.
     function = getattr(library, "fallocate64", None) or getattr(library, "fallocate", None)
     if function is None:
@@ -111,24 +126,27 @@ def can_punch(fd: int, size_bytes: int) -> bool:
         return error.errno == errno.EBADF
 
 
-def data_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, int]]:
-    """(start, end) of every run of data in the range, by SEEK_DATA and SEEK_HOLE.
+def data_runs(
+    fd: int, start_bytes: int, end_bytes: int, *, before_bytes: int | None = None
+) -> Iterator[tuple[int, int]]:
+    """Yield (start, end) of each run of data in the range, or of those starting `before_bytes`.
 
-    If the platform or the file system does not support them, the whole range is data.
+    The whole range is data unless the file system supports SEEK_DATA and SEEK_HOLE reliably.
     """
     seek_data, seek_hole = getattr(os, "SEEK_DATA", None), getattr(os, "SEEK_HOLE", None)
-    position = start_bytes
-    while position < end_bytes:
-        if seek_data is None or seek_hole is None:
+    is_reliable = reports_holes_reliably(fd)
+    position, stop_bytes = start_bytes, end_bytes if before_bytes is None else before_bytes
+    while position < stop_bytes:
+        if seek_data is None or seek_hole is None or not is_reliable:
             yield position, end_bytes
             return
         try:
             start = os.lseek(fd, position, seek_data)
-            if start >= end_bytes:
+            if start >= stop_bytes:
                 return
             end = os.lseek(fd, start, seek_hole)
         except OSError as error:
-            if error.errno == errno.ENXIO:  # no data from here to the end of the file
+            if error.errno == errno.ENXIO:  # there is no data from here to the end of the file
                 return
             if error.errno not in _UNSUPPORTED:
                 raise
@@ -137,19 +155,20 @@ def data_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, 
         position = end
 
 
-def data_end(fd: int, position: int) -> int:
-    """Where the data at the position ends; the position itself if that is unknown."""
-    seek_hole = getattr(os, "SEEK_HOLE", None)
-    try:
-        return position if seek_hole is None else os.lseek(fd, position, seek_hole)
-    except OSError:
-        return position
+def extents(
+    fd: int,
+    start_bytes: int,
+    end_bytes: int,
+    *,
+    anchors: bool,
+    data: Iterable[tuple[int, int]] | None = None,
+) -> Iterator[Extent]:
+    """Yield the extents of a range. With `anchors`, holes that have space are anchored.
 
-
-def extents(fd: int, start_bytes: int, end_bytes: int, *, anchors: bool) -> Iterator[Extent]:
-    """The extents of a range of a file; with `anchors`, holes that have space are anchored."""
+    `data` has the range's `data_runs`, if the caller already knows them.
+    """
     position = start_bytes
-    for start, end in data_runs(fd, start_bytes, end_bytes):
+    for start, end in data_runs(fd, start_bytes, end_bytes) if data is None else data:
         yield from _hole_extents(fd, position, start, anchors=anchors)
         yield Extent(start, end - start, Provisioning.MAPPED)
         position = end
@@ -199,49 +218,20 @@ def _anchors_trial(fd: int) -> bool:
         return error.errno in _FULL  # it supports that, but there is no space now
 
 
-def file_system_type(fd: int) -> int:
-    """The number of the file system's type in linux/magic.h; 0 if it is unknown."""
-    function = getattr(_c_library(), "fstatfs", None) if sys.platform == "linux" else None
-    answer = ctypes.create_string_buffer(_STATFS_BYTES)
-    if function is None or function(fd, answer):
-        return 0
-    return ctypes.c_ulong.from_buffer(answer).value & 0xFFFF_FFFF
-
-
-def is_copy_on_write(fd: int) -> bool:
-    """Whether overwriting bytes takes new space, so that it fails on a full file system.
-
-    Images anchor nothing there, because a write also has to overwrite their metadata.
-    """
-    return file_system_type(fd) in _COPY_ON_WRITE
-
-
-# linux/fs.h: FS_IOC_GETFLAGS and FS_IOC_SETFLAGS of 64-bit Linux, FS_NOCOW_FL
-_GET_FLAGS, _SET_FLAGS = 0x80086601, 0x40086602
-_NO_COPY_ON_WRITE = 0x00800000
-
-
 def overwrites_in_place(fd: int) -> bool:
-    """Whether btrfs overwrites the file where it is. Other file systems do so without a flag."""
-    return bool(_flags(fd) & _NO_COPY_ON_WRITE)
+    """Return whether the file has btrfs's No_COW flag. Most other file systems need no flag."""
+    return bool(inode_flags(fd) & NO_COPY_ON_WRITE)
 
 
 def overwrite_in_place(fd: int, wanted: bool = True) -> None:
-    """Let btrfs overwrite the empty file where it is, which needs no new space, or not.
+    """Set or clear No_COW on an empty file, so that overwrites on btrfs need no new space.
 
-    btrfs keeps no checksums of such a file. Other file systems refuse the flag.
+    btrfs keeps no checksums for such a file. Other file systems reject the flag.
     """
     if fcntl is not None and overwrites_in_place(fd) is not wanted:
-        flags = _NO_COPY_ON_WRITE if wanted else _flags(fd) & ~_NO_COPY_ON_WRITE
+        flags = NO_COPY_ON_WRITE if wanted else inode_flags(fd) & ~NO_COPY_ON_WRITE
         with suppress(OSError):
-            fcntl.ioctl(fd, _SET_FLAGS, flags.to_bytes(8, sys.byteorder))
-
-
-def _flags(fd: int) -> int:
-    try:
-        return int.from_bytes(fcntl.ioctl(fd, _GET_FLAGS, bytes(8))[:4], sys.byteorder)
-    except (OSError, AttributeError):
-        return 0
+            fcntl.ioctl(fd, SET_FLAGS, flags.to_bytes(8, sys.byteorder))
 
 
 # FIEMAP: linux/fiemap.h and Documentation/filesystems/fiemap.rst

@@ -1,19 +1,17 @@
-"""Calls that many wait for, and that serve all of them at once."""
+"""Group commit: callers that arrive during a call share the next one."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from typing import Generic, TypeVar
 
-from ..base import StorageError
-
 T = TypeVar("T")
 
 
 class Batcher(Generic[T]):
-    """One call at a time. Whoever comes while it runs is served by the next one, with all others.
+    """Runs one `call` at a time, with the items of all callers that were waiting for it.
 
-    So each is served by a call that began after he came. `call` gets what they have brought.
+    Every caller is therefore served by a call that started after it arrived.
     """
 
     __slots__ = ("_call", "_is_running", "_next", "_waiting")
@@ -25,9 +23,9 @@ class Batcher(Generic[T]):
         self._next: asyncio.Task[None] | None = None
 
     async def join(self, item: T, *, alone: bool = False) -> None:
-        """Return when a call for this item has ended; `alone`: for no other.
+        """Wait for a call that includes `item`, and no other item if `alone`.
 
-        Raises the StorageError of the call.
+        Raises what the call raises.
         """
         if self._is_running:
             waiter = asyncio.get_running_loop().create_future()
@@ -35,13 +33,12 @@ class Batcher(Generic[T]):
             await waiter
             return
         self._is_running = True
-        try:  # the usual case: without a task, it takes less time
+        try:  # the common case is faster without a task
             await self._call([item])
         finally:
-            self._go_on()
+            self._start_next()
 
-    def _go_on(self) -> None:
-        """A call has ended. Begin the next one if somebody waits for it."""
+    def _start_next(self) -> None:
         group = list(takewhile(lambda one: not one[1], self._waiting)) or self._waiting[:1]
         del self._waiting[: len(group)]
         self._is_running = bool(group)
@@ -51,7 +48,7 @@ class Batcher(Generic[T]):
     async def _serve(self, group: list[tuple[T, bool, asyncio.Future[None]]]) -> None:
         try:
             await self._call([item for item, _, _ in group])
-        except (StorageError, asyncio.CancelledError) as error:
+        except (Exception, asyncio.CancelledError) as error:
             for _, _, waiter in group:
                 if not waiter.done():
                     waiter.set_exception(error)
@@ -60,4 +57,4 @@ class Batcher(Generic[T]):
                 if not waiter.done():
                     waiter.set_result(None)
         finally:
-            self._go_on()
+            self._start_next()

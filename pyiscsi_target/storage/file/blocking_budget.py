@@ -1,12 +1,16 @@
-"""Whether calls that might block may run on the event loop. The calls themselves are in `io`.
+"""Decides whether calls that might block may run inline on the event loop.
 
-Some calls cannot be told to return instead of blocking. While they block, every other disk waits. A
-call on a fast file takes microseconds and is simply made. One that takes longer than `SLOW_S` makes
-the store wary. That alone proves nothing: on a busy machine another process had the processor,
-mostly. So a wary store checks for each call whether the thread really waited. If it did, the
-duration of the call is added to the store's debt. The debt shrinks by `REPAYMENT` of the time that
-passes. Above `CREDIT_S`, the store uses threads until the debt is repaid. So a slow store takes a
-small share of the event loop's time at most, and a busy processor changes nothing.
+Some calls have no non-blocking form, and while one blocks, every other disk waits. On a fast file
+such a call takes microseconds, so it is simply made. One that takes longer than `SLOW_S` makes the
+budget wary. That alone proves nothing, because on a busy machine the thread was usually just
+preempted. A wary budget therefore checks whether the thread really slept in each call. If it did,
+the duration is added to a debt, which shrinks by `REPAYMENT` of the time that passes. Above
+`CREDIT_S`, calls are paused and use threads until the debt is repaid. A slow disk thus takes only a
+small share of the event loop's time, and a busy processor changes nothing.
+
+One stall, such as write-back throttling after a burst, must not slow a disk for a minute. A pause
+therefore also ends after a run of fast calls in threads. Each time the disk stalls the event loop
+again soon afterwards, that run must be four times as long.
 """
 
 import time
@@ -19,20 +23,21 @@ try:
 except ImportError:  # Windows
     resource = None  # type: ignore[assignment]
 
-SLOW_S = 0.003  # a call on the loop above this is slow
-SLOW_IN_THREAD_S = 0.025  # in a thread, whose measure includes waits for the interpreter lock
-CREDIT_S = 0.010  # debt that is tolerated
-REPAYMENT = 1 / 30  # seconds of debt forgiven in a second
+SLOW_S = 0.003  # an inline call that takes longer is slow
+SLOW_IN_THREAD_S = 0.025  # the same in a thread, including waits for the interpreter lock
+CREDIT_S = 0.010  # the debt that is tolerated
+REPAYMENT = 1 / 30  # seconds of debt forgiven per second
 LONGEST_PAUSE_S = 60.0
-WARY_CALLS = 64  # fast calls in a row after which the store is not wary any more
+WARY_CALLS = 64  # consecutive fast inline calls that end wariness
+RECOVERY_CALLS = 256  # fast calls in threads that end the first pause
 
 P = ParamSpec("P")
 
 
 def count_waits() -> Callable[[], int]:
-    """A function that returns how often the calling thread has waited (voluntary context switches).
+    """Return a function that counts the calling thread's voluntary context switches.
 
-    If the platform does not count them, every call seems to have waited.
+    If the platform does not count them, every call appears to have slept.
     """
     thread: int | None = getattr(resource, "RUSAGE_THREAD", None)
     if thread is None:
@@ -42,13 +47,11 @@ def count_waits() -> Callable[[], int]:
 
 
 class BlockingBudget:
-    """Says whether a call may run on the event loop.
+    """The time for which one file may block the event loop.
 
-    While not `wary`, the hot path makes its calls, measures them with `clock`, and reports only
-    those above `SLOW_S`. While `wary`, it makes them through `carefully`.
+    Unless the budget is `wary`, a hot path may skip `attempt`, time its call with `clock`, and
+    report it to `slow_call` if it exceeds `SLOW_S`.
     """
-
-    __slots__ = ("_calls_left", "_debt_s", "_debt_since_s", "_resume_s", "_waits", "clock", "wary")
 
     def __init__(
         self,
@@ -58,51 +61,68 @@ class BlockingBudget:
         self.clock = clock
         self.wary = False
         self._waits = waits or count_waits()
-        self._calls_left = 0
+        self._wary_calls_left = 0
         self._resume_s = float("-inf")
+        self._repaid_s = float("-inf")  # when the last inline stall would have been repaid in full
         self._debt_s = 0.0
         self._debt_since_s = 0.0
+        self._recovery_calls = self._recovery_calls_left = RECOVERY_CALLS
 
     @property
     def is_paused(self) -> bool:
-        """Whether the store must work in threads for now, because it is slow."""
-        return self.clock() < self._resume_s
+        """Whether calls must use threads for now."""
+        return self.wary and self.clock() < self._resume_s
 
     def slow_call(self) -> None:
-        """A call on the event loop took longer than `SLOW_S`."""
+        """Record that an inline call took longer than `SLOW_S`."""
         self.wary = True
-        self._calls_left = WARY_CALLS
+        self._wary_calls_left = WARY_CALLS
 
-    def carefully(self, call: Callable[P, bool], *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Make the call and return its result, or return False while the store must use threads."""
+    def attempt(self, call: Callable[P, bool], *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Make the call and return its result, or return False while calls are paused."""
+        return not self.is_paused and bool(self.charge(call, *args, **kwargs))
+
+    def charge(self, call: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> object:
+        """Make the call, charge the time for which it blocked, and return its result."""
+        waits = self._waits() if self.wary else None
         started_s = self.clock()
-        if started_s < self._resume_s:
-            return False
-        waits = self._waits()
         try:
             return call(*args, **kwargs)
         finally:  # a call that fails may be slow, too
             elapsed_s = self.clock() - started_s
-            if elapsed_s > SLOW_S and self._waits() != waits:
-                self._waited(elapsed_s)
+            if waits is None:
+                if elapsed_s > SLOW_S:
+                    self.slow_call()
+            elif elapsed_s > SLOW_S and self._waits() != waits:
+                self._stalled(elapsed_s)
             else:
-                self._calls_left -= 1
-                self.wary = self._calls_left > 0
+                self._wary_calls_left -= 1
+                self.wary = self._wary_calls_left > 0
 
     def threaded_call(self, elapsed_s: float) -> None:
-        """A call in a thread took this long. If that is slow, the store goes on using threads."""
+        """Record the duration of a call in a thread, which may extend or end a pause."""
         if elapsed_s > SLOW_IN_THREAD_S:
-            self._owe(self.clock(), elapsed_s)
+            self._set_debt(self.clock(), elapsed_s)
+        elif elapsed_s <= SLOW_S and self.is_paused:
+            self._recovery_calls_left -= 1
+            if not self._recovery_calls_left:
+                self._resume_s, self._debt_s = float("-inf"), 0.0
 
-    def _waited(self, elapsed_s: float) -> None:
+    def _stalled(self, elapsed_s: float) -> None:
         now_s = self.clock()
-        repaid_s = (now_s - self._debt_since_s) * REPAYMENT
-        self._owe(now_s, max(0.0, self._debt_s - repaid_s) + elapsed_s)
+        forgiven_s = (now_s - self._debt_since_s) * REPAYMENT
+        debt_s = max(0.0, self._debt_s - forgiven_s) + elapsed_s
+        if debt_s > CREDIT_S:
+            is_relapse = now_s < self._repaid_s
+            self._recovery_calls = 4 * self._recovery_calls if is_relapse else RECOVERY_CALLS
+            self._repaid_s = max(self._repaid_s, now_s) + min(debt_s / REPAYMENT, LONGEST_PAUSE_S)
+        self._set_debt(now_s, debt_s)
 
-    def _owe(self, now_s: float, debt_s: float) -> None:
+    def _set_debt(self, now_s: float, debt_s: float) -> None:
         self.slow_call()
         self._debt_s = debt_s
         self._debt_since_s = now_s
         if debt_s > CREDIT_S:
             pause_s = min(debt_s / REPAYMENT, LONGEST_PAUSE_S)
             self._resume_s = max(self._resume_s, now_s + pause_s)
+            self._recovery_calls_left = self._recovery_calls

@@ -1,48 +1,54 @@
-"""Reading and writing at an offset, on every platform.
+"""Positional reads and writes on every platform.
 
-The best calls of the platform are chosen when a file is opened. The caller handles short counts and
-`OSError`, and decides in which thread they run.
+The best system calls are chosen when a file is opened. The caller handles short counts and
+`OSError`, and decides which thread runs them.
 
-There is no mmap: slices of a mapping would be faster, but an I/O error would be a SIGBUS that kills
+mmap is not used: slices of a mapping would be faster, but an I/O error would raise SIGBUS and kill
 the server.
 """
 
 import errno
 import os
+import sys
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from io import FileIO
-from typing import Protocol
 
 from ..base import Buffer
 
 IOV_MAX: int = os.sysconf("SC_IOV_MAX") if hasattr(os, "sysconf") else 16
 
 
-class PositionedCalls(Protocol):
-    """Read and write at an offset.
+class PositionedCalls(ABC):
+    """Reads and writes at an offset. Any number of threads may call them."""
 
-    `thread_safe` is False if calls need a lock, so that one on the event loop could wait for one in
-    a thread. With `durable_writes`, `write_durably` needs no flush after it.
-    """
+    runs_inline = True
+    """Whether the calls may run on the event loop."""
+    ignores_position = True
+    """Whether other code may move the file position."""
+    durable_writes = False
+    """Whether `write_durably` needs no sync after it."""
 
-    thread_safe: bool
-    durable_writes: bool
-
+    @abstractmethod
     def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
-        """Read up to `len(into)` bytes; 0 is the end of the file."""
+        """Read up to `len(into)` bytes and return their number, which is 0 at the end of file."""
 
+    @abstractmethod
     def write(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
-        """Write some of the first `IOV_MAX` buffers; returns how many bytes."""
+        """Write some of the first `IOV_MAX` buffers, and return the number of bytes."""
 
     def write_durably(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
-        """As `write`; with `durable_writes` the data is on the medium then."""
+        """Like `write`. With `durable_writes`, the data is on the medium afterwards."""
+        return self.write(fd, data, offset_bytes)
+
+    def close(self) -> None:  # noqa: B027
+        """Release any resources other than the descriptor."""
 
 
-class VectoredCalls:
+class VectoredCalls(PositionedCalls):
     """`preadv` and `pwritev` (Linux, the BSDs, macOS 11)."""
-
-    thread_safe = True
 
     def __init__(self) -> None:
         self._dsync: int = getattr(os, "RWF_DSYNC", 0)
@@ -58,11 +64,8 @@ class VectoredCalls:
         return os.pwritev(fd, data[:IOV_MAX], offset_bytes, self._dsync)
 
 
-class PlainCalls:
-    """`pread` and `pwrite`, one buffer per call (older macOS and others)."""
-
-    thread_safe = True
-    durable_writes = False
+class PlainCalls(PositionedCalls):
+    """`pread` and `pwrite`, with one buffer per call (older macOS and others)."""
 
     def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
         data = os.pread(fd, len(into), offset_bytes)
@@ -72,14 +75,11 @@ class PlainCalls:
     def write(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
         return os.pwrite(fd, data[0], offset_bytes) if data else 0
 
-    write_durably = write
 
+class SeekingCalls(PositionedCalls):
+    """`lseek` followed by a read or write, one call at a time. This is the last resort."""
 
-class SeekingCalls:
-    """`lseek`, then read or write, one call at a time (Windows)."""
-
-    thread_safe = False
-    durable_writes = False
+    runs_inline = ignores_position = False
 
     def __init__(self) -> None:
         self._position = threading.Lock()
@@ -95,20 +95,43 @@ class SeekingCalls:
             os.lseek(fd, offset_bytes, os.SEEK_SET)
             return os.write(fd, data[0]) if data else 0
 
-    write_durably = write
+
+if sys.platform == "win32":
+
+    class OverlappedCalls(PositionedCalls):
+        """`ReadFile` and `WriteFile` on an overlapped handle (Windows)."""
+
+        runs_inline = False
+
+        def __init__(self, fd: int, *, writable: bool) -> None:
+            from .windows import OverlappedFile
+
+            self._file = OverlappedFile(fd, writable=writable)
+
+        def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
+            return self._file.read(into, offset_bytes)
+
+        def write(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
+            return self._file.write(data[0], offset_bytes) if data else 0
+
+        def close(self) -> None:
+            self._file.close()
 
 
-def best_calls() -> PositionedCalls:
-    """The best calls that this platform has."""
+def best_calls(fd: int, *, writable: bool) -> PositionedCalls:
+    """Return the best calls that this platform has for the open file."""
     if hasattr(os, "preadv") and hasattr(os, "pwritev"):
         return VectoredCalls()
     if hasattr(os, "pread") and hasattr(os, "pwrite"):
         return PlainCalls()
+    if sys.platform == "win32":
+        with suppress(OSError):
+            return OverlappedCalls(fd, writable=writable)
     return SeekingCalls()
 
 
 def takes_nowait(fd: int) -> bool:
-    """Whether the file supports RWF_NOWAIT: reading from the page cache only."""
+    """Return whether the file supports RWF_NOWAIT, which reads only from the page cache."""
     flag = getattr(os, "RWF_NOWAIT", None)
     if flag is None or not hasattr(os, "preadv"):
         return False
@@ -119,9 +142,9 @@ def takes_nowait(fd: int) -> bool:
     return True
 
 
-def open_again(fd: int) -> int:
-    """Another open file for what is open as `fd`, to write and sync. -1: that is not possible."""
+def reopen_for_writing(fd: int, *, direct: bool = False) -> int:
+    """Open the same file again, with O_DIRECT if `direct`. Returns -1 if that is not possible."""
     try:
-        return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | getattr(os, "O_CLOEXEC", 0))
-    except OSError:  # no /proc, or fewer rights than before
+        return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | (os.O_DIRECT if direct else 0))
+    except OSError:  # no /proc, fewer permissions than before, or no support for O_DIRECT
         return -1

@@ -7,7 +7,7 @@ file systems copy the data. A hole may become data.
 import os
 import re
 
-from .freeze import is_remote
+from .file_system import is_remote
 
 _LEAST_RELEASE = (5, 3)  # older ones lack checks: copy_file_range(2), "Bugs"
 

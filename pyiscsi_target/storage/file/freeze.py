@@ -1,14 +1,15 @@
-"""Whether a write to a file would have to wait because its file system is frozen.
+"""Detects that a write to a file would block because its file system is frozen.
 
-`fsfreeze`, which backups of virtual machines use, stops every write to a file system until it is
-thawed. No signal ends that wait, so it must not happen on the event loop. On Linux `pwritev` waits
-even with RWF_NOWAIT, so the kernel is asked before the write: with `io_uring`, or by an
-`access_time` where io_uring is not allowed.
+`fsfreeze`, which virtual machine backups use, blocks every write until the file system is thawed.
+No signal interrupts that wait, so it must not happen on the event loop. On Linux, `pwritev` and
+`io_submit` wait even with RWF_NOWAIT, so the kernel is probed before the write: with `io_uring`, or
+with an `access_time` where io_uring is denied.
 
-That takes too long for every write of a busy disk, so an answer is trusted for `TRUST_S`. A freeze
-that begins between an answer and the write would hold the event loop up. But whoever freezes a file
-system opens its root first (`openings`). For `IMMINENT_S` after that everything is written in
-threads, and until `RECENT_S` every write asks. Where the root is not watched, every write asks.
+Probing before every write would slow a busy disk, so a result is trusted for `TRUST_S`. A freeze
+that begins between the probe and the write would stall the event loop. However, a program must open
+the file system's root before it can freeze it (`freeze_hints`). For `IMMINENT_S` after that, all
+writes use threads, and until `RECENT_S` every write probes. If the root cannot be watched, every
+write probes.
 """
 
 import logging
@@ -19,108 +20,96 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache
 
-from .access_time import ask_access_time
-from .allocation import file_system_type
+from .access_time import access_time_probe
+from .file_system import TMPFS, file_system_type
 from .freeze_hints import FreezeHints
-from .io_uring import ask_io_uring
+from .io_uring import io_uring_probe
 
 TRUST_S = 0.001
 IMMINENT_S = 0.25  # writes stopped at most 27 ms after the root was opened, on a busy machine
 RECENT_S = 1.0
 
-# linux/magic.h: NFS, CIFS, SMB 2, SMB, FUSE, 9p, Ceph, AFS, Lustre
-_REMOTE = frozenset(
-    {0x6969, 0xFF534D42, 0xFE534D42, 0x517B, 0x65735546, 0x01021997, 0x00C36400, 0x5346414F}
-    | {0x0BD00BD0}
-)
-_TMPFS = 0x01021994  # cannot be frozen
-
 _log = logging.getLogger(__name__)
 
 
 class FreezeProbe:
-    """`may_write()` is False while a write to the file would wait for a thaw, and now and then
-    at other times. For one thread at a time.
+    """`may_write()` returns False while the file system is frozen, and occasionally otherwise.
+
+    Only one thread at a time may use it.
     """
 
     __slots__ = ("_opened", "may_write")
 
-    def __init__(self, fd: int) -> None:
-        """`fd` is an open regular file. Raises OSError where that cannot be found out."""
+    def __init__(self, fd: int, direct_fd: int) -> None:
+        """See `freeze_probe`. Raises OSError if there is no way to probe."""
         with ExitStack() as opened:
-            ask = _best_way(fd, opened)
-            self.may_write = _trusting(ask) if _openings.watch(fd) else ask
+            try:
+                probe = io_uring_probe(fd, direct_fd, opened)
+            except OSError:
+                probe = access_time_probe(fd, opened)
+            self.may_write = _cached(probe) if _hints.watch(fd) else probe
             self._opened = opened.pop_all()
 
     def close(self) -> None:
-        """Give the descriptors back; `may_write` is False from now on."""
+        """Close the descriptors. `may_write` returns False from now on."""
         self.may_write = never
         self._opened.close()
 
 
-_openings = FreezeHints()
+_hints = FreezeHints()
 
 
-def _best_way(fd: int, opened: ExitStack) -> Callable[[], bool]:
-    try:
-        return ask_io_uring(fd, opened)
-    except OSError:
-        return ask_access_time(fd, opened)
-
-
-def _trusting(ask: Callable[[], bool]) -> Callable[[], bool]:
-    """As `ask`, but asks only when the last answer is not to be trusted any more."""
-    clock, since_opening_s = time.monotonic, _openings.elapsed_s
-    trusted_s = 0.0
+def _cached(probe: Callable[[], bool]) -> Callable[[], bool]:
+    """Wrap `probe` so that it is called only when its last result can no longer be trusted."""
+    clock, since_hint_s = time.monotonic, _hints.elapsed_s
+    trusted_until_s = 0.0
 
     def may_write() -> bool:
-        nonlocal trusted_s
+        nonlocal trusted_until_s
         now_s = clock()
-        if now_s < trusted_s:
+        if now_s < trusted_until_s:
             return True
-        elapsed_s = since_opening_s(now_s)
-        if elapsed_s < IMMINENT_S or not ask():
+        elapsed_s = since_hint_s(now_s)
+        if elapsed_s < IMMINENT_S or not probe():
             return False
         if elapsed_s >= RECENT_S:
-            trusted_s = now_s + TRUST_S
+            trusted_until_s = now_s + TRUST_S
         return True
 
     return may_write
 
 
 def never() -> bool:
-    """In the place of `may_write`: everything is written in threads."""
+    """A substitute for `may_write` that sends all writes to threads."""
     return False
 
 
 def always() -> bool:
-    """In the place of `may_write`, where nobody can tell."""
+    """A substitute for `may_write` where there is no probe."""
     return True
 
 
-def is_remote(fd: int) -> bool:
-    """Whether the file system belongs to a server or a process, which may hang at any time."""
-    return file_system_type(fd) in _REMOTE
+def freeze_probe(fd: int, direct_fd: int = -1) -> FreezeProbe | None:
+    """Return a probe for a regular file, or None if none is possible or needed.
 
-
-def freeze_probe(fd: int) -> FreezeProbe | None:
-    """The probe of a regular file, None where there can be none."""
-    if sys.platform != "linux" or file_system_type(fd) == _TMPFS:
+    `direct_fd` is the same file opened for writing with O_DIRECT, if the caller has it.
+    """
+    if sys.platform != "linux" or file_system_type(fd) == TMPFS:  # tmpfs cannot be frozen
         return None
     try:
-        return FreezeProbe(fd)
+        return FreezeProbe(fd, direct_fd)
     except OSError as error:
-        folder = os.path.dirname(os.readlink(f"/proc/self/fd/{fd}"))
-        _say_that_freezes_stop_all(folder, error.strerror)
+        directory = os.path.dirname(os.readlink(f"/proc/self/fd/{fd}"))
+        _log_missing_probe(directory, error.strerror)
         return None
 
 
-@cache  # once for each folder is enough
-def _say_that_freezes_stop_all(folder: str, reason: str) -> None:
+@cache  # once per directory
+def _log_missing_probe(directory: str, reason: str) -> None:
     _log.info(
-        "%s: while this file system is frozen (fsfreeze), all disks stop, because io_uring is not"
-        " available, and access times are of no use (%s); allow the system calls io_uring_setup and"
-        " io_uring_enter (Linux 5.17)",
-        folder,
+        "%s: freezing this file system (fsfreeze) will stall all disks, because io_uring is not"
+        " available and access times cannot be used (%s); to prevent that, allow the system calls"
+        " io_uring_setup and io_uring_enter (Linux 5.17)",
+        directory,
         reason,
     )

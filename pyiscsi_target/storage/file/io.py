@@ -1,114 +1,65 @@
-"""Input and output of one open file: on the event loop if that cannot block, else in a thread.
+"""I/O on one open file: inline on the event loop if that cannot block, and otherwise not on it.
 
-Images of every format use this; nothing else reads or writes their data. `OSError` becomes
-`StorageError` here.
+Images of every format read and write their data through this module. Each operation of the fast
+path has three forms: `..._now` completes inline or does nothing, `submit_...` completes through a
+callback (`request_queue`), and a coroutine uses a thread. Each file has dedicated threads, so a
+slow disk can exhaust only its own.
 
-Every operation of the hot path exists twice: `..._now` completes at once or does nothing, and a
-coroutine uses a thread. Each file has its own threads, so a slow disk can only use up its own.
-
-Reads on the event loop:
+Inline reads:
   memory          plain reads, which never block
   RWF_NOWAIT      from the page cache or not at all (Linux files and block devices)
-  otherwise       plain reads while the file has been fast (`pace`)
+  otherwise       plain reads while the file has been fast (`blocking_budget`)
 
-Most file systems cannot write buffered data with RWF_NOWAIT. So writes on the event loop are plain
-writes: to memory, and to a file while it has been fast and its file system is not frozen
-(`freeze`).
+Most file systems do not support buffered writes with RWF_NOWAIT. Inline writes are therefore plain
+writes: to memory, or to a file that has been fast and whose file system is not frozen (`freeze`).
 
-Everything uses threads if calls need a lock (no `pread`), and on network file systems and FUSE,
-which may hang.
+Nothing runs inline on Windows, network file systems or FUSE, where any call may hang.
 
-Durable writes are written like all others, and then share a sync of the whole file (`durability`).
-If that would take long, because much is cached, each write syncs only its own range.
+A durable write is written like any other, and then shares a sync of the whole file (`durability`).
+If there is so much dirty data that this would be slow, each write syncs only its own range.
 
-Linux reports an error of writing back to one sync of each open file, perhaps to that of another
-range. So syncs of ranges have an open file of their own, and all that run side by side fail
-together. After a failure, each write is made again, alone, and fails if it does so twice.
+Linux reports a write-back error to one sync of each open file, possibly the sync of another range.
+Range syncs therefore use a second open file, and all that run concurrently fail together. After a
+failure, each write is repeated on its own, and fails only if it fails twice.
 """
 
 import asyncio
-import errno
 import os
-import stat
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TypeVar
 
-from ..base import BackingStore, Buffer, Extent, StorageError, StorageFault, WriteNow
-from .allocation import PUNCH, RESERVE, ZERO, allocate_mode, room_to_grow
+from ..base import BackingStore, Buffer, Extent, OnComplete, StorageError
+from .allocation import PUNCH, RESERVE, ZERO
 from .batcher import Batcher
+from .blocking import BlockingFile, remaining
 from .blocking_budget import SLOW_S, BlockingBudget
-from .calls import best_calls, open_again, takes_nowait
+from .calls import reopen_for_writing, takes_nowait
 from .copy_range import copy_range
-from .durability import Durability, sync_file
+from .durability import Durability
 from .faults import storage_error
-from .freeze import FreezeProbe, always, freeze_probe, is_remote, never
-from .length import FileLength
-from .range_extents import range_extents
+from .file_system import is_remote
+from .freeze import FreezeProbe, always, freeze_probe, never
+from .page_cache import WriteExclusion, cache_probe, direct_write_alignment, shares_folio
+from .request_queue import SLOW_DISK_S, RequestQueue
 from .workers import Workers
 
-SLOW_DISK_S = 0.1  # for one call: then no call waits for a thread, and hosts take turns sooner
-LITTLE_BYTES = 256 * 1024  # cached data whose write-back costs a durable write less than its sync
-WRITTEN_BACK_S = 60.0  # after which the kernel has written data back by itself
-_ZEROES = memoryview(bytes(64 * 1024))
-_ZERO_WRITE_BYTES = 1024 * 1024  # a call
+LITTLE_BYTES = 256 * 1024  # dirty data that is cheaper to write back than one more sync
+WRITTEN_BACK_S = 60.0  # after this time, the kernel has written dirty data back automatically
+HITS_UNTIL_WARM = 16  # consecutive cache hits after which reads stop probing the cache first
 
-_Write = tuple[int, Sequence[Buffer]]  # with its offset
-
-
-def remaining(data: Sequence[Buffer], written_bytes: int) -> list[Buffer]:
-    """The buffers without their first `written_bytes`, and without empty ones."""
-    left: list[Buffer] = []
-    for buffer in data:
-        length = len(buffer)
-        if written_bytes >= length:
-            written_bytes -= length
-        elif written_bytes:
-            left.append(memoryview(buffer)[written_bytes:])
-            written_bytes = 0
-        else:
-            left.append(buffer)
-    return left
+_Write = tuple[int, Sequence[Buffer]]  # the offset and the data
+R = TypeVar("R")
 
 
-class FileIo:
-    """One open file or block device. Owns the descriptor.
+class FileIo(BlockingFile):
+    """An open file or block device that implements `ImageFile`. Owns the descriptor.
 
-    `name` is for messages. `memory`: the file is memory, so nothing blocks and nothing is durable.
-    `anchors`: the result of `can_anchor`. `limit_bytes`: the file does not grow beyond this.
+    `name` is for messages. `memory` means that nothing blocks and nothing is durable. `anchors` is
+    the result of `can_anchor`. The file does not grow beyond `limit_bytes`.
     """
-
-    __slots__ = (
-        "_aging_bytes",
-        "_aging_since_s",
-        "_allocation_unit_bytes",
-        "_cached_bytes",
-        "_calls",
-        "_closed",
-        "_copies",
-        "_durability",
-        "_durable_writes",
-        "_fd",
-        "_freeze_probe",
-        "_length",
-        "_limit_bytes",
-        "_may_write",
-        "_memory",
-        "_own_fd",
-        "_own_syncs",
-        "_read_fd",
-        "_read_pace",
-        "_resized",
-        "_syncs_in_kernel",
-        "_took_s",
-        "_workers",
-        "_write_pace",
-        "anchors",
-        "name",
-        "read_now",
-        "read_only",
-        "write_now",
-    )
 
     def __init__(
         self,
@@ -120,162 +71,216 @@ class FileIo:
         allocation_unit_bytes: int = 1,
         anchors: bool = False,
         limit_bytes: int | None = None,
-        read_pace: BlockingBudget | None = None,
-        write_pace: BlockingBudget | None = None,
+        read_budget: BlockingBudget | None = None,
+        write_budget: BlockingBudget | None = None,
     ) -> None:
-        self.name = name
-        self.read_only = read_only
-        self.anchors = anchors
-        self._fd = fd
-        self._read_fd = fd  # for `read_now`; -1 once all reads must use threads
-        self._length = FileLength(fd, name)
+        super().__init__(
+            fd,
+            name,
+            read_only=read_only,
+            allocation_unit_bytes=allocation_unit_bytes,
+            anchors=anchors,
+            limit_bytes=limit_bytes,
+        )
+        self.read_budget = read_budget or BlockingBudget()
+        self.write_budget = write_budget or BlockingBudget()
+        self.workers = Workers(name)
+        self.durability = Durability(self._sync_all, name)
+        self.exclusion = WriteExclusion()
+        self.uses_aio = False
+        self.reads_nowait = False  # whether reads support RWF_NOWAIT
+        self.direct_fd = -1  # the same file, opened with O_DIRECT
+        self.direct_alignment_bytes = 0  # 0 if there are no direct writes
+        self.latency_s = 0.0  # of recent calls; a peak decays by half with each call
+        self.cache_hits = 0  # the request queue resets it
+        self.dirty_bytes = 0  # written since the last sync, except by durable writes
+        self._dirty_seen_bytes, self._dirty_since_s = 0, 0.0  # see `can_share_sync`
+        self._memory = memory
+        self._closed = False
+        self._queue: RequestQueue | None = None
+        self._inline_fd = fd  # for `read_now`; -1 once all reads must use threads
+        self._is_cached: Callable[[int, int], bool] | None = None
+        self._probes_left = 0
         self._freeze_probe: FreezeProbe | None = None
         self._may_write = always
-        self._closed = False
-        self._resized = False
-        self._copies = 0  # that run
-        self._limit_bytes = limit_bytes
-        self._memory = memory
-        self._allocation_unit_bytes = allocation_unit_bytes
-        self._calls = best_calls()
-        self._read_pace = read_pace or BlockingBudget()
-        self._write_pace = write_pace or BlockingBudget()
-        self._syncs_in_kernel = False
-        self._took_s = 0.0  # see `_note_time`
-        self._workers = Workers(name)
-        self._durability = Durability(self._sync_all, name)
-        self._own_fd: int | None = None  # the same file, for syncs of ranges; see `open_again`
-        self._own_syncs = Batcher(self._write_and_sync_all)
+        self._running_copies = 0
+        self._range_sync_fd: int | None = None  # the same file again; -1 if it cannot be opened
+        self._opening_range_sync_fd = asyncio.Lock()
+        self._range_syncs = Batcher(self._write_and_sync_all)
         self._durable_writes = 0  # in flight
-        self._cached_bytes = 0  # written since the last sync, but not by durable writes
-        self._aging_bytes, self._aging_since_s = 0, 0.0  # see `_much_is_cached`
-        self._choose_now()
-
-    def _choose_now(self) -> None:
-        self.read_now = self._read_paced
-        self.write_now = self._write_paced
-        is_file = stat.S_ISREG(os.fstat(self._fd).st_mode)
-        if not self._calls.thread_safe or (is_file and is_remote(self._fd)):
-            self.read_now = self._read_never
-            self.write_now = self._write_never
-        elif self._memory:
-            self.read_now = self._read_plainly
-            self.write_now = self._write_plainly
+        is_file = self.length.is_file
+        self._may_hang = not self._calls.runs_inline or (is_file and is_remote(fd))
+        self.read_now: Callable[[int, memoryview], bool] = self._read_within_budget
+        self.write_now: Callable[[int, Sequence[Buffer]], bool] = self._write_within_budget
+        if self._may_hang:
+            self.read_now = self.write_now = _decline
+        elif memory:
+            self.read_now, self.write_now = self._read_plainly, self._write_plainly
         else:
-            self._syncs_in_kernel = True
-            if takes_nowait(self._fd):
-                self.read_now = self._read_cached
-            if is_file and not self.read_only:
-                self.write_now = self._write_to_file
-                self._freeze_probe = freeze_probe(self._fd)
-                if self._freeze_probe is not None:
-                    self._may_write = self._freeze_probe.may_write
-        if self.read_only:
-            self.write_now = self._write_never
+            self._set_up_local_storage()
+        if read_only:
+            self.write_now = _decline
+
+    def _set_up_local_storage(self) -> None:
+        self.uses_aio = True
+        if takes_nowait(self.fd):
+            self.reads_nowait, self.read_now = True, self._read_cached
+            self._is_cached = cache_probe(self.fd)
+        if self.length.is_file and not self.read_only:
+            self.write_now = self._write_to_file
+            if alignment_bytes := direct_write_alignment(self.fd):
+                self.direct_fd = reopen_for_writing(self.fd, direct=True)
+                self.direct_alignment_bytes = alignment_bytes if self.direct_fd >= 0 else 0
+            self._freeze_probe = freeze_probe(self.fd, self.direct_fd)
+            if self._freeze_probe is not None:
+                self._may_write = self._freeze_probe.may_write
 
     @property
     def room_for_calls(self) -> int:
-        """As `BackingStore.room_for_calls`."""
-        return 0 if self._took_s > SLOW_DISK_S else self._workers.room_for_calls
+        return 0 if self.latency_s > SLOW_DISK_S else self.workers.room_for_calls
 
     @property
     def locked_fd(self) -> int | None:
-        """As `BackingStore.locked_fd`."""
-        return None if self.read_only or self._fd < 0 else self._fd
+        return None if self.read_only or self.fd < 0 else self.fd
 
-    def _note_time(self, elapsed_s: float) -> None:
-        """Remember how long calls in threads take. After a slow one, a few fast ones must come."""
-        self._took_s = max(elapsed_s, self._took_s / 2)
+    def _record_latency(self, elapsed_s: float) -> None:
+        self.latency_s = max(elapsed_s, self.latency_s / 2)
+
+    def is_truncated(self) -> bool:
+        if not self.length.is_truncated(self.fd):
+            return False
+        self._inline_fd, self._may_write = -1, never  # from now on, threads check each range
+        self.reads_nowait, self.direct_alignment_bytes = False, 0
+        return True
+
+    # Submitted requests
+
+    def _request_queue(self) -> RequestQueue:
+        if self._queue is None:
+            self._queue = RequestQueue(self)
+        return self._queue
+
+    def submit_read(
+        self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
+    ) -> bool:
+        if self._closed:
+            return False
+        queue = self._queue or self._request_queue()
+        return queue.submit_read(offset_bytes, length_bytes, on_complete, token)
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        if self._closed or self.read_only:
+            return False
+        queue = self._queue or self._request_queue()
+        return queue.submit_write(offset_bytes, data, durable, on_complete, token)
+
+    async def drain(self) -> None:
+        if self._queue is not None:
+            await self._queue.drain()
 
     # Reads
 
     def _read_cached(self, offset_bytes: int, into: memoryview) -> bool:
+        if self._probes_left and self._is_cached is not None:
+            if not self._is_cached(offset_bytes, len(into)):
+                self._probes_left = HITS_UNTIL_WARM
+                return False
+            self._probes_left -= 1
         try:
-            return os.preadv(self._read_fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into)
-        except OSError:  # mostly EAGAIN; the read in a thread reports other errors
-            return False
+            if os.preadv(self._inline_fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
+                self.cache_hits += 1
+                return True
+        except OSError:  # usually EAGAIN; the read that follows reports other errors
+            pass
+        self._probes_left = HITS_UNTIL_WARM
+        return False
 
     def _read_plainly(self, offset_bytes: int, into: memoryview) -> bool:
         try:
-            return self._calls.read(self._read_fd, into, offset_bytes) == len(into)
+            return self._calls.read(self._inline_fd, into, offset_bytes) == len(into)
         except OSError:
             return False
 
-    def _read_paced(self, offset_bytes: int, into: memoryview) -> bool:
-        pace = self._read_pace
-        if pace.wary:
-            return pace.carefully(self._read_plainly, offset_bytes, into)
-        started_s = pace.clock()
-        filled = self._read_plainly(offset_bytes, into)
-        if pace.clock() - started_s > SLOW_S:
-            pace.slow_call()
-        return filled
-
-    def _read_never(self, offset_bytes: int, into: memoryview) -> bool:
-        return False
+    def _read_within_budget(self, offset_bytes: int, into: memoryview) -> bool:
+        return self.read_budget.attempt(self._read_plainly, offset_bytes, into)
 
     async def read(self, offset_bytes: int, into: memoryview) -> None:
-        """Fill all of `into` in a thread. Raises StorageError (SHORT at the end of the file)."""
-        elapsed_s = await self._workers.run(self._read_all, offset_bytes, into)
-        self._read_pace.threaded_call(elapsed_s)
-        self._note_time(elapsed_s)
+        elapsed_s = await self.workers.run(self.read_all, offset_bytes, into)
+        self.read_budget.threaded_call(elapsed_s)
+        self._record_latency(elapsed_s)
 
-    def _read_all(self, offset_bytes: int, into: memoryview) -> float:
-        started_s = time.monotonic()
-        self._length.require(offset_bytes, offset_bytes + len(into))
-        while into:
-            try:
-                count = self._calls.read(self._fd, into, offset_bytes)
-            except OSError as error:
-                raise storage_error(error, "read", self.name, offset_bytes) from error
-            if not count:
-                self._require_uncut(offset_bytes, offset_bytes + len(into))
-                raise StorageError(
-                    StorageFault.SHORT, f"{self.name}: ends at byte {offset_bytes}", offset_bytes
-                )
-            offset_bytes += count
-            into = into[count:]
-        return time.monotonic() - started_s
+    async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
+        if hasattr(os, "posix_fadvise") and not self._memory:
+            await self.workers.run(self._read_ahead, offset_bytes, length_bytes)
 
     # Writes
 
-    def _write_to_file(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        try:
-            whole = os.lseek(self._fd, 0, os.SEEK_END) >= self._length.least_bytes
-        except OSError:
-            whole = False
-        return whole and self._write_paced(offset_bytes, data)  # else the write in a thread fails
+    def can_write_inline(self) -> bool:
+        """Return whether a write to this regular file may be submitted on the event loop now."""
+        return not self.write_budget.is_paused and self.has_full_length() and self._may_write()
 
-    def _write_paced(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        pace = self._write_pace
-        if pace.wary:
-            return pace.carefully(self._write_plainly, offset_bytes, data)
-        started_s = pace.clock()
+    def has_full_length(self) -> bool:
+        """Return whether this local file is still as long as it must be."""
+        try:
+            return os.lseek(self.fd, 0, os.SEEK_END) >= self.length.least_bytes
+        except OSError:
+            return False
+
+    def _write_to_file(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+        direct = self.exclusion.direct
+        if direct and shares_folio(direct, offset_bytes, sum(map(len, data))):
+            return False
+        # If the file was truncated, the write in a thread reports the error.
+        return self.has_full_length() and self._write_within_budget(offset_bytes, data)
+
+    def _write_within_budget(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+        budget = self.write_budget  # `attempt` is inlined, because this is the hot path
+        if budget.wary:
+            return budget.attempt(self._write_plainly, offset_bytes, data)
+        started_s = budget.clock()
         try:
             return self._write_plainly(offset_bytes, data)
         finally:  # a write that fails may be slow, too
-            if pace.clock() - started_s > SLOW_S:
-                pace.slow_call()
+            if budget.clock() - started_s > SLOW_S:
+                budget.slow_call()
 
     def _write_plainly(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         try:
-            if not self._may_write():  # asked last: a freeze can begin at any time
+            if not self._may_write():  # checked last, because a freeze can begin at any time
                 return False
-            count = self._calls.write(self._fd, data, offset_bytes)
+            count = self._calls.write(self.fd, data, offset_bytes)
         except OSError as error:
             raise storage_error(error, "write", self.name, offset_bytes) from error
-        self._cached_bytes += count
+        self.dirty_bytes += count
         if count != (len(data[0]) if len(data) == 1 else sum(map(len, data))):
-            self._write_all(offset_bytes + count, remaining(data, count))
+            self.write_all(offset_bytes + count, remaining(data, count))
         return True
 
-    def _write_never(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        return False
+    async def _modify(self, offset_bytes: int, length_bytes: int, call: Callable[[], R]) -> R:
+        """Run a call in a thread that may dirty the page cache in this range."""
+        if self.direct_fd < 0:
+            return await self.workers.run(call)
+        async with self.exclusion.buffered_write(offset_bytes, length_bytes):
+            return await self.workers.run(call)
+
+    async def _write_in_thread(
+        self, offset_bytes: int, data: Sequence[Buffer], durable_fd: int | None = None
+    ) -> float:
+        call = partial(self.write_all, offset_bytes, remaining(data, 0), durable_fd=durable_fd)
+        elapsed_s = await self._modify(offset_bytes, sum(map(len, data)), call)
+        self._record_latency(elapsed_s)
+        return elapsed_s
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
     ) -> None:
-        """Write the buffers in a thread; `durable`: return when they are on the medium."""
         self._require_writable()
         if durable and not self._memory:
             self._durable_writes += 1
@@ -284,403 +289,222 @@ class FileIo:
             finally:
                 self._durable_writes -= 1
             return
-        # A freeze says nothing of how fast the disk is. A slow one is not asked, for that may wait.
-        counts = self._write_pace.is_paused or self._may_write()
-        elapsed_s = await self._workers.run(self._write_all, offset_bytes, remaining(data, 0))
-        self._cached_bytes += sum(map(len, data))
-        self._note_time(elapsed_s)
+        # Waiting for a thaw does not make a disk slow. A slow disk is not probed: that may block.
+        counts = self.write_budget.is_paused or self._may_write()
+        elapsed_s = await self._write_in_thread(offset_bytes, data)
+        self.dirty_bytes += sum(map(len, data))
         if counts:
-            self._write_pace.threaded_call(elapsed_s)
+            self.write_budget.threaded_call(elapsed_s)
+
+    # Durable writes
 
     async def _write_durably(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
-        with suppress(StorageError):  # perhaps the error of another write
-            if self._calls.durable_writes and self._much_is_cached() and await self._open_again():
-                await self._own_syncs.join((offset_bytes, data))
+        with suppress(StorageError):  # it may be the error of another write
+            if not self.can_share_sync(self._durable_writes) and await self._open_range_sync_fd():
+                await self._range_syncs.join((offset_bytes, data))
                 return
-            if not self._durability.has_failed:
-                if not self._uncounted(self.write_now, offset_bytes, data):
-                    await self._workers.run(self._write_all, offset_bytes, remaining(data, 0))
-                await self._durability.flush()
+            if not self.durability.has_failed:
+                if not self.write_before_sync(offset_bytes, data):
+                    await self._write_in_thread(offset_bytes, data)
+                await self.durability.flush()
                 return
-        await self._open_again()
-        await self._own_syncs.join((offset_bytes, data), alone=True)
+        await self._open_range_sync_fd()
+        await self._range_syncs.join((offset_bytes, data), alone=True)
 
-    def _much_is_cached(self) -> bool:
-        """Whether a sync of the whole file may have to write back much, for those who share it."""
-        if self._cached_bytes <= LITTLE_BYTES * max(self._durable_writes, 1):
-            return False
+    def can_share_sync(self, writes: int) -> bool:
+        """Return whether one sync of the file serves this many writes faster than range syncs."""
+        if not self._calls.durable_writes or self.dirty_bytes <= LITTLE_BYTES * max(writes, 1):
+            return True
         now_s = time.monotonic()
-        if self._cached_bytes != self._aging_bytes:
-            self._aging_bytes, self._aging_since_s = self._cached_bytes, now_s
-        elif now_s - self._aging_since_s > WRITTEN_BACK_S:
-            self._cached_bytes = 0
-        return self._cached_bytes > 0
+        if self.dirty_bytes != self._dirty_seen_bytes:
+            self._dirty_seen_bytes, self._dirty_since_s = self.dirty_bytes, now_s
+        elif now_s - self._dirty_since_s > WRITTEN_BACK_S:
+            self.dirty_bytes = 0
+        return not self.dirty_bytes
 
-    def before_flush(self, write_now: WriteNow, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        """As `ImageFile.before_flush`."""
-        syncs_ranges = self._calls.durable_writes and self._much_is_cached()
-        if syncs_ranges or self._durability.has_failed:
-            return False
-        return self._uncounted(write_now, offset_bytes, data)
-
-    def _uncounted(self, write_now: WriteNow, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        """Write data that is synced next, so that it does not count as cached."""
-        cached_bytes = self._cached_bytes
-        written = write_now(offset_bytes, data)
-        self._cached_bytes = cached_bytes
+    def write_before_sync(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
+        """Like `write_now`, for data that is synced next and so does not count as dirty."""
+        dirty_bytes = self.dirty_bytes
+        written = self.write_now(offset_bytes, data)
+        self.dirty_bytes = dirty_bytes
         return written
 
-    async def _open_again(self) -> bool:
-        """Open the file once more, for syncs of ranges. False if that is not possible."""
-        if self._own_fd is None:
-            fd = await self._workers.run(open_again, self._fd)
-            if self._own_fd is None:
-                self._own_fd = fd
-            elif fd >= 0:
-                os.close(fd)
-        return self._own_fd >= 0
+    async def _open_range_sync_fd(self) -> bool:
+        """Open the file a second time, for range syncs. Returns False if that is not possible."""
+        async with self._opening_range_sync_fd:
+            if self._range_sync_fd is None:
+                self._range_sync_fd = await self.workers.run(reopen_for_writing, self.fd)
+        return self._range_sync_fd >= 0
 
     async def _write_and_sync_all(self, writes: list[_Write]) -> None:
-        """Write, and sync only that. If one fails, all do."""
+        """Write the ranges and sync only them. If one fails, all do."""
         if len(writes) == 1:
-            had_failed = self._durability.has_failed
+            had_failed = self.durability.has_failed
             try:
                 await self._write_and_sync(*writes[0])
             except StorageError:
                 if not had_failed:
                     raise
-                # Perhaps the error of an older write, which is told only once.
+                # It may be the error of an older write, which is reported only once.
                 await self._write_and_sync(*writes[0])
             return
         syncs = (self._write_and_sync(*write) for write in writes)
-        for end in await asyncio.gather(*syncs, return_exceptions=True):
-            if end is not None:
-                raise end
+        for error in await asyncio.gather(*syncs, return_exceptions=True):
+            if error is not None:
+                raise error
 
     async def _write_and_sync(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
-        fd = self._own_fd if self._own_fd is not None and self._own_fd >= 0 else self._fd
-        left = remaining(data, 0)
+        fd = self._range_sync_fd
         try:
-            if (
-                self._syncs_in_kernel
-                and self._workers.can_sync()
-                and self._uncounted(self.write_now, offset_bytes, data)
-                and await self._workers.sync(fd, offset_bytes, sum(map(len, data)))
-            ):
-                return
-            elapsed_s = await self._workers.run(self._write_all_durably, fd, offset_bytes, left)
-            self._note_time(elapsed_s)
-        except OSError as error:
-            self._durability.fail_from_now_on(error)
-            raise storage_error(error, "write", self.name, offset_bytes) from error
+            await self._write_in_thread(offset_bytes, data, self.fd if fd in (None, -1) else fd)
         except StorageError as error:
-            # If the write works now, it was the sync that failed, perhaps for an older write.
-            await self._workers.run(self._write_all, offset_bytes, left)
+            # If a plain write works, it was the sync that failed, possibly for an older write.
+            await self._write_in_thread(offset_bytes, data)
             if isinstance(error.__cause__, OSError):
-                self._durability.fail_from_now_on(error.__cause__)
+                self.durability.fail_from_now_on(error.__cause__)
             raise
 
-    def _write_all(
-        self, offset_bytes: int, data: Sequence[Buffer], *, durable_fd: int | None = None
-    ) -> float:
-        started_s = time.monotonic()
-        end_bytes = offset_bytes + sum(map(len, data))
-        self._require_uncut(offset_bytes, end_bytes)
-        write, fd = self._calls.write, self._fd
-        if durable_fd is not None:
-            write, fd = self._calls.write_durably, durable_fd
-        while data:
-            try:
-                count = write(fd, data, offset_bytes)
-                if not count:
-                    raise OSError(errno.EIO, "nothing was written")
-            except OSError as error:
-                raise storage_error(error, "write", self.name, offset_bytes) from error
-            offset_bytes += count
-            data = remaining(data, count)
-        self._length.grow(end_bytes)
-        return time.monotonic() - started_s
-
-    def _write_all_durably(self, fd: int, offset_bytes: int, data: Sequence[Buffer]) -> float:
-        elapsed_s = self._write_all(offset_bytes, data, durable_fd=fd)
-        if not self._calls.durable_writes:
-            started_s = time.monotonic()
-            try:
-                sync_file(fd)
-            except OSError as error:
-                raise storage_error(error, "write", self.name, offset_bytes) from error
-            elapsed_s += time.monotonic() - started_s
-        return elapsed_s
-
-    def _require_writable(self) -> None:
-        if self.read_only:
-            raise StorageError(StorageFault.READ_ONLY, f"{self.name}: opened read-only")
-
-    def _require_uncut(self, start_bytes: int, end_bytes: int) -> None:
-        """Raise StorageError (SHORT) if a part of the range was cut off."""
-        try:
-            if self._is_cut():
-                self._length.require(start_bytes, end_bytes)
-        except OSError as error:
-            raise storage_error(error, "find size", self.name) from error
-
-    def _is_cut(self) -> bool:
-        if not self._length.is_cut(self._fd):
-            return False
-        self._read_fd, self._may_write = -1, never  # from now on threads check each range
-        return True
-
-    # Durability
+    # Flushes
 
     async def flush(self) -> None:
-        """Return when every write that has completed is on the medium. Raises StorageError."""
         if not (self._memory or self.read_only):
-            await self._durability.flush()
+            await self.durability.flush()
 
     async def _sync_all(self) -> None:
-        """As `_sync`, but in the kernel if it can do that, else in a thread."""
-        cached_bytes = self._cached_bytes
-        simple = self._syncs_in_kernel and not (self._resized or self._is_cut())
-        if not (simple and await self._workers.sync(self._fd)):
-            await self._workers.run(self._sync)
-        self._cached_bytes = max(0, self._cached_bytes - cached_bytes)
-
-    def _sync(self) -> None:
-        if self._is_cut():
-            raise OSError(errno.EIO, "cut short")
-        if not self._resized:
-            sync_file(self._fd)
-            return
-        # A new size is metadata, which fdatasync may leave out.
-        self._resized = False
-        try:
-            sync_file(self._fd, whole=True)
-        except OSError:
-            self._resized = True
-            raise
-
-    # Size
-
-    @property
-    def size_bytes(self) -> int:
-        """The length of the file or block device now. Raises StorageError."""
-        try:
-            status = os.fstat(self._fd)
-            if stat.S_ISREG(status.st_mode):
-                return status.st_size
-            return os.lseek(self._fd, 0, os.SEEK_END)
-        except OSError as error:
-            raise storage_error(error, "find size", self.name) from error
-
-    async def set_size(self, size_bytes: int) -> None:
-        """Grow the file (with a hole) or shrink it, in a thread. Raises StorageError."""
-        await self._workers.run(self.set_size_blocking, size_bytes)
-
-    async def available_bytes(self) -> int | None:
-        """How much the file can still grow; None for memory and devices."""
-        if self._memory or self._allocation_unit_bytes > 1:
-            return None
-        return await self._workers.run(self._available_bytes)
-
-    def _available_bytes(self) -> int | None:
-        try:
-            return room_to_grow(self._fd, self._limit_bytes)
-        except OSError as error:
-            raise storage_error(error, "ask for space", self.name) from error
-
-    # Blocking calls, for opening, creating and checking images
-
-    def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
-        """The bytes of the range. Raises StorageError (SHORT at the end of the file)."""
-        data = bytearray(length_bytes)
-        self._read_all(offset_bytes, memoryview(data))
-        return bytes(data)
-
-    def write_blocking(self, offset_bytes: int, data: Buffer) -> None:
-        """Write the buffer. Raises StorageError."""
-        self._require_writable()
-        self._write_all(offset_bytes, remaining((data,), 0))
+        """Sync through AIO if possible, and otherwise in a thread. Raises OSError."""
+        dirty_bytes = self.dirty_bytes
+        is_plain = self.uses_aio and not (self._resized or self.is_truncated())
+        if not (is_plain and await self._request_queue().sync()):
+            await self.workers.run(self._sync)
+        self.dirty_bytes = max(0, self.dirty_bytes - dirty_bytes)
 
     def flush_blocking(self) -> None:
-        """Put everything written on the medium. Raises StorageError."""
         if self._memory or self.read_only:
             return
         try:
             self._sync()
         except OSError as error:
-            raise self._durability.fail_from_now_on(error) from error
+            raise self.durability.fail_from_now_on(error) from error
 
-    def set_size_blocking(self, size_bytes: int) -> None:
-        """Grow the file (with a hole) or shrink it. Raises StorageError."""
-        self._require_writable()
-        limit_bytes = self._limit_bytes
-        if limit_bytes is not None and size_bytes > max(limit_bytes, self.size_bytes):
-            message = f"{self.name}: may not grow beyond its limit of {limit_bytes} bytes"
-            raise StorageError(StorageFault.OUT_OF_SPACE, message, size_bytes)
-        least_bytes = self._length.least_bytes
-        self._require_uncut(0, least_bytes)
-        self._length.least_bytes = min(least_bytes, size_bytes)
-        try:
-            os.ftruncate(self._fd, size_bytes)
-            least_bytes = size_bytes
-        except OverflowError:  # more than an offset can hold
-            error = OSError(errno.EFBIG, os.strerror(errno.EFBIG))
-            raise storage_error(error, "resize", self.name) from None
-        except OSError as error:
-            if stat.S_ISBLK(os.fstat(self._fd).st_mode):
-                message = f"the device has {self.size_bytes} bytes; first change its own size"
-                raise StorageError(StorageFault.INVALID, f"{self.name}: {message}") from error
-            raise storage_error(error, "resize", self.name, size_bytes) from error
-        finally:
-            self._length.least_bytes = least_bytes
-        self._resized = True
+    # Size and allocation
 
-    def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
-        """Make the range read as zeroes and keep its space. Raises StorageError."""
-        self._require_writable()
-        if length_bytes:
-            self._zero_range(ZERO, offset_bytes, length_bytes)
+    @property
+    def size_bytes(self) -> int:
+        # Image formats read this on the event loop. Only they extend their files.
+        is_tracked = self._may_hang and self.length.is_file
+        return self.length.least_bytes if is_tracked else self.measure_blocking()
 
-    def close_blocking(self) -> None:
-        """Close without a flush: after an error, or if nothing was written. Idempotent."""
-        if not self._closed:
-            self._closed = True
-            self._release()
+    async def set_size(self, size_bytes: int) -> None:
+        end_bytes = min(size_bytes, self.length.least_bytes)  # the kernel zeroes the last page
+        await self._modify(end_bytes, 1, partial(self.set_size_blocking, size_bytes))
 
-    def _release(self) -> None:
-        """Close the file, which unlocks it. Idempotent."""
-        fd, self._fd, self._read_fd, self._may_write = self._fd, -1, -1, never
-        if fd < 0:
-            return
-        if self._freeze_probe is not None:
-            self._freeze_probe.close()
-        if self._own_fd is not None and self._own_fd >= 0:
-            os.close(self._own_fd)
-        self._own_fd = -1
-        os.close(fd)
-
-    # Allocation
+    async def available_bytes(self) -> int | None:
+        if self._memory or self._allocation_unit_bytes > 1:
+            return None
+        return await self.workers.run(self._available_bytes)
 
     async def punch(self, offset_bytes: int, length_bytes: int) -> None:
-        """Make the range read as zeroes and free its space if that is possible."""
         await self._zero(PUNCH, offset_bytes, length_bytes)
 
     async def zero(self, offset_bytes: int, length_bytes: int) -> None:
-        """Make the range read as zeroes and keep its space."""
         await self._zero(ZERO, offset_bytes, length_bytes)
 
     async def _zero(self, mode: int, offset_bytes: int, length_bytes: int) -> None:
         self._require_writable()
         if length_bytes:
-            cached = await self._workers.run(self._zero_range, mode, offset_bytes, length_bytes)
-            self._cached_bytes += cached
-
-    def _zero_range(self, mode: int, offset_bytes: int, length_bytes: int) -> int:
-        """`fallocate` for whole allocation units, and written zeroes for the rest: so many bytes.
-
-        A file's unit is one byte, because the kernel zeroes the partial blocks of a hole itself.
-        Block devices only accept whole logical blocks.
-        """
-        unit = self._allocation_unit_bytes
-        end = offset_bytes + length_bytes
-        inner_start, inner_end = -(-offset_bytes // unit) * unit, end // unit * unit
-        if inner_start >= inner_end or not self._allocate(mode, inner_start, inner_end):
-            self._write_zeroes(offset_bytes, end)
-            return length_bytes
-        self._write_zeroes(offset_bytes, inner_start)
-        self._write_zeroes(inner_end, end)
-        return inner_start - offset_bytes + end - inner_end
-
-    def _allocate(self, mode: int, start_bytes: int, end_bytes: int) -> bool:
-        self._require_uncut(start_bytes, end_bytes)
-        try:
-            return allocate_mode(self._fd, mode, start_bytes, end_bytes - start_bytes)
-        except OSError as error:
-            raise storage_error(error, "allocate", self.name, start_bytes) from error
-
-    def _write_zeroes(self, start_bytes: int, end_bytes: int) -> None:
-        while start_bytes < end_bytes:
-            length = min(end_bytes - start_bytes, _ZERO_WRITE_BYTES)
-            whole, rest = divmod(length, len(_ZEROES))
-            self._write_all(start_bytes, remaining([_ZEROES] * whole + [_ZEROES[:rest]], 0))
-            start_bytes += length
+            call = partial(self._zero_range, mode, offset_bytes, length_bytes)
+            written_bytes = await self._modify(offset_bytes, length_bytes, call)
+            self.dirty_bytes += written_bytes
 
     async def reserve(self, offset_bytes: int, length_bytes: int) -> None:
-        """Allocate space for all of the range, without changing its content. Needs `anchors`."""
         self._require_writable()
-        end = offset_bytes + length_bytes
-        await self._workers.run(self._allocate, RESERVE, offset_bytes, end)
+        await self.workers.run(self._allocate, RESERVE, offset_bytes, offset_bytes + length_bytes)
 
     async def extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
-        """The first `limit` extents of the ranges (start, end); what is unknown is mapped."""
-        return await self._workers.run(self._find_extents, ranges, limit)
-
-    def _find_extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
-        size_bytes = self.size_bytes if self._calls.thread_safe else 0
-        place = self._fd, self.name, size_bytes
-        return range_extents(*place, ranges, limit, anchors=self.anchors)
+        return await self.workers.run(self._find_extents, ranges, limit)
 
     # Copies
 
     @contextmanager
-    def _copied(self) -> Iterator[None]:
-        """Write in threads meanwhile, because the kernel locks files that share their blocks."""
-        self._copies += 1
+    def _copying(self) -> Iterator[None]:
+        """Send writes to threads, because the kernel locks both files while it shares blocks."""
+        self._running_copies += 1
         self._may_write = never
         try:
             yield
         finally:
-            self._copies -= 1
-            if not self._copies and self._read_fd >= 0:
+            self._running_copies -= 1
+            if not self._running_copies and self._inline_fd >= 0:
                 probe = self._freeze_probe
                 self._may_write = always if probe is None else probe.may_write
 
     async def send(
         self, offset_bytes: int, length_bytes: int, target: BackingStore, at_bytes: int
     ) -> int:
-        """Let a disk `receive` a range of the file. Returns how many bytes it has copied."""
-        self._require_uncut(offset_bytes, offset_bytes + length_bytes)
+        if self._may_hang:  # it would stall the target's threads, and closing the copy may block
+            return 0
+        self._require_intact(offset_bytes, offset_bytes + length_bytes)
         try:
-            fd = os.dup(self._fd)  # if this file is closed meanwhile, no other gets its number
+            fd = os.dup(self.fd)  # if this file is closed meanwhile, no other gets its number
         except OSError:
             return 0
         try:
-            with self._copied():
+            with self._copying():
                 return await target.receive(fd, offset_bytes, at_bytes, length_bytes)
         finally:
             os.close(fd)
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
-        """As `BackingStore.receive`."""
         self._require_writable()
-        self._require_uncut(offset_bytes, offset_bytes + length_bytes)
-        place = from_bytes, offset_bytes, length_bytes
-        with self._copied():
-            copied = await self._workers.run(copy_range, fd, self._fd, *place)
-        self._length.grow(offset_bytes + copied)
-        self._cached_bytes += copied
+        if self._may_hang:
+            return 0
+        self._require_intact(offset_bytes, offset_bytes + length_bytes)
+        call = partial(copy_range, fd, self.fd, from_bytes, offset_bytes, length_bytes)
+        with self._copying():
+            copied = await self._modify(offset_bytes, length_bytes, call)
+        self._extent_finder.forget()
+        self.length.grow(offset_bytes + copied)
+        self.dirty_bytes += copied
         return copied
 
-    async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
-        """Ask the kernel to read the range into its cache, if it can."""
-        if hasattr(os, "posix_fadvise") and not self._memory:
-            await self._workers.run(self._advise, offset_bytes, length_bytes)
-
-    def _advise(self, offset_bytes: int, length_bytes: int) -> None:
-        try:
-            os.posix_fadvise(self._fd, offset_bytes, length_bytes, os.POSIX_FADV_WILLNEED)
-        except OSError as error:
-            raise storage_error(error, "prefetch", self.name, offset_bytes) from error
+    # Closing
 
     async def close(self) -> None:
-        """Wait for running calls, flush, unlock and close. Idempotent. Raises StorageError."""
         if self._closed:
             return
         self._closed = True
         try:
+            await self.drain()
             await self.flush()
         finally:
+            self.uses_aio = False
             try:
-                await self._workers.close(self._release)  # waits while the file system is frozen
+                if self._queue is not None:
+                    await self._queue.close()
+                await self.workers.close(self._release)  # waits while the file system is frozen
             finally:
                 self._release()
+
+    def close_blocking(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self._release()
+
+    def _release(self) -> None:
+        """Close all descriptors, which unlocks the file. Idempotent."""
+        fd, self.fd, self._inline_fd, self._may_write = self.fd, -1, -1, never
+        if fd < 0:
+            return
+        self._is_cached, self.uses_aio = None, False
+        if self._freeze_probe is not None:
+            self._freeze_probe.close()
+        for other in (self._range_sync_fd, self.direct_fd):
+            if other is not None and other >= 0:
+                os.close(other)
+        self._range_sync_fd = self.direct_fd = -1
+        self._calls.close()
+        os.close(fd)
+
+
+def _decline(offset_bytes: int, data: object) -> bool:
+    return False

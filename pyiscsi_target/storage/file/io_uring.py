@@ -1,10 +1,10 @@
-"""Asks io_uring whether a write to a file would wait for a thaw.
+"""A freeze probe that uses io_uring. Data is never transferred this way; see `aio`.
 
-A ring with one request, a direct write of no bytes: it changes nothing, takes 2 us, and fails while
-the file system is frozen. (Before Linux 6.12 and the stable versions of that time, it waits as
-well.) It also fails now and then while another thread writes to the file.
+The ring holds one request, a direct write of zero bytes with RWF_NOWAIT. It changes nothing, takes
+2 us, and fails while the file system is frozen. (Before Linux 6.12 and the stable kernels of that
+time, it blocks instead.) It also fails occasionally while another thread writes to the file.
 
-All files share the ring, because there may be thousands of them, and few open descriptors.
+All files share the ring, because there may be thousands of them and descriptors are limited.
 """
 
 import ctypes
@@ -14,105 +14,78 @@ import os
 import struct
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import cache, partial
+from functools import cache
 from threading import Lock
-from typing import NoReturn
 
-_SETUP, _ENTER = 425, 426  # numbers of the system calls on all architectures but Alpha
-_NEEDED_FEATURES = 0x801  # both rings in one mapping, and _SKIP_SUCCESS (Linux 5.17)
-REQUESTS_OFFSET = 0x1000_0000  # where `mmap` finds the requests
-_WRITE = 23
-_SKIP_SUCCESS = 0x40  # only failures are reported
-_NOWAIT = 0x08
-_REQUEST = struct.Struct("=BBHiQQII32x")  # opcode, flags, priority, fd, offset, address, length, rw
-_FD = 1  # which word of a request is the descriptor
-_REPORTS = 2  # the ring has places for so many
-REPORT_WORDS = 4  # tag (two words), result, flags
+_SETUP, _ENTER = 425, 426  # the same system call numbers on all architectures but Alpha
+_NEEDED_FEATURES = 0x801  # IORING_FEAT_SINGLE_MMAP and IORING_FEAT_CQE_SKIP (Linux 5.17)
+_SQES_OFFSET = 0x1000_0000  # IORING_OFF_SQES
+_WRITE, _SKIP_SUCCESS, _NOWAIT = 23, 0x40, 0x08
+_SQE = struct.Struct("=BBHiQQII32x")  # opcode, flags, priority, fd, offset, address, length, rw
+_SQE_FD = 1  # in 32-bit words, like everything below
+_CQ_ENTRIES, _CQE_WORDS, _CQE_RESULT = 2, 4, 2
 
-# struct io_uring_params in words, and which of them are the features and the places in the rings
+# struct io_uring_params
 _PARAMETERS = ctypes.c_uint32 * 30
-_REPORT_PLACES, _FLAGS = 1, 2
-_SETS_REPORT_PLACES = 0x08
-FEATURES, SUBMITTED, REQUEST_INDEX, SEEN, REPORTED, REPORTS = 5, 11, 16, 20, 21, 25
+_FEATURES, _SQ_TAIL, _SQ_ARRAY, _CQ_HEAD, _CQ_TAIL, _CQES = 5, 11, 16, 20, 21, 25
 
 
-def ask_io_uring(fd: int, opened: ExitStack) -> Callable[[], bool]:
-    """Return what tells whether the open file can be written now; `opened` closes what it needs.
+def io_uring_probe(fd: int, direct_fd: int, opened: ExitStack) -> Callable[[], bool]:
+    """Return a function that reports whether the file can be written now.
 
-    Raises OSError where io_uring is not available or the file takes no direct writes.
+    If `direct_fd` is -1, the file is opened again with O_DIRECT, and `opened` closes it. Raises
+    OSError if io_uring is not available or the file does not support direct writes.
     """
-    with _making_ring:
-        ring = _shared_ring()
-    direct = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_DIRECT | os.O_CLOEXEC)
-    opened.callback(os.close, direct)
-    if (error := ring.error_of_write(direct)) and error != errno.EAGAIN:
+    with _creating_ring:
+        error_of_write = _shared_ring().error_of_write
+    if direct_fd < 0:
+        direct_fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_DIRECT)
+        opened.callback(os.close, direct_fd)
+    if (error := error_of_write(direct_fd)) and error != errno.EAGAIN:
         raise OSError(error, os.strerror(error))
-    return partial(ring.may_write, direct)
-
-
-@cache
-def system_call() -> Callable[..., int]:
-    library = ctypes.PyDLL(None, use_errno=True)  # keeps the interpreter lock: no call here waits
-    found: Callable[..., int] = library.syscall
-    return found
-
-
-def raise_last_error() -> NoReturn:
-    """Raise the OSError of the last system call."""
-    code = ctypes.get_errno()
-    raise OSError(code, os.strerror(code))
-
-
-def set_up(places: int, reports: int) -> tuple[int, list[int]]:
-    """A ring for so many requests and reports, and its parameters. Raises OSError."""
-    parameters = _PARAMETERS()
-    parameters[_REPORT_PLACES], parameters[_FLAGS] = reports, _SETS_REPORT_PLACES
-    ring = system_call()(_SETUP, places, parameters)
-    if ring < 0:
-        raise_last_error()
-    if parameters[FEATURES] & _NEEDED_FEATURES != _NEEDED_FEATURES:
-        os.close(ring)
-        raise OSError(errno.ENOSYS, "an old io_uring")
-    return ring, list(parameters)
+    return lambda: not error_of_write(direct_fd)
 
 
 class _Ring:
-    """A ring for one request at a time, from any thread. It stays as long as the process."""
+    """A ring for one request at a time, from any thread. It lives as long as the process."""
 
     def __init__(self) -> None:
-        ring, parameters = set_up(1, _REPORTS)
-        requests = mmap.mmap(ring, mmap.PAGESIZE, offset=REQUESTS_OFFSET)
-        _REQUEST.pack_into(requests, 0, _WRITE, _SKIP_SUCCESS, 0, 0, 0, 0, 0, _NOWAIT)
-        self._request = memoryview(requests).cast("I")
+        # PyDLL keeps the interpreter lock, because no call here blocks.
+        self._call = ctypes.PyDLL(None, use_errno=True).syscall
+        parameters = _PARAMETERS()
+        ring = self._call(_SETUP, 1, parameters)
+        if ring < 0:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        if parameters[_FEATURES] & _NEEDED_FEATURES != _NEEDED_FEATURES:
+            os.close(ring)
+            raise OSError(errno.ENOSYS, "io_uring is too old")
+        sqes = mmap.mmap(ring, mmap.PAGESIZE, offset=_SQES_OFFSET)
+        _SQE.pack_into(sqes, 0, _WRITE, _SKIP_SUCCESS, 0, 0, 0, 0, 0, _NOWAIT)
+        self._sqe = memoryview(sqes).cast("I")
         self._words = memoryview(mmap.mmap(ring, mmap.PAGESIZE)).cast("I")
-        self._words[parameters[REQUEST_INDEX] // 4] = 0
-        places = SUBMITTED, SEEN, REPORTED, REPORTS
-        self._submitted, self._seen, self._reported, self._reports = (
-            parameters[at] // 4 for at in places
+        self._words[parameters[_SQ_ARRAY] // 4] = 0
+        self._sq_tail, self._cq_head, self._cq_tail, self._cqes = (
+            parameters[at] // 4 for at in (_SQ_TAIL, _CQ_HEAD, _CQ_TAIL, _CQES)
         )
-        self._enter = system_call()
         self._arguments = [ctypes.c_long(value) for value in (_ENTER, ring, 1, 0, 0, 0, 0)]
         self._lock = Lock()
 
     def error_of_write(self, fd: int) -> int:
-        """Why a write to this file would fail now. 0: it would not."""
+        """Return the errno with which a write to this file would fail now, or 0."""
         words = self._words
         with self._lock:
-            self._request[_FD] = fd
-            submitted = words[self._submitted]
-            words[self._submitted] = submitted + 1 & 0xFFFF_FFFF
-            if self._enter(*self._arguments) != 1:
-                words[self._submitted] = submitted
+            self._sqe[_SQE_FD] = fd
+            tail = words[self._sq_tail]
+            words[self._sq_tail] = tail + 1 & 0xFFFF_FFFF
+            if self._call(*self._arguments) != 1:
+                words[self._sq_tail] = tail
                 return ctypes.get_errno() or errno.EAGAIN
-            seen, words[self._seen] = words[self._seen], words[self._reported]
-            if words[self._reported] == seen:
+            head, words[self._cq_head] = words[self._cq_head], words[self._cq_tail]
+            if words[self._cq_tail] == head:  # only failures post a completion
                 return 0
-            report = self._reports + seen % _REPORTS * REPORT_WORDS
-            return -ctypes.c_int32(words[report + 2]).value
-
-    def may_write(self, fd: int) -> bool:
-        return not self.error_of_write(fd)
+            cqe = self._cqes + head % _CQ_ENTRIES * _CQE_WORDS
+            return -ctypes.c_int32(words[cqe + _CQE_RESULT]).value
 
 
 _shared_ring = cache(_Ring)
-_making_ring = Lock()  # or threads that open the first disks would make several
+_creating_ring = Lock()  # or the threads that open the first disks would create several

@@ -8,7 +8,7 @@ Linux: open file description locks, on the bytes that QEMU locks too (`block/fil
 process locks byte 100 + p if it uses permission p, and byte 200 + p if others must not use it;
 permission 1 is writing). So an image in use by a virtual machine is refused, a virtual machine
 refuses an image that is served, and `qemu-img -U` may still read it. Other systems: `flock`.
-Windows: see `windows_lock.py`. If a file system has no locks, a warning is logged.
+Windows: see `windows.py`. If a file system has no locks, a warning is logged.
 """
 
 import errno
@@ -109,7 +109,7 @@ def _lock_file(fd: int, shared: bool) -> bool:
 def _lock_byte(fd: int, shared: bool) -> bool:
     """Windows; False if the file system does not support it."""
     if sys.platform == "win32":
-        from .windows_lock import lock_byte
+        from .windows import lock_byte
 
         return lock_byte(fd, shared)
     return False

@@ -14,9 +14,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from ..base import StorageError, StorageFault
-from .allocation import data_runs, overwrite_in_place, overwrites_in_place
+from .allocation import data_runs, make_sparse, overwrite_in_place, overwrites_in_place, set_length
 from .durability import sync_directory
 from .faults import open_error
+from .file_system import reports_holes_reliably
 from .locks import Locks, make_removable, replace_file
 
 try:
@@ -178,7 +179,10 @@ def share_blocks(source: int, target: int) -> bool:
 
 
 def _allocated_bytes(source: int) -> int:
-    return sum(end - start for start, end in data_runs(source, 0, os.fstat(source).st_size))
+    status = os.fstat(source)
+    if not reports_holes_reliably(source) and (blocks := getattr(status, "st_blocks", 0)):
+        return min(status.st_size, 512 * int(blocks))
+    return sum(end - start for start, end in data_runs(source, 0, status.st_size))
 
 
 def _check_limit(name: Path, source: int, limit_bytes: int | None) -> None:
@@ -192,12 +196,17 @@ def _check_limit(name: Path, source: int, limit_bytes: int | None) -> None:
 
 def _copy(source: int, target: int) -> None:
     size_bytes = os.fstat(source).st_size
-    os.ftruncate(target, size_bytes)
+    make_sparse(target)
+    set_length(target, size_bytes)
+    skips_zeroes = not reports_holes_reliably(source)  # otherwise a thin image would become thick
     for start, end in data_runs(source, 0, size_bytes):
         while start < end:
             os.lseek(source, start, os.SEEK_SET)
             data = os.read(source, min(end - start, _COPY_BYTES))
             if not data:
                 raise OSError(errno.EIO, "the file became shorter while it was copied")
+            if skips_zeroes and data == bytes(len(data)):
+                start += len(data)
+                continue
             os.lseek(target, start, os.SEEK_SET)
             start += os.write(target, data)

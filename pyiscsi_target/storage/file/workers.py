@@ -1,15 +1,16 @@
-"""Threads for calls that may block.
+"""Worker threads for calls that may block.
 
-Every store has a few of its own, started when needed, so that a disk that hangs delays no other
-disk.
+Every store has a few dedicated threads, started on demand, so that a hung disk delays no other.
 
-A database waits for one flush at a time, so what counts is how soon the event loop learns of the
-end of a call. Telling it is the last thing that a thread does before it waits again. With the
-executor and the futures of the standard library, thread and event loop woke each other up several
-times for the interpreter lock, and a flush took 130 us longer.
+A database waits for one flush at a time, so what matters is how soon the event loop learns that a
+call has ended. Waking the loop is therefore the last thing that a thread does before it waits
+again. With the standard library's executor and futures, the thread and the loop woke each other
+several times for the interpreter lock, and a flush took 130 us longer. Calls that end before the
+loop has woken up share that wake-up.
 """
 
 import asyncio
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,185 +19,185 @@ from threading import Thread
 from typing import Any, ParamSpec, TypeVar
 
 from ..base import THREADS_PER_STORE, StorageError, StorageFault
-from .kernel_syncs import KernelSyncs
 
-CALLS_PER_THREAD = 4  # one that runs, and others that wait for it
+CALLS_PER_THREAD = 4  # one that runs, and three that are queued
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class _Job:
-    """A call for a thread, or a sync by the kernel (`call` is None), and its outcome."""
+class Job:
+    """A call for a thread, with its `result` or `error`.
 
-    __slots__ = ("_calls", "_loop", "ended", "error", "result", "waiter")
+    `on_complete` runs on the event loop, once for all of its jobs that ended together. `context` is
+    for its use. Without `on_complete`, the end of the call does not wake the loop.
+    """
 
-    def __init__(self, call: Callable[[], Any] | None = None) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._calls = [call] if call is not None else []
-        self.waiter = self._loop.create_future()  # done when the job has ended, or cancelled
-        self.ended = False
+    __slots__ = ("_calls", "context", "error", "on_complete", "result")
+
+    def __init__(
+        self,
+        call: Callable[[], Any],
+        on_complete: Callable[[list["Job"]], None] | None = None,
+        context: Any = None,
+    ) -> None:
+        self._calls = [call]
+        self.on_complete = on_complete
+        self.context = context
         self.result: Any = None
         self.error: BaseException | None = None
 
     def take(self) -> Callable[[], Any] | None:
-        """The call, for the first who asks: a thread to make it, or a cancellation to drop it."""
+        """Return the call to the first caller only: a thread, or a cancellation that drops it."""
         try:
             return self._calls.pop()
         except IndexError:
             return None
 
     def run(self) -> None:
-        """Make the call, unless it was dropped. Runs in a thread."""
-        call = self.take()
-        if call is None:
-            return
-        try:
-            self.result = call()
-        except BaseException as error:
-            self.error = error
-        del call  # and the buffers that it uses
-        with suppress(RuntimeError):  # the event loop is closed, so nobody waits
-            self._loop.call_soon_threadsafe(self._end)
-
-    def end_sync(self, error: OSError | None) -> None:
-        """The kernel has made a sync."""
-        self.error = error
-        self._end()
-
-    def _end(self) -> None:
-        self.ended = True
-        if not self.waiter.done():
-            self.waiter.set_result(None)
-
-
-def _work(jobs: SimpleQueue[_Job | None]) -> None:
-    while (job := jobs.get()) is not None:
-        job.run()
-        del job  # while the thread waits, nothing may keep its buffers
+        """Make the call, unless it was dropped."""
+        if (call := self.take()) is not None:
+            try:
+                self.result = call()
+            except BaseException as error:
+                self.error = error
 
 
 class Workers:
-    """At most `limit` threads. Their calls use the caller's buffers until they end."""
+    """A pool of at most `limit` threads. A call uses the caller's buffers until it ends."""
 
     __slots__ = (
-        "_calls",
         "_closed",
-        "_jobs",
+        "_ended",
+        "_idle",
         "_limit",
         "_name",
-        "_syncs",
-        "_syncs_tried",
+        "_queue",
         "_threads",
         "_unfinished",
+        "_wake_pending",
     )
 
     def __init__(self, name: str, limit: int = THREADS_PER_STORE) -> None:
         self._name = name
         self._limit = limit
         self._closed = False
-        self._calls = 0  # that threads make or will make
-        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Job, asyncio.AbstractEventLoop] | None] = SimpleQueue()
         self._threads: list[Thread] = []
-        self._unfinished: set[_Job] = set()
-        self._syncs: KernelSyncs | None = None
-        self._syncs_tried = False
+        self._unfinished: set[Job] = set()
+        self._ended: deque[Job] = deque()
+        self._wake_pending: asyncio.AbstractEventLoop | None = None
+        self._idle: asyncio.Event | None = None
 
     @property
     def room_for_calls(self) -> int:
-        """How many more calls may come now.
+        """How many more calls may be made. Some are queued, so that no thread runs out of work."""
+        return CALLS_PER_THREAD * self._limit - len(self._unfinished)
 
-        Some may wait for a thread, so that no thread waits for the event loop.
-        """
-        return CALLS_PER_THREAD * self._limit - self._calls
+    def require_thread(self) -> None:
+        """Start another thread if all are busy, so that `start` cannot fail.
 
-    async def run(self, call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Call it in a thread.
-
-        If this is cancelled, a call that waits for a thread is dropped. A call that has begun
-        cannot be stopped and still uses its buffers, so the cancellation is raised when it has
-        ended. Raises what the call raises, and StorageError (GONE) after `close`.
+        Raises StorageError if the pool is closed, or if it has no thread and cannot start one.
         """
         if self._closed:
             raise StorageError(StorageFault.GONE, f"{self._name}: closed")
-        job = _Job(partial(call, *args, **kwargs))
+        if len(self._threads) < min(len(self._unfinished) + 1, self._limit):
+            # A daemon thread, so that a hung disk cannot keep the process from exiting.
+            thread = Thread(target=self._work, name=f"store {self._name}", daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:
+                if not self._threads:
+                    message = f"{self._name}: cannot start a thread; check the process limits"
+                    raise StorageError(StorageFault.MEDIUM, message) from error
+            else:
+                self._threads.append(thread)
+
+    def start(self, job: Job) -> None:
+        """Queue the job. Raises StorageError as `require_thread` does; the job never runs then."""
+        self.require_thread()
         self._unfinished.add(job)
-        if len(self._threads) < min(len(self._unfinished), self._limit):
-            self._start_thread()
-        self._jobs.put(job)
-        self._calls += 1
-        try:
-            await self._wait_for(job)
-        finally:
-            self._calls -= 1
-        result: R = job.result
-        return result
+        self._queue.put((job, asyncio.get_running_loop()))
 
-    def can_sync(self) -> bool:
-        """Whether the kernel syncs files by itself."""
-        if not self._syncs_tried:
-            self._syncs_tried = True
-            with suppress(OSError):
-                self._syncs = KernelSyncs()
-        return self._syncs is not None
+    async def run(self, call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+        """Make the call in a thread and return its result.
 
-    async def sync(self, fd: int, offset_bytes: int = 0, length_bytes: int = 0) -> bool:
-        """Let the kernel sync a range of a file (length 0: to the end), without a thread.
-
-        Returns False, and does nothing, if it cannot do that now. Raises OSError.
+        Cancellation drops a call that is still queued. A running call cannot be stopped and still
+        uses its buffers, so the cancellation is raised after it has ended. Raises what the call
+        raises, and StorageError as `require_thread` does.
         """
-        job = _Job()
-        if not self.can_sync():
-            return False
-        assert self._syncs is not None
-        if not self._syncs.begin(fd, offset_bytes, length_bytes, job.end_sync):
-            return False
-        self._unfinished.add(job)
-        await self._wait_for(job)
-        return True
-
-    async def _wait_for(self, job: _Job) -> None:
-        cancelled: asyncio.CancelledError | None = None
+        waiter = asyncio.get_running_loop().create_future()
+        job = Job(partial(call, *args, **kwargs), _wake_waiters, waiter)
+        self.start(job)
         try:
-            while not job.ended:
-                try:
-                    await job.waiter
-                except asyncio.CancelledError as error:
-                    cancelled = error
-                    if job.take() is not None:
-                        break
-                    if not job.ended:
-                        job.waiter = asyncio.get_running_loop().create_future()
-        finally:
-            self._unfinished.discard(job)
-        if cancelled is not None:
+            await job.context
+        except asyncio.CancelledError as cancelled:
+            if job.take() is not None:
+                self._finish([job])
+            while job in self._unfinished:
+                job.context = asyncio.get_running_loop().create_future()
+                with suppress(asyncio.CancelledError):
+                    await job.context
             raise cancelled from job.error
         if job.error is not None:
             raise job.error
+        result: R = job.result
+        return result
 
-    def _start_thread(self) -> None:
-        # A daemon, so that a disk that hangs cannot keep the process from ending.
-        thread = Thread(target=_work, args=(self._jobs,), name=f"store {self._name}", daemon=True)
-        thread.start()
-        self._threads.append(thread)
+    def _work(self) -> None:
+        while (item := self._queue.get()) is not None:
+            job, loop = item
+            job.run()
+            if job.on_complete is None:
+                self._unfinished.discard(job)
+                is_awaited = self._idle is not None
+            else:
+                self._ended.append(job)
+                is_awaited = True
+            del job, item  # an idle thread must not keep the job's buffers alive
+            if is_awaited and self._wake_pending is not loop:
+                self._wake_pending = loop
+                with suppress(RuntimeError):  # the event loop is closed, so nobody is waiting
+                    loop.call_soon_threadsafe(self._deliver)
 
-    async def _all_ended(self) -> None:
+    def _deliver(self) -> None:
+        self._wake_pending = None
+        batches: defaultdict[Any, list[Job]] = defaultdict(list)
+        while self._ended:
+            job = self._ended.popleft()
+            batches[job.on_complete].append(job)
+        for on_complete, jobs in batches.items():
+            self._finish(jobs)
+            on_complete(jobs)
+        self._finish([])
+
+    def _finish(self, jobs: list[Job]) -> None:
+        self._unfinished.difference_update(jobs)
+        if self._idle is not None and not self._unfinished:
+            self._idle.set()
+
+    async def _wait_until_idle(self) -> None:
+        self._idle = self._idle or asyncio.Event()
         while self._unfinished:
-            await asyncio.wait({job.waiter for job in self._unfinished})
+            self._idle.clear()
+            await self._idle.wait()
 
     async def close(self, last: Callable[[], object] | None = None) -> None:
-        """Wait for all calls, make the `last` one in a thread too, and end the threads."""
-        await self._all_ended()
+        """Wait for all calls, run `last` in a thread, and stop the threads."""
+        await self._wait_until_idle()
         try:
             if last is not None:
                 await self.run(last)
         finally:
             self._closed = True
-            await self._all_ended()  # calls that came meanwhile; `join` would stop the event loop
-            syncs, self._syncs, self._syncs_tried = self._syncs, None, True
-            if syncs is not None:
-                syncs.close()
+            await self._wait_until_idle()  # for calls made meanwhile; `join` would block the loop
             for _ in self._threads:
-                self._jobs.put(None)
+                self._queue.put(None)
             while self._threads:
                 self._threads.pop().join()
+
+
+def _wake_waiters(jobs: list[Job]) -> None:
+    for job in jobs:
+        if not job.context.done():
+            job.context.set_result(None)

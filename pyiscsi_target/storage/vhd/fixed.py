@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from ..base import BackingStore, Buffer, Capabilities, StorageError, StorageFault
+from ..base import BackingStore, Buffer, Capabilities, OnComplete, StorageError, StorageFault
 from ..blocks.content import require_no_data
 from ..blocks.image_file import ImageFile
 from ..raw import RawStore
@@ -50,6 +50,18 @@ class FixedVhd(RawStore):
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         return self._is_stamped and self.file.write_now(offset_bytes, data)
+
+    def submit_write(
+        self,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+        durable: bool,
+        on_complete: OnComplete,
+        token: object,
+    ) -> bool:
+        return self._is_stamped and super().submit_write(
+            offset_bytes, data, durable, on_complete, token
+        )
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False

@@ -15,8 +15,8 @@ from pyiscsi_target.storage.file.allocation import (
     can_punch,
     data_runs,
     extents,
-    is_copy_on_write,
 )
+from pyiscsi_target.storage.file.file_system import is_copy_on_write
 from tests.support.system.small_file_system import small_file_system
 
 SIZE_BYTES = 1 << 20

@@ -2,12 +2,11 @@
 
 import asyncio
 import random
-from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file import io, workers
+from pyiscsi_target.storage.file import io
 from pyiscsi_target.storage.file.io import LITTLE_BYTES
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
@@ -29,13 +28,10 @@ def half_bad(tmp_path):
 
 
 @pytest.mark.parametrize("little_bytes", [LITTLE_BYTES, 0])
-@pytest.mark.parametrize("syncs_in", ["kernel", "threads"])
 async def test_no_write_takes_the_error_of_another_one(
-    half_bad, monkeypatch, syncs_in, little_bytes
+    half_bad, monkeypatch, io_engine, little_bytes
 ):
     """What is answered with success is on the medium, and only writes to bad places fail."""
-    if syncs_in == "threads":
-        monkeypatch.setattr(workers, "KernelSyncs", Mock(side_effect=OSError))
     device, medium = half_bad
     disk = open_image(device, read_only=False)
     monkeypatch.setattr(io, "LITTLE_BYTES", 0)

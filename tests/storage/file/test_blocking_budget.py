@@ -51,7 +51,7 @@ def pace(machine):
 def pause_s(pace, machine):
     """How long the store stays in threads from now on, to a millisecond."""
     began_s, made = machine.now_s, machine.calls
-    while not pace.carefully(machine.takes(0.0, waiting=False)):
+    while not pace.attempt(machine.takes(0.0, waiting=False)):
         assert machine.calls == made
         machine.now_s += 0.001
     paused_s, machine.now_s = machine.now_s - began_s, began_s
@@ -70,20 +70,20 @@ def test_a_slow_call_makes_wary_and_no_more(pace, machine):
 def test_fast_calls_restore_confidence(pace, machine):
     for _ in range(WARY_CALLS):
         assert pace.wary
-        assert pace.carefully(machine.takes(SLOW_S * 0.9))
+        assert pace.attempt(machine.takes(SLOW_S * 0.9))
     assert not pace.wary
 
 
 def test_the_answer_is_that_of_the_call(pace):
-    assert pace.carefully(lambda: True)
-    assert not pace.carefully(lambda: False)
+    assert pace.attempt(lambda: True)
+    assert not pace.attempt(lambda: False)
     with pytest.raises(ZeroDivisionError):
-        pace.carefully(lambda: bool(1 // 0))
+        pace.attempt(lambda: bool(1 // 0))
 
 
 def test_a_busy_processor_changes_nothing(pace, machine):
     for _ in range(WARY_CALLS):
-        assert pace.carefully(machine.takes(0.05, waiting=False))
+        assert pace.attempt(machine.takes(0.05, waiting=False))
     assert not pace.wary
 
 
@@ -93,43 +93,43 @@ def test_a_failure_that_took_its_time_counts(pace, machine):
         raise OSError
 
     with pytest.raises(OSError):  # noqa: PT011
-        pace.carefully(fails)
+        pace.attempt(fails)
     assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
 
 
 def test_one_short_wait_is_forgiven(pace, machine):
-    assert pace.carefully(machine.takes(CREDIT_S * 0.9))
+    assert pace.attempt(machine.takes(CREDIT_S * 0.9))
     assert pause_s(pace, machine) == 0
     assert pace.wary
 
 
 def test_a_stall_is_paid_back_in_full(pace, machine):
-    assert pace.carefully(machine.takes(0.05))
+    assert pace.attempt(machine.takes(0.05))
     assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
 
 
 def test_short_waits_in_a_row_add_up(pace, machine):
     for _ in range(2):
-        assert pace.carefully(machine.takes(0.009))
+        assert pace.attempt(machine.takes(0.009))
     assert pause_s(pace, machine) == pytest.approx((0.018 - 0.009 / 30) / REPAYMENT, abs=0.002)
 
 
 def test_short_waits_far_apart_do_not(pace, machine):
     for _ in range(100):
-        assert pace.carefully(machine.takes(0.004))
+        assert pace.attempt(machine.takes(0.004))
         machine.now_s += 0.004 / REPAYMENT
 
 
 def test_the_loop_keeps_its_share_whatever_the_store_does(pace, machine):
     began_s = machine.now_s
     for _ in range(20_000):
-        if not pace.carefully(machine.takes(0.05)):
+        if not pace.attempt(machine.takes(0.05)):
             machine.now_s += 0.02
     assert machine.calls * 0.05 <= (machine.now_s - began_s) * REPAYMENT * 1.1
 
 
 def test_a_store_that_is_still_slow_in_threads_stays_there(pace, machine):
-    pace.carefully(machine.takes(0.05))
+    pace.attempt(machine.takes(0.05))
     machine.now_s += 1.0
     pace.threaded_call(0.05)
     assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
@@ -149,7 +149,7 @@ def test_waits_for_the_interpreter_lock_do_not_count(machine):
 
 
 def test_a_pause_never_shrinks_and_has_a_bound(pace, machine):
-    pace.carefully(machine.takes(3600.0))
+    pace.attempt(machine.takes(3600.0))
     pace.threaded_call(0.03)
     assert pause_s(pace, machine) == pytest.approx(LONGEST_PAUSE_S, abs=0.002)
 
@@ -169,5 +169,5 @@ def test_where_waits_are_not_counted_every_slow_call_waited(machine, monkeypatch
     monkeypatch.setattr(module, "resource", None)
     pace = BlockingBudget(machine.clock)
     pace.slow_call()
-    assert pace.carefully(machine.takes(0.05, waiting=False))
-    assert not pace.carefully(machine.takes(0.0))
+    assert pace.attempt(machine.takes(0.05, waiting=False))
+    assert not pace.attempt(machine.takes(0.0))

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from pyiscsi_target.storage.file import freeze, io_uring
+from pyiscsi_target.storage.file import file_system, freeze, io_uring
 from pyiscsi_target.storage.file.freeze import freeze_probe
 from pyiscsi_target.storage.file.freeze_hints import LOOK_S, FreezeHints
 from pyiscsi_target.storage.file.io import FileIo
@@ -30,7 +30,7 @@ def file_in(directory):
 
 
 def refuse(*arguments):
-    """In the place of `ask_io_uring` where the system calls are not allowed."""
+    """In the place of `io_uring_probe` where the system calls are not allowed."""
     raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
 
 
@@ -38,7 +38,7 @@ def refuse(*arguments):
 def way(request, monkeypatch):
     """How the kernel is asked."""
     if request.param == "access_time":
-        monkeypatch.setattr(freeze, "ask_io_uring", refuse)
+        monkeypatch.setattr(freeze, "io_uring_probe", refuse)
     return str(request.param)
 
 
@@ -46,7 +46,7 @@ def probe_of(fd, way):
     if way == "io_uring":
         try:
             with ExitStack() as opened:
-                io_uring.ask_io_uring(fd, opened)
+                io_uring.io_uring_probe(fd, -1, opened)
         except OSError:
             pytest.skip("io_uring is not allowed here")
     probe = freeze_probe(fd)
@@ -128,7 +128,7 @@ async def test_a_thaw_leaves_the_disk_as_fast_as_it_was(mounted, way):
 
 
 def test_where_nothing_tells_of_a_freeze_the_log_says_so_once(mounted, monkeypatch, caplog):
-    monkeypatch.setattr(freeze, "ask_io_uring", refuse)
+    monkeypatch.setattr(freeze, "io_uring_probe", refuse)
     subprocess.run(["mount", "-o", "remount,noatime", str(mounted)], check=True)
     caplog.set_level("INFO")
     for _ in range(2):
@@ -142,7 +142,7 @@ def test_where_nothing_tells_of_a_freeze_the_log_says_so_once(mounted, monkeypat
 
 @pytest.mark.parametrize("kind", [0x6969, 0xFF534D42, 0xFE534D42, 0x65735546])
 async def test_files_of_servers_are_read_and_written_in_threads(tmp_path, monkeypatch, kind):
-    monkeypatch.setattr(freeze, "file_system_type", lambda fd: kind)
+    monkeypatch.setattr(file_system, "file_system_type", lambda fd: kind)
     io = FileIo(file_in(tmp_path), "disk")
     into = memoryview(bytearray(512))
     assert not io.write_now(0, [b"b" * 512])
@@ -166,9 +166,9 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
     folder.mkdir()
     fd = file_in(folder)
     assert openings.watch(fd)
-    monkeypatch.setattr(freeze, "_openings", openings)
+    monkeypatch.setattr(freeze, "_hints", openings)
     monkeypatch.setattr(time, "monotonic", lambda: now_s)
-    may_write = freeze._trusting(ask)
+    may_write = freeze._cached(ask)
     assert may_write()
     assert may_write()
     assert asked == 1

@@ -6,16 +6,16 @@ import subprocess
 import threading
 from collections.abc import Callable
 from itertools import count
-from unittest.mock import Mock
 
 import pytest
 
 from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
-from pyiscsi_target.storage.file import io as module
-from pyiscsi_target.storage.file import workers
+from pyiscsi_target.storage.file import blocking as module
+from pyiscsi_target.storage.file.blocking import remaining
 from pyiscsi_target.storage.file.blocking_budget import BlockingBudget
-from pyiscsi_target.storage.file.io import LITTLE_BYTES, FileIo, remaining
+from pyiscsi_target.storage.file.io import LITTLE_BYTES, FileIo
 from tests.storage.conftest import NOWAIT, POSITIONED
+from tests.support.system.io_engines import without_aio
 
 LENGTH_BYTES = 64 * 1024
 real_preadv: Callable[..., int] = getattr(os, "preadv", len)
@@ -55,8 +55,8 @@ async def make(tmp_path, clock):
         path.write_bytes(b"a" * LENGTH_BYTES)
         fd = os.open(path, os.O_RDWR)
         paces = {
-            "read_pace": BlockingBudget(clock, clock.waits),
-            "write_pace": BlockingBudget(clock, clock.waits),
+            "read_budget": BlockingBudget(clock, clock.waits),
+            "write_budget": BlockingBudget(clock, clock.waits),
         }
         made.append(FileIo(fd, "/a/disk", **{**paces, **options}))
         return made[-1]
@@ -335,9 +335,9 @@ async def test_a_file_system_that_is_full(tiny_file_system):
 
 
 @pytest.fixture
-def syncs_in_threads(monkeypatch):
-    """As where io_uring is not available."""
-    monkeypatch.setattr(workers, "KernelSyncs", Mock(side_effect=OSError))
+def syncs_in_threads():
+    with without_aio():
+        yield
 
 
 class Calls:

@@ -55,7 +55,7 @@ def install() -> None:
         importlib.import_module(name)
     _restrict_files()
     sys.modules["os"] = _os()
-    sys.modules["pyiscsi_target.storage.file.windows_lock"] = _windows_lock()
+    sys.modules["pyiscsi_target.storage.file.windows"] = _windows()
     for name in ("fcntl", "resource", "pwd", "grp"):
         sys.modules[name] = None
     _restrict_sockets()
@@ -222,9 +222,9 @@ def _os() -> ModuleType:
     return windows
 
 
-def _windows_lock() -> ModuleType:
-    """The module of the package that asks Windows for locks, with those of Linux."""
-    module = ModuleType("windows_lock")
+def _windows() -> ModuleType:
+    """The module of the package that calls Win32 functions, with those of Linux."""
+    module = ModuleType("windows")
 
     def lock_byte(fd: int, shared: bool) -> bool:
         try:
@@ -233,7 +233,17 @@ def _windows_lock() -> ModuleType:
             raise PermissionError(errno.EACCES, "Permission denied") from error
         return True
 
+    class OverlappedFile:
+        def __init__(self, fd: int, *, writable: bool) -> None:
+            self.read = lambda into, at: os.preadv(fd, [into], at)
+            self.write = lambda data, at: os.pwrite(fd, data, at)
+            self.close = lambda: None
+
     _put(module, "lock_byte", lock_byte)
+    _put(module, "OverlappedFile", OverlappedFile)
+    _put(module, "set_sparse", lambda fd: True)
+    _put(module, "set_end_of_file", os.ftruncate)
+    _put(module, "path_of", lambda fd: os.readlink(f"/proc/self/fd/{fd}"))
     return module
 
 

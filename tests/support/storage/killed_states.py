@@ -16,7 +16,7 @@ from typing import Any
 from unittest import mock
 
 from pyiscsi_target.storage.file import allocation as holes
-from pyiscsi_target.storage.file import workers
+from tests.support.system.io_engines import without_aio
 
 _CHANGING = (
     "chmod", "ftruncate", "link", "pwrite", "pwritev", "rename", "replace", "unlink", "utime",
@@ -61,7 +61,7 @@ def killed_states(
     flushes = {name: noted(getattr(os, name)) for name in _FLUSHES if loses_growth}
     originals = {name: getattr(os, name) for name in _CHANGING if hasattr(os, name)}
     with (
-        mock.patch.object(workers, "KernelSyncs", side_effect=OSError),  # they call no function
+        without_aio(),  # its syncs call no function
         mock.patch.dict(vars(os), {name: before(call) for name, call in originals.items()}),
         mock.patch.dict(vars(os), flushes),
         mock.patch.object(holes, "fallocate", _wrapped(before, holes.fallocate)),

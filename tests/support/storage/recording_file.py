@@ -131,8 +131,17 @@ class RecordingFile:
         self.write_blocking(offset_bytes, b"".join(data))
         return True
 
-    def before_flush(self, write_now, offset_bytes, data):
-        return write_now(offset_bytes, data)
+    def submit_read(self, offset_bytes, length_bytes, on_complete, token):
+        return False
+
+    def submit_write(self, offset_bytes, data, durable, on_complete, token):
+        return False
+
+    async def drain(self):
+        pass
+
+    def measure_blocking(self):
+        return self.size_bytes
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False

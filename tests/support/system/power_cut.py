@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest import mock
 
-from pyiscsi_target.storage.file import workers
+from tests.support.system.io_engines import without_aio
 
 _SHUTDOWN = 0x8004_587D  # _IOR('X', 125, __u32)
 _WITHOUT_JOURNAL = struct.pack("I", 2)
@@ -37,7 +37,7 @@ def power_cut(mounted: Path, at_flush: int) -> Iterator[list[int]]:
         return called
 
     with (
-        mock.patch.object(workers, "KernelSyncs", side_effect=OSError),  # they call no function
+        without_aio(),  # its syncs call no function
         mock.patch.dict(vars(os), {name: cutting(getattr(os, name)) for name in _FLUSHES}),
     ):
         yield done

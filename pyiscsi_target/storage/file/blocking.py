@@ -1,0 +1,249 @@
+"""The blocking operations on an open file or block device. `OSError` becomes `StorageError` here.
+
+They run in the file's worker threads, or where there is no event loop: while an image is opened,
+created or checked. `io` decides which thread runs them.
+"""
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Sequence
+
+from ..base import Buffer, Extent, StorageError, StorageFault
+from .allocation import ZERO, allocate_mode, room_to_grow, set_length
+from .calls import best_calls
+from .durability import sync_file
+from .faults import storage_error
+from .length import FileLength
+from .range_extents import ExtentFinder
+
+_ZEROES = memoryview(bytes(64 * 1024))
+_ZERO_WRITE_BYTES = 1024 * 1024  # per system call
+
+
+def remaining(data: Sequence[Buffer], written_bytes: int) -> list[Buffer]:
+    """Return the buffers without their first `written_bytes`, and without empty ones."""
+    left: list[Buffer] = []
+    for buffer in data:
+        length = len(buffer)
+        if written_bytes >= length:
+            written_bytes -= length
+        elif written_bytes:
+            left.append(memoryview(buffer)[written_bytes:])
+            written_bytes = 0
+        else:
+            left.append(buffer)
+    return left
+
+
+class BlockingFile:
+    """An open file or block device. All methods may block, and raise StorageError.
+
+    See `FileIo` for the arguments.
+    """
+
+    def __init__(
+        self,
+        fd: int,
+        name: str,
+        *,
+        read_only: bool,
+        allocation_unit_bytes: int,
+        anchors: bool,
+        limit_bytes: int | None,
+    ) -> None:
+        self.fd = fd
+        self.name = name
+        self.read_only = read_only
+        self.anchors = anchors
+        self.length = FileLength(fd, name)
+        self._allocation_unit_bytes = allocation_unit_bytes
+        self._limit_bytes = limit_bytes
+        self._calls = best_calls(fd, writable=not read_only)
+        self._extent_finder = ExtentFinder(fd, name, anchors=anchors)
+        self._resized = False  # since the last sync
+
+    # Data
+
+    def read_all(self, offset_bytes: int, into: memoryview) -> float:
+        """Fill all of `into`, and return how many seconds that took."""
+        started_s = time.monotonic()
+        self.length.require(offset_bytes, offset_bytes + len(into))
+        while into:
+            try:
+                count = self._calls.read(self.fd, into, offset_bytes)
+            except OSError as error:
+                raise storage_error(error, "read", self.name, offset_bytes) from error
+            if not count:
+                self._require_intact(offset_bytes, offset_bytes + len(into))
+                raise StorageError(
+                    StorageFault.SHORT, f"{self.name}: ends at byte {offset_bytes}", offset_bytes
+                )
+            offset_bytes += count
+            into = into[count:]
+        return time.monotonic() - started_s
+
+    def write_all(
+        self, offset_bytes: int, data: Sequence[Buffer], *, durable_fd: int | None = None
+    ) -> float:
+        """Write all buffers, and return how many seconds that took.
+
+        With `durable_fd`, write through that descriptor and wait until the data is on the medium.
+        """
+        started_s = time.monotonic()
+        start_bytes, end_bytes = offset_bytes, offset_bytes + sum(map(len, data))
+        self._require_intact(offset_bytes, end_bytes)
+        write, fd = self._calls.write, self.fd
+        if durable_fd is not None:
+            write, fd = self._calls.write_durably, durable_fd
+        try:
+            while data:
+                count = write(fd, data, offset_bytes)
+                if not count:
+                    raise OSError(errno.EIO, "nothing was written")
+                offset_bytes += count
+                data = remaining(data, count)
+            self.length.grow(end_bytes)
+            if durable_fd is not None and not self._calls.durable_writes:
+                offset_bytes = start_bytes
+                sync_file(fd)
+        except OSError as error:
+            raise storage_error(error, "write", self.name, offset_bytes) from error
+        return time.monotonic() - started_s
+
+    def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
+        """Return the bytes of the range. The fault is SHORT if the file ends before it does."""
+        data = bytearray(length_bytes)
+        self.read_all(offset_bytes, memoryview(data))
+        return bytes(data)
+
+    def write_blocking(self, offset_bytes: int, data: Buffer) -> None:
+        """Write the buffer."""
+        self._require_writable()
+        self.write_all(offset_bytes, remaining((data,), 0))
+
+    def _sync(self) -> None:
+        """Put all completed writes and the size on the medium. Raises OSError."""
+        if self.is_truncated():
+            raise OSError(errno.EIO, "the file was truncated")
+        if not self._resized:
+            sync_file(self.fd)
+            return
+        # A new size is metadata, which fdatasync may leave out.
+        self._resized = False
+        try:
+            sync_file(self.fd, whole=True)
+        except OSError:
+            self._resized = True
+            raise
+
+    def _read_ahead(self, offset_bytes: int, length_bytes: int) -> None:
+        try:
+            os.posix_fadvise(self.fd, offset_bytes, length_bytes, os.POSIX_FADV_WILLNEED)
+        except OSError as error:
+            raise storage_error(error, "prefetch", self.name, offset_bytes) from error
+
+    def _require_writable(self) -> None:
+        if self.read_only:
+            raise StorageError(StorageFault.READ_ONLY, f"{self.name}: opened read-only")
+
+    # Size
+
+    def is_truncated(self) -> bool:
+        """Return whether another program has truncated the file. Raises OSError."""
+        return self.length.is_truncated(self.fd)
+
+    def _require_intact(self, start_bytes: int, end_bytes: int) -> None:
+        """Raise StorageError (SHORT) if a part of the range was lost to a truncation."""
+        try:
+            if self.is_truncated():
+                self.length.require(start_bytes, end_bytes)
+        except OSError as error:
+            raise storage_error(error, "find size", self.name) from error
+
+    def measure_blocking(self) -> int:
+        """Return the current length of the file or block device."""
+        try:
+            status = os.fstat(self.fd)
+            if stat.S_ISREG(status.st_mode):
+                return status.st_size
+            return os.lseek(self.fd, 0, os.SEEK_END)
+        except OSError as error:
+            raise storage_error(error, "find size", self.name) from error
+
+    def set_size_blocking(self, size_bytes: int) -> None:
+        """Extend the file with a hole, or shrink it."""
+        self._require_writable()
+        limit_bytes = self._limit_bytes
+        if limit_bytes is not None and size_bytes > max(limit_bytes, self.measure_blocking()):
+            message = f"{self.name}: cannot grow beyond its limit of {limit_bytes} bytes"
+            raise StorageError(StorageFault.OUT_OF_SPACE, message, size_bytes)
+        least_bytes = self.length.least_bytes
+        self._require_intact(0, least_bytes)
+        self.length.least_bytes = min(least_bytes, size_bytes)
+        try:
+            set_length(self.fd, size_bytes)
+            least_bytes = size_bytes
+        except OverflowError:  # more than an offset can hold
+            error = OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+            raise storage_error(error, "resize", self.name) from None
+        except OSError as error:
+            if stat.S_ISBLK(os.fstat(self.fd).st_mode):
+                message = f"the device has {self.measure_blocking()} bytes; resize the device first"
+                raise StorageError(StorageFault.INVALID, f"{self.name}: {message}") from error
+            raise storage_error(error, "resize", self.name, size_bytes) from error
+        finally:
+            self.length.least_bytes = least_bytes
+            self._extent_finder.forget()
+        self._resized = True
+
+    def _available_bytes(self) -> int:
+        try:
+            return room_to_grow(self.fd, self._limit_bytes)
+        except OSError as error:
+            raise storage_error(error, "query free space", self.name) from error
+
+    # Allocation
+
+    def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
+        """Make the range read as zeroes, and keep its space."""
+        self._require_writable()
+        if length_bytes:
+            self._zero_range(ZERO, offset_bytes, length_bytes)
+
+    def _zero_range(self, mode: int, offset_bytes: int, length_bytes: int) -> int:
+        """Use `fallocate` for whole allocation units, write the rest, and return the bytes written.
+
+        A file's unit is one byte, because the kernel zeroes the partial blocks of a hole itself.
+        Block devices accept only whole logical blocks.
+        """
+        unit = self._allocation_unit_bytes
+        end = offset_bytes + length_bytes
+        inner_start, inner_end = -(-offset_bytes // unit) * unit, end // unit * unit
+        if inner_start >= inner_end or not self._allocate(mode, inner_start, inner_end):
+            self._write_zeroes(offset_bytes, end)
+            return length_bytes
+        self._write_zeroes(offset_bytes, inner_start)
+        self._write_zeroes(inner_end, end)
+        return inner_start - offset_bytes + end - inner_end
+
+    def _allocate(self, mode: int, start_bytes: int, end_bytes: int) -> bool:
+        self._require_intact(start_bytes, end_bytes)
+        try:
+            return allocate_mode(self.fd, mode, start_bytes, end_bytes - start_bytes)
+        except OSError as error:
+            raise storage_error(error, "allocate", self.name, start_bytes) from error
+        finally:
+            self._extent_finder.forget()
+
+    def _write_zeroes(self, start_bytes: int, end_bytes: int) -> None:
+        while start_bytes < end_bytes:
+            length = min(end_bytes - start_bytes, _ZERO_WRITE_BYTES)
+            whole, rest = divmod(length, len(_ZEROES))
+            self.write_all(start_bytes, remaining([_ZEROES] * whole + [_ZEROES[:rest]], 0))
+            start_bytes += length
+
+    def _find_extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
+        size_bytes = self.measure_blocking() if self._calls.ignores_position else 0
+        return self._extent_finder.find(self.fd, size_bytes, ranges, limit)
