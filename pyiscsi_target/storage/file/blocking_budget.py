@@ -62,7 +62,7 @@ class BlockingBudget:
         self.wary = False
         self._waits = waits or count_waits()
         self._wary_calls_left = 0
-        self._resume_s = float("-inf")
+        self._resume_s = 0.0
         self._repaid_s = float("-inf")  # when the last inline stall would have been repaid in full
         self._debt_s = 0.0
         self._debt_since_s = 0.0
@@ -71,7 +71,7 @@ class BlockingBudget:
     @property
     def is_paused(self) -> bool:
         """Whether calls must use threads for now."""
-        return self.wary and self.clock() < self._resume_s
+        return self._resume_s > 0 and self.clock() < self._resume_s
 
     def slow_call(self) -> None:
         """Record that an inline call took longer than `SLOW_S`."""
@@ -106,7 +106,7 @@ class BlockingBudget:
         elif elapsed_s <= SLOW_S and self.is_paused:
             self._recovery_calls_left -= 1
             if not self._recovery_calls_left:
-                self._resume_s, self._debt_s = float("-inf"), 0.0
+                self._resume_s = self._debt_s = 0.0
 
     def _stalled(self, elapsed_s: float) -> None:
         now_s = self.clock()

@@ -3,11 +3,12 @@
 import asyncio
 
 from pyiscsi_target.storage.blocks.in_use import BlocksInUse
+from tests.support.storage.recording_file import RecordingFile
 
 
 async def test_later_requests_are_not_waited_for():
     """Else an UNMAP would never end on a block that others go on writing."""
-    in_use = BlocksInUse()
+    in_use = BlocksInUse(RecordingFile().drain)
     first, later = in_use.using(0), in_use.using(0)
     first.__enter__()
     waiting = asyncio.ensure_future(in_use.wait([0, 1]))

@@ -6,6 +6,7 @@ import pytest
 
 from pyiscsi_target.storage.base import Extent, Provisioning
 from pyiscsi_target.storage.file import allocation as holes
+from pyiscsi_target.storage.file import file_system
 from pyiscsi_target.storage.file.allocation import (
     PUNCH,
     RESERVE,
@@ -210,5 +211,5 @@ def test_a_file_system_that_is_copy_on_write(fd, tmp_path):
 
 
 def test_nobody_knows_where_it_writes(fd, monkeypatch):
-    monkeypatch.setattr(holes, "_c_library", lambda: None)
+    monkeypatch.setattr(file_system, "c_library", lambda: None)
     assert not is_copy_on_write(fd)

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from pyiscsi_target.storage.base import StorageError, StorageFault
+from pyiscsi_target.storage.base import FlushFailed, StorageError, StorageFault
 from pyiscsi_target.storage.file import durability as durability_module
 from pyiscsi_target.storage.file.durability import Durability, sync_directory, sync_file
 from pyiscsi_target.storage.file.workers import Workers
@@ -102,7 +102,7 @@ async def test_a_failed_flush_is_never_forgotten(durability, medium):
     with pytest.raises(StorageError, match=r"/a/disk: flush: .* flushes fail until") as caught:
         await durability.flush()
     assert caught.value.fault is StorageFault.MEDIUM
-    assert [type(error) for error in together] == [StorageError, StorageError]
+    assert [type(error) for error in together] == [FlushFailed, FlushFailed]
     assert medium.begun == 1
 
 

@@ -136,7 +136,7 @@ def test_where_nothing_tells_of_a_freeze_the_log_says_so_once(mounted, monkeypat
         assert io.write_now(0, [b"b" * 512])
         io.close_blocking()
     (message,) = (record.getMessage() for record in caplog.records)
-    assert message.startswith(f"{mounted}: while this file system is frozen")
+    assert message.startswith(f"{mounted}: freezing this file system")
     assert "(access times are not updated)" in message
 
 
