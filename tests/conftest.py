@@ -50,12 +50,21 @@ def ceph(tmp_path_factory):
         yield cluster
 
 
+def _is_external(item):
+    """Return True if the test depends on a guest, a browser, Wine or Ceph."""
+    fixtures = {"browser", "ceph", "windows"}.intersection(getattr(item, "fixturenames", ()))
+    starts_ceph = item.path.name in ("test_ceph.py", "test_ceph_page.py", "test_ceph_pair.py")
+    return bool(fixtures) or starts_ceph or item.nodeid.startswith("tests/kernel/")
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """With `slow(after=N)`, the first N cases of a test are not slow.
 
     They still take longer than others, so they come first: no process waits for them at the end.
     """
+    for item in filter(_is_external, items):
+        item.add_marker("external")
     long = [item for item in items if item.get_closest_marker("slow") is not None]
     items[:] = [*long, *(item for item in items if item.get_closest_marker("slow") is None)]
     cases: Counter[str] = Counter()
