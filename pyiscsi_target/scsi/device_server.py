@@ -1,14 +1,11 @@
-"""The device server: runs commands on a logical unit (SAM-6 clause 5).
+"""The device server, which runs commands on a logical unit (SAM-6 clause 5).
 
-`execute` finds the row of a command in the command table, makes the checks that come before every
-command, and calls its handler. It knows no command by name.
+This is the slow path, which handles everything that `fast_path` does not. `execute` looks a command
+up in the command table, makes the checks that precede every command, and calls its handler. It
+knows no command by name.
 
-A command that can finish at once is plain function calls: no task of the event loop, no future, no
-lock. If a handler has to wait (for a slow disk, a flush, another command), it returns a coroutine,
-and the command enters the task set of the logical unit.
-
-For a READ or WRITE these checks are four quick tests. The one for reservations asks only whether
-the nexus is in `LogicalUnit.unrestricted`. If it is not, the access of the command decides.
+A command that can finish immediately needs no coroutine, future or lock. If a handler has to wait,
+for the store or for another command, it returns a coroutine, and the task enters the task set.
 """
 
 import logging
@@ -18,7 +15,7 @@ from typing import Any
 
 from ..log import log_event
 from ..storage.base import StorageError
-from .commands.admission import check_state, data_length, report_attention, run_in_place, run_later
+from .commands.admission import check_state, data_length, report_attention, run_in_slot, run_later
 from .commands.read_write import decode_extent
 from .commands.report_supported import has_service_actions
 from .commands.row import (
@@ -38,15 +35,15 @@ from .sense import (
     invalid_cdb_field,
     wrong_data_out_length,
 )
-from .task import Outcome, Result, Status, Task, TaskAborted, TaskAttribute
+from .task import Outcome, Result, Status, Task, TaskAborted, TaskAttribute, TaskState
 
 logger = logging.getLogger(__name__)
 
-_SIMPLE = int(TaskAttribute.SIMPLE)  # looking up an enumeration's member takes longer
+_SIMPLE = int(TaskAttribute.SIMPLE)  # looking up an enum member is slow
 
 
 def _rows_by_opcode() -> list[CommandRow | None]:
-    """The commands of every disk, except those with a service action."""
+    """Return the commands that every disk has, except those with a service action."""
     rows: list[CommandRow | None] = [None] * 256
     for row in COMMANDS:
         if row.service_action is None and not row.depends_on_disk:
@@ -58,44 +55,34 @@ _ROWS = _rows_by_opcode()
 
 
 def execute(lu: LogicalUnit, task: Task) -> Outcome:
-    """Run a command: return a Result, or a coroutine that must be awaited and not cancelled.
+    """Run a command. Return its Result, or a coroutine that must be awaited and not cancelled.
 
     Never raises, and neither does the coroutine.
     """
     cdb = task.cdb
     lu.statistics.commands += 1
     try:
-        row = _ROWS[cdb[0]] or _find(lu, task)
-        pending = lu.attentions.pending
-        if (
-            (pending and task.nexus in pending)
-            or ((allowed := lu.unrestricted) is not None and task.nexus.key not in allowed)
-            or lu.not_ready
-            or task.nexus.in_doubt
-            or (row.writes and (lu.read_only or lu.mode.software_write_protect))
-        ):
-            check_state(lu, task, row)
+        row = task.row = _ROWS[cdb[0]] or _find(lu, task)
+        check_state(lu, task, row)
         if int.from_bytes(cdb[: row.length], "big") & row.forbidden:
             raise _reserved_bit(row, cdb)
-        if lu.tasks.barriers or task.attribute > _SIMPLE:
-            outcome = _run_in_order(lu, task, row)
+        if lu.slow_path or task.attribute > _SIMPLE:
+            outcome = _schedule(lu, task, row)
         else:
             outcome = row.handler(lu, task)
     except Exception as error:
-        outcome = _failure(lu, task, error)
-    if outcome.__class__ is Result:
-        if lu.tasks.unfinished:
-            lu.tasks.finish(task)
+        outcome = failure(lu, task, error)
+    if isinstance(outcome, Result):
+        lu.tasks.finish(task)
         return outcome
-    task.row = row
     lu.tasks.enter(task, executing=True)
-    return complete(lu, task, outcome, monotonic())  # type: ignore[arg-type]
+    return _complete(lu, task, outcome, monotonic())
 
 
 def data_out_length(lu: LogicalUnit, task: Task, announced: int | None = None) -> int | Result:
-    """Return how many bytes of data-out the CDB asks for, or the answer if the command may not run.
+    """Return the data-out length that the CDB specifies, or the result if the command may not run.
 
-    `announced` is how many bytes the initiator wants to send, None for as many as the CDB asks for.
+    `announced` is how many bytes the initiator intends to send, if that is known.
     """
     try:
         row = _find(lu, task)
@@ -106,7 +93,7 @@ def data_out_length(lu: LogicalUnit, task: Task, announced: int | None = None) -
         if row.flags & EXACT_DATA_OUT and announced not in (None, length):
             raise wrong_data_out_length(length)
     except Exception as error:
-        return _failure(lu, task, error)
+        return failure(lu, task, error)
     return length
 
 
@@ -124,44 +111,42 @@ def _find(lu: LogicalUnit, task: Task) -> CommandRow:
 
 
 def _reserved_bit(row: CommandRow, cdb: bytes) -> ScsiError:
-    """INVALID FIELD IN CDB, pointing at the first reserved bit that is set."""
+    """Return INVALID FIELD IN CDB, pointing at the first reserved bit that is set."""
     offending = int.from_bytes(cdb[: row.length], "big") & row.forbidden
     highest = offending.bit_length() - 1
     return invalid_cdb_field(row.length - 1 - highest // 8, highest % 8)
 
 
-def _run_in_order(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
+def _schedule(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
+    """Call the handler now, or queue the task if it is delayed or blocked."""
     if task.attribute >= TaskAttribute.ACA:
         # No command causes an ACA condition (NORMACA=0), so none can belong to one.
         raise ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.INVALID_MESSAGE_ERROR)
-    task.row = row
-    if lu.tasks.is_outdated(task):
-        check_state(lu, task, row)
     lba, blocks = decode_extent(task.cdb)
     faults = lu.faults.of(task, row.key, lba, blocks)
     if (
         faults
-        or lu.tasks.must_wait(task)
-        or (row.is_limited and not lu.rate_limits.admit(task, data_length(lu, task)))
+        or lu.tasks.is_blocked(task)
+        or (row.is_limited and not lu.rate_limits.try_acquire(task, data_length(lu, task)))
     ):
         lu.tasks.queue(task)
         return run_later(lu, task, row, faults)
     return row.handler(lu, task)
 
 
-async def complete(
+async def _complete(
     lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any, Result], began_s: float
 ) -> Result:
-    """Run a command that is in the task set to its end."""
+    """Run a task that is in the task set to completion."""
     try:
-        if lu.tasks.is_queued(task):  # `run_later`
+        if task.state is TaskState.QUEUED:  # `pending` is `run_later`
             result = await pending
         else:
-            result = await run_in_place(lu, task, pending)
+            result = await run_in_slot(lu, task, pending)
     except TaskAborted:
         result = Result()  # never sent, because `task.aborted` is set
     except Exception as error:
-        result = _failure(lu, task, error)
+        result = failure(lu, task, error)
     finally:
         finish(lu, task, began_s)
     if task.aborted and task.answer_aborted:
@@ -170,15 +155,15 @@ async def complete(
 
 
 def finish(lu: LogicalUnit, task: Task, began_s: float) -> None:
-    """Remove a command that had to wait from the task set, and count its time."""
+    """Remove a task that had to wait from the task set, and record its latency."""
     lu.tasks.finish(task)
     waited_s = monotonic() - began_s
     lu.statistics.waits[task.row.operation].add(waited_s)
     task.nexus.waited_s += waited_s
 
 
-def _failure(lu: LogicalUnit, task: Task, error: Exception) -> Result:
-    """The answer to a command that raised an exception. An unexpected one is logged."""
+def failure(lu: LogicalUnit, task: Task, error: Exception) -> Result:
+    """Convert an exception to the result of a command. Unexpected exceptions are logged."""
     if isinstance(error, StatusError):
         if error.status is Status.RESERVATION_CONFLICT:
             lu.statistics.reservation_conflicts += 1

@@ -1,8 +1,8 @@
 """A logical unit: the state of one disk, shared by all nexuses that may use it.
 
-Command handlers work on this state, and `device_server` runs them. A logical unit does not know its
-LUNs: several targets may show the same disk. One event loop owns the state, so it needs no locks;
-only a change of reservations, which waits for a file, excludes the next one.
+Command handlers operate on this state, and `device_server` runs them. A logical unit does not know
+its LUNs, because several targets may export the same disk. One event loop owns the state, so it
+needs no locks. The exception is reservation changes, which wait for a file and are serialized.
 """
 
 import asyncio
@@ -34,8 +34,10 @@ from .reservations import (
     purge,
 )
 from .scheduling.fault_injection import Faults
+from .scheduling.range_locks import RangeLocks
 from .scheduling.rate_limits import RateLimits
-from .scheduling.task_set import STILL_WORKS, RangeLocks, TaskSet
+from .scheduling.slow_path import Reason
+from .scheduling.task_set import STILL_WORKS, TaskSet
 from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_present
 from .settings import DiskSettings
 from .storage_failures import not_ready, sense_of
@@ -46,25 +48,25 @@ from .unit_attention import UnitAttentions
 logger = logging.getLogger(__name__)
 
 _TWO_WRITERS = (
-    "both write to this disk without a reservation. That destroys file systems such as ext4, XFS"
-    " and NTFS: let one host at a time use the disk. If it is made for several, such as a disk for"
-    " sbd or a cluster file system (GFS2, OCFS2, VMFS), or if a cluster manager decides who writes,"
-    " set multi_writer = true in the config of the disk"
+    "both initiators write to this disk without a reservation, which corrupts file systems such as"
+    " ext4, XFS and NTFS. Use the disk from one host at a time. If it is shared by design, as"
+    " with sbd or a cluster file system (GFS2, OCFS2, VMFS), or if a cluster manager decides"
+    " which node writes, set multi_writer = true for the disk"
 )
 
 
 class LogicalUnit:
-    """The state of one disk. These attributes need an explanation:
+    """The state of one disk.
 
     - `thin`, `anchors`: whether it can deallocate blocks (LBPME=1) and anchor them (ANC_SUP=1)
-    - `not_ready`: whether the medium is ejected or the store cannot be used
+    - `slow_path`: true while no command may take the fast path
     - `target_ports`: the relative target ports through which the disk can be reached
     - `prevented_by`: the nexuses that prevent medium removal
     - `reserved_by`: the nexus that holds a RESERVE
     - `reservations`: the persistent reservations; `change_reservations` changes them
     - `unrestricted`: the nexuses that no reservation restricts, or None if nothing is reserved
 
-    CPython looks attributes up more slowly in objects that have more than 30 of them.
+    Keep it below 30 attributes, above which CPython looks them up more slowly.
     """
 
     def __init__(
@@ -84,9 +86,10 @@ class LogicalUnit:
         self.writing_hosts = WritingHosts()
         self.failover_watch = FailoverWatch()
         self.tasks = TaskSet()
+        self.slow_path = self.tasks.slow_path
         self.faults = Faults(self.tasks)
-        self.rate_limits = RateLimits(self.tasks)
-        self.ranges = RangeLocks()
+        self.rate_limits = RateLimits(self.slow_path)
+        self.ranges = RangeLocks(self.slow_path)
         self._ejected = False
         self.space_is_low = False
         self.target_ports: tuple[int, ...] = ()
@@ -113,10 +116,10 @@ class LogicalUnit:
         self._update_readiness()
 
     def take_store(self, store: BackingStore, settings: DiskSettings) -> None:
-        """Use another store of the same disk, or other settings, and tell every nexus.
+        """Switch to another store or other settings for the same disk, and notify every nexus.
 
-        No command may be using the old store. If the disk was not ready and is ready now, others
-        may have written it meanwhile. So every nexus is told that the medium may have changed.
+        No command may be using the old store. If the disk has become ready, others may have written
+        to it meanwhile, so every nexus is notified that the medium may have changed.
         """
         returns = store.is_ready and not self.store.is_ready
         before = self.settings
@@ -131,33 +134,33 @@ class LogicalUnit:
             self.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
 
     def content_replaced(self) -> None:
-        """The store has other content now: tell every nexus.
+        """Notify every nexus that the content of the store has been replaced.
 
-        Writes that wait, or whose data is on its way, belong to the old content. They fail, with an
-        error after which no host sends them again.
+        Writes that are queued or still receiving data were meant for the old content. They fail
+        with an error that initiators do not retry.
         """
         self.tasks.outdate()
         asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
         self.attentions.establish_for_others(asc)
 
     def taken_from(self, nexus: Nexus) -> None:
-        """A nexus may not use the disk any more, and others may get it at once.
+        """Revoke a nexus's access to the disk, which others may be given immediately.
 
-        What it has not begun to write will fail. Others wait for the blocks that it is writing.
+        Its queued writes fail, and its running writes become stale.
         """
         self.tasks.outdate(nexus)
         self.tasks.let_all_wait_for(self.tasks.select(lambda task: task.nexus is nexus))
 
     async def resize(self, size_bytes: int) -> None:
-        """Change the size of the store, and tell every nexus (SBC-4 clause 4.4).
+        """Resize the store, and notify every nexus (SBC-4 clause 4.4).
 
-        Commands wait meanwhile. Raises StorageError; `block_count` then still is the store's size.
+        The disk is quiesced meanwhile. Raises StorageError; `block_count` then matches the store.
         """
         try:
             async with self.tasks.hold():
                 try:
                     await self.store.resize(size_bytes)
-                finally:  # a failed flush leaves the new size, but perhaps not for good
+                finally:  # after a failed flush, the new size applies but may not be durable
                     self._update_size()
         except TimeoutError:
             raise StorageError(StorageFault.GONE, STILL_WORKS) from None
@@ -168,9 +171,9 @@ class LogicalUnit:
             self.attentions.establish_for_others(Asc.CAPACITY_DATA_HAS_CHANGED)
 
     def notice_space(self, available_bytes: int | None) -> None:
-        """Tell every nexus when the free space falls below the soft threshold.
+        """Notify every nexus when the free space falls below the soft threshold.
 
-        They are told again only after it was above the threshold (SBC-4 clause 4.7.3.7.3).
+        This repeats only after the space has been above the threshold (SBC-4 clause 4.7.3.7.3).
         """
         low = available_bytes is not None and available_bytes < self.settings.space_warning_bytes
         if low and not self.space_is_low:
@@ -180,15 +183,15 @@ class LogicalUnit:
                 "disk_space_low",
                 disk=self.name,
                 available_bytes=available_bytes,
-                hint="when no space is left, writes fail",
+                hint="writes will fail when no space is left",
             )
             self.attentions.establish_for_others(Asc.THIN_PROVISIONING_SOFT_THRESHOLD_REACHED)
         self.space_is_low = low
 
     def notice_writer(self, host: str) -> None:
-        """Note that another host writes than before.
+        """Record a write by a different host than the previous one.
 
-        Log the failover if this is one, and a warning if both hosts write and nothing is reserved.
+        Logs a failover if this completes one, and a warning if both write without a reservation.
         """
         if (failover := self.failover_watch.wrote(host, time())) is not None:
             hosts: dict[str, Any] = {"from": failover.old, "to": failover.new}
@@ -208,7 +211,7 @@ class LogicalUnit:
             )
 
     def failovers(self) -> list[Failover]:
-        """The last failovers, newest last; the newest one may not be complete."""
+        """Return the recent failovers, newest last. The newest one may be incomplete."""
         connected = {nexus.initiator_name for nexus in self.attentions.nexuses}
         current = self.failover_watch.current(self._reservations, connected)
         return [*self.failover_watch.past, *([current] if current else [])]
@@ -239,10 +242,13 @@ class LogicalUnit:
         self._update_readiness()
 
     def _update_readiness(self) -> None:
-        self.not_ready = self._ejected or not self.store.is_ready
+        if self._ejected or not self.store.is_ready:
+            self.slow_path.require(Reason.NOT_READY)
+        else:
+            self.slow_path.release(Reason.NOT_READY)
 
     def why_not_ready(self) -> ScsiError | None:
-        """The error of commands that need the medium, None if it is ready."""
+        """Return the error for commands that need the medium, or None if it is ready."""
         if isinstance(self.store, AbsentStore):
             return not_ready(self.store.fault)
         return medium_not_present() if self._ejected else None
@@ -256,7 +262,7 @@ class LogicalUnit:
         self.failover_watch.connected(nexus.initiator_name)
 
     def detach(self, nexus: Nexus) -> None:
-        """Forget a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
+        """Remove a lost nexus (SAM-6 clause 6.3.4). The caller has aborted its tasks."""
         self.attentions.detach(nexus)
         host = nexus.initiator_name
         if all(other.initiator_name != host for other in self.attentions.nexuses):
@@ -267,7 +273,7 @@ class LogicalUnit:
             self.reserved_by = None
 
     def reset(self, attention: Asc) -> None:
-        """Do a logical unit reset (SAM-6 clause 6.3.3), and tell every nexus."""
+        """Reset the logical unit (SAM-6 clause 6.3.3), and notify every nexus."""
         self.reserved_by = None
         self.prevented_by.clear()
         self.mode.reset()
@@ -276,10 +282,10 @@ class LogicalUnit:
     def abort(self, tasks: list[Task], by: Nexus | None = None) -> list[Task]:
         """Abort tasks, at the request of the nexus `by` if there is one.
 
-        With TAS=1, a task that another nexus aborts is answered with TASK ABORTED (SPC-5 clause
-        7.5.8). A task may be aborted several times: by its own nexus, by another one, by a lost
-        connection. The first time decides whether it is answered, so the tasks that were aborted
-        before are left out of the list that is returned.
+        With TAS=1, a task that another nexus aborts gets the status TASK ABORTED (SPC-5 clause
+        7.5.8). A task can be aborted several times: by its own nexus, by another one, or by a lost
+        connection. The first abort decides whether it gets a response, so the returned list leaves
+        out tasks that were already aborted.
         """
         alive = [task for task in tasks if not task.aborted]
         for task in alive:
@@ -310,7 +316,7 @@ class LogicalUnit:
         self.unrestricted = frozenset[NexusKey]() if reserved else self._reservations.unrestricted
 
     def conflicts(self, nexus: Nexus, access: Access) -> bool:
-        """Whether a reservation of either kind forbids a command of the nexus."""
+        """Return whether a reservation of either kind forbids this access by the nexus."""
         if self._reserved_by is None:
             return self._reservations.conflicts(nexus.key, access)
         if access is Access.PERSISTENT:
@@ -318,23 +324,22 @@ class LogicalUnit:
         return self._reserved_by is not nexus and access not in PASSES_RESERVE
 
     def known_initiator_ports(self) -> list[str]:
-        """The names of the initiator ports that are attached or registered, each once."""
+        """Return the distinct names of the attached and the registered initiator ports."""
         names = {nexus.initiator_port_name: None for nexus in self.attentions.nexuses}
         names |= {name: None for name, _ in self._reservations.registrations}
         return list(names)
 
     async def change_reservations(self, task: Task, request: Request) -> Result:
-        """Do a PERSISTENT RESERVE OUT. Raises ReservationConflict and ScsiError.
+        """Perform a PERSISTENT RESERVE OUT. Raises ReservationConflict and ScsiError.
 
-        The new state is computed, saved, made current, told to the other nexuses, and only then
-        answered. If it cannot be saved, nothing has happened.
+        The new state is computed, persisted, committed, announced and enforced, in that order. If
+        it cannot be persisted, nothing changes.
 
-        GOOD comes after the last write that the new state forbids. SPC-5 does not say what becomes
-        of commands under way when a PREEMPT comes without AND ABORT, and Windows sends such
-        PREEMPTs. A write that had passed the reservation check could otherwise reach the disk, from
-        a worker thread, after writes of the new owner. The price is that a PREEMPT takes as long as
-        the disk needs for these writes. An initiator that gives up the PREEMPT can see all the same
-        that it has the disk now, so later commands wait for these writes too.
+        GOOD is sent after the last write that the new state forbids has ended. SPC-5 does not say
+        what happens to running commands after a PREEMPT without AND ABORT, which Windows sends. A
+        write that had passed the reservation check could otherwise reach the disk after writes of
+        the new owner. The price is that a PREEMPT takes as long as those writes. An initiator that
+        times out the PREEMPT can still see that it owns the disk, so the writes also become stale.
         """
         async with self.reservations_changing:
             if task.aborted:
@@ -357,10 +362,10 @@ class LogicalUnit:
         return Result()
 
     async def purge_registrations(self, initiator: str) -> int:
-        """Remove the registrations of an initiator, for the operator (see `reservations.purge`).
+        """Remove the registrations of an initiator for the operator (see `reservations.purge`).
 
-        Returns how many there were. It does not wait for their last writes, or a disk that hangs
-        would keep the others from being purged; later commands do. Raises ReservationsNotSaved.
+        Returns their number. Their running writes become stale but are not awaited, so that a disk
+        that hangs does not keep the others from being purged. Raises ReservationsNotSaved.
         """
         async with self.reservations_changing:
             before = self._reservations
@@ -392,7 +397,7 @@ class LogicalUnit:
                 self.attentions.establish(nexus, asc)
 
     def _log_change(self, before: State, action: str, by: str) -> None:
-        """Note and log who has changed the registrations or the reservation. Hosts repeat both."""
+        """Record and log a change of the registrations or the reservation, ignoring repeats."""
         now = self._reservations
         if (now.registrations, now.reservation) == (before.registrations, before.reservation):
             return
@@ -414,7 +419,7 @@ class LogicalUnit:
     def _abort_preempted(
         self, preempted: frozenset[NexusKey], by: Task | None = None
     ) -> list[Task]:
-        """PREEMPT AND ABORT: abort all tasks of these nexuses but `by`, the one that asks for it.
+        """Abort all tasks of the preempted nexuses, except the PREEMPT AND ABORT itself (`by`).
 
         Their PREVENT ALLOW MEDIUM REMOVAL ends too (SPC-5 clause 5.14.11.5).
         """
@@ -426,11 +431,7 @@ class LogicalUnit:
         return chosen
 
     def _forbidden_writes(self) -> list[Task]:
-        """The writes that began before the current reservation, which forbids them.
-
-        A task that waits for its turn, its place on the disk, or its data has not begun: it will be
-        checked again.
-        """
+        """Return the running writes that the current reservation forbids."""
         return [
             task
             for task in self.tasks.begun()

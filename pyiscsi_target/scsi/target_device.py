@@ -1,7 +1,7 @@
-"""A SCSI target device: finds the logical unit that a LUN means to a nexus.
+"""A SCSI target device, which routes commands to logical units.
 
-Each nexus has its own LUN map. The target device also answers for LUNs without a logical unit and
-for the REPORT LUNS well-known logical unit, and carries out task management functions.
+Each nexus has its own LUN map. The target device also responds for LUNs without a logical unit and
+for the REPORT LUNS well-known logical unit, and performs task management functions.
 """
 
 from collections import OrderedDict
@@ -12,7 +12,7 @@ from .device_server import data_out_length, execute
 from .logical_unit import LogicalUnit
 from .scheduling.queue_slots import stop_waiting
 from .sense import Asc, ScsiError, SenseKey, encode_sense, no_sense
-from .task import Nexus, Outcome, Result, Status, Task
+from .task import Nexus, Outcome, Result, Status, Task, TaskState
 from .task_management import (
     ACTIONS,
     QUERIES,
@@ -32,13 +32,13 @@ _NO_LUN = -1
 # POWER ON OCCURRED.
 _FIRST_ATTENTION = Asc.POWER_ON_RESET_OR_BUS_DEVICE_RESET_OCCURRED
 
-# How many nexuses are remembered, to tell a new session of one of them that the old one was lost.
-# One that is forgotten is told of a power on instead.
+# How many nexuses are remembered, so that a new session gets I_T NEXUS LOSS OCCURRED. A nexus that
+# has been forgotten gets a power-on unit attention instead.
 _REMEMBERED_NEXUSES = 4096
 
 
 def lun_number(lun: int) -> int:
-    """The number of a single level LUN, -1 for any other (SAM-6 clause 4.7.7).
+    """Return the number of a single level LUN, or -1 for any other (SAM-6 clause 4.7.7).
 
     Peripheral device addressing (bus 0) and flat space addressing name the same units.
     """
@@ -53,16 +53,15 @@ def lun_number(lun: int) -> int:
 
 
 def unit_at(nexus: Nexus, lun: int) -> LogicalUnit | None:
-    """The logical unit that a LUN means to a nexus."""
-    unit: LogicalUnit | None = nexus.luns.get(lun_number(lun))
-    return unit
+    """Return the logical unit that a nexus has at a LUN."""
+    return nexus.luns.get(lun_number(lun))
 
 
 _NO_SENSE = no_sense()
 _Answers = dict[int, Callable[[Task], Result]]
 
-# The commands that a LUN without a logical unit answers (SPC-5 clauses 6.7, 6.33 and 6.39). All
-# others are refused with LOGICAL UNIT NOT SUPPORTED. Only LUN 0 answers REPORT LUNS.
+# The commands that a LUN without a logical unit supports (SPC-5 clauses 6.7, 6.33 and 6.39). All
+# others fail with LOGICAL UNIT NOT SUPPORTED. Only LUN 0 supports REPORT LUNS.
 _ABSENT: _Answers = {0x12: inquiry.absent_inquiry, 0x03: primary.absent_request_sense}
 _ABSENT_LUN_0: _Answers = _ABSENT | {0xA0: lambda task: report_luns.report_luns(None, task)}
 # The REPORT LUNS well-known logical unit (SPC-5 clause 9.2)
@@ -83,7 +82,7 @@ class TargetDevice:
     def __init__(self, name: str, units: Iterable[LogicalUnit] = ()) -> None:
         """`units` are all logical units of the target, whoever may use them.
 
-        `exchanged` has the names of disks at LUNs at which hosts may know another disk.
+        `exchanged` names the disks at LUNs where initiators may remember a different disk.
         """
         self.name = name
         self.units = frozenset(units)
@@ -96,7 +95,7 @@ class TargetDevice:
     def attach(self, nexus: Nexus) -> None:
         """Begin a session, with a unit attention on each logical unit.
 
-        It is 29h/07h (nexus loss) if the nexus was here before, else 29h/00h (power on).
+        It is 29h/07h (nexus loss) for a known nexus, and otherwise 29h/00h (power on).
         """
         lost = nexus.key in self._remembered
         attention = Asc.I_T_NEXUS_LOSS_OCCURRED if lost else _FIRST_ATTENTION
@@ -114,27 +113,32 @@ class TargetDevice:
                 attentions.establish(nexus, Asc.REPORTED_LUNS_DATA_HAS_CHANGED)
 
     def is_attached(self, nexus: Nexus) -> bool:
-        """Whether the nexus has a session."""
+        """Return whether the nexus has a session."""
         return nexus in self._attached
 
     def detach(self, nexus: Nexus, *, lost: bool) -> None:
-        """End a session, by logout or because it was lost. Either way it is an I_T nexus loss.
+        """End a session. Both a logout and a lost connection are an I_T nexus loss.
 
-        Its tasks are aborted without an answer; those that execute end by themselves.
+        Its tasks are aborted without a response. Running ones end by themselves.
         """
         for lu in self._attached.pop(nexus, set()):
-            _leave(lu, nexus)
+            _abort(lu, nexus)
+            lu.detach(nexus)
 
-    def abort_tasks(self, nexus: Nexus) -> None:
-        """Abort all tasks of a nexus without an answer. Its session continues."""
+    def abort_tasks(self, nexus: Nexus, luns: Iterable[int] = ()) -> None:
+        """Abort all tasks of a nexus without a response, because its connection was replaced.
+
+        `luns` are those of the terminated commands. Each gets a unit attention (RFC 7143 11.14.5).
+        """
         for lu in self._attached.get(nexus, ()):
             _abort(lu, nexus)
+        for lu in filter(None, (unit_at(nexus, lun) for lun in luns)):
+            lu.attentions.establish(nexus, Asc.SOME_COMMANDS_CLEARED_BY_ISCSI_PROTOCOL_EVENT)
 
     def doubt(self, nexus: Nexus, is_doubtful: bool) -> None:
-        """Whether the initiator may have given up the nexus, and repeat its commands on another.
+        """Set whether the initiator may have abandoned the nexus and retried on another path.
 
-        While it may, its commands are refused with BUSY. Others wait for the blocks that it is
-        writing, as after an abort.
+        While it is in doubt, its commands get BUSY, and its running writes are stale.
         """
         nexus.in_doubt = is_doubtful
         if is_doubtful:
@@ -143,9 +147,9 @@ class TargetDevice:
                 lu.tasks.let_all_wait_for(tasks, rest=Status.BUSY)
 
     def luns_changed(self, nexus: Nexus) -> set[LogicalUnit]:
-        """Apply a changed LUN map of a nexus, and tell it on every logical unit (3Fh/0Eh).
+        """Apply a changed LUN map of a nexus, with a unit attention on each unit (3Fh/0Eh).
 
-        Returns the logical units that the nexus has lost. `leave` lets its commands there end.
+        Returns the logical units that the nexus has lost. Pass them to `leave`.
         """
         before = self._attached.get(nexus)
         if before is None:
@@ -161,29 +165,24 @@ class TargetDevice:
     # Commands
 
     def execute(self, task: Task) -> Outcome:
-        """Run a command: return a Result, or a coroutine that must be awaited and not cancelled.
+        """Run a command. Return its Result, or a coroutine that must be awaited and not cancelled.
 
-        If it is a coroutine, the caller replaces `task.data_out` by a copy before it reuses the
-        memory. If `task.aborted` is set when the coroutine ends, only a Result with TASK ABORTED is
-        sent.
+        If it is a coroutine, the caller must replace `task.data_out` with a copy before reusing the
+        memory. If `task.aborted` is set when the coroutine ends, only TASK ABORTED may be sent.
         """
-        lun = task.lun
-        number = lun >> 48
-        if number > 255 or lun & 0x0000_FFFF_FFFF_FFFF:
-            number = lun_number(lun)
-        lu = task.nexus.luns.get(number)
+        lu = unit_at(task.nexus, task.lun)
         if lu is not None:
             return execute(lu, task)
-        return self._answer_without_unit(task, number)
+        return self._answer_without_unit(task, lun_number(task.lun))
 
     def data_out_length(self, task: Task, announced: int | None = None) -> int | Result:
-        """Return how many bytes of data-out to solicit, or the answer if the command may not run.
+        """Return how many bytes of data-out to solicit, or the result if the command may not run.
 
-        `announced` is how many bytes the initiator wants to send.
+        `announced` is how many bytes the initiator intends to send.
         """
         lu = unit_at(task.nexus, task.lun)
         if lu is None:
-            return 0  # `execute` refuses the command
+            return 0  # `execute` rejects the command
         return data_out_length(lu, task, announced)
 
     def register(self, task: Task) -> None:
@@ -219,7 +218,7 @@ class TargetDevice:
     def manage(
         self, function: TaskManagementFunction, nexus: Nexus, lun: int, tag: int = 0
     ) -> TaskManagementResponse:
-        """Carry out a task management function for a nexus (SAM-6 clause 7).
+        """Perform a task management function for a nexus (SAM-6 clause 7).
 
         `tag` is the tag of the task that the request refers to.
         """
@@ -245,7 +244,7 @@ class TargetDevice:
             self.detach(nexus, lost=True)
             self.attach(nexus)
         elif is_cold_reset:
-            self._remembered.clear()  # new sessions are told of a power on
+            self._remembered.clear()  # new sessions get a power-on unit attention
         return response
 
 
@@ -259,24 +258,19 @@ def _abort(lu: LogicalUnit, nexus: Nexus) -> None:
 
 
 async def leave(units: Iterable[LogicalUnit], nexus: Nexus) -> None:
-    """Let the commands of a nexus end on logical units that it has lost, then forget it there.
+    """Wait for the commands of a nexus on logical units that it has lost, then detach it there.
 
-    They do not wait for their turn any more, because the disk may be given to another host next.
-    A command whose data-out has not fully arrived is refused by `TargetDevice.execute`.
+    Their waits are interrupted, because the disk may be given to another host next. A command that
+    is still receiving its data-out is rejected by `TargetDevice.execute`.
     """
     left = {lu: lu.tasks.select(lambda task: task.nexus is nexus) for lu in units}
     for lu, tasks in left.items():
         for task in tasks:
-            if lu.tasks.unfinished[task]:
-                stop_waiting(task)
-            else:
+            if task.state is TaskState.RECEIVING:
                 lu.tasks.finish(task)
+            else:
+                stop_waiting(task)
     for lu, tasks in left.items():
         await lu.tasks.ended(tasks)
-        if lu not in nexus.luns.values():  # it may have come back while a disk was hanging
+        if lu not in nexus.luns.values():  # it may have been mapped again while the disk hung
             lu.detach(nexus)
-
-
-def _leave(lu: LogicalUnit, nexus: Nexus) -> None:
-    _abort(lu, nexus)
-    lu.detach(nexus)

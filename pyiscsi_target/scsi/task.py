@@ -1,12 +1,18 @@
-"""A Task of an I_T nexus, which the device server runs, and its Result (SAM-6 clause 5)."""
+"""I_T nexuses, their tasks, and the results of tasks (SAM-6 clause 5)."""
 
 import sys
 from collections.abc import Callable, Coroutine, Sequence
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from sys import intern
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..util.memory import page_aligned
+
+if TYPE_CHECKING:
+    from .commands.extended_copy import CopyResult
+    from .commands.row import CommandRow
+    from .logical_unit import LogicalUnit
+    from .scheduling.rate_limits import RateLimit
 
 Buffer = bytes | bytearray | memoryview
 _LARGE_BYTES = 256 * 1024
@@ -36,25 +42,29 @@ class TaskAttribute(IntEnum):
 
 
 PART_OF_COPY = 8
-"""The attribute of what a copy does on a disk. It waits for no other task: its copy has had its
-turn. No initiator can send it."""
+"""The internal attribute of a copy's reads and writes. Other tasks do not block them, because the
+copy command itself has already been ordered. No initiator can send it."""
+
+
+class TaskState(Enum):
+    """Where a task is in its logical unit. The `scheduling` package lists what it can wait for."""
+
+    NEW = auto()  # not in the task set
+    RECEIVING = auto()  # its data-out is being transferred
+    QUEUED = auto()  # waiting; it is not using the store, and is checked again before it runs
+    RUNNING = auto()  # it may be using the store
+    DONE = auto()
+
+
+_NEW = TaskState.NEW  # looking up an enum member is slow
 
 
 class TaskAborted(Exception):
-    """The task was aborted while it waited; it must not touch the medium any more."""
+    """The task was aborted while it waited, and must not touch the medium any more."""
 
 
 class Nexus:
-    """One I_T nexus: which initiator port talks through which target port.
-
-    `key` identifies it across connections and restarts: SCSI initiator port name
-    (`iqn...,i,0x<isid>`) and relative target port. `luns` maps LUNs to the logical units that this
-    initiator may use. They are `LogicalUnit`s, whose module builds on this one;
-    `target_device.unit_at` gives them their type. `lost_luns` has the names of those that it has
-    lost since its session began. `limit` is the `RateLimit` of the initiator, if it has one.
-    `in_doubt`: the initiator may have given up the nexus (`TargetDevice.doubt`).
-    `waited_s` is as in `Statistics`. `copies` has what became of its copies, by list identifier.
-    """
+    """An I_T nexus: the relationship between an initiator port and a target port."""
 
     __slots__ = (
         "copies",
@@ -76,19 +86,19 @@ class Nexus:
         initiator_port_name: str,
         target_port_name: str,
         relative_target_port: int,
-        luns: dict[int, Any],
+        luns: dict[int, "LogicalUnit"],
     ) -> None:
         self.initiator_name = intern(initiator_name)  # one object for all sessions of a host
-        self.initiator_port_name = initiator_port_name
+        self.initiator_port_name = initiator_port_name  # iqn...,i,0x<isid>
         self.target_port_name = target_port_name
         self.relative_target_port = relative_target_port
-        self.luns = luns
-        self.lost_luns: dict[int, str] = {}
-        self.limit: Any = None
-        self.in_doubt = False
-        self.key = (initiator_port_name, relative_target_port)
-        self.waited_s = 0.0
-        self.copies: dict[int, Any] = {}
+        self.key = (initiator_port_name, relative_target_port)  # stable across restarts
+        self.luns = luns  # the logical units that this initiator may use
+        self.lost_luns: dict[int, str] = {}  # the disks that were unmapped during the session
+        self.limit: RateLimit | None = None  # the initiator's own
+        self.in_doubt = False  # the initiator may have abandoned it (`TargetDevice.doubt`)
+        self.waited_s = 0.0  # as in `Statistics`
+        self.copies: dict[int, CopyResult] = {}  # by list identifier
 
 
 def fresh_buffer(length_bytes: int) -> memoryview:
@@ -99,32 +109,17 @@ def fresh_buffer(length_bytes: int) -> memoryview:
 
 
 class Buffers(Protocol):
-    """Large buffers that are used again and again."""
+    """A pool of large buffers."""
 
     size_bytes: int
 
     def take(self) -> memoryview:
-        """A buffer with arbitrary content."""
+        """Return a buffer with arbitrary content."""
         ...
 
 
 class Task:
-    """One command on its way through a logical unit.
-
-    - `lun`: the eight-byte LUN as an unsigned integer (SAM-6 clause 4.7)
-    - `cdb`: at least 16 bytes, padded with zeroes
-    - `data_out`: all that the initiator transferred, in order. The memory belongs to the transport,
-      which copies the data if the command does not finish within `execute`.
-    - `allocate(n)`: returns a buffer of n bytes for data-in, valid until the data is sent. Only
-      code that finishes within `execute` may use it; a coroutine uses `borrow`.
-    - `buffers`: where `borrow` takes large buffers from, if the transport uses them again
-    - `borrowed`: the buffer that it has taken
-    - `data_in_limit`: how many bytes of data-in the initiator accepts
-    - `is_cold`: the store has just said that it would have to wait for the data
-    - `row`: its `CommandRow`, known once it has to wait
-    - `aborted`: no response is sent, unless `answer_aborted` asks for TASK ABORTED (TAS=1)
-    - `on_abort`: called if the task is aborted while it waits for its data or for its turn
-    """
+    """One command in a logical unit."""
 
     __slots__ = (
         "aborted",
@@ -136,11 +131,11 @@ class Task:
         "cdb",
         "data_in_limit",
         "data_out",
-        "is_cold",
         "lun",
         "nexus",
         "on_abort",
         "row",
+        "state",
         "tag",
     )
 
@@ -156,26 +151,28 @@ class Task:
         data_in_limit: int = sys.maxsize,
     ) -> None:
         self.nexus = nexus
-        self.lun = lun
-        self.cdb = cdb
+        self.lun = lun  # the eight-byte LUN as an unsigned integer (SAM-6 clause 4.7)
+        self.cdb = cdb  # padded with zeroes to at least 16 bytes
+        # The transport owns this memory, and copies it if the task does not finish in `execute`.
         self.data_out = data_out
         self.attribute = attribute
         self.tag = tag
+        # Returns a data-in buffer. Only for use within `execute`; a coroutine calls `borrow`.
         self.allocate = allocate
-        self.data_in_limit = data_in_limit
-        self.is_cold = False
-        self.buffers: Buffers | None = None
+        self.data_in_limit = data_in_limit  # how many bytes of data-in the initiator accepts
+        self.buffers: Buffers | None = None  # the transport's pool for `borrow`
         self.borrowed: memoryview | None = None
-        self.row: Any = None
-        self.aborted = False
-        self.answer_aborted = False
-        self.on_abort: Callable[[], None] | None = None
+        self.state = _NEW
+        self.row: CommandRow  # set before the task is QUEUED or RUNNING
+        self.aborted = False  # it gets no response, unless `answer_aborted`
+        self.answer_aborted = False  # respond with TASK ABORTED (TAS=1)
+        self.on_abort: Callable[[], None] | None = None  # interrupts its current wait
 
     def borrow(self, length_bytes: int) -> memoryview:
-        """A buffer for all data-in of a coroutine, which fills it whole.
+        """Return a buffer for the data-in of a coroutine, which must fill it completely.
 
-        If the data becomes its result, the transport uses the buffer again when it is sent.
-        Otherwise nobody does, because the store may still be writing to it.
+        If the buffer becomes the task's result, the transport reuses it once it has been sent.
+        Otherwise it is never reused, because the store may still be writing to it.
         """
         buffers = self.buffers
         if buffers is None or not _LARGE_BYTES <= length_bytes <= buffers.size_bytes:
@@ -185,12 +182,12 @@ class Task:
 
 
 class Result:
-    """The answer to a task.
+    """The outcome of a task.
 
     - `data`: the data-in, truncated to the CDB's allocation length, or None
     - `sense`: the sense data of a CHECK CONDITION
-    - `data_out_length`: how many bytes of data-out the CDB asks for, None for as many as came
-    - `data_in_length`: how many bytes of data-in the CDB asks for, None for the length of `data`
+    - `data_out_length`: the data-out length that the CDB specifies, or None for what was received
+    - `data_in_length`: the data-in length that the CDB specifies, or None for the length of `data`
 
     The transport derives the residual count from the two lengths.
     """

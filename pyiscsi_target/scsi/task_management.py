@@ -1,15 +1,15 @@
 """Task management functions (SAM-6 clause 7): which tasks they abort, and what they reset.
 
-A function affects only the logical units that the requesting nexus may use, but there the tasks of
-all nexuses, if it is defined so.
+A function affects only the logical units that the requesting nexus may use. On those, some
+functions affect the tasks of all nexuses.
 
-RFC 7143 section 4.2.3.3 wants a target to wait for the data-out that it has asked for before it
-answers an abort. Linux initiators by default send no more data after an abort (FastAbort), and
-would run into their timeout. So a task whose data-out is being transferred is forgotten at once.
+RFC 7143 section 4.2.3.3 requires a target to wait for solicited data-out before it responds to an
+abort. By default, Linux initiators send no more data after an abort (FastAbort), and would time
+out. A task that is receiving its data-out is therefore discarded immediately.
 
-A function does not wait for what the disk works on, either. While Linux waits for an answer, it
-stops all disks of the session, and after some time it drops the session. Instead later commands
-wait, on this disk alone, until nothing that was aborted can change it any more (`ordering`).
+A function does not wait for running I/O either. While Linux waits for the response, it stops all
+disks of the session, and eventually drops the session. Instead, aborted writes become stale, and
+later commands that overlap them wait (`scheduling.task_set`).
 """
 
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from .task import Nexus, Task
 class TaskManagementFunction(Enum):
     """SAM-6 clause 7, and the target resets of SAM-2, which RFC 7143 section 11.5.1 still has.
 
-    SAM gives them no numbers. These, and those of the responses, are the numbers of iSCSI.
+    SAM assigns no numbers to functions or responses, so the values are those of iSCSI.
     """
 
     ABORT_TASK = 1
@@ -84,7 +84,7 @@ class Action:
     scope: Scope
     picks: _Picks
     reset: Asc | None = None
-    must_find: bool = False  # answer TASK DOES NOT EXIST if there is no such task
+    must_find: bool = False  # respond with TASK DOES NOT EXIST if there is no such task
 
 
 # A target reset affects only the disks that the nexus may use. An I_T nexus reset has the effects
@@ -118,8 +118,8 @@ def _has_attention(lu: LogicalUnit, nexus: Nexus, tag: int) -> bool:
     return nexus in lu.attentions.pending
 
 
-# Functions that only ask something; the answer is FUNCTION SUCCEEDED if it is true (SAM-6 clauses
-# 7.8 to 7.10). The response of iSCSI has no field for the pending unit attention.
+# The query functions respond with FUNCTION SUCCEEDED if their condition is true (SAM-6 clauses 7.8
+# to 7.10). The iSCSI response has no field for the pending unit attention.
 QUERIES: dict[TaskManagementFunction, Callable[[LogicalUnit, Nexus, int], bool]] = {
     TaskManagementFunction.QUERY_TASK: _has_task,
     TaskManagementFunction.QUERY_TASK_SET: _has_tasks,
@@ -128,9 +128,9 @@ QUERIES: dict[TaskManagementFunction, Callable[[LogicalUnit, Nexus, int], bool]]
 
 
 def abort_tasks(lu: LogicalUnit, nexus: Nexus, action: Action, tag: int) -> list[Task]:
-    """Abort tasks, and tell the other nexuses whose tasks get no answer (SAM-6 table 44).
+    """Abort tasks, and notify other nexuses whose tasks get no response (SAM-6 table 44).
 
-    Returns all tasks that the action picks; those that execute end by themselves.
+    Returns all tasks that the action selects. Running ones end by themselves.
     """
     picked = lu.tasks.select(lambda task: action.picks(nexus, task, tag))
     unanswered = [task for task in lu.abort(picked, by=nexus) if not task.answer_aborted]
@@ -144,7 +144,7 @@ def abort_tasks(lu: LogicalUnit, nexus: Nexus, action: Action, tag: int) -> list
 def perform(
     action: Action, units: list[LogicalUnit], nexus: Nexus, tag: int
 ) -> TaskManagementResponse:
-    """Carry out a function."""
+    """Perform a function that aborts tasks."""
     picked = [abort_tasks(lu, nexus, action, tag) for lu in units]
     if action.must_find and not any(picked):
         return TaskManagementResponse.TASK_DOES_NOT_EXIST
@@ -160,7 +160,7 @@ def perform(
 def ask(
     function: TaskManagementFunction, lu: LogicalUnit, nexus: Nexus, tag: int
 ) -> TaskManagementResponse:
-    """Answer a function that only asks something."""
+    """Perform a query function."""
     if QUERIES[function](lu, nexus, tag):
         return TaskManagementResponse.FUNCTION_SUCCEEDED
     return TaskManagementResponse.FUNCTION_COMPLETE

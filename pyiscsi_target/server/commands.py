@@ -12,8 +12,7 @@ from ..iscsi.constants import FINAL, CommandFlag
 from ..iscsi.target.connection import TargetConnection
 from ..iscsi.target.data_out import Command
 from ..iscsi.target.events import TransferFailed, TransferRequested
-from ..scsi import fast_path, group_commit
-from ..scsi.logical_unit import LogicalUnit
+from ..scsi import fast_path
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus, Result, Status, Task
 from ..util.event_loop import has_more_to_do
@@ -54,7 +53,6 @@ class Commands:
         "_memory",
         "_owner",
         "_polling",
-        "_unflushed",
         "device",
         "nexus",
         "tasks",
@@ -73,7 +71,6 @@ class Commands:
         self.nexus = nexus
         self.device = device
         self.tasks: dict[int, Task] = {}
-        self._unflushed: dict[LogicalUnit, list[tuple[Command, Task]]] = {}
         self._engine = engine
         self._memory = memory
         self._polling = polling
@@ -82,28 +79,20 @@ class Commands:
     def execute(self, command: Command) -> None:
         """Answer a command that has all its data, at once or later. The usual ones come first."""
         flags = command.flags
-        data = None
-        if flags == _USUAL_READ:
-            length = command.expected_length
-            allocate = self._memory.allocate
-            data = fast_path.read(self.nexus, command.lun, command.cdb, length, allocate)
-            if data:
-                self._engine.succeed_now(command, data)
-                return
+        if flags == _USUAL_READ or (flags == _USUAL_WRITE and command.data and not command.transfer):
+            data = fast_path.execute(
+                self.nexus,
+                command.lun,
+                command.cdb,
+                command.expected_length,
+                command.data,
+                self._memory,
+            )
             if data is not None:
-                self._memory.take_back(length)
-        elif flags == _USUAL_WRITE and command.transfer is None:
-            length = command.expected_length
-            written = fast_path.write(self.nexus, command.lun, command.cdb, command.data, length)
-            if written == fast_path.DONE:
-                self._engine.succeed_now(command)
-                return
-            if written:
-                self._finish_after_flush(command)
+                self._engine.succeed_now(command, data)
                 return
         if command.transfer is None:
             task = self._task(command)
-            task.is_cold = data is not None
         else:
             task = self.tasks.pop(command.itt)
             self._memory.pending_length -= length_of(command)
@@ -158,27 +147,6 @@ class Commands:
     ) -> None:
         self._answer(command, task, await outcome)
         self._go_on()
-
-    def _finish_after_flush(self, command: Command) -> None:
-        """Answer a write when it is on the medium, together with all others that wait for that."""
-        lu: LogicalUnit = self.nexus.luns[command.lun >> 48]
-        task = self._task(command)
-        group_commit.begin(lu, task)
-        self._defer(command, task)
-        if lu in self._unflushed:
-            self._unflushed[lu].append((command, task))
-        else:
-            self._unflushed[lu] = [(command, task)]
-            self._owner.run(self._flush(lu))
-
-    async def _flush(self, lu: LogicalUnit) -> None:
-        while written := self._unflushed[lu]:
-            self._unflushed[lu] = []
-            results = await group_commit.flush(lu, [task for _, task in written])
-            for (command, task), result in zip(written, results, strict=True):
-                self._answer(command, task, result)
-            self._go_on()
-        del self._unflushed[lu]
 
     def _answer(self, command: Command, task: Task, result: Result) -> None:
         """Answer a command that had to wait, if the initiator still expects that."""

@@ -299,7 +299,7 @@ async def test_an_ordered_task_separates_what_is_around_it():
         assert (await result).status == Status.GOOD
     assert store.log[3:] == [("write", 3 * BLOCK, BLOCK), ("write", 4 * BLOCK, BLOCK)]
     assert not lu.tasks.unfinished
-    assert lu.tasks.barriers == 0
+    assert not lu.slow_path
 
 
 async def test_an_ordered_task_waits_for_an_older_transfer():

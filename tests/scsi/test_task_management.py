@@ -244,7 +244,7 @@ async def test_later_commands_wait_for_an_aborted_write(bench, row):
         assert len(store.asked("read")) == before + 1 + (not waits)
     await bench.finish()
     assert [(await read).status for read in reads] == [Status.GOOD] * 4
-    assert not bench.disk.tasks.barriers
+    assert not bench.disk.slow_path
 
 
 @pytest.mark.parametrize("attribute", [TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE])

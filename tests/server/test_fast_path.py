@@ -188,7 +188,7 @@ CHANGES: Mapping[str, Change] = {
     "order": order,
     "blocks in exclusive use": exclusive,
 }
-SHORT = {"nothing", "a unit attention of another host", "no write cache"}
+SHORT = {"nothing", "a unit attention of another host"}
 
 
 def odd_commands(peer):
@@ -243,20 +243,18 @@ async def test_both_ways_give_the_same(tmp_path, monkeypatch):
     def counted(way):
         def take(*arguments):
             result = way(*arguments)
-            taken["all"] += bool(result)
+            taken["all"] += result is not None
             return result
 
         return take
 
-    monkeypatch.setattr(fast_path, "read", counted(fast_path.read))
-    monkeypatch.setattr(fast_path, "write", counted(fast_path.write))
+    monkeypatch.setattr(fast_path, "execute", counted(fast_path.execute))
     directories = [tmp_path / "short", tmp_path / "long"]
     for directory in directories:
         directory.mkdir()
     short = await play(directories[0], taken)
     assert {name for name, count in taken.items() if count == 4} == SHORT
-    monkeypatch.setattr(fast_path, "read", lambda *_: None)
-    monkeypatch.setattr(fast_path, "write", lambda *_: False)
+    monkeypatch.setattr(fast_path, "execute", lambda *_: None)
     long = await play(directories[1], {"all": 0})
     assert len(short) == len(long)
     for one, other in zip(short, long, strict=True):

@@ -1,6 +1,6 @@
-"""Run a command when nothing stands in its way: the checks of its disk, its turn, and its place.
+"""Admission: the checks and waits that come before a command runs (see `scheduling`).
 
-`device_server` runs the commands of hosts so, and `copying` what a copy does on each of its disks.
+`device_server` admits the commands of initiators, and `copying` the reads and writes of a copy.
 """
 
 from collections.abc import Coroutine
@@ -15,10 +15,10 @@ from .row import BEFORE_ATTENTION, IN_PARTS, WHILE_LOST, WITHOUT_MEDIUM, Command
 
 
 def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
-    """Raise the reason why the command may not run now, in the order of SAM-6 clause 5.3.3.
+    """Raise the reason why the command may not run, in the order of SAM-6 clause 5.3.3.
 
-    An outdated write comes first: after a unit attention, hosts would send it again. A nexus in
-    doubt gets BUSY before all that it should hear.
+    An outdated write fails first, because initiators would retry it after a unit attention. A nexus
+    in doubt gets BUSY before anything else, so that no unit attention is lost on a dead path.
     """
     if row.writes and lu.tasks.is_outdated(task):
         raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
@@ -53,32 +53,33 @@ def _check_reservations(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
 
 
 def data_length(lu: LogicalUnit, task: Task) -> int:
-    """How many bytes a command that uses blocks transfers, in either direction."""
+    """Return how many bytes a command that addresses blocks transfers, in either direction."""
     _, blocks = decode_extent(task.cdb)
     return sum(map(len, task.data_out)) or min(blocks * lu.block_size, task.data_in_limit)
 
 
 async def run_later(lu: LogicalUnit, task: Task, row: CommandRow, faults: list[Fault]) -> Result:
+    """Run a QUEUED task once it is neither delayed nor blocked."""
     for fault in faults:
         await lu.faults.delay(task, fault)
     if row.is_limited:
-        await lu.rate_limits.turn(task, data_length(lu, task))
-    await lu.tasks.turn(task)
-    check_state(lu, task, row)  # it may have changed meanwhile
+        await lu.rate_limits.acquire(task, data_length(lu, task))
+    await lu.tasks.wait_until_unblocked(task)
+    check_state(lu, task, row)  # the state may have changed meanwhile
     for fault in faults:
         fault.fail(decode_extent(task.cdb)[0], lu.block_size)
     outcome = row.handler(lu, task)
-    return outcome if isinstance(outcome, Result) else await run_in_place(lu, task, outcome)
+    return outcome if isinstance(outcome, Result) else await run_in_slot(lu, task, outcome)
 
 
-async def run_in_place(lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any, Result]) -> Result:
-    """Run a command when it has a place on the disk. Until then it has not begun."""
+async def run_in_slot(lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any, Result]) -> Result:
+    """Run the coroutine of a command once it has a queue slot."""
     row = task.row
     if row.flags & (WITHOUT_MEDIUM | IN_PARTS):
         return await pending
     size = lu.block_size, lu.block_count
     try:
-        if await lu.tasks.place(task, lu.store):
+        if await lu.tasks.acquire_slot(task, lu.store):
             check_state(lu, task, row)
             if size != (lu.block_size, lu.block_count):
                 pending.close()
@@ -88,5 +89,5 @@ async def run_in_place(lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any,
                 pending = outcome
         return await pending
     finally:
-        pending.close()  # it may not have begun
-        lu.tasks.places.leave(task, lu.store)
+        pending.close()  # it may never have started
+        lu.tasks.slots.release(task, lu.store)

@@ -1,17 +1,17 @@
-"""Copies from disk to disk, piece by piece: the engine under EXTENDED COPY.
+"""The copy engine behind EXTENDED COPY.
 
-Each piece is a read of one disk, and then a write of the other. Both obey what holds for the reads
-and writes of the host that has asked for the copy: reservations, holds, write protection, limits,
-faults on purpose. For that, a copy has a task on each disk for as long as it runs (`_Side`). What
-aborts that task, or takes the disk from the host, ends the copy.
+A copy proceeds in pieces, each of which is a read of one disk followed by a write of the other.
+Both are subject to everything that applies to the requesting initiator's own reads and writes:
+reservations, quiesces, write protection, rate limits and injected faults. To that end, a copy has a
+task on each disk for as long as it runs (`_Side`). Aborting that task, or taking the disk away from
+the initiator, ends the copy.
 
-While a copy waits for one disk, it uses no other. Otherwise two copies in opposite directions could
-wait for each other for ever, and a disk that hangs would hold up a PREEMPT or a reload of another
-one.
+While a copy waits for one disk, it does not use the other. Otherwise two copies in opposite
+directions could deadlock, and a disk that hangs would delay a PREEMPT or a reload of another one.
 
 Some stores can copy without the data passing through this process (`BackingStore.copy_to`). That
-needs both disks at once: the source for the whole piece, and the destination while something
-changes there (`_Destination`). It happens only if the destination has nothing to wait for.
+uses both disks at the same time: the source for the whole piece, and the destination during each
+change (`_Destination`). It is attempted only if the destination would not have to wait.
 """
 
 import struct
@@ -32,14 +32,14 @@ from .admission import run_later
 from .read_write import decode_extent, flush
 from .row import BEFORE_ATTENTION, CommandRow
 
-PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # in memory at a time
-STORE_PIECE_BYTES = 8 << 20  # copied by a store at a time: a PREEMPT has to wait for it
+PIECE_BYTES = limits.OPTIMAL_TRANSFER_LENGTH_BYTES  # held in memory at a time
+STORE_PIECE_BYTES = 8 << 20  # copied by a store at a time; a PREEMPT has to wait for it
 
 _encode = struct.Struct(">BxQIxx").pack  # the CDB of a READ(16) or WRITE(16)
 
 
 class CopyFailed(Exception):
-    """A disk has refused its part of a copy, or has failed: `reason` is what a host would hear."""
+    """A disk has rejected or failed its part of a copy. `reason` is its SCSI error."""
 
     def __init__(self, lu: LogicalUnit, reason: ScsiError | StatusError) -> None:
         super().__init__(f"{lu.name}: {reason}")
@@ -48,7 +48,7 @@ class CopyFailed(Exception):
 
 
 def copy_aborted(asc: Asc, segment: int | None = None) -> ScsiError:
-    """COPY ABORTED: hosts then copy by themselves."""
+    """Return COPY ABORTED, after which initiators fall back to READ and WRITE."""
     return ScsiError(SenseKey.COPY_ABORTED, asc, command_specific=segment)
 
 
@@ -64,13 +64,13 @@ class Range:
 
     @property
     def overlaps(self) -> bool:
-        """Whether it is copied to a place of which it is a part."""
+        """Whether the source and destination ranges overlap."""
         distance_bytes = abs(self.from_bytes - self.to_bytes)
         return self.source is self.destination and distance_bytes < self.length_bytes
 
 
 async def copy(task: Task, what: Range, count: Callable[[int], None]) -> None:
-    """Copy a range for a command. `count` is told how many bytes each piece had.
+    """Copy a range for a command, calling `count` with the length of each piece.
 
     Raises CopyFailed, and TaskAborted if the command, or its part on one of the disks, is aborted.
     """
@@ -81,7 +81,7 @@ async def copy(task: Task, what: Range, count: Callable[[int], None]) -> None:
     def abort() -> None:
         what.source.abort([reader])
         what.destination.abort([writer])
-        pieces.leave(writer)  # a disk that hangs does not hold up the copies from others
+        pieces.release(writer)  # a source that hangs must not delay copies from other disks
 
     task.on_abort = abort
     backwards = what.overlaps and what.from_bytes < what.to_bytes
@@ -92,12 +92,12 @@ async def copy(task: Task, what: Range, count: Callable[[int], None]) -> None:
                 raise TaskAborted
             by_store = not (what.overlaps or reader.is_limited or writer.is_limited)
             length = min(what.length_bytes - done, STORE_PIECE_BYTES if by_store else PIECE_BYTES)
-            await pieces.turn(writer)
+            await pieces.acquire(writer)
             try:
                 offset = what.length_bytes - done - length if backwards else done
                 copied = await _copy_piece(reader, writer, offset, length, by_store=by_store)
             finally:
-                pieces.leave(writer)
+                pieces.release(writer)
             done += copied
             count(copied)
             await sleep(0)
@@ -121,7 +121,7 @@ async def _copy_piece(
     async def read() -> None:
         nonlocal copied, data
         if by_store:
-            # A read and a write will meet the same errors, and say which disk has them.
+            # The fallback hits the same errors, and attributes them to the right disk.
             with suppress(_NotByStore, StorageError, CopyFailed, TaskAborted):
                 thin = source.thin and destination.thin
                 store = _Destination(writer)
@@ -142,7 +142,7 @@ async def _copy_piece(
 
 
 class _Side(Task):
-    """What a copy does on one of its disks. Between two pieces, it counts as not begun."""
+    """The task of a copy on one of its disks. Between pieces, it is QUEUED."""
 
     __slots__ = ("_work", "first_byte", "lu")
 
@@ -155,13 +155,13 @@ class _Side(Task):
         lu.tasks.queue(self)
 
     def _aim(self, offset: int, length: int) -> None:
-        """Be a READ or WRITE of the blocks with this part of the range."""
+        """Set the CDB to a READ or WRITE of the blocks that hold this part of the range."""
         size, start = self.lu.block_size, self.first_byte + offset
         lba = start // size
         self.cdb = _encode(self.row.opcode, lba, -(-(start + length) // size) - lba)
 
     async def do(self, offset: int, length: int, work: Callable[[], Awaitable[None]]) -> None:
-        """Do `work` on a part of the range when it is its turn. Raises CopyFailed, TaskAborted."""
+        """Run `work` on a part of the range once admitted. Raises CopyFailed or TaskAborted."""
         lu, row = self.lu, self.row
         self._aim(offset, length)
         self._work = work
@@ -175,7 +175,7 @@ class _Side(Task):
             lu.tasks.queue(self)
 
     async def use_disk(self) -> Result:
-        """Do the work, unless the disk has become another one while the copy waited for it."""
+        """Run the work, unless the medium has changed while the copy was waiting."""
         lu = self.lu
         lba, blocks = decode_extent(self.cdb)
         unheard = lu.attentions.pending.get(self.nexus, ())
@@ -195,29 +195,29 @@ class _Side(Task):
 
     @property
     def is_limited(self) -> bool:
-        """Whether the host may not use the disk as fast as it can."""
+        """Whether a rate limit applies to the initiator on this disk."""
         return self.lu.rate_limits.apply_to(self)
 
     def has_to_wait(self, offset: int, length: int) -> bool:
-        """Whether `do` might wait before it begins to work."""
+        """Return whether `do` might wait before it starts the work."""
         lu = self.lu
         self._aim(offset, length)
         return (
             bool(lu.faults)
             or lu.ranges.exclusive_count > 0
-            or lu.tasks.must_wait(self)
-            or not lu.tasks.places.has_room(lu.store)
+            or lu.tasks.is_blocked(self)
+            or not lu.tasks.slots.has_room(lu.store)
         )
 
 
 class _NotByStore(Exception):
-    """The destination has something to wait for, or an error. A read and a write can handle it."""
+    """The destination would have to wait, or has failed. Fall back to a read and a write."""
 
 
 class _Destination(FilterStore):
-    """The destination for the store of the source. Each change obeys the rules for the disk.
+    """The destination as the source store sees it. Each change is admitted like a WRITE.
 
-    Between the changes, the disk is not in use. So a source that hangs does not hold it up.
+    The disk is not in use between changes, so a source that hangs does not delay it.
     """
 
     def __init__(self, writer: _Side) -> None:
@@ -261,7 +261,7 @@ def _use_disk(lu: LogicalUnit, task: Task) -> Outcome:
     return task.use_disk()
 
 
-# What faults and limits take the pieces for. Unit attentions are for commands of the host.
+# Faults and rate limits treat pieces as these commands. Pieces do not consume unit attentions.
 _READ = CommandRow(
     "88 00 FFFFFFFFFFFFFFFF FFFFFFFF 00 00", "READ(16)", _use_disk, Access.READS, BEFORE_ATTENTION
 )

@@ -1,21 +1,20 @@
-"""READ and WRITE (SBC-4 clause 5), and functions for all commands that address logical blocks.
+"""READ and WRITE (SBC-4 clause 5), and helpers for all commands that address logical blocks.
 
-A store has each operation twice. `read_now` and `write_now` do it at once or not at all, and `read`
-and `write` are coroutines that may wait. The handlers try the first. Only if the store would block,
-or other commands are in the way, do they return a coroutine.
+A store offers each operation twice: `read_now` and `write_now` either complete without blocking or
+do nothing, and `read` and `write` are coroutines. The handlers try the former first. They return a
+coroutine only if the store would block or a range lock conflicts.
 """
 
 import struct
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from time import time
-from typing import Any
 
 from ...storage.base import StorageError
 from ..logical_unit import LogicalUnit
 from ..sense import Asc, ScsiError, SenseKey, invalid_cdb_field, wrong_data_out_length
 from ..task import Buffer, Outcome, Result, Task, fresh_buffer
 
-DPO = 0x10  # accepted but ignored: the host's page cache has no such hint
+DPO = 0x10  # accepted but ignored, because the page cache has no such hint
 FUA = 0x08
 
 _decode_10 = struct.Struct(">xBIxH").unpack_from
@@ -27,7 +26,7 @@ _LENGTH_OFFSET = {0: 4, 1: 7, 2: 7, 4: 10, 5: 6}
 
 
 def decode_extent(cdb: bytes) -> tuple[int, int]:
-    """Return the LBA and the number of blocks of a CDB with the usual layout."""
+    """Return the LBA and the number of blocks of a CDB with the standard layout."""
     group = cdb[0] >> 5
     if not group:
         return _decode_6(cdb)
@@ -98,12 +97,7 @@ def _read(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outco
     statistics = lu.statistics
     statistics.read_commands += 1
     statistics.read_bytes += length
-    ranges = lu.ranges
-    if not (
-        fua
-        or task.is_cold
-        or (ranges.exclusive_count and ranges.conflicts(lba, lba + blocks, False))
-    ):
+    if not (fua or lu.ranges.conflicts(lba, lba + blocks, False)):
         if not length:
             return Result()
         into = task.allocate(length)
@@ -132,7 +126,7 @@ async def _read_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: i
 
 
 async def flush(lu: LogicalUnit) -> None:
-    """Flush the store. If that fails it is a failed write, whatever the command is."""
+    """Flush the store. A failure is reported as a write error, whatever the command is."""
     try:
         await lu.store.flush()
     except StorageError as error:
@@ -140,7 +134,7 @@ async def flush(lu: LogicalUnit) -> None:
 
 
 async def read_back(lu: LogicalUnit, lba: int, blocks: int) -> memoryview:
-    """Read blocks for a command that also writes. If that fails it is a failed read."""
+    """Read blocks for a command that also writes. A failure is reported as a read error."""
     into = fresh_buffer(blocks * lu.block_size)
     try:
         if not lu.store.read_now(lba * lu.block_size, into):
@@ -178,12 +172,12 @@ def write_16(lu: LogicalUnit, task: Task) -> Outcome:
 
 
 def write_length_6(lu: LogicalUnit, cdb: bytes) -> int:
-    """How many bytes of data-out a WRITE(6) has."""
+    """Return the data-out length of a WRITE(6)."""
     return transfer_length_bytes(lu, cdb, *_decode_6(cdb))
 
 
 def write_length(lu: LogicalUnit, cdb: bytes) -> int:
-    """How many bytes of data-out a WRITE(10), (12) or (16) has, or a CDB with the same layout."""
+    """Return the data-out length of a WRITE(10), (12) or (16), or a CDB with the same layout."""
     return transfer_length_bytes(lu, cdb, *decode_extent(cdb))
 
 
@@ -208,12 +202,8 @@ def _write(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outc
     statistics = lu.statistics
     statistics.write_commands += 1
     statistics.write_bytes += length
-    ranges = lu.ranges
-    if not (
-        fua
-        or (ranges.exclusive_count and ranges.conflicts(lba, lba + blocks, False))
-        or not lu.mode.write_cache_enabled
-    ) and (not data or lu.store.write_now(lba * size, data)):
+    must_wait = is_durable(lu, fua) or lu.ranges.conflicts(lba, lba + blocks, False)
+    if not must_wait and (not data or lu.store.write_now(lba * size, data)):
         return Result(0, None, b"", length)
     return _write_later(lu, task, lba, blocks, fua)
 
@@ -227,18 +217,13 @@ async def _write_later(lu: LogicalUnit, task: Task, lba: int, blocks: int, fua: 
     return Result(data_out_length=length)
 
 
-def write_durably(lu: LogicalUnit, task: Task) -> Coroutine[Any, Any, Result]:
-    """A WRITE whose data must be on the medium, whatever its CDB says."""
-    return _write_later(lu, task, *decode_extent(task.cdb), FUA)
-
-
 def is_durable(lu: LogicalUnit, fua: int) -> bool:
-    """Whether a write must be on the medium before it is answered: FUA=1 or WCE=0."""
+    """Return whether a write must reach the medium before its response: FUA=1 or WCE=0."""
     return bool(fua) or not lu.mode.write_cache_enabled
 
 
 def whole_blocks(data: Sequence[Buffer], length: int, block_size: int) -> list[memoryview]:
-    """Return the data to write, if the CDB asks for `length` bytes.
+    """Return the data to write for a CDB that specifies `length` bytes.
 
     If less arrived, the blocks that arrived are written; if more arrived, the rest is ignored (RFC
     7143 section 11.4.5.1). Raises ScsiError if the data ends inside a block, because GOOD would

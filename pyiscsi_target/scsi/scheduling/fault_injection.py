@@ -1,8 +1,8 @@
-"""Faults on purpose: commands of a disk that take long or fail, for tests of initiators.
+"""Fault injection: commands that are delayed or fail, for testing initiators.
 
-A command meets its faults before it begins. So a write that is delayed or fails has changed
-nothing, and a node that loses the disk meanwhile cannot write any more when the delay is over.
-Errors take the way of real ones, so initiators get the same sense data.
+Faults apply before a command runs. A write that is delayed or fails has therefore changed nothing,
+and a node that is fenced during the delay cannot write when it ends. Injected errors are handled
+like real ones, so initiators get the same sense data.
 """
 
 import asyncio
@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from ...storage.base import StorageError, StorageFault
 from ..sense import StatusError
 from ..task import Status, Task
+from .slow_path import Reason
 from .task_set import TaskSet
 
 CommandKey = tuple[int, int]
@@ -19,26 +20,18 @@ CommandKey = tuple[int, int]
 
 @dataclass(eq=False, slots=True)
 class Fault:
-    """What happens to some commands.
+    """A delay, an error or both, and the commands that it applies to."""
 
-    - `commands`: which ones, by operation code and service action
-    - `latency_s`: how long they wait, None for as long as the fault lasts
-    - `error`: how they fail then, if they do
-    - `initiator`: whose commands, None for those of all
-    - `lbas`: only commands that address one of these blocks
-    - `every`: only each so many of them, beginning with that one
-    """
-
-    commands: frozenset[CommandKey]
-    latency_s: float | None = 0.0
-    error: StorageFault | Status | None = None
-    initiator: str | None = None
-    lbas: range | None = None
-    every: int = 1
+    commands: frozenset[CommandKey]  # operation codes and service actions
+    latency_s: float | None = 0.0  # None: until the fault is removed
+    error: StorageFault | Status | None = None  # raised after the delay
+    initiator: str | None = None  # None: all initiators
+    lbas: range | None = None  # only commands that address one of these blocks
+    every: int = 1  # only every nth matching command, starting with the nth
     seen: int = field(default=0, init=False)
 
     def happens_to(self, task: Task, command: CommandKey, lba: int, blocks: int) -> bool:
-        """Whether the fault happens to this command, which is counted."""
+        """Count the command if it matches, and return whether the fault applies to it."""
         if command not in self.commands or self.initiator not in (None, task.nexus.initiator_name):
             return False
         if self.lbas and not (lba < self.lbas.stop and self.lbas.start < lba + blocks):
@@ -47,19 +40,16 @@ class Fault:
         return self.seen % self.every == 0
 
     def fail(self, lba: int, block_size: int) -> None:
-        """Raise the error, if there is one. `lba`: the first block of the command."""
+        """Raise the error, if there is one. `lba` is the first block of the command."""
         if isinstance(self.error, Status):
             raise StatusError(self.error)
         if self.error is not None:
             first = max(lba, self.lbas.start) if self.lbas else lba
-            raise StorageError(self.error, "a fault on purpose", first * block_size)
+            raise StorageError(self.error, "injected fault", first * block_size)
 
 
 class Faults:
-    """The faults of a disk.
-
-    Each one counts as a barrier of the task set. So `execute` looks here only while there are some.
-    """
+    """The active faults of a disk. Each one requires the slow path."""
 
     __slots__ = ("_active", "_tasks")
 
@@ -72,21 +62,21 @@ class Faults:
 
     def add(self, fault: Fault) -> None:
         self._active.append(fault)
-        self._tasks.barriers += 1
+        self._tasks.slow_path.require(Reason.FAULT, fault)
 
     def remove(self, fault: Fault) -> None:
-        """End a fault. The commands that it delays continue."""
+        """Remove a fault, and resume the commands that it delays."""
         self._active.remove(fault)
-        self._tasks.barriers -= 1
+        self._tasks.slow_path.release(Reason.FAULT, fault)
         self._tasks.wake()
 
     def of(self, task: Task, command: CommandKey, lba: int, blocks: int) -> list[Fault]:
-        """The faults that happen to a command."""
+        """Return the faults that apply to a command."""
         return [fault for fault in self._active if fault.happens_to(task, command, lba, blocks)]
 
     async def delay(self, task: Task, fault: Fault) -> None:
-        """Wait until the latency, the fault or the task is over."""
+        """Wait until the latency has passed, the fault is removed or the task is aborted."""
         with suppress(TimeoutError):
             async with asyncio.timeout(fault.latency_s):
                 while fault in self._active and not task.aborted:
-                    await self._tasks.change(task)
+                    await self._tasks.wait_for_change(task)

@@ -1,8 +1,8 @@
-"""Limits on how many commands and bytes per second a disk or an initiator gets.
+"""Rate limits: the commands and bytes per second that a disk or an initiator gets.
 
-A command waits for its limits before it begins, as it does for faults on purpose. So a write that
-waits has changed nothing, and a node that loses the disk meanwhile cannot write any more. Commands
-that neither read nor write blocks do not wait: a cluster can take over a slow disk at once.
+A command is throttled before it runs. A waiting write has therefore changed nothing, and a node
+that is fenced meanwhile cannot write afterwards. Commands that neither read nor write blocks are
+not throttled, so a cluster can take over a slow disk immediately.
 """
 
 import asyncio
@@ -10,19 +10,17 @@ import time
 
 from ..task import Task, TaskAborted
 from .queue_slots import RoundRobinQueue
-from .task_set import TaskSet
+from .slow_path import Reason, SlowPath
 
-# How far commands may be ahead of the limit after a pause. It also makes up for late timers.
+# How far commands may run ahead of the limit after a pause. This also compensates for late timers.
 BURST_S = 0.02
 
 
 class RateLimit:
-    """At most `max_iops` commands and `max_throughput` bytes per second. None: no limit.
+    """A limit of `max_iops` commands and `max_throughput` bytes per second. None is unlimited.
 
-    A limit remembers until when the commands that have begun use it up. The next one begins
-    `BURST_S` before that time, however large it is.
-
-    If several initiators wait, or commands for several disks, they take turns.
+    The limit tracks the time until which the admitted commands have used it up. The next command is
+    admitted `BURST_S` before that time, whatever its size. Waiting commands are served round robin.
     """
 
     __slots__ = (
@@ -43,35 +41,35 @@ class RateLimit:
         self._timer: asyncio.TimerHandle | None = None  # set while commands wait
 
     def change(self, max_iops: int | None, max_throughput: int | None) -> None:
-        """Use other limits from now on, also for the commands that wait."""
+        """Change the limits, including for commands that are already waiting."""
         if (max_iops, max_throughput) == (self.max_iops, self.max_throughput):
             return
         self.max_iops, self.max_throughput = max_iops, max_throughput
         self._commands_until_s = self._bytes_until_s = 0.0  # they were counted at the old rate
         if self._timer is not None:
             self._timer.cancel()
-            self._let_begin()
+            self._admit_waiting()
 
     @property
     def is_free(self) -> bool:
-        """Whether a command may begin now."""
+        """Whether a command may run now."""
         return not self._waiting and self._free_at_s() <= time.monotonic()
 
     def _free_at_s(self) -> float:
         return max(self._commands_until_s, self._bytes_until_s) - BURST_S
 
     def count(self, length: int) -> None:
-        """Count a command that begins now, with `length` bytes of data."""
+        """Charge a command with `length` bytes of data to the limit."""
         now_s = time.monotonic()
         if self.max_iops is not None:
             self._commands_until_s = max(self._commands_until_s, now_s) + 1 / self.max_iops
         if self.max_throughput is not None:
             self._bytes_until_s = max(self._bytes_until_s, now_s) + length / self.max_throughput
 
-    async def turn(self, task: Task, length: int) -> bool:
-        """Return when the command may begin, and count it. Raises TaskAborted.
+    async def acquire(self, task: Task, length: int) -> bool:
+        """Wait until the command may run, and charge it. Raises TaskAborted.
 
-        Returns False if nothing limits the command any more: see `RoundRobinQueue.wait`.
+        Returns False if the wait was interrupted (`stop_waiting`).
         """
         if task.aborted:
             raise TaskAborted
@@ -84,12 +82,12 @@ class RateLimit:
 
     def _set_timer(self) -> None:
         at_s = self._free_at_s()
-        self._timer = asyncio.get_running_loop().call_at(at_s, self._let_begin, at_s)
+        self._timer = asyncio.get_running_loop().call_at(at_s, self._admit_waiting, at_s)
 
-    def _let_begin(self, due_s: float = 0.0) -> None:
-        """Let commands begin until the limit is used up again.
+    def _admit_waiting(self, due_s: float = 0.0) -> None:
+        """Admit waiting commands until the limit is used up again.
 
-        `due_s`: when the timer was due. It may come a little earlier, as the clock's resolution is.
+        `due_s` is when the timer was due. It can fire early by the resolution of the clock.
         """
         self._timer = None
         while self._waiting:
@@ -101,33 +99,30 @@ class RateLimit:
 
 
 class RateLimits:
-    """The limits for the commands of a disk: first that of the initiator, then that of the disk.
+    """The limits for the commands of a disk: first the initiator's, then the disk's own."""
 
-    They count as a barrier of the task set. So `execute` looks here only if there are some.
-    """
+    __slots__ = ("_slow_path", "disk")
 
-    __slots__ = ("_exist", "_tasks", "disk")
-
-    def __init__(self, tasks: TaskSet) -> None:
+    def __init__(self, slow_path: SlowPath) -> None:
         self.disk = RateLimit()
-        self._exist = False
-        self._tasks = tasks
+        self._slow_path = slow_path
 
     def change(
         self, max_iops: int | None, max_throughput: int | None, *, of_initiators: bool
     ) -> None:
-        """Change the limits of the disk. `of_initiators`: whether initiators may have some."""
+        """Change the disk's limits. `of_initiators` is whether any initiator may have its own."""
         self.disk.change(max_iops, max_throughput)
-        exist = of_initiators or max_iops is not None or max_throughput is not None
-        self._tasks.barriers += exist - self._exist
-        self._exist = exist
+        if of_initiators or max_iops is not None or max_throughput is not None:
+            self._slow_path.require(Reason.RATE_LIMIT)
+        else:
+            self._slow_path.release(Reason.RATE_LIMIT)
 
     def apply_to(self, task: Task) -> bool:
-        """Whether the initiator of the task has any limit on this disk."""
+        """Return whether the task's initiator is limited on this disk."""
         return any(one.max_iops or one.max_throughput for one in self._of(task))
 
-    def admit(self, task: Task, length: int) -> bool:
-        """Whether the command may begin now. If so, it is counted."""
+    def try_acquire(self, task: Task, length: int) -> bool:
+        """Charge the command and return True if it may run now."""
         limits = self._of(task)
         if not all(limit.is_free for limit in limits):
             return False
@@ -135,12 +130,12 @@ class RateLimits:
             limit.count(length)
         return True
 
-    async def turn(self, task: Task, length: int) -> None:
-        """Return when the command may begin, and count it. Raises TaskAborted."""
+    async def acquire(self, task: Task, length: int) -> None:
+        """Wait until the command may run, and charge it. Raises TaskAborted."""
         for limit in self._of(task):
-            if not await limit.turn(task, length):
+            if not await limit.acquire(task, length):
                 return
 
     def _of(self, task: Task) -> list[RateLimit]:
-        own: RateLimit | None = task.nexus.limit
+        own = task.nexus.limit
         return [self.disk] if own is None else [own, self.disk]

@@ -1,18 +1,14 @@
-"""Which task may run now: task attributes (SAM-6 clause 8) and blocks that two tasks share.
+"""The task set of a logical unit: which tasks exist, and which are blocked (SAM-6 clause 8).
 
-A `TaskSet` holds the tasks that did not finish at once, in the order of their arrival;
-`RangeLocks` holds the blocks that they are working on. A command that finishes within `execute`
-enters neither: nothing can run between its steps, because everything runs in one event loop.
+A write that the store is working on cannot be stopped. If it is aborted, or a new reservation
+forbids it, it becomes *stale*: an initiator that has learned of this must not see the write change
+the disk afterwards. That may be any initiator, or the same one on another path, so all commands
+that overlap a stale write wait for it. Aborts, resets and logins do not wait, because an initiator
+that gets no response to them drops the session, and with it all its other disks.
 
-Long commands (VERIFY, WRITE SAME, UNMAP, ORWRITE, GET LBA STATUS) work part by part, and only one
-part at a time runs on a logical unit. A CDB of 16 bytes can ask for a lot of memory and time, so
-many such commands must not need more of it at once than one.
-
-A write that the disk works on cannot be stopped. If it is aborted, or a new reservation forbids it,
-it is `late`: whoever knows that must not see it change the disk any more. That may be any host, or
-the same one on another path. So commands that use its blocks wait for it. Aborts, resets and logins
-do not wait, because a host that gets no answer to them gives up the session, and with it all other
-disks.
+Long commands (VERIFY, WRITE SAME, UNMAP, ORWRITE, GET LBA STATUS) run in parts, and only one part
+runs on a logical unit at a time. A 16-byte CDB can demand a lot of memory and time, and this keeps
+many such commands from needing more than one does.
 """
 
 from asyncio import Future, get_running_loop, sleep, timeout
@@ -22,15 +18,16 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from ...storage.base import BackingStore
 from ..reservations import Access
 from ..sense import StatusError
-from ..task import PART_OF_COPY, Nexus, Status, Task, TaskAborted, TaskAttribute
+from ..task import PART_OF_COPY, Nexus, Status, Task, TaskAborted, TaskAttribute, TaskState
 from .queue_slots import QueueSlots, stop_waiting
+from .slow_path import Reason, SlowPath
 
-HOLD_TIMEOUT_S = 15.0  # hosts give up a command after 30 s (Linux) or 60 s (Windows)
+HOLD_TIMEOUT_S = 15.0  # initiators time out a command after 30 s (Linux) or 60 s (Windows)
 STILL_WORKS = "still works on commands of hosts; try again when its storage answers"
 
 
-class _Waiters:
-    """Coroutines that wait for a change. Each one checks its own condition when it is woken."""
+class Waiters:
+    """Coroutines that are waiting for a change. Each checks its own condition when it is woken."""
 
     __slots__ = ("_futures",)
 
@@ -50,9 +47,9 @@ class _Waiters:
                     future.set_result(None)
 
 
-# Which older tasks a task waits for, by its attribute (SAM-6 clause 8.6). UNTAGGED behaves as
-# SIMPLE. A task waits for any HEAD OF QUEUE task, even a younger one, because that entered the task
-# set at its head.
+# The attributes of the older tasks that block a task, by its own attribute (SAM-6 clause 8.6).
+# UNTAGGED behaves like SIMPLE. A HEAD OF QUEUE task blocks even older tasks, because it enters the
+# task set at its head.
 _SIMPLE_WAITS_FOR = frozenset({TaskAttribute.ORDERED})
 _WAITS_FOR_OLDER: dict[int, frozenset[int]] = {
     TaskAttribute.UNTAGGED: _SIMPLE_WAITS_FOR,
@@ -61,264 +58,256 @@ _WAITS_FOR_OLDER: dict[int, frozenset[int]] = {
     TaskAttribute.HEAD_OF_QUEUE: frozenset(),
     PART_OF_COPY: frozenset(),
 }
-_BARRIERS = frozenset({TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE})
+_ORDERING = frozenset({TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE})
 
 
 class TaskSet:
-    """The unfinished tasks of a logical unit, of all nexuses (control mode page: TST=000b).
-
-    `unfinished` maps a task to whether it executes; False means that its data-out is still being
-    transferred. `barriers` counts what may make other tasks wait: ORDERED and HEAD OF QUEUE tasks,
-    late and outdated ones, holds, faults on purpose, and rate limits. `places` has the tasks that
-    the disk works on, except long ones. `copied_pieces` has the copies that have data in memory for
-    this disk.
-    """
+    """The unfinished tasks of a logical unit, from all nexuses (control mode page: TST=000b)."""
 
     __slots__ = (
-        "_late",
+        "_blocked",
         "_ordering",
-        "_outdated",
         "_part",
-        "_queued",
-        "_turns",
+        "_stale",
         "_watchers",
-        "barriers",
         "copied_pieces",
-        "holds",
-        "places",
+        "quiesces",
+        "slots",
+        "slow_path",
         "unfinished",
     )
 
     def __init__(self) -> None:
-        self.unfinished: dict[Task, bool] = {}
-        self.barriers = 0
-        self.places = QueueSlots()
-        self.copied_pieces = QueueSlots(4)
-        self.holds = 0
-        self._ordering = 0  # how many tasks are ORDERED or HEAD OF QUEUE
-        self._queued: set[Task] = set()
-        # The tasks that wait for their turn. There can be thousands behind a write that hangs, so
-        # only what may let them go wakes them, not each task that arrives or ends.
-        self._turns: dict[Task, Future[None]] = {}
-        self._watchers = _Waiters()  # who waits for the end of tasks
-        self._part = QueueSlots(1)
-        # With the blocks that each may change, and the status for the rest of a long one
-        self._late: dict[Task, tuple[int, int, Status]] = {}
-        self._outdated: set[Task] = set()  # which came before the disk got other content
+        self.unfinished: dict[Task, None] = {}  # in order of arrival
+        self.slow_path = SlowPath()
+        self.slots = QueueSlots()  # for the tasks that use the store, except long commands
+        self.copied_pieces = QueueSlots(4)  # for copies that hold data in memory for this disk
+        self._part = QueueSlots(1)  # for the parts of long commands
+        self.quiesces = 0
+        self._ordering = 0  # the number of ORDERED and HEAD OF QUEUE tasks
+        # Thousands of tasks can be blocked behind a write that hangs. They are therefore woken only
+        # by events that may unblock them, not by every task that arrives or ends.
+        self._blocked: dict[Task, Future[None]] = {}
+        self._watchers = Waiters()  # for tasks to end or to stop running
+        # The blocks that each stale write may change, and the status for the rest of a long one
+        self._stale: dict[Task, tuple[int, int, Status]] = {}
+
+    @property
+    def barriers(self) -> int:
+        """The number of reasons for the slow path that can make a task wait."""
+        return sum(reason is not Reason.NOT_READY for reason, _ in self.slow_path)
+
+    # The life of a task
 
     def enter(self, task: Task, *, executing: bool) -> None:
-        """Add a task. One that entered when its transfer began keeps its place."""
-        if task not in self.unfinished and task.attribute in _BARRIERS:
+        """Add a task. One that entered when its data transfer began keeps its position."""
+        if task.attribute in _ORDERING and task not in self.unfinished:
             self._ordering += 1
-            self.barriers += 1
-        self.unfinished[task] = executing
+            self.slow_path.require(Reason.ORDERING, task)
+        self.unfinished[task] = None
+        if task.state is not TaskState.QUEUED:
+            task.state = TaskState.RUNNING if executing else TaskState.RECEIVING
 
-    def finish(self, task: Task) -> None:
-        """Remove a task that has ended, if it is here."""
-        self._queued.discard(task)
-        if self.unfinished.pop(task, None) is None:
-            return
-        if self._ordering:
-            self.wake()
-        if task.attribute in _BARRIERS:
-            self._ordering -= 1
-            self.barriers -= 1
-        if task in self._outdated:
-            self._outdated.remove(task)
-            self.barriers -= 1
-        self._forget_late(task)
+    def queue(self, task: Task) -> None:
+        """Mark a task as QUEUED. It will not use the store before `wait_until_unblocked`."""
+        task.state = TaskState.QUEUED
+        self._clear_stale(task)
         self._watchers.wake()
 
-    def _forget_late(self, task: Task) -> None:
-        if self._late.pop(task, None) is not None:
-            self.barriers -= 1
-            self.wake()
+    def finish(self, task: Task) -> None:
+        """Remove a task that has ended, if it is in the set."""
+        task.state = TaskState.DONE
+        if task not in self.unfinished:
+            return
+        del self.unfinished[task]
+        if self.slow_path:
+            if self._ordering:
+                self.wake()
+                self._ordering -= task.attribute in _ORDERING
+            self.slow_path.release(Reason.ORDERING, task)
+            self.slow_path.release(Reason.OUTDATED_TASK, task)
+            self._clear_stale(task)
+        self._watchers.wake()
 
-    def must_wait(self, task: Task) -> bool:
-        """Whether another task, or a hold, has to end before this task may start."""
-        if self.holds or (self._late and self._is_held_up(task)):
+    def abort(self, tasks: Iterable[Task]) -> None:
+        """Mark tasks as aborted, and interrupt their waits.
+
+        A RECEIVING task ends here, and the others end by themselves. Running writes become stale.
+        """
+        for task in tasks:
+            task.aborted = True
+            if task.state is TaskState.RECEIVING:
+                self.finish(task)
+            self.let_all_wait_for([task])
+            stop_waiting(task)
+            if (woken := self._blocked.get(task)) is not None and not woken.done():
+                woken.set_result(None)
+        if self._ordering:
+            self.wake()
+        self._watchers.wake()
+
+    # Blocking
+
+    def is_blocked(self, task: Task) -> bool:
+        """Return whether another task, or a quiesce, has to end before this task may run."""
+        if self.quiesces or (self._stale and self._overlaps_stale(task)):
             return True
         waits_for = _WAITS_FOR_OLDER[task.attribute]
         if not waits_for or (waits_for is _SIMPLE_WAITS_FOR and not self._ordering):
-            return False  # without a look at all tasks that wait for a rate limit
+            return False  # avoids scanning the many tasks that may be waiting for a rate limit
         older = True
         for other in self.unfinished:
             if other is task:
                 older = False
             elif other.aborted:
-                continue  # it has left the task set; it may still be late
+                continue  # it has left the task set, although it may be stale
             elif other.attribute == TaskAttribute.HEAD_OF_QUEUE or (
                 older and other.attribute in waits_for
             ):
                 return True
         return False
 
-    def _is_held_up(self, task: Task) -> bool:
-        """Whether a late task may still change what this one uses: blocks, or reservations."""
-        row = task.row
-        if row.access is Access.PERSISTENT:
-            return any(late.row.access is Access.PERSISTENT for late in self._late)
-        if not row.is_limited:
-            return False
-        first, end = row.blocks(task.cdb)
-        return any(
-            first < its_end and its_first < end
-            for late, (its_first, its_end, _) in self._late.items()
-            if late.row.writes
-        )
-
-    def queue(self, task: Task) -> None:
-        """Note that the task has not begun: it will wait for its `turn`."""
-        self._queued.add(task)
-        self._forget_late(task)
-        self._watchers.wake()
-
-    def is_queued(self, task: Task) -> bool:
-        """Whether the task has not begun."""
-        return task in self._queued
-
-    async def turn(self, task: Task) -> None:
-        """Return when the task may start. Raises TaskAborted."""
-        while not task.aborted and self.must_wait(task):
-            await self.change(task)
-        self._queued.discard(task)
+    async def wait_until_unblocked(self, task: Task) -> None:
+        """Wait until the task may run, and mark it as RUNNING. Raises TaskAborted."""
+        while not task.aborted and self.is_blocked(task):
+            await self.wait_for_change(task)
         if task.aborted:
             raise TaskAborted
+        task.state = TaskState.RUNNING
 
-    async def place(self, task: Task, store: BackingStore) -> bool:
-        """Return when the task may start and has a place on the disk. Raises TaskAborted.
+    async def acquire_slot(self, task: Task, store: BackingStore) -> bool:
+        """Wait until the task may run and has a queue slot. Raises TaskAborted.
 
-        Returns whether it had to wait, so that everything may have changed.
+        Returns whether it had to wait, in which case the caller must repeat its checks.
         """
         if task.aborted:
             raise TaskAborted
-        if self.places.take(task, store):
+        if self.slots.try_acquire(task, store):
             return False
         while True:
             self.queue(task)
-            await self.places.turn(task, store)
-            if not self.must_wait(task):
+            await self.slots.acquire(task, store)
+            if not self.is_blocked(task):
                 break
-            self.places.leave(task, store)  # others can use it meanwhile
-            await self.turn(task)
-        self._queued.discard(task)
+            self.slots.release(task, store)  # others can use it meanwhile
+            await self.wait_until_unblocked(task)
+        task.state = TaskState.RUNNING
         return True
 
-    async def change(self, task: Task) -> None:
-        """Return when the task was aborted, or after `wake`."""
-        self._turns[task] = woken = get_running_loop().create_future()
+    async def wait_for_change(self, task: Task) -> None:
+        """Wait until the task is aborted or `wake` is called."""
+        self._blocked[task] = woken = get_running_loop().create_future()
         try:
             await woken
         finally:
-            del self._turns[task]
+            del self._blocked[task]
 
     def wake(self) -> None:
-        """Let waiting tasks check again what they wait for."""
-        for woken in self._turns.values():
+        """Make the blocked tasks check their conditions again."""
+        for woken in self._blocked.values():
             if not woken.done():
                 woken.set_result(None)
 
     @asynccontextmanager
     async def part(self, task: Task) -> AsyncIterator[None]:
-        """Run one part of a long command, alone among such parts.
+        """Run one part of a long command, excluding the parts of all others.
 
-        Raises TaskAborted, and StatusError if the rest must not run (`let_all_wait_for`).
+        Raises TaskAborted, or StatusError if the command has become stale.
         """
-        await self._part.turn(task)
+        await self._part.acquire(task)
         try:
-            if task in self._late:
-                raise StatusError(self._late[task][2])
+            if task in self._stale:
+                raise StatusError(self._stale[task][2])
             yield
             await sleep(0)
         finally:
-            self._part.leave(task)
+            self._part.release(task)
+
+    def hold(self) -> AbstractAsyncContextManager[None]:
+        """Quiesce this disk; see `hold_together`."""
+        return hold_together([self])
+
+    # Stale and outdated writes
+
+    def let_all_wait_for(
+        self, tasks: Iterable[Task], *, rest: Status = Status.RESERVATION_CONFLICT
+    ) -> None:
+        """Mark the running writes among `tasks` as stale. Commands that overlap them wait.
+
+        A long command runs no further parts, and ends with the status `rest`.
+        """
+        for task in tasks:
+            if task.state is not TaskState.RUNNING or task in self._stale:
+                continue
+            if task.row.writes or task.row.access is Access.PERSISTENT:
+                first, end = task.row.blocks(task.cdb)
+                self._stale[task] = first, end, rest
+                self.slow_path.require(Reason.STALE_WRITE, task)
+                stop_waiting(task)  # for the slot of its next part
+
+    def _clear_stale(self, task: Task) -> None:
+        if self._stale.pop(task, None) is not None:
+            self.slow_path.release(Reason.STALE_WRITE, task)
+            self.wake()
+
+    def _overlaps_stale(self, task: Task) -> bool:
+        """Return whether a stale task may still change the blocks or reservations of this one."""
+        row = task.row
+        if row.access is Access.PERSISTENT:
+            return any(stale.row.access is Access.PERSISTENT for stale in self._stale)
+        if not row.is_limited:
+            return False
+        first, end = row.blocks(task.cdb)
+        return any(
+            first < its_end and its_first < end
+            for stale, (its_first, its_end, _) in self._stale.items()
+            if stale.row.writes
+        )
+
+    def outdate(self, nexus: Nexus | None = None) -> None:
+        """Fail the writes, of one nexus or of all, that have arrived and are not running yet.
+
+        They were meant for content that has been replaced, or for a disk that the nexus has lost.
+        """
+        for task in self.unfinished:
+            if task.state is not TaskState.RUNNING and nexus in (None, task.nexus):
+                self.slow_path.require(Reason.OUTDATED_TASK, task)
+
+    def is_outdated(self, task: Task) -> bool:
+        """Return whether `outdate` has marked the task."""
+        return (Reason.OUTDATED_TASK, task) in self.slow_path
+
+    # Queries
 
     def select(self, chosen: Callable[[Task], bool]) -> list[Task]:
         """Return the unfinished tasks for which `chosen` is true, oldest first."""
         return [task for task in self.unfinished if chosen(task)]
 
     def begun(self) -> Iterator[Task]:
-        """Yield the tasks that execute and do not wait for their turn, aborted or not."""
-        return (
-            task
-            for task, executing in self.unfinished.items()
-            if executing and task not in self._queued
-        )
+        """Yield the RUNNING tasks, including aborted ones."""
+        return (task for task in self.unfinished if task.state is TaskState.RUNNING)
 
     def alive(self) -> Iterator[Task]:
         """Yield the unfinished tasks that are not aborted, oldest first."""
         return (task for task in self.unfinished if not task.aborted)
 
-    def abort(self, tasks: Iterable[Task]) -> None:
-        """Mark tasks as aborted.
-
-        A task that executes ends by itself. One whose data-out is still being transferred ends
-        here. `on_abort` tells whoever makes the task wait. What has begun and may change something
-        is late from now on.
-        """
-        for task in tasks:
-            task.aborted = True
-            if not self.unfinished[task]:
-                self.finish(task)
-            self.let_all_wait_for([task])
-            if task.on_abort is not None:
-                task.on_abort()
-            if (woken := self._turns.get(task)) is not None and not woken.done():
-                woken.set_result(None)
-        if self._ordering:
-            self.wake()
-        self._watchers.wake()
-
-    def let_all_wait_for(
-        self, tasks: Iterable[Task], *, rest: Status = Status.RESERVATION_CONFLICT
-    ) -> None:
-        """Those of these tasks that have begun, and may change something, are late from now on.
-
-        The parts of a long one that have not begun do not run. It ends with the status `rest`.
-        """
-        for task in tasks:
-            has_begun = self.unfinished.get(task) and task not in self._queued
-            if has_begun and _changes(task) and task not in self._late:
-                first, end = task.row.blocks(task.cdb)
-                self._late[task] = first, end, rest
-                self.barriers += 1
-                stop_waiting(task)  # for the turn of its next part, which it will not get
-
     def oldest_s(self) -> float | None:
-        """When the oldest task began that the disk works on."""
-        return min((*self.places.taken.values(), *self._part.taken.values()), default=None)
-
-    def outdate(self, nexus: Nexus | None = None) -> None:
-        """What has come by now, of this nexus or of all, and has not begun, is outdated.
-
-        Its writes will fail, because the disk has other content now, or belongs to others.
-        """
-        waiting = self.unfinished.keys() - set(self.begun()) - self._outdated
-        outdated = {task for task in waiting if nexus is None or task.nexus is nexus}
-        self._outdated |= outdated
-        self.barriers += len(outdated)
-
-    def is_outdated(self, task: Task) -> bool:
-        """Whether the task arrived for other content of the disk, or for a disk that was lost."""
-        return task in self._outdated
-
-    def hold(self) -> AbstractAsyncContextManager[None]:
-        """See `hold_together`."""
-        return hold_together([self])
+        """Return the start time of the oldest task that the store is working on."""
+        return min((*self.slots.taken.values(), *self._part.taken.values()), default=None)
 
     async def ended(self, tasks: Iterable[Task]) -> None:
-        """Return when all these tasks have ended."""
+        """Wait until all these tasks have ended."""
         for task in tasks:
             while task in self.unfinished:
                 await self._watchers.wait()
 
     async def stopped(self, tasks: Iterable[Task], by: Task | None = None) -> None:
-        """Return when none of these tasks uses the disk: it has ended, or will wait for its turn.
+        """Wait until none of these tasks is RUNNING.
 
-        Raises TaskAborted if the task `by`, which waits for this, is aborted.
+        Raises TaskAborted if `by`, the task that is waiting, is aborted.
         """
         for task in tasks:
-            while task in self.unfinished and task not in self._queued:
+            while task.state is TaskState.RUNNING:
                 if by is not None and by.aborted:
                     raise TaskAborted
                 await self._watchers.wait()
@@ -326,96 +315,23 @@ class TaskSet:
 
 @asynccontextmanager
 async def hold_together(task_sets: Sequence[TaskSet]) -> AsyncIterator[None]:
-    """Keep the media of disks unused: wait for the tasks that have begun, and let no other begin.
+    """Quiesce disks during the block: wait for their running tasks, and block all others.
 
-    Tasks that arrive meanwhile run afterwards, whatever their attribute. Two holds do not exclude
-    each other. Raises TimeoutError if the disks do not finish what they work on before the hosts
-    lose their patience; then nothing is held.
+    Tasks that arrive meanwhile run afterwards, whatever their attribute. Two quiesces do not
+    exclude each other. Raises TimeoutError, and resumes the disks, if the running tasks take so
+    long that initiators would time out.
     """
-    for one in task_sets:
-        one.holds += 1
-        one.barriers += 1
+    quiesce = object()
+    for tasks in task_sets:
+        tasks.quiesces += 1
+        tasks.slow_path.require(Reason.QUIESCE, quiesce)
     try:
         async with timeout(HOLD_TIMEOUT_S):
-            for one in task_sets:
-                await one.stopped(list(one.begun()))
+            for tasks in task_sets:
+                await tasks.stopped(list(tasks.begun()))
         yield
     finally:
-        for one in task_sets:
-            one.holds -= 1
-            one.barriers -= 1
-            one.wake()
-
-
-def _changes(task: Task) -> bool:
-    """Whether a command may change blocks or persistent reservations after it was aborted."""
-    row = task.row
-    return row is not None and (row.writes or row.access is Access.PERSISTENT)
-
-
-class _BlockRange:
-    """Blocks from `first` up to but not including `end`, used by one task."""
-
-    __slots__ = ("end", "exclusive", "first")
-
-    def __init__(self, first: int, end: int, exclusive: bool) -> None:
-        self.first = first
-        self.end = end
-        self.exclusive = exclusive
-
-    def conflicts(self, first: int, end: int, exclusive: bool) -> bool:
-        """Whether another use of the blocks `first` to `end` must wait for this one."""
-        return (exclusive or self.exclusive) and self.first < end and first < self.end
-
-
-class RangeLocks:
-    """The blocks that unfinished tasks use or wait for, in the order in which they asked.
-
-    COMPARE AND WRITE, ORWRITE and WRITE ATOMIC use their blocks exclusively. All other commands
-    share theirs and run side by side, even if they overlap. A command that finishes within
-    `execute` only asks `conflicts`, and only if `exclusive_count` is not zero.
-    """
-
-    __slots__ = ("_ranges", "_waiters", "exclusive_count")
-
-    def __init__(self) -> None:
-        self._ranges: list[_BlockRange] = []
-        self._waiters = _Waiters()
-        self.exclusive_count = 0
-
-    def conflicts(self, first: int, end: int, exclusive: bool) -> bool:
-        """Whether a use of the blocks `first` to `end` would have to wait now."""
-        return any(other.conflicts(first, end, exclusive) for other in self._ranges)
-
-    @asynccontextmanager
-    async def hold(
-        self, task: Task, first: int, end: int, *, exclusive: bool = False
-    ) -> AsyncIterator[None]:
-        """Use the blocks `first` to `end`, once no older use conflicts. Raises TaskAborted."""
-        wanted = _BlockRange(first, end, exclusive)
-        self._ranges.append(wanted)
-        self.exclusive_count += exclusive
-        try:
-            while not task.aborted and self._must_wait(wanted):
-                await self._waiters.wait()
-            if task.aborted:
-                raise TaskAborted
-            yield
-        finally:
-            self._ranges.remove(wanted)
-            self.exclusive_count -= exclusive
-            self._waiters.wake()
-
-    def wake(self) -> None:
-        """Let waiting tasks notice that they were aborted."""
-        self._waiters.wake()
-
-    def _must_wait(self, wanted: _BlockRange) -> bool:
-        if not self.exclusive_count:
-            return False
-        for other in self._ranges:
-            if other is wanted:
-                return False
-            if other.conflicts(wanted.first, wanted.end, wanted.exclusive):
-                return True
-        raise AssertionError("the range was removed while it waited")
+        for tasks in task_sets:
+            tasks.quiesces -= 1
+            tasks.slow_path.release(Reason.QUIESCE, quiesce)
+            tasks.wake()

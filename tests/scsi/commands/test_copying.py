@@ -50,7 +50,7 @@ def small_pieces(monkeypatch):
     yield
     for lu in made:
         tasks = lu.tasks
-        left = tasks.unfinished, tasks.barriers, tasks.places.taken, tasks.copied_pieces.taken
+        left = tasks.unfinished, tasks.slow_path, tasks.slots.taken, tasks.copied_pieces.taken
         assert not any((*left, lu.ranges.exclusive_count))
 
 

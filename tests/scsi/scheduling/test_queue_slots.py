@@ -72,7 +72,7 @@ async def test_a_host_does_not_wait_behind_the_queue_of_another():
     assert single.done()
     assert all(running.done() for _, running in queue)
     assert {*store.written} == {*range(MANY), 100}
-    assert not lu.tasks.places.taken
+    assert not lu.tasks.slots.taken
 
 
 async def test_reads_from_the_cache_do_not_wait():
@@ -117,7 +117,7 @@ async def test_what_is_aborted_before_it_has_a_place_is_gone_at_once():
     await store.end(THREADS_PER_STORE)
     await asyncio.gather(*(running for _, running in queue))
     assert len(store.written) == THREADS_PER_STORE
-    assert not lu.tasks.barriers
+    assert not lu.slow_path
 
 
 async def test_a_disk_that_shrinks_meanwhile():

@@ -145,7 +145,7 @@ async def test_a_takeover_and_a_reload_while_a_write_waits(tmp_path, whose):
         assert not (await two.command(read_16(0, 1), read_bytes=BLOCK)).status
         writing = asyncio.create_task(one.command(write_16(0, 1), data=b"w" * BLOCK))
         unit = live.app.service.units["disk"]
-        await live.until(lambda: any(unit.tasks.unfinished.values()))
+        await live.until(lambda: bool(unit.tasks.unfinished))
         await reserve_out(two, PREEMPT, 2, 1)
         assert not writing.done()
         config_of(tmp_path, disks={"disk": image}, targets={TARGET: {"initiators": [rule]}})
@@ -153,7 +153,7 @@ async def test_a_takeover_and_a_reload_while_a_write_waits(tmp_path, whose):
         assert (await writing).asc == (0x2A, 0x05)  # REGISTRATIONS PREEMPTED
         done = await two.command(read_16(0, 1), read_bytes=BLOCK)
         assert (done.status, done.data) == (Status.GOOD, bytes(BLOCK))
-        assert not unit.tasks.barriers
+        assert not unit.slow_path
 
 
 @pytest.mark.parametrize("whose", ["disk", "initiator"])

@@ -8,7 +8,7 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.device_server import execute
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
-from pyiscsi_target.scsi.scheduling.queue_slots import MOST_AT_A_TIME
+from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MAX
 from pyiscsi_target.scsi.scheduling.task_set import TaskSet
 from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Result, Status
@@ -56,7 +56,7 @@ async def test_a_preempt_that_is_aborted_while_it_waits(cdb):
     assert lu.reservations.registrations == {NEW.key: 2}
     assert await end_in_wrong_order(lu, store) == b"n"
     await old
-    assert not lu.tasks.barriers
+    assert not lu.slow_path
 
 
 async def test_a_reserve():
@@ -68,13 +68,13 @@ async def test_a_reserve():
     assert lu.reserved_by is NEW
     assert await end_in_wrong_order(lu, store) == b"n"
     assert (await old).status == Status.GOOD
-    assert not lu.tasks.barriers
+    assert not lu.slow_path
 
 
 async def test_writes_that_turn_out_to_have_no_place():
     """They arrive together with the PREEMPT, have not begun, and do not wait for each other."""
     lu, store = make_slow_disk(REGISTRANTS)
-    working = [start(execute(lu, write(OLD, b"o"))) for _ in range(MOST_AT_A_TIME)]
+    working = [start(execute(lu, write(OLD, b"o"))) for _ in range(SLOTS_MAX)]
     await settle()
     preempting = start(execute(lu, command(NEW, PREEMPT, KEYS)))
     refused = [start(execute(lu, write(OLD, b"x"))) for _ in range(2)]
@@ -83,7 +83,7 @@ async def test_writes_that_turn_out_to_have_no_place():
     assert (await preempting).status == Status.GOOD
     assert [(await one).status for one in refused] == [Status.RESERVATION_CONFLICT] * 2
     assert {(await one).status for one in working} == {Status.GOOD}
-    assert not lu.tasks.barriers
+    assert not lu.slow_path
 
 
 async def test_many_commands_behind_a_write_that_hangs(monkeypatch):
@@ -93,13 +93,13 @@ async def test_many_commands_behind_a_write_that_hangs(monkeypatch):
     working = start(execute(lu, late))
     await settle()
     lu.abort([late])
-    looks, must_wait = [], TaskSet.must_wait
+    looks, is_blocked = [], TaskSet.is_blocked
 
     def look(tasks, task):
         looks.append(task)
-        return must_wait(tasks, task)
+        return is_blocked(tasks, task)
 
-    monkeypatch.setattr(TaskSet, "must_wait", look)
+    monkeypatch.setattr(TaskSet, "is_blocked", look)
     tasks = [command(NEW, read_16(0, 1)) for _ in range(100)]
     reads = []
     for task in tasks:
@@ -127,7 +127,7 @@ async def test_a_preempt_does_not_wait_for_the_rest_of_long_commands():
     assert not store.asked("write")
     store.gate.set()
     assert (await verify).status == Status.GOOD
-    assert not lu.tasks.barriers
+    assert not lu.slow_path
     assert lu.tasks.oldest_s() is None
 
 
@@ -158,7 +158,7 @@ async def test_an_initiator_that_may_have_given_up_its_path():
     assert [(await one).status for one in long] == [Status.GOOD, Status.BUSY]
     device.doubt(OLD, False)
     assert (await start(execute(lu, write(OLD, b"a")))).status == Status.GOOD
-    assert not lu.tasks.barriers
+    assert not lu.slow_path
     for nexus in (OLD, NEW):
         device.detach(nexus, lost=False)
         nexus.luns.clear()

@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
-from pyiscsi_target.scsi.scheduling.task_set import RangeLocks, TaskAborted, TaskSet
-from pyiscsi_target.scsi.task import TaskAttribute
+from pyiscsi_target.scsi.commands.table import COMMANDS
+from pyiscsi_target.scsi.scheduling.range_locks import RangeLocks
+from pyiscsi_target.scsi.scheduling.slow_path import SlowPath
+from pyiscsi_target.scsi.scheduling.task_set import TaskSet
+from pyiscsi_target.scsi.task import TaskAborted, TaskAttribute
 from tests.support.storage.logical_unit import make_nexus, settle, task_for
 
 UNTAGGED = TaskAttribute.UNTAGGED
@@ -15,7 +18,9 @@ HEAD = TaskAttribute.HEAD_OF_QUEUE
 
 
 def make_task(attribute=SIMPLE):
-    return task_for(make_nexus(), "00", attribute=attribute)
+    task = task_for(make_nexus(), "00", attribute=attribute)
+    task.row = next(row for row in COMMANDS if row.opcode == 0)
+    return task
 
 
 @pytest.mark.parametrize(
@@ -39,11 +44,11 @@ def test_which_task_waits_for_an_older_one(older, younger, waits):
     tasks = TaskSet()
     first, second = make_task(older), make_task(younger)
     tasks.enter(first, executing=True)
-    assert tasks.must_wait(second) is waits
+    assert tasks.is_blocked(second) is waits
     tasks.enter(second, executing=True)
-    assert tasks.must_wait(second) is waits
+    assert tasks.is_blocked(second) is waits
     tasks.finish(first)
-    assert not tasks.must_wait(second)
+    assert not tasks.is_blocked(second)
 
 
 def test_only_a_head_of_queue_task_goes_before_an_older_one():
@@ -51,9 +56,9 @@ def test_only_a_head_of_queue_task_goes_before_an_older_one():
     first = make_task(SIMPLE)
     tasks.enter(first, executing=True)
     tasks.enter(make_task(ORDERED), executing=True)
-    assert not tasks.must_wait(first)
+    assert not tasks.is_blocked(first)
     tasks.enter(make_task(HEAD), executing=True)
-    assert tasks.must_wait(first)
+    assert tasks.is_blocked(first)
 
 
 def test_a_task_keeps_the_place_it_had_when_its_transfer_began():
@@ -62,21 +67,21 @@ def test_a_task_keeps_the_place_it_had_when_its_transfer_began():
     tasks.enter(first, executing=False)
     tasks.enter(second, executing=True)
     tasks.enter(first, executing=True)
-    assert not tasks.must_wait(first)
-    assert tasks.must_wait(second)
+    assert not tasks.is_blocked(first)
+    assert tasks.is_blocked(second)
 
 
-def test_barriers_count_what_makes_others_wait():
+def test_an_ordered_task_requires_the_slow_path_until_it_ends():
     tasks = TaskSet()
     ordered, simple = make_task(ORDERED), make_task()
     tasks.enter(ordered, executing=False)
     tasks.enter(ordered, executing=True)
     tasks.enter(simple, executing=True)
-    assert tasks.barriers == 1
+    assert len(tasks.slow_path) == 1
     tasks.finish(simple)
     tasks.finish(ordered)
     tasks.finish(ordered)
-    assert tasks.barriers == 0
+    assert not tasks.slow_path
     assert not tasks.unfinished
 
 
@@ -85,7 +90,7 @@ async def test_turns_come_in_order():
     order: list[str] = []
 
     async def run(name, task):
-        await tasks.turn(task)
+        await tasks.wait_until_unblocked(task)
         order.append(name)
         tasks.finish(task)
 
@@ -107,7 +112,7 @@ async def test_an_aborted_task_gets_no_turn():
     blocker, waiting = make_task(), make_task(ORDERED)
     tasks.enter(blocker, executing=True)
     tasks.enter(waiting, executing=True)
-    pending = asyncio.ensure_future(tasks.turn(waiting))
+    pending = asyncio.ensure_future(tasks.wait_until_unblocked(waiting))
     await settle()
     tasks.abort([waiting])
     with pytest.raises(TaskAborted):
@@ -151,13 +156,13 @@ async def test_a_task_aborted_in_transfer_ends_at_once_and_is_told():
     ],
 )
 async def test_conflicts_of_ranges(held, wanted, conflicts):
-    ranges = RangeLocks()
+    ranges = RangeLocks(SlowPath())
     async with ranges.hold(make_task(), held[0], held[1], exclusive=held[2]):
         assert ranges.conflicts(*wanted) is conflicts
 
 
 async def test_blocks_are_served_in_the_order_of_asking():
-    ranges = RangeLocks()
+    ranges = RangeLocks(SlowPath())
     order: list[str] = []
 
     async def use(name, first, end, exclusive):
@@ -179,7 +184,7 @@ async def test_blocks_are_served_in_the_order_of_asking():
 
 
 async def test_an_aborted_wait_leaves_nothing_behind():
-    ranges = RangeLocks()
+    ranges = RangeLocks(SlowPath())
     task = make_task()
 
     async def wait():

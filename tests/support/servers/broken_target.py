@@ -54,8 +54,7 @@ class Breaker:
         self.patch = patch
         self.live = live
         live.allowed_error = ""  # a broken server may log any error
-        patch.setattr(fast_path, "read", lambda *_: None)  # all commands take the long way
-        patch.setattr(fast_path, "write", lambda *_: False)
+        patch.setattr(fast_path, "execute", lambda *_: None)  # all commands take the slow path
 
     # Commands
 

@@ -1,0 +1,28 @@
+"""Whether a logical unit requires the slow path, and why."""
+
+from enum import Enum, auto
+
+
+class Reason(Enum):
+    """Why a command of the logical unit may have to wait or fail, whichever nexus sends it."""
+
+    NOT_READY = auto()  # the medium is ejected or unavailable
+    FAULT = auto()  # fault injection
+    RATE_LIMIT = auto()
+    QUIESCE = auto()
+    ORDERING = auto()  # an ORDERED or HEAD OF QUEUE task
+    STALE_WRITE = auto()
+    OUTDATED_TASK = auto()
+    EXCLUSIVE_LOCK = auto()
+
+
+class SlowPath(set[tuple[Reason, object]]):
+    """The current reasons, each with its source. It is true while the slow path is required."""
+
+    def require(self, reason: Reason, source: object = None) -> None:
+        """Require the slow path until `release` is called with the same arguments."""
+        self.add((reason, source))
+
+    def release(self, reason: Reason, source: object = None) -> None:
+        """Remove a reason, if it is present."""
+        self.discard((reason, source))
