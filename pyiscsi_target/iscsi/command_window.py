@@ -1,23 +1,21 @@
 """The command window of a session (RFC 7143 section 4.2.2.1).
 
-An initiator numbers its commands with CmdSN, and the target executes them in this order. Every PDU
-from the target tells which numbers it accepts next, from ExpCmdSN to MaxCmdSN:
+An initiator numbers its commands with CmdSN, and the target delivers them in this order. Every PDU
+from the target advertises the numbers that it accepts next, from ExpCmdSN to MaxCmdSN:
 
     CmdSN    9    10  |  11     12     13     14  |  15    16
              arrived  |  ExpCmdSN       MaxCmdSN  |  not allowed yet
 
-- If 12 arrives before 11, it waits until 11 is here.
-- A number outside the window, or one that has arrived before, is ignored.
-- An immediate command (I bit) carries the next CmdSN, but does not use it up, and does not wait.
+- If 12 arrives before 11, it waits for 11.
+- A number outside the window, or a duplicate, is ignored.
+- An immediate command (I bit) carries the next CmdSN, but neither consumes it nor waits.
 
-The target decides when to move MaxCmdSN. This one moves it when it answers a command, not when the
-command arrives. So the window is the queue depth: it limits how many commands an initiator can have
-outstanding. The server limits the memory for their data separately.
-
-There is one connection per session here, so each connection has a window of its own.
+The target decides when MaxCmdSN advances. Here it advances with the response to a command, not with
+its arrival. The window is therefore the queue depth: it limits how many commands an initiator can
+have outstanding. The server limits the memory for their data separately.
 """
 
-from collections.abc import Callable
+from collections.abc import Iterator
 
 from .constants import SERIAL_MASK
 
@@ -28,14 +26,14 @@ def serial_distance(later: int, earlier: int) -> int:
 
 
 class CommandWindow:
-    """The target's window, and the commands that have arrived before their turn."""
+    """ExpCmdSN, MaxCmdSN, and the requests that have arrived ahead of ExpCmdSN."""
 
     __slots__ = ("_count", "_counted_to", "_depth", "early", "expected", "limit")
 
     def __init__(self, first_cmd_sn: int, depth: int) -> None:
         self.expected = first_cmd_sn  # ExpCmdSN
         self.limit = (first_cmd_sn + depth) & SERIAL_MASK  # MaxCmdSN + 1
-        self.early: dict[int, Callable[[], None]] = {}  # by CmdSN
+        self.early: dict[int, object] = {}  # by CmdSN; None if it was aborted
         self._depth = depth
         self._count, self._counted_to = 0, first_cmd_sn
 
@@ -44,35 +42,28 @@ class CommandWindow:
         return (self.limit - 1) & SERIAL_MASK
 
     def admits(self, cmd_sn: int) -> bool:
-        """Whether `cmd_sn` is inside the window and has not arrived yet."""
+        """Return whether `cmd_sn` is inside the window and has not arrived yet."""
         inside = serial_distance(cmd_sn, self.expected) < serial_distance(self.limit, self.expected)
         return inside and cmd_sn not in self.early
 
-    def deliver(self, cmd_sn: int, action: Callable[[], None]) -> None:
-        """Run `action` in its turn: now or later, or never if the window does not admit it."""
-        if not self.admits(cmd_sn):
-            return
-        if cmd_sn != self.expected:
-            self.early[cmd_sn] = action
-            return
-        self._run(action)
-        while (early := self.early.pop(self.expected, None)) is not None:
-            self._run(early)
+    def receive(self, cmd_sn: int, request: object) -> Iterator[object]:
+        """Add a request, unless the window does not admit it, and yield all that are now due.
 
-    def _run(self, action: Callable[[], None]) -> None:
-        """Count the command first, so that an answer from `action` acknowledges it."""
-        self.expected = (self.expected + 1) & SERIAL_MASK
-        action()
+        ExpCmdSN advances before each one is yielded, so that its response acknowledges it.
+        """
+        if self.admits(cmd_sn):
+            self.early[cmd_sn] = request
+        while self.expected in self.early:
+            due = self.early.pop(self.expected)
+            self.expected = (self.expected + 1) & SERIAL_MASK
+            yield due
 
     def complete(self, credit: int) -> None:
-        """Move MaxCmdSN for an answer: by 1, or by 0 if the command was immediate."""
+        """Advance MaxCmdSN for a response: by 1, or by 0 if the command was immediate."""
         self.limit = (self.limit + credit) & SERIAL_MASK
 
     def retract(self) -> None:
-        """Undo the count and the `complete` of the current command, because it is rejected.
-
-        A rejected command counts as not received (section 7.3).
-        """
+        """Undo `receive` and `complete` for a rejected request: it counts as not received (7.3)."""
         self.expected = (self.expected - 1) & SERIAL_MASK
         self.limit = (self.limit - 1) & SERIAL_MASK
 
@@ -81,15 +72,15 @@ class CommandWindow:
         self._depth = depth
         self.limit = (self.expected + depth) & SERIAL_MASK
 
-    # Figures, which the numbers contain already: nothing is counted for each command.
+    # Statistics. They are derived from the sequence numbers, so commands need no counters.
 
     def count(self) -> int:
-        """How many commands have arrived. Call it at least once every 2^32: the numbers wrap."""
+        """Return how many commands have arrived. Call it at least once per 2^32 commands."""
         self._count += serial_distance(self.expected, self._counted_to)
         self._counted_to = self.expected
         return self._count
 
     @property
     def outstanding(self) -> int:
-        """How many commands have arrived and are not answered."""
+        """The number of commands that have been delivered and have no response yet."""
         return self._depth - serial_distance(self.limit, self.expected)

@@ -1,7 +1,7 @@
 """The keys of login and text requests: a table of them, and the negotiation (RFC 7143 section 13).
 
-Some keys are declared: one side says something about itself, and there is no answer. The others are
-negotiated: one side offers, the other answers with the result, and the result holds for both.
+Some keys are declared: one side states a value of its own, and gets no answer. The others are
+negotiated: one side offers, the other answers with the result, and the result applies to both.
 
     initiator sends                   target answers
     MaxRecvDataSegmentLength=8192                            declared
@@ -177,6 +177,8 @@ TABLE: tuple[Key, ...] = (
 # fmt: on
 
 KEYS: Mapping[str, Key] = {key.name: key for key in TABLE}
+# The negotiated keys that each connection has for itself. All others belong to the session.
+_DIGESTS = frozenset({"HeaderDigest", "DataDigest"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,8 +199,8 @@ class Limits:
     def offers(self) -> dict[str, Value]:
         """Return our offer for each negotiated key.
 
-        Data in order makes writes simple (see `transfer`), and error recovery level 0 means that a
-        lost connection ends its session.
+        In-order data keeps writes simple (see `target.data_out`), and error recovery level 0 means
+        that a lost connection ends its session.
         """
         return {
             "HeaderDigest": self.header_digest,
@@ -221,7 +223,7 @@ class Limits:
 
 @dataclass(slots=True)
 class Parameters:
-    """What is in force on a connection: the defaults of section 13 until something is negotiated.
+    """The values in effect on a connection. The defaults are those of section 13.
 
     `max_send_data_segment_length` is the MaxRecvDataSegmentLength of the other side.
     """
@@ -250,7 +252,6 @@ class Parameters:
         self.record(name, value)
 
 
-_DIGESTS = frozenset({"HeaderDigest", "DataDigest"})
 _ATTRIBUTE = {
     "HeaderDigest": "header_digest",
     "DataDigest": "data_digest",
@@ -270,13 +271,15 @@ assert set(_ATTRIBUTE.values()) <= {item.name for item in fields(Parameters)}
 class Negotiation:
     """The answers of one side (`side`) to the keys of the other side (section 6.2).
 
-    `parameters` collects the results, and `declared` what the other side has declared.
+    `parameters` collects the results, and `declared` the declarations of the other side. Only a
+    `leading` login, which opens a session, can negotiate session-wide keys (section 13).
     """
 
     offers: Mapping[str, Value]
     parameters: Parameters
     side: Sender
     discovery: bool = False
+    leading: bool = True
     declared: dict[str, Value] = field(default_factory=dict)
     _seen: set[str] = field(default_factory=set)
 
@@ -311,7 +314,7 @@ class Negotiation:
         if key.result is None:
             self._declare(name, value)
             return None
-        if key.normal_session_only and self.discovery:
+        if (key.normal_session_only and self.discovery) or not (self.leading or name in _DIGESTS):
             return IRRELEVANT
         return self._negotiate(key, value)
 

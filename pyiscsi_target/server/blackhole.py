@@ -1,39 +1,40 @@
-"""Initiators whose cable is cut on purpose, or which have lost their power.
+"""Fault injection that simulates an initiator's cut cable or power failure.
 
-The server neither hears nor reaches them, and so ends their sessions after a while. They must not
-see that before the cable is plugged in again. So their sockets stay open until then.
+The server neither receives from nor sends to such an initiator, so its sessions eventually time
+out. The initiator must not see that before the fault ends, so the sockets stay open until then.
 """
 
 import socket
 from collections import deque
 
+from .close_reason import CloseReason
 from .connection import Connection
 
-LOGINS_MAX = 16  # sockets of attempts to log in; the initiator has given up older ones
+LOGINS_MAX = 16  # sockets of login attempts to keep open; the initiator has abandoned older ones
 
 
 class CutCable:
-    """The cut cable of one initiator."""
+    """The simulated network failure of one initiator."""
 
     def __init__(self) -> None:
         self._connections: dict[Connection, socket.socket] = {}
         self._logins: deque[socket.socket] = deque()
 
     def cut(self, connection: Connection) -> None:
-        """Silence a connection that has a session."""
+        """Freeze a connection that has a session."""
         self._connections[connection] = connection.freeze()
 
     def swallow_login(self, connection: Connection) -> None:
-        """End an attempt to log in, without an answer."""
+        """End a login attempt without a response."""
         if connection.closed:
             return
         self._logins.append(connection.freeze())
-        connection.close("frozen on purpose")
+        connection.close(CloseReason.INJECTED_FREEZE)
         if len(self._logins) > LOGINS_MAX:
             self._logins.popleft().close()
 
     def plug_in(self) -> None:
-        """Continue the connections that the server has not closed meanwhile."""
+        """Resume the connections that the server has not closed meanwhile."""
         for connection in self._connections:
             connection.thaw()
         for one in (*self._connections.values(), *self._logins):

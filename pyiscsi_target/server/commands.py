@@ -1,7 +1,7 @@
-"""The SCSI commands of one connection, from the request to the answer.
+"""Executes the SCSI commands of one connection, and responds to them.
 
-A command that finishes at once is plain function calls. One that has to wait (a cold read, a flush)
-runs as a task, and is answered when it ends.
+This is where the two engines meet: an iSCSI `Command` becomes a SCSI `Task`, which is attached to
+the command's entry in the session's table for as long as it has to wait.
 """
 
 import asyncio
@@ -11,52 +11,44 @@ from typing import Any, Protocol
 from ..iscsi.constants import FINAL, CommandFlag
 from ..iscsi.target.connection import TargetConnection
 from ..iscsi.target.data_out import Command
-from ..iscsi.target.events import TransferFailed, TransferRequested
+from ..iscsi.target.events import TaskManagementRequested
 from ..scsi import fast_path
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus, Result, Status, Task
+from ..scsi.task_management import TaskManagementFunction, TaskManagementResponse
 from ..util.event_loop import has_more_to_do
 from .limits.backlog import length_of
 from .limits.connection_memory import ConnectionMemory
 from .transport.busy_poll import Polling
 
-# One PDU, of a SIMPLE task
-_USUAL_READ = FINAL | int(CommandFlag.READ) | 1
-_USUAL_WRITE = FINAL | int(CommandFlag.WRITE) | 1
+# The flags of a READ or WRITE that is a single PDU with the SIMPLE attribute
+_SIMPLE_READ = FINAL | int(CommandFlag.READ) | 1
+_SIMPLE_WRITE = FINAL | int(CommandFlag.WRITE) | 1
 
 
 class CommandOwner(Protocol):
-    """What the commands need of their connection."""
+    """What `Commands` needs from its connection."""
 
     closed: bool
     closing: bool
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a task, which the connection waits for at its end."""
+        """Run a coroutine. The connection does not end before it does."""
         ...
 
     def advance(self) -> None:
-        """Send answers, and do what has waited."""
+        """Send the responses and resume the backlog."""
         ...
 
     def schedule_turn(self) -> None:
-        """`advance` in the next round of the event loop."""
+        """Call `advance` in the next iteration of the event loop."""
         ...
 
 
 class Commands:
-    """The commands of a session that are not answered yet: `tasks`, by task tag."""
+    """Executes the commands of one I_T nexus on its target device."""
 
-    __slots__ = (
-        "_engine",
-        "_loop",
-        "_memory",
-        "_owner",
-        "_polling",
-        "device",
-        "nexus",
-        "tasks",
-    )
+    __slots__ = ("_engine", "_loop", "_memory", "_owner", "_polling", "device", "nexus")
 
     def __init__(
         self,
@@ -70,16 +62,19 @@ class Commands:
         self._loop = asyncio.get_running_loop()
         self.nexus = nexus
         self.device = device
-        self.tasks: dict[int, Task] = {}
         self._engine = engine
         self._memory = memory
         self._polling = polling
         self._owner = owner
 
     def execute(self, command: Command) -> None:
-        """Answer a command that has all its data, at once or later. The usual ones come first."""
+        """Execute a command that has all its data, and respond now or later."""
+        if command.aborted:
+            return  # by a task management request in the same batch of PDUs
         flags = command.flags
-        if flags == _USUAL_READ or (flags == _USUAL_WRITE and command.data and not command.transfer):
+        if flags == _SIMPLE_READ or (
+            flags == _SIMPLE_WRITE and command.data and not command.transfer
+        ):
             data = fast_path.execute(
                 self.nexus,
                 command.lun,
@@ -89,71 +84,55 @@ class Commands:
                 self._memory,
             )
             if data is not None:
-                self._engine.succeed_now(command, data)
+                self._engine.succeed(command, data)
                 return
-        if command.transfer is None:
-            task = self._task(command)
-        else:
-            task = self.tasks.pop(command.itt)
-            self._memory.pending_length -= length_of(command)
-            if task.aborted:
-                self._end_aborted(command, task)
-                return
-            task.on_abort = None
-            task.data_out = command.data
-        outcome = self.device.execute(task)
-        if outcome.__class__ is Result:
-            self._engine.respond_now(
-                command,
-                outcome.status,
-                outcome.data,
-                outcome.sense,
-                outcome.data_out_length,
-                outcome.data_in_length,
-            )
-        else:
-            self._finish_later(command, task, outcome)  # type: ignore[arg-type]
+        self._execute_task(command)
 
-    def _task(self, command: Command) -> Task:
+    def _execute_task(self, command: Command) -> None:
+        """Execute a command on the slow path."""
+        task = self._detach(command) or self._new_task(command)
+        task.on_abort = None
+        task.data_out = command.data
+        outcome = self.device.execute(task)
+        if isinstance(outcome, Result):
+            self._respond(command, outcome)
+            return
+        if command.transfer is None:  # the data is in the receive buffer
+            task.data_out = [bytes(piece) for piece in command.data]
+        task.buffers = self._memory.buffers
+        self._attach(command, task)
+        self._owner.run(self._finish(command, task, outcome))
+
+    def _new_task(self, command: Command) -> Task:
         return Task(
             self.nexus,
             command.lun,
             command.cdb,
-            command.data,
+            (),
             command.attribute,
             command.itt,
             self._memory.allocate,
-            command.expected_length,
+            command.expected_length if command.transfer is None else 0,
         )
 
-    def _finish_later(
-        self, command: Command, task: Task, outcome: Coroutine[Any, Any, Result]
-    ) -> None:
-        """Run a command that would block as a task."""
-        task.buffers = self._memory.buffers
-        self._defer(command, task)
-        self._owner.run(self._finish(command, task, outcome))
-
-    def _defer(self, command: Command, task: Task) -> None:
-        """The answer comes in a later round. Copies the data out of the receive buffer."""
-        if command.transfer is None:
-            task.data_out = [bytes(piece) for piece in command.data]
-        self.tasks[command.itt] = task
-        self._engine.defer(command)
+    def _attach(self, command: Command, task: Task) -> None:
+        """Attach a task that has to wait, and charge its data to the memory budget."""
+        command.task = task
         self._memory.pending_length += length_of(command)
+
+    def _detach(self, command: Command) -> Task | None:
+        """Undo `_attach`, and return the task if there is one."""
+        task, command.task = command.task, None
+        if not isinstance(task, Task):
+            return None
+        self._memory.pending_length -= length_of(command)
+        return task
 
     async def _finish(
         self, command: Command, task: Task, outcome: Coroutine[Any, Any, Result]
     ) -> None:
-        self._answer(command, task, await outcome)
-        self._go_on()
-
-    def _answer(self, command: Command, task: Task, result: Result) -> None:
-        """Answer a command that had to wait, if the initiator still expects that."""
-        self._memory.pending_length -= length_of(command)
-        if self.tasks.get(command.itt) is not task:
-            return  # `forget_aborted`
-        del self.tasks[command.itt]
+        result = await outcome
+        self._detach(command)
         if self._owner.closed or self._owner.closing:
             return
         if task.aborted:
@@ -161,75 +140,91 @@ class Commands:
         else:
             if result.data is not None:
                 self._memory.hold_until_sent(len(result.data), task.borrowed)
-            self._engine.respond(
-                command,
-                result.status,
-                result.data,
-                result.sense,
-                result.data_out_length,
-                result.data_in_length,
-            )
-
-    def _go_on(self) -> None:
-        """Send what was answered, and continue with what has waited for that."""
-        if self._owner.closed or self._owner.closing:
-            return
-        if has_more_to_do(self._loop):  # disks in Ceph end many at once: send them together
+            self._respond(command, result)
+        if has_more_to_do(self._loop):  # Ceph completes many commands together: batch the responses
             self._owner.schedule_turn()
         else:
             self._owner.advance()
         if self._polling is not None:
             self._polling.answered()
 
-    def request_data(self, event: TransferRequested) -> None:
-        """Request the data of a command: as much as the device server says that it needs."""
-        command = event.command
-        if self._engine.command_of(command.itt) is not command:
-            return  # it was answered while it was in the backlog
-        task = Task(self.nexus, command.lun, command.cdb, (), command.attribute, command.itt)
-        task.data_in_limit = 0
+    def _respond(self, command: Command, result: Result) -> None:
+        self._engine.respond(
+            command,
+            result.status,
+            result.data,
+            result.sense,
+            result.data_out_length,
+            result.data_in_length,
+        )
+
+    # Commands that need R2Ts
+
+    def request_data(self, command: Command) -> None:
+        """Solicit as much data as the device server needs for a command."""
+        if not self._engine.session.is_outstanding(command):
+            return  # it ended while it was in the backlog
+        task = self._new_task(command)
         wanted = self.device.data_out_length(task, command.expected_length)
         if isinstance(wanted, Result):
             length = wanted.data_out_length or 0
             self._engine.respond(command, wanted.status, None, wanted.sense, length)
             return
-        self.tasks[command.itt] = task
-        self._memory.pending_length += length_of(command)
+        self._attach(command, task)
         task.on_abort = lambda: self._abort_transfer(command)
         self.device.register(task)
         if self._engine.solicit(command, wanted) is not None:
             self.execute(command)
 
     def _abort_transfer(self, command: Command) -> None:
-        task = self.tasks.get(command.itt)
-        if task is not None and self._engine.command_of(command.itt) is command:
-            del self.tasks[command.itt]
-            self._memory.pending_length -= length_of(command)
+        if (task := self._detach(command)) is not None:
             self._end_aborted(command, task)
             self._loop.call_soon(self._continue_after_abort)
 
     def _continue_after_abort(self) -> None:
-        """The abort has freed memory and places for R2Ts. It may come from another session."""
+        """Use the memory and R2T capacity that an abort, perhaps by another session, has freed."""
         if not (self._owner.closed or self._owner.closing):
             self._engine.send_r2ts()
             self._owner.advance()
 
+    def drop_failed(self, command: Command) -> None:
+        """Remove the task of a command whose data transfer has failed."""
+        if (task := self._detach(command)) is not None:
+            self.device.finish(task)
+
+    # Task management
+
+    def manage(
+        self, function: TaskManagementFunction, request: TaskManagementRequested
+    ) -> TaskManagementResponse:
+        """Perform a task management function on the commands that the request covers.
+
+        Commands that have not reached their logical unit yet get a task for the duration of the
+        function. Aborted commands leave the table immediately, even if the disk is still working on
+        them, because the initiator may reuse their task tags.
+        """
+        tasks: dict[Command, Task] = {}
+        for command in filter(self._engine.session.is_outstanding, request.commands):
+            if isinstance(command.task, Task):
+                tasks[command] = command.task
+            else:
+                tasks[command] = self._new_task(command)
+                self.device.register(tasks[command])
+        response = self.device.manage(
+            function, self.nexus, request.lun, request.referenced_task_tag
+        )
+        for command, task in tasks.items():
+            if task.aborted:
+                self._end_aborted(command, task)
+            elif task is not command.task:
+                self.device.finish(task)
+        return response
+
     def _end_aborted(self, command: Command, task: Task) -> None:
-        """Answer an aborted command only if another nexus has aborted it and TAS is 1."""
+        """End an aborted command. It gets a response only if another nexus aborted it and TAS=1."""
+        if not self._engine.session.is_outstanding(command):
+            return
         if task.answer_aborted:
             self._engine.respond(command, Status.TASK_ABORTED)
         else:
             self._engine.drop(command)
-
-    def drop_failed(self, event: TransferFailed) -> None:
-        task = self.tasks.pop(event.command.itt, None)
-        if task is not None:
-            self._memory.pending_length -= length_of(event.command)
-            self.device.finish(task)
-
-    def forget_aborted(self) -> None:
-        """End aborted commands that still run: the initiator may use their task tags again."""
-        for itt, task in list(self.tasks.items()):
-            if task.aborted and (command := self._engine.command_of(itt)) is not None:
-                del self.tasks[itt]
-                self._end_aborted(command, task)

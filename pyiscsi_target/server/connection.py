@@ -1,18 +1,15 @@
-"""One connection: its socket on one side, the logical units of its session on the other.
+"""One connection: the adapter between its socket, the iSCSI engine and the logical units.
 
-When the socket is readable, the connection reads once, executes all commands that have arrived,
-and sends all answers with one system call. It uses the socket directly, because transports of
-asyncio copy what they send. A command that cannot finish at once (a cold read, a flush) runs as a
-task, and is answered when it ends.
+When the socket is readable, the connection reads once, executes all commands that have arrived, and
+sends all responses with one system call. It uses the socket directly, because asyncio transports
+copy what they send. A command that has to wait is responded to when it completes.
 
 Two rules protect other connections. Commands for which there is no memory wait in a backlog, and a
-connection with a long backlog reads no more. And after `TURN_S` a connection stops working and
-continues in the next round of the event loop.
+connection with a long backlog stops reading (backpressure). After a time slice of `TURN_S`, a
+connection yields, and continues in the next iteration of the event loop.
 
-A login ends in two steps. The engine reports the agreement; the server then ends the session that
-is replaced, and sends the last login response. Commands that the old session has left on a disk go
-on: commands of the new one wait for them there (`scsi.scheduling.task_set`). Until the last one has
-ended, the closed connection exists and its memory counts.
+Closing a connection aborts its commands, but I/O that a disk has started cannot be stopped. Until
+the last of it has completed, the closed connection continues to exist and its memory is counted.
 """
 
 import asyncio
@@ -22,7 +19,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any
 
 from ..config.model import ServerConfig
-from ..iscsi.constants import TaskManagement
 from ..iscsi.constants import TaskManagementResponse as ResponseCode
 from ..iscsi.framing import BufferPool
 from ..iscsi.target.connection import TargetConnection
@@ -41,26 +37,25 @@ from ..iscsi.target.events import (
 )
 from ..iscsi.target.login import LoginError
 from ..log import log_event
-from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus
 from ..scsi.task_management import TaskManagementFunction as Function
 from ..scsi.task_management import TaskManagementResponse as Response
+from .close_reason import CloseReason, reason_for
 from .commands import Commands
-from .connection_owner import ConnectionOwner
+from .connection_owner import ConnectionOwner, OpenSession
 from .limits.backlog import Backlog, can_wait, command_of, disk_of, length_of
 from .limits.connection_memory import ConnectionMemory
 from .limits.memory_budget import OWN_LENGTH, MemoryBudget
 from .limits.stalls import StallWatch
 from .portal import Peer
-from .sessions import Session
 from .transport.liveness import DOUBT_S, PathLiveness
 from .transport.sendmsg import bytes_moved, send_all_now, send_nothing, sender_of
 from .transport.tcp_info import TcpState, tcp_state
 
-FLUSH_LENGTH = 1024 * 1024  # bytes of data-in after which answers are sent before the turn ends
-BACKLOG_MAX = 1024  # events in the backlog above which nothing more is read
-IDLE_S = 1.0  # after which a connection gives its memory back
-TURN_S = 0.003  # how long a connection works before others have their turn
+FLUSH_LENGTH = 1024 * 1024  # bytes of data-in above which responses are sent mid-batch
+BACKLOG_MAX = 1024  # events in the backlog above which the connection stops reading
+IDLE_S = 1.0  # after which a connection returns its memory to the budget
+TURN_S = 0.003  # the time slice of a connection
 
 _log = logging.getLogger(__name__)
 
@@ -81,7 +76,7 @@ class Connection:
         arenas: BufferPool,
         budget: MemoryBudget,
     ) -> None:
-        # At most 30 attributes: CPython finds those of larger objects more slowly.
+        # Keep this below 30 attributes, above which CPython looks them up more slowly.
         self._loop = asyncio.get_running_loop()
         self._socket = accepted
         self.peer = peer
@@ -89,15 +84,14 @@ class Connection:
         self._owner = owner
         self._memory = ConnectionMemory(arenas, budget, self.schedule_turn, self._disk_in_use)
         self._send = sender_of(accepted)
-        self._session: Session | None = None
+        self._session: OpenSession | None = None
         self._nexus: Nexus | None = None
-        self._device: TargetDevice | None = None
-        self._commands: Commands | None = None  # those of a session on a target
-        self._execute: Callable[[Command], None] = _refuse  # from then on `Commands.execute`
+        self._commands: Commands | None = None  # only in a normal session
+        self._execute: Callable[[Command], None] = _refuse  # `Commands.execute` in a normal session
         self._running: set[asyncio.Task[None]] = set()
         self._backlog = Backlog()
         self._next_turn: asyncio.Handle | None = None
-        self._has_unread = False  # whether the next turn begins with PDUs that are in memory
+        self._has_unread = False  # whether the next time slice starts with buffered PDUs
         self._reading = True
         self._writing = False
         self._frozen = False
@@ -105,7 +99,7 @@ class Connection:
         self.closed = False
         self._ending: asyncio.Task[None] | None = None
         self._opened_at_s = self._heard_at_s = self._turn_began_s = self._loop.time()
-        self._contact = PathLiveness(self._opened_at_s)
+        self._liveness = PathLiveness(self._opened_at_s)
         self._pinged_at_s: float | None = None
         self._stalls = StallWatch(self._opened_at_s)
         self._loop.add_reader(accepted, self._wait_for_turn)
@@ -113,16 +107,16 @@ class Connection:
     # The socket
 
     def _wait_for_turn(self) -> None:
-        """The socket is readable, but there is no session yet: sessions come first."""
+        """Queue a read for a connection without a session, because sessions have priority."""
         self._stop_reading()
-        self._owner.turns.wait(self._socket, self._receive)
+        self._owner.time_slices.wait(self._socket, self._receive)
 
     def _on_readable(self) -> None:
         if self._receive() and (polling := self._owner.polling) is not None:
             polling.continue_reading(self._socket.fileno(), self._turn_began_s, self._receive)
 
     def _receive(self) -> bool:
-        """Read once, and handle what has come. Whether to wait for more, and for nothing else."""
+        """Read once and handle the PDUs. Return True if the caller may busy-poll."""
         memory = self._engine.writable()
         if self._memory.budget.short:
             memory = memory[:OWN_LENGTH]
@@ -132,10 +126,10 @@ class Connection:
             self._continue()
             return False
         except OSError as error:
-            self.close(f"connection lost: {error.strerror or error}")
+            self.close(reason_for(error))
             return False
         if not length:
-            self.close("closed by the initiator")
+            self.close(CloseReason.CLOSED_BY_INITIATOR)
             return False
         now_s = self._turn_began_s = self._loop.time()
         was_silent = now_s - self._heard_at_s > DOUBT_S
@@ -146,7 +140,7 @@ class Connection:
         return self._reading and not (self._running or self._next_turn)
 
     def _process(self, length: int) -> None:
-        """Handle the PDUs in memory, `length` bytes of them new, until the turn is over."""
+        """Handle the buffered PDUs, including `length` new bytes, until the time slice ends."""
         engine = self._engine
         try:
             self._handle(engine.receive(length))
@@ -159,10 +153,10 @@ class Connection:
 
     def _turn_is_over(self) -> bool:
         took_s = self._loop.time() - self._turn_began_s
-        return took_s > TURN_S or self._owner.turns.are_short(took_s)
+        return took_s > TURN_S or self._owner.time_slices.are_short(took_s)
 
     def schedule_turn(self) -> None:
-        """Continue in the next round of the event loop."""
+        """Continue in the next iteration of the event loop."""
         if self._next_turn is None:
             self._next_turn = self._loop.call_soon(self._take_turn)
 
@@ -188,9 +182,9 @@ class Connection:
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        """Log an internal error. It ends this connection, and no other."""
+        """Log an internal error, and close this connection only."""
         log_event(_log, logging.ERROR, "internal_error", peer=self.peer, exc=error)
-        self.close("internal error")
+        self.close(CloseReason.INTERNAL_ERROR)
 
     def _handle(self, events: Iterable[Event]) -> None:
         """Handle events in order. Those for which there is no memory or time go to the backlog."""
@@ -206,7 +200,7 @@ class Connection:
                 is_over = self._turn_is_over()
             if self.closed:
                 return
-            if (  # the usual case: a command that can begin at once
+            if (  # the common case: a command that can start immediately
                 event.__class__ is Command
                 and unsent_length + memory.pending_length + event.expected_length <= share.room
                 and not (backlog or is_over)
@@ -218,7 +212,7 @@ class Connection:
                 self._dispatch(event)
 
     def _has_memory_for(self, event: Event) -> bool:
-        """Whether there is memory for the command of an event. Sends answers to make room."""
+        """Return whether the event's command fits the budget, sending responses to make room."""
         command = command_of(event)
         length = length_of(command)
         disk = disk_of(self._nexus, command.lun) if command is not None else None
@@ -231,15 +225,13 @@ class Connection:
         return True
 
     def _disk_in_use(self) -> object:
-        """The disk of the oldest command that runs, waits, or has not fully arrived."""
-        waiting = (command_of(event) for event in self._backlog)
-        tasks = self._commands.tasks if self._commands is not None else {}
-        oldest = next(iter(tasks.values()), None) or next(filter(None, waiting), None)
+        """Return the disk of the oldest command that is outstanding or partly received."""
+        oldest = next(iter(self._engine.session.commands.values()), None)
         lun = oldest.lun if oldest is not None else self._engine.unfinished_lun()
         return disk_of(self._nexus, lun)
 
     def advance(self) -> None:
-        """Send answers, handle the backlog, and decide whether to read more."""
+        """Send the responses, resume the backlog, and decide whether to keep reading."""
         self._flush()
         memory = self._memory
         engine = self._engine
@@ -249,16 +241,16 @@ class Connection:
             or memory.received_length > memory.share.room
             or self._backlog
             or engine.unread
-            or engine.early
+            or engine.session.window.early
             or memory.budget.short
         ):
-            return  # the usual case: nothing is left to do
+            return  # the common case: nothing is left to do
         if self._frozen:
             return
         self._handle_backlog()
         if self.closed or self.closing or not self._may_read():
             self._leave_unread()
-        elif engine.unread:  # they come first
+        elif engine.unread:  # buffered PDUs come first
             self._stop_reading()
             self._has_unread = True
             self.schedule_turn()
@@ -269,7 +261,7 @@ class Connection:
         """Handle waiting events while there is memory and time for them."""
         backlog = self._backlog
         if backlog:
-            self._look_for_host(self._loop.time())
+            self._check_liveness(self._loop.time())
         while backlog and not self.closed and self._has_memory_for(backlog[0]):
             self._dispatch(backlog.popleft())
             if self._memory.unsent_length > FLUSH_LENGTH or not backlog:
@@ -279,9 +271,9 @@ class Connection:
                 break
 
     def _may_read(self) -> bool:
-        """Whether the backlog is short enough, and there is memory for more data."""
+        """Return whether the backlog is short enough, and there is memory for more data."""
         backlog = self._backlog
-        waiting_length = backlog.data_length + self._engine.early_length
+        waiting_length = backlog.data_length + self._engine.session.early_length
         return len(backlog) <= BACKLOG_MAX and self._memory.may_read(waiting_length, bool(backlog))
 
     def _stop_reading(self) -> None:
@@ -290,20 +282,20 @@ class Connection:
             self._loop.remove_reader(self._socket)
 
     def _leave_unread(self) -> None:
-        """Stop reading, perhaps for long."""
+        """Stop reading, possibly for a long time."""
         if self._reading:
-            self._contact.left_unread(self._loop.time())
+            self._liveness.left_unread(self._loop.time())
             self._stop_reading()
 
     def _resume_reading(self) -> None:
-        """The time in which the server did not read does not count as silence of the initiator."""
+        """Read again. The pause does not count as silence of the initiator."""
         self._reading = True
         self._heard_at_s = self._loop.time()
         if self._pinged_at_s is not None:
             self._pinged_at_s = self._heard_at_s
         on_readable = self._wait_for_turn if self._session is None else self._on_readable
         self._loop.add_reader(self._socket, on_readable)
-        self._look_for_host(self._heard_at_s)
+        self._check_liveness(self._heard_at_s)
 
     def _dispatch(self, event: Event) -> None:
         if event.__class__ is Command:
@@ -312,7 +304,7 @@ class Connection:
             _HANDLERS[event.__class__](self, event)
 
     def _flush(self) -> None:
-        """Send the queued answers. Their memory is free again when all are sent."""
+        """Send the queued responses. Their memory is freed once all of them have been sent."""
         if self.closed:
             return
         try:
@@ -321,7 +313,7 @@ class Connection:
                 self._engine.refill()
                 all_sent = False
         except OSError as error:
-            self.close(f"connection lost: {error.strerror or error}")
+            self.close(reason_for(error))
             return
         if not all_sent:
             self._memory.some_unsent(self._engine.unsent_length())
@@ -332,21 +324,21 @@ class Connection:
             return
         self._memory.all_sent()
         if self.closing and not self._backlog:
-            self.close("done")
+            self.close(CloseReason.DONE)
 
     def _on_writable(self) -> None:
         self._heard_at_s = self._stalls.sent_at_s = self._turn_began_s = self._loop.time()
-        self._contact.took_answers(self._heard_at_s)
+        self._liveness.took_answers(self._heard_at_s)
         self._continue()
         if not (self.closed or self._engine.outgoing):
             self._writing = False
             self._loop.remove_writer(self._socket)
 
     def freeze(self) -> socket.socket:
-        """Read and send nothing until `thaw`, and begin no command, as if the cable were cut.
+        """Stop reading, sending and starting commands until `thaw`, as if the cable were cut.
 
-        Returns a second handle of the socket. While it is open, the initiator does not see that the
-        connection is closed.
+        Returns a duplicate of the socket. While that is open, the initiator cannot see the
+        connection close.
         """
         handle = self._socket.dup()
         self._frozen = True
@@ -366,7 +358,7 @@ class Connection:
             self.schedule_turn()
 
     def corrupt_next_data(self) -> bool:
-        """Send a wrong digest with the next data. False: no data digests are in use."""
+        """Send a wrong digest with the next data. Return False if data digests are off."""
         return self._engine.corrupt_next_data()
 
     # SCSI commands
@@ -383,14 +375,14 @@ class Connection:
 
     def _on_transfer_requested(self, event: TransferRequested) -> None:
         assert self._commands is not None
-        self._commands.request_data(event)
+        self._commands.request_data(event.command)
 
     def _on_transfer_failed(self, event: TransferFailed) -> None:
-        if self._commands is not None:
-            self._commands.drop_failed(event)
+        assert self._commands is not None
+        self._commands.drop_failed(event.command)
 
     def _on_task_management(self, event: TaskManagementRequested) -> None:
-        """Handled at once, before the backlog: it may abort the commands that block it."""
+        """Handle a request ahead of the backlog, because it may abort what blocks the backlog."""
         commands = self._commands
         assert commands is not None
         try:
@@ -400,19 +392,13 @@ class Connection:
             return
         lun = f"{event.lun:016x}"
         self._log(logging.INFO, "task_management", function=function.name.lower(), lun=lun)
-        device, nexus = commands.device, commands.nexus
-        with self._backlog.registered(device, nexus) as aborted:
-            response = device.manage(function, nexus, event.lun, event.referenced_task_tag)
-        for command in aborted:
-            self._engine.drop(command)
-        commands.forget_aborted()
+        response = commands.manage(function, event)
+        self._backlog.remove_aborted()
         self._engine.task_management_response(event, ResponseCode(response.value))
-        if event.function == TaskManagement.TARGET_COLD_RESET and (
-            response is Response.FUNCTION_COMPLETE
-        ):
-            # As the next turn: until then, this connection must not look for more commands.
+        if function is Function.TARGET_COLD_RESET and response is Response.FUNCTION_COMPLETE:
+            # Scheduled as the next time slice, which keeps this connection from busy-polling.
             self._next_turn = self._loop.call_soon(
-                self._owner.close_sessions, device, "target cold reset"
+                self._owner.close_sessions, commands.device, CloseReason.TARGET_COLD_RESET
             )
 
     # The session
@@ -421,7 +407,7 @@ class Connection:
         self._owner.login_held(event, self)
 
     def continue_login(self, refusal: LoginError | None = None) -> None:
-        """Answer a login that was held: continue it, or refuse it."""
+        """Continue a held login, or deny it with `refusal`."""
         if self.closed or self.closing:
             return
         engine = self._engine
@@ -441,7 +427,7 @@ class Connection:
             if not self.closed:
                 self._on_login_failed(self._engine.refuse_session(error))
             return
-        self._session, self._nexus, self._device = session, session.nexus, session.device
+        self._session, self._nexus = session, session.nexus
         if session.nexus is not None and session.device is not None:
             self._commands = Commands(
                 session.nexus,
@@ -452,7 +438,7 @@ class Connection:
                 self,
             )
             self._execute = self._commands.execute
-        self._engine.accept_session(session.tsih)
+        self._engine.accept_session(session.tsih, session.protocol)
         parameters = agreement.parameters
         self._log(
             logging.INFO,
@@ -468,15 +454,15 @@ class Connection:
         self._close_when_sent()
 
     def _on_logout_requested(self, event: LogoutRequested) -> None:
-        """Running commands are not answered any more (RFC 7143 section 11.14)."""
+        """Confirm a logout. Running commands get no response (RFC 7143 section 11.14)."""
         self._log(logging.INFO, "logout", reason=event.reason.name.lower())
         self._engine.accept_logout(event)
         self._close_when_sent()
 
     def _on_ping_answered(self, event: PingAnswered) -> None:
         self._pinged_at_s = None
-        self._contact.answered()
-        self._look_for_host(self._loop.time())
+        self._liveness.answered()
+        self._check_liveness(self._loop.time())
 
     def _on_failed(self, event: ConnectionFailed) -> None:
         self._log(logging.WARNING, "protocol_error", reason=event.error)
@@ -487,36 +473,36 @@ class Connection:
         log_event(_log, level, name, **session, peer=self.peer, **fields)
 
     def request_logout(self, within_s: int) -> None:
-        """Ask the initiator to log out. Close a discovery session (RFC 7143 section 7.4.3)."""
-        if self._device is None:
-            self.close("server stops")
+        """Request a logout. A discovery session is closed instead (RFC 7143 section 7.4.3)."""
+        if self._nexus is None:
+            self.close(CloseReason.SHUTDOWN)
         if self.closed or self.closing:
             return
         self._engine.request_logout(within_s)
         self._flush()
 
     def announce_drop(self) -> None:
-        """Tell the initiator that the connection is being closed."""
-        if self._device is not None and not (self.closed or self.closing):
+        """Notify the initiator that the connection is about to be closed."""
+        if self._nexus is not None and not (self.closed or self.closing):
             self._engine.announce_drop()
             self._flush()
 
-    # Figures
+    # Statistics
 
     @property
     def commands_in_flight(self) -> int:
-        return self._engine.window.outstanding
+        return self._engine.session.window.outstanding
 
     @property
     def silent_s(self) -> float:
-        """For how long the initiator has sent nothing. 0 while the server does not read."""
+        """How long the initiator has sent nothing, or 0 while the server is not reading."""
         is_known = self._reading or self._writing
         return self._loop.time() - self._heard_at_s if is_known else 0.0
 
     def counters(self) -> dict[str, float]:
-        """What the connection has done so far. None of it is counted on the way of a command."""
+        """Return the totals of this connection. None of them is counted on the fast path."""
         return {
-            "commands": self._engine.window.count(),
+            "commands": self._engine.session.window.count(),
             "waited_s": self._nexus.waited_s if self._nexus is not None else 0.0,
             **bytes_moved(self._socket),
         }
@@ -524,73 +510,75 @@ class Connection:
     def tcp_state(self) -> TcpState | None:
         return tcp_state(self._socket)
 
-    # Time
+    # Timers
 
     def check(self, now_s: float, server: ServerConfig, stall_timeout_s: float) -> None:
-        """Called every second: free unused memory, ping the initiator, close if it is gone."""
+        """Free unused memory, ping the initiator and apply the timeouts. Called every second."""
         silent_s = now_s - self._heard_at_s
         if self._memory.share.room > OWN_LENGTH and silent_s > IDLE_S:
-            self._memory.give_back(self._backlog.data_length + self._engine.early_length)
-        self._contact.checked_at_s = now_s
-        self._look_for_host(now_s)
+            self._memory.give_back(self._backlog.data_length + self._engine.session.early_length)
+        self._liveness.checked_at_s = now_s
+        self._check_liveness(now_s)
         if self.closed or not (self._reading or self._writing or self.closing):
-            return  # while the server does not read, silence means nothing
+            return  # silence means nothing while the server is not reading
         if self._session is None:
             if now_s - self._opened_at_s > server.login_timeout_s:
                 log_event(_log, logging.WARNING, "login_timeout", peer=self.peer)
-                self.close("login timeout")
+                self.close(CloseReason.LOGIN_TIMEOUT)
         elif self.closing:
             if silent_s > server.ping_timeout_s:
-                self.close("the initiator does not read the last answer")
+                self.close(CloseReason.RESPONSES_UNREAD)
         elif self._pinged_at_s is not None and now_s - self._pinged_at_s > server.ping_timeout_s:
-            self.close("no answer to a ping")
+            self.close(CloseReason.PING_TIMEOUT)
         elif (reason := self._stalled(now_s, stall_timeout_s)) is not None:
             self.close(reason)
         elif silent_s > server.ping_interval_s:
             self._ping(now_s)
 
-    def _stalled(self, now_s: float, timeout_s: float) -> str | None:
-        """What the initiator has not continued for longer than `timeout_s`."""
-        owed = self._engine.owed() if self._reading else {}
+    def _stalled(self, now_s: float, timeout_s: float) -> CloseReason | None:
+        """Return what the initiator has stalled on for longer than `timeout_s`, if anything."""
+        owed = self._engine.session.awaited() if self._reading else {}
         return self._stalls.overdue(now_s, timeout_s, unread=self._writing, owed=owed)
 
     def _ping(self, now_s: float) -> None:
-        if self._device is None:
-            self.close("idle discovery session")  # initiators do not answer pings there
+        if self._nexus is None:
+            self.close(CloseReason.IDLE_DISCOVERY)  # initiators ignore pings in such sessions
         elif self._pinged_at_s is None:
             self._pinged_at_s = now_s
             self._engine.ping()
             self._flush()
 
     def _end_silence(self, now_s: float) -> None:
-        """The host is heard again, unless it was the server that has stood still."""
-        self._contact.notice_standstill(now_s)
-        self._look_for_host(now_s)
+        self._liveness.notice_standstill(now_s)
+        self._check_liveness(now_s)
 
-    def _look_for_host(self, now_s: float) -> None:
-        """Begin no commands while the host may have given up this connection (`contact`)."""
+    def _check_liveness(self, now_s: float) -> None:
+        """Ping the initiator, and put the nexus in doubt if it may have abandoned this path."""
         commands = self._commands
         if commands is None or self.closed or self.closing:
             return
-        waits = bool(commands.tasks or self._backlog)
-        contact = self._contact
-        if self._reading and contact.needs_ping(now_s, self._heard_at_s, waits=waits):
-            contact.pinged(now_s)
+        waits = bool(self._engine.session.commands)
+        liveness = self._liveness
+        if self._reading and liveness.needs_ping(now_s, self._heard_at_s, waits=waits):
+            liveness.pinged(now_s)
             self._engine.ping(again=True)
             self._flush()
-        is_doubtful = contact.is_doubtful(now_s, self._heard_at_s, waits=waits)
+        is_doubtful = liveness.is_doubtful(now_s, self._heard_at_s, waits=waits)
         if is_doubtful != commands.nexus.in_doubt:
             commands.device.doubt(commands.nexus, is_doubtful)
 
-    # The end
+    # Closing
 
     def _close_when_sent(self) -> None:
-        """Read no more, and close when the last answer is sent."""
+        """Stop reading, and close once the last response has been sent."""
         self.closing = True
         self._stop_reading()
 
-    def close(self, reason: str, *, nexus_lost: bool = True) -> None:
-        """Close the socket and abort the running commands. Idempotent."""
+    def close(self, reason: CloseReason | str, *, nexus_lost: bool = True) -> None:
+        """Close the socket and abort the outstanding commands. Idempotent.
+
+        A `reason` that is plain text describes an administrative action, and is only logged.
+        """
         if self.closed:
             return
         self.closed = True
@@ -600,10 +588,10 @@ class Connection:
         self._socket.close()
         self._backlog.clear()
         if (session := self._session) is not None:
-            if self._device is not None and not self.closing:  # nothing is lost after a discovery
-                self._log(logging.WARNING, "connection_lost", reason=reason)
+            if self._nexus is not None and not self.closing:  # discovery sessions are not reported
+                self._log(logging.WARNING, "connection_lost", reason=str(reason))
             self._session = None  # breaks a reference cycle
-            self._owner.session_closed(session, reason, nexus_lost=nexus_lost)  # aborts commands
+            self._owner.session_closed(session.tsih, reason, nexus_lost=nexus_lost)
         self._memory.close()
         self._engine.close()
         self._owner.connection_closed(self)
@@ -617,7 +605,7 @@ class Connection:
         self._owner.connection_ended(self)
 
     async def end(self, reason: str, *, nexus_lost: bool = True) -> None:
-        """Close, and wait until nothing of this connection runs any more."""
+        """Close the connection, and wait until its last command has ended."""
         self.close(reason, nexus_lost=nexus_lost)
         assert self._ending is not None
         await asyncio.shield(self._ending)

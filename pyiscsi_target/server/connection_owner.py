@@ -1,26 +1,40 @@
-"""What a connection needs of the server. `connections` is the implementation."""
+"""What a connection needs from the server. `connections` and `sessions` implement it."""
 
 from typing import Protocol, TypeVar
 
 from ..iscsi.target.events import LoginFailed, LoginHeld
 from ..iscsi.target.login import LoginResult
+from ..iscsi.target.session import TargetSession
 from ..scsi.target_device import TargetDevice
+from ..scsi.task import Nexus
+from .close_reason import CloseReason
 from .limits.time_slices import TimeSlices
 from .portal import Peer
-from .sessions import Session
 from .transport.busy_poll import Polling
 
 _C = TypeVar("_C", contravariant=True)  # the connection, which this module must not import
 
 
+class OpenSession(Protocol):
+    """A `sessions.Session`, as its connection sees it."""
+
+    tsih: int
+    protocol: TargetSession
+    device: TargetDevice | None
+    nexus: Nexus | None
+
+    @property
+    def log_fields(self) -> dict[str, str]: ...
+
+
 class ConnectionOwner(Protocol[_C]):
-    """What a connection needs of the server."""
+    """The server, as a connection sees it."""
 
-    turns: TimeSlices
-    polling: Polling | None  # None: off
+    time_slices: TimeSlices
+    polling: Polling | None  # None if busy polling is off
 
-    def open_session(self, agreement: LoginResult, connection: _C) -> Session:
-        """Open the session that a login agreed on. Raises LoginError."""
+    def open_session(self, agreement: LoginResult, connection: _C) -> OpenSession:
+        """Open the session that a login has negotiated. Raises LoginError."""
         ...
 
     def login_held(self, event: LoginHeld, connection: _C) -> None:
@@ -29,18 +43,18 @@ class ConnectionOwner(Protocol[_C]):
 
     def login_refused(self, event: LoginFailed, peer: Peer) -> None: ...
 
-    def session_closed(self, session: Session, reason: str, *, nexus_lost: bool) -> None:
-        """The connection is closed; commands of the session may still be running."""
+    def session_closed(self, tsih: int, reason: CloseReason | str, *, nexus_lost: bool) -> None:
+        """Abort the commands of a session whose connection has closed. Some may keep running."""
         ...
 
     def connection_closed(self, connection: _C) -> None:
-        """Its socket is closed."""
+        """Called when its socket has been closed."""
         ...
 
     def connection_ended(self, connection: _C) -> None:
-        """Nothing of the connection runs any more."""
+        """Called when its last command has ended."""
         ...
 
-    def close_sessions(self, device: TargetDevice, reason: str) -> None:
+    def close_sessions(self, device: TargetDevice, reason: CloseReason) -> None:
         """Close all sessions of a target."""
         ...

@@ -1,9 +1,9 @@
-"""All connections of the server: how many there may be, what they share, and who is gone.
+"""All connections of the server: their limits, shared resources and periodic checks.
 
-When there are too many connections, a new one replaces the oldest one without a session on a
-target, at the address that has most of these. So nobody can keep initiators out by holding
-connections open. It does not matter what the old connection has sent: a single byte could pass for
-the beginning of a login.
+When there are too many connections, a new one replaces the oldest one without a normal session, at
+the address that has the most of those. Nobody can therefore lock initiators out by holding
+connections open. What the old connection has sent is irrelevant, because a single byte could pass
+for the start of a login.
 """
 
 import asyncio
@@ -23,9 +23,11 @@ from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.target_device import TargetDevice
 from ..util.memory import keep_heap, trim_heap
+from ..util.tasks import periodically
 from ..util.threads import run_in_thread
 from .access.denied_logins import ADMIT_HINT, STATUSES
 from .blackhole import CutCable
+from .close_reason import CloseReason
 from .connection import Connection
 from .limits.connection_memory import ARENA_LENGTH
 from .limits.descriptors import CONNECTIONS_MAX, room_for_connections
@@ -42,10 +44,10 @@ from .transport.busy_poll import polling_for
 
 CHECK_INTERVAL_S = 1.0
 FEW_CONNECTIONS = 256  # the server warns if it can have fewer
-# An initiator that does not continue a command is disconnected after this time, which is how long
-# Windows waits for a disk. It is ping_timeout_s while other connections wait for memory.
+# An initiator that stalls in a transfer is disconnected after this time, which is the disk timeout
+# of Windows. While other connections are waiting for memory, ping_timeout_s applies instead.
 STALL_TIMEOUT_S = 60.0
-LOGOUT_TIMEOUT_S = 3.0  # for initiators that a reload does not admit any more
+LOGOUT_TIMEOUT_S = 3.0  # for initiators that are no longer allowed after a reload
 
 _log = logging.getLogger(__name__)
 
@@ -61,7 +63,7 @@ class ConnectionLimits:
         self.count = 0
 
     def make_room(self, address: str) -> bool:
-        """Whether `address` may have one more connection; closes others if necessary."""
+        """Return whether `address` may open another connection, closing others if necessary."""
         while len(self._by_address.get(address, ())) >= self.per_address:
             if not self._close_oldest(self._without_session.get(address)):
                 return False
@@ -77,7 +79,7 @@ class ConnectionLimits:
         self.count += 1
 
     def keep(self, connection: Connection) -> None:
-        """The connection has, or waits for, a session on a target: never close it for others."""
+        """Protect a connection that has a normal session from being closed to make room."""
         address = connection.peer.address
         connections = self._without_session.get(address, {})
         connections.pop(connection, None)
@@ -85,7 +87,7 @@ class ConnectionLimits:
             self._without_session.pop(address, None)
 
     def remove(self, connection: Connection) -> None:
-        """The connection has ended. Idempotent."""
+        """Stop counting a connection. Idempotent."""
         self.keep(connection)
         address = connection.peer.address
         connections = self._by_address.get(address, set())
@@ -96,7 +98,7 @@ class ConnectionLimits:
             self._by_address.pop(address, None)
 
     def _close_oldest(self, connections: Iterable[Connection] | None) -> bool:
-        """Close the first connection. False if there is none."""
+        """Close the first connection. Return False if there is none."""
         connection = next(iter(connections or ()), None)
         if connection is None:
             return False
@@ -107,7 +109,7 @@ class ConnectionLimits:
             peer=connection.peer,
             reason="too many connections, and this one has no session",
         )
-        connection.close("too many connections")
+        connection.close(CloseReason.TOO_MANY_CONNECTIONS)
         self.remove(connection)
         return True
 
@@ -121,7 +123,7 @@ class Connections:
         self._one_ended = asyncio.Event()
         self.limits = ConnectionLimits()
         self._update_limits()
-        self.turns = TimeSlices()
+        self.time_slices = TimeSlices()
         self.polling = polling_for(service.config.server.poll_us / 1e6)
         self.memory = MemoryBudget(
             service.config.server.memory_limit or default_limit_bytes(available_bytes())
@@ -133,11 +135,11 @@ class Connections:
         self._held_logins = HeldLogins()
         self._cut_cables: dict[str, CutCable] = {}  # by initiator
         self.logins: Counter[str] = Counter()  # by result
-        # Called when a session on a target has ended without a logout, with the reason
-        self.on_lost: Callable[[Session, Connection, str], None] = lambda *_: None
+        # Called with the reason when a normal session has ended without a logout
+        self.on_lost: Callable[[Session, Connection, CloseReason | str], None] = lambda *_: None
 
     def _update_limits(self) -> None:
-        """Keep descriptors for disks and state files, which may need more than before."""
+        """Recompute the limits, reserving descriptors for the current disks and state files."""
         server = self._service.config.server
         self.limits.per_address = server.max_connections_per_address
         wanted = server.max_connections or CONNECTIONS_MAX
@@ -153,8 +155,8 @@ class Connections:
                 "few_descriptors",
                 max_connections=configured,
                 possible=self.limits.total,
-                hint="raise the limit on open files: ulimit -Hn, LimitNOFILE= of systemd, or"
-                " --ulimit nofile= of docker",
+                hint="raise the open file limit: ulimit -Hn, LimitNOFILE= in the systemd unit, or"
+                " docker run --ulimit nofile=",
             )
 
     def accept(self, accepted: socket.socket, peer: Peer) -> None:
@@ -177,7 +179,7 @@ class Connections:
         self.limits.add(connection)
 
     def drop_users(self, units: Set[LogicalUnit], reason: str) -> None:
-        """Close the sessions that use one of these disks, and abort their commands at once."""
+        """Close the sessions that use any of these disks, and abort their commands immediately."""
 
         def uses(session: Session) -> bool:
             return session.nexus is not None and not units.isdisjoint(session.nexus.luns.values())
@@ -191,7 +193,7 @@ class Connections:
     def open_session(self, agreement: LoginResult, connection: Connection) -> Session:
         if cable := self._cut_cables.get(agreement.initiator_name):
             cable.swallow_login(connection)
-            raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "frozen on purpose")
+            raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, CloseReason.INJECTED_FREEZE)
         session = self.sessions.open(agreement, connection, connection.peer.address)
         self.logins["accepted"] += 1
         if session.nexus is not None:  # discovery is open to everybody
@@ -208,7 +210,7 @@ class Connections:
         self._held_logins.add(event, connection, find_target)
 
     def login_refused(self, event: LoginFailed, peer: Peer) -> None:
-        if event.target_name == REPLACED:  # another gateway, which has told what it wanted to
+        if event.target_name == REPLACED:  # a takeover notice from another gateway, not a login
             return
         status = event.error.status
         self.logins[status.name.lower()] += 1
@@ -239,51 +241,53 @@ class Connections:
                 event.initiator_name, peer.address, event.target_name, str(event.error), status
             )
 
-    def session_closed(self, session: Session, reason: str, *, nexus_lost: bool) -> None:
+    def session_closed(self, tsih: int, reason: CloseReason | str, *, nexus_lost: bool) -> None:
+        session = self.sessions.by_tsih[tsih]
         self.sessions.close(session, nexus_lost=nexus_lost)
         if session.nexus is not None:
-            warn_of_left_registrations(session.nexus)  # the initiator may have come back before
-            connection = session.connection
-            is_frozen = session.agreement.initiator_name in self._cut_cables  # on purpose
-            if isinstance(connection, Connection) and not (connection.closing or is_frozen):
-                self.on_lost(session, connection, reason)
+            warn_of_left_registrations(session.nexus)  # the initiator may already have reconnected
+            is_frozen = session.agreement.initiator_name in self._cut_cables
+            if not (session.connection.closing or is_frozen):
+                self.on_lost(session, session.connection, reason)
 
     def connection_closed(self, connection: Connection) -> None:
         self.limits.remove(connection)
         self._held_logins.remove(connection)
-        self._tell_of_end()
+        self._wake_waiters()
 
     def connection_ended(self, connection: Connection) -> None:
         self.open.discard(connection)
-        self._tell_of_end()
+        self._wake_waiters()
 
-    def _tell_of_end(self) -> None:
+    def _wake_waiters(self) -> None:
         self._one_ended.set()
         self._one_ended = asyncio.Event()
 
-    def close_sessions(self, device: TargetDevice, reason: str) -> None:
+    def close_sessions(self, device: TargetDevice, reason: CloseReason) -> None:
         for connection in self._connections_where(lambda session: session.device is device):
             connection.close(reason)
+
+    # Fault injection
 
     def drop(self, initiator: str | None = None) -> int:
         """Close the connections of an initiator, or of all, as if the network had failed.
 
-        Returns how many sessions that ends.
+        Returns the number of sessions that were closed.
         """
         connections = self._connections_of(initiator)
         for connection in connections:
-            connection.close("dropped on purpose")
+            connection.close(CloseReason.INJECTED_DROP)
         return len(connections)
 
     def corrupt(self, initiator: str | None = None) -> int:
         """Send a wrong digest with the next data on each connection of an initiator, or of all.
 
-        Returns on how many; those without data digests do not count.
+        Returns the number of affected connections, which excludes those without data digests.
         """
         return sum(one.corrupt_next_data() for one in self._connections_of(initiator))
 
     def freeze(self, initiator: str) -> Callable[[], None]:
-        """Cut the cable of an initiator. Returns the function that plugs it in again."""
+        """Simulate a cut cable for an initiator. Returns the function that ends the fault."""
         cable = self._cut_cables[initiator] = CutCable()
         for connection in self._connections_of(initiator):
             cable.cut(connection)
@@ -295,39 +299,43 @@ class Connections:
         return plug_in
 
     def _connections_of(self, initiator: str | None) -> list[Connection]:
-        """Those with a session, of one initiator or of all."""
+        """Return the connections that have a session, of one initiator or of all."""
         return self._connections_where(
             lambda session: initiator in (None, session.agreement.initiator_name)
         )
 
     def _connections_where(self, wanted: Callable[[Session], bool]) -> list[Connection]:
-        """The connections of the sessions that are `wanted`."""
-        return [
-            session.connection
-            for session in self.sessions.by_tsih.values()
-            if wanted(session) and isinstance(session.connection, Connection)
-        ]
+        """Return the connections of the sessions that are `wanted`."""
+        return [session.connection for session in self.sessions.by_tsih.values() if wanted(session)]
 
-    # Time
+    # Timers
 
     async def watch(self) -> None:
-        """Free unused memory, and close connections whose initiator is gone, until cancelled."""
-        loop = asyncio.get_running_loop()
-        while True:
-            server = self._service.config.server
-            shortest_s = min(server.ping_timeout_s, server.login_timeout_s)
-            await asyncio.sleep(min(CHECK_INTERVAL_S, shortest_s / 2))
-            self._update_limits()
-            self._receive_buffers.shrink()
-            self._arenas.shrink()
-            if self.memory.is_past_peak():
-                await run_in_thread(trim_heap, lambda _: None)
-            stall_timeout_s = server.ping_timeout_s if self.memory.short else STALL_TIMEOUT_S
-            now_s = loop.time()
-            for connection in list(self.open):
-                connection.check(now_s, server, stall_timeout_s)
+        """Check the connections and free unused memory periodically, until cancelled."""
+        await asyncio.gather(
+            periodically(self._check, self._check_interval_s),
+            periodically(self._free_memory, CHECK_INTERVAL_S),
+        )
 
-    # The end
+    def _check_interval_s(self) -> float:
+        server = self._service.config.server
+        return min(CHECK_INTERVAL_S, server.ping_timeout_s / 2, server.login_timeout_s / 2)
+
+    def _check(self) -> None:
+        server = self._service.config.server
+        stall_timeout_s = server.ping_timeout_s if self.memory.short else STALL_TIMEOUT_S
+        now_s = asyncio.get_running_loop().time()
+        for connection in list(self.open):
+            connection.check(now_s, server, stall_timeout_s)
+        self._update_limits()
+
+    async def _free_memory(self) -> None:
+        self._receive_buffers.shrink()
+        self._arenas.shrink()
+        if self.memory.is_past_peak():
+            await run_in_thread(trim_heap)
+
+    # Shutdown
 
     def request_logout(self, within_s: float) -> None:
         """Ask all initiators to log out."""
@@ -340,8 +348,8 @@ class Connections:
             connection.close(reason)
 
     async def end_sessions(self, sessions: Iterable[Session], reason: str) -> None:
-        """Ask initiators to log out, and end those that do not. Then nothing of them runs."""
-        ending = {one.connection for one in sessions if isinstance(one.connection, Connection)}
+        """Request logouts, close the sessions that remain, and wait for all their commands."""
+        ending = {session.connection for session in sessions}
         for connection in ending:
             connection.request_logout(round(LOGOUT_TIMEOUT_S))
         await self.wait_until_ended(LOGOUT_TIMEOUT_S, ending)
@@ -350,7 +358,7 @@ class Connections:
         await asyncio.gather(*(connection.end(reason) for connection in ending))
 
     async def wait_until_closed(self) -> None:
-        """Wait until all initiators are gone. Disks may still work on their commands."""
+        """Wait until all sockets are closed. Disks may still be working on their commands."""
         while self.limits.count:
             await self._one_ended.wait()
 

@@ -1,32 +1,26 @@
 """The sessions of the server: opening, reinstatement and limits (RFC 7143 section 6.3).
 
-All of this happens at once, whatever the disks do: a login never waits.
+All of this is synchronous, so a login never waits for a disk.
 """
 
 import time
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from ..iscsi.constants import LoginStatus
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginResult
+from ..iscsi.target.session import TargetSession
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus
+from .close_reason import CloseReason
+from .connection import Connection
 from .running_config import RunningConfig
 
 TSIH_MAX = 0xFFFF
-OWN_SESSIONS = 8  # that each initiator may have on a target, for several paths
+OWN_SESSIONS = 8  # that each initiator may always have on a target, for multipath
 
-# (SCSI initiator port name, target name, portal group tag). Each has one session at most.
+# SCSI initiator port name, target name and portal group tag. Each key has at most one session.
 SessionKey = tuple[str, str | None, int]
-
-
-class SessionConnection(Protocol):
-    """The connection of a session."""
-
-    def close(self, reason: str, *, nexus_lost: bool) -> None:
-        """Close the connection, and its session with it (`SessionRegistry.close`)."""
-        ...
 
 
 @dataclass(slots=True, eq=False)
@@ -35,8 +29,9 @@ class Session:
 
     tsih: int
     agreement: LoginResult
-    connection: SessionConnection
+    connection: Connection
     address: str
+    protocol: TargetSession  # its command window, keys and outstanding commands
     device: TargetDevice | None = None
     nexus: Nexus | None = None
     started_s: float = field(default_factory=time.time)
@@ -57,7 +52,7 @@ class Session:
 
 
 def session_key(agreement: LoginResult) -> SessionKey:
-    """The key of the session that an initiator requests."""
+    """Return the key of the session that a login requests."""
     terms = agreement.terms
     return agreement.initiator_port_name, terms.name, terms.portal_group_tag
 
@@ -72,30 +67,31 @@ class SessionRegistry:
     _last_tsih: int = 0
 
     def count_by_target(self) -> dict[str, int]:
-        """Open sessions by target name ("" for discovery)."""
+        """Return the number of open sessions by target name, with "" for discovery."""
         return dict(Counter(s.agreement.terms.name or "" for s in list(self.by_key.values())))
 
-    def open(self, agreement: LoginResult, connection: SessionConnection, address: str) -> Session:
-        """Open the session that a login agreed on, and end the one that it replaces.
+    def open(self, agreement: LoginResult, connection: Connection, address: str) -> Session:
+        """Open the session that a login has negotiated, and close the one that it replaces.
 
         Raises LoginError.
         """
         key = session_key(agreement)
         kept = self._session_to_keep(agreement, key)
         if (old := self.by_key.get(key)) is not None:
-            old.connection.close("reinstated", nexus_lost=kept is None)
+            old.connection.close(CloseReason.REINSTATED, nexus_lost=kept is None)
         session = Session(
             tsih=kept.tsih if kept is not None else self._new_tsih(agreement, address),
             agreement=agreement,
             connection=connection,
             address=address,
+            protocol=kept.protocol if kept is not None else TargetSession(agreement.parameters),
         )
         self._attach(session, kept, address)
         self.by_tsih[session.tsih] = self.by_key[key] = session
         return session
 
     def _session_to_keep(self, agreement: LoginResult, key: SessionKey) -> Session | None:
-        """The session that continues on a new connection (section 6.3.4). None: a new session."""
+        """Return the session that continues on this connection (section 6.3.4), if any."""
         if agreement.tsih == 0:
             return None
         session = self.by_tsih.get(agreement.tsih)
@@ -118,11 +114,11 @@ class SessionRegistry:
                 return self._last_tsih
 
     def why_full(self, target: str | None, initiator: str, address: str) -> str | None:
-        """Why the target has no room for another session of this initiator. None: it has.
+        """Return why the target has no room for another session of this initiator, or None.
 
-        An initiator with many sessions gets another one only if more are free than it has, so the
-        last ones are left for others. Initiators can lie about their name, so the sessions of the
-        name or of the address count, whichever has more. A limit that the config sets is for all.
+        An initiator with many sessions gets another one only if more are free than it has, so that
+        the last ones are left for others. Initiators can lie about their names, so sessions are
+        counted by name and by address, whichever gives more. An explicit limit has no such reserve.
         """
         sessions = [s for s in self.by_key.values() if s.agreement.terms.name == target]
         config = self.service.targets.get(target or "")
@@ -148,7 +144,7 @@ class SessionRegistry:
         if name is None:
             return
         if name not in self.service.devices and self.service.targets.get(name) is not None:
-            raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "its disks are not there yet")
+            raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "its disks are not available yet")
         luns = self.service.luns_for(name, agreement.initiator_name, address)
         if kept is not None and kept.device is not None and kept.nexus is not None:
             if luns != kept.nexus.luns:  # a reload has just changed them
@@ -174,9 +170,9 @@ class SessionRegistry:
         session.device.attach(session.nexus)
 
     def close(self, session: Session, *, nexus_lost: bool) -> None:
-        """The connection is closed: abort the tasks of the session, and detach its nexus.
+        """Remove a session whose connection has closed, and abort its tasks.
 
-        Tasks that a disk works on end later.
+        Its nexus is detached, unless a new connection continues it. Running tasks end later.
         """
         self.by_tsih.pop(session.tsih, None)
         if self.by_key.get(session.key) is session:
@@ -186,4 +182,5 @@ class SessionRegistry:
         if nexus_lost:
             session.device.detach(session.nexus, lost=True)
         else:
-            session.device.abort_tasks(session.nexus)
+            luns = [command.lun for command in session.protocol.commands.values()]
+            session.device.abort_tasks(session.nexus, luns)

@@ -14,6 +14,7 @@ from pyiscsi_target.iscsi.pdu import (
 )
 from pyiscsi_target.iscsi.target.events import LoginFailed, LoginHeld, SessionRequested
 from pyiscsi_target.iscsi.target.login import TargetMoved
+from pyiscsi_target.iscsi.target.session import TargetSession
 from pyiscsi_target.iscsi.text import decode_pairs, encode_pairs
 from tests.support.protocol.engine import (
     DISCOVERY_NAMES,
@@ -159,7 +160,7 @@ class TestRedirection:
         peer = held_login(transit(1, 3))
         event = peer.target.connection.resume_login()
         assert isinstance(event, SessionRequested)
-        peer.target.connection.accept_session(TSIH)
+        peer.target.connection.accept_session(TSIH, TargetSession(event.agreement.parameters))
         assert answer_to(peer)[0].tsih == TSIH
 
     def test_the_terms_may_change_while_a_login_is_held(self):

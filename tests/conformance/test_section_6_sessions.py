@@ -29,7 +29,7 @@ class Device:
     def is_attached(self, nexus):
         return nexus in self.attached and nexus not in self.lost
 
-    def abort_tasks(self, nexus):
+    def abort_tasks(self, nexus, luns):
         """Nothing is ever under way here."""
 
     def detach(self, nexus, *, lost):

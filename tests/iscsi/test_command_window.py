@@ -1,7 +1,5 @@
 """The command window: order, early arrival, and the wrap of CmdSN at 2**32."""
 
-from functools import partial
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,12 +16,12 @@ class Arrivals:
     def __init__(self, start, depth):
         self.start = start
         self.window = CommandWindow(start, depth)
-        self.delivered: list[int] = []
+        self.delivered: list[object] = []
 
     def arrive(self, *distances):
         for distance in distances:
             cmd_sn = (self.start + distance) % WRAP
-            self.window.deliver(cmd_sn, partial(self.delivered.append, distance))
+            self.delivered += self.window.receive(cmd_sn, distance)
         return self.delivered
 
     @property
@@ -52,7 +50,7 @@ class TestOrder:
         window = CommandWindow(start, 4)
         seen: list[int] = []
         for cmd_sn in (start + 1, start):
-            window.deliver(cmd_sn % WRAP, lambda: seen.append(window.expected))
+            seen += [window.expected for _ in window.receive(cmd_sn % WRAP, None)]
         assert seen == [(start + 1) % WRAP, (start + 2) % WRAP]
 
 

@@ -33,7 +33,7 @@ async def pass_time(live, monkeypatch, seconds, answering=None):
         passed_s += 1
         due_s = loop.time()
         for connection in live.app.connections.open:
-            contact = connection._contact
+            contact = connection._liveness
             await live.until(partial(was_checked, contact, due_s))
         with contextlib.suppress(BlockingIOError):
             while answering is not None and answering.socket.recv(1, socket.MSG_PEEK):

@@ -94,7 +94,7 @@ async def test_connection_reinstatement_ends_transfers(tmp_path):
         _, pdu = old.scsi(write_16(0, 2048), data=bytes([7]) * MIB, serve=False)
         await old.send(pdu)
         await old.r2t()
-        new = await (await live.connect()).log_in(tsih=old.tsih)
+        new = await live.log_in(tsih=old.tsih)
         done = await new.command(
             read_16(0, 1), read_bytes=BLOCK, attribute=int(TaskAttribute.ORDERED)
         )
@@ -114,7 +114,7 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
         await old.send(transfer)
         await old.r2t()
         await old.send(waits)
-        new = await (await live.connect()).log_in(tsih=old.tsih)
+        new = await live.log_in(tsih=old.tsih)
         assert (await new.command(read_16(0, 1), read_bytes=BLOCK)).data == bytes(BLOCK)
 
 

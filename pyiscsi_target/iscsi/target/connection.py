@@ -1,32 +1,33 @@
-"""The engine of one connection, the target's side: bytes go in, events and buffers come out.
+"""The target side of one connection: bytes go in, events and buffers come out.
 
-A connection begins with a login. After that it belongs to a discovery session, which can only send
-text requests, or to a normal session. The tables at the end of this module have the PDUs that are
-read in each phase.
+A connection begins with a login. After that it belongs either to a discovery session, which can
+only send text requests, or to a normal session. The tables at the end of this module list the PDUs
+that each phase accepts.
 
 The owner works in rounds:
 
-    writable()                put received bytes there
-    receive(length)           returns their events
-    respond(), solicit() ...  answer the events, now or in a later round
+    writable()                returns the buffer to receive into
+    receive(length)           returns the events for the new bytes
+    respond(), solicit() ...  handle the events, now or in a later round
     settle()                  ends the round; the data of its events is no longer valid
-    outgoing                  send these buffers
+    outgoing                  the buffers to send
 
-This is how a SCSI command becomes an answer:
+A SCSI command takes these steps:
 
-    SCSI Command --> its turn? --> all data here? --yes--> Command ------------> respond()
-                                        |                     ^
-                                        no                    | the last Data-Out
-                                        v                     |
-                                 TransferRequested --> solicit() --> R2T
+    SCSI Command --> CmdSN due? --> all data here? --yes--> Command ------------> respond()
+                                         |                     ^
+                                         no                    | the last Data-Out
+                                         v                     |
+                                  TransferRequested --> solicit() --> R2T
 
-The engine does not execute commands, and has no clock: the owner decides when to `ping`.
+The engine does not execute commands and has no clock, so the owner decides when to `ping`.
 """
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import NamedTuple
 
-from ..command_window import CommandWindow, serial_distance
+from ..command_window import serial_distance
 from ..constants import (
     BHS_LENGTH,
     FINAL,
@@ -46,6 +47,7 @@ from ..constants import (
 )
 from ..digest import digest
 from ..framing import BAD_DIGEST, BufferPool, Framer
+from ..keys import Parameters
 from ..pdu import (
     AsyncMessage,
     DataOut,
@@ -85,9 +87,10 @@ from .events import (
 from .login import LOGIN_SEGMENT_LENGTH, LoginPolicy, LoginResult
 from .login_responses import LoginPhase
 from .responses import Buffer, ResponseWriter
+from .session import TargetSession
 from .text_exchange import TextExchange
 
-CHECK_CONDITION = 0x02  # the SCSI status for errors of the transport
+CHECK_CONDITION = 0x02  # the SCSI status for transport errors
 PDUS_AT_ONCE = 32  # the most that one call of `receive` reads
 IMMEDIATE_MAX = 32  # outstanding immediate commands, which the command window does not limit
 
@@ -101,8 +104,16 @@ _unpack_command = ScsiCommand.LAYOUT.unpack_from
 _unpack_data_out = DataOut.LAYOUT.unpack_from
 
 
+class _Request(NamedTuple):
+    """A request other than a SCSI command, copied out of the receive buffer."""
+
+    pdu: TaskManagementRequest | NopOut | TextRequest | LogoutRequest
+    header: bytes
+    data: bytes
+
+
 class TargetConnection:
-    """A connection, and its session: there is one connection per session."""
+    """The protocol state of one connection."""
 
     def __init__(
         self,
@@ -117,33 +128,25 @@ class TargetConnection:
         self._readers: Mapping[int, _Reader] = _LOGIN_READERS
         self._frame_limit = 1
         self._events: list[Event] = []
-        self._commands: dict[int, Command] = {}  # by task tag: those that are not answered at once
-        self._immediate_length = 0  # bytes of data that may come with a command
+        self.session = TargetSession(Parameters())  # an empty one until `accept_session`
+        self._immediate_length = 0  # the most data that may come with a command
         self._transfers = TransferQueue()
-        self._management: set[int] = set()  # task tags of unanswered task management requests
+        self._management: set[int] = set()  # tags of task management requests without a response
         self._text: TextExchange | None = None
         self._ping_ttt = RESERVED_TAG
         self.agreement: LoginResult | None = None
         self._stopped = False
-        self.unread = False  # whether there may be more PDUs for `receive(0)`
-        self.early = self._writer.window.early  # commands that wait for an earlier one
-        # The owner calls the parts directly, which is faster.
+        self.unread = False  # whether `receive(0)` may find more PDUs
+        # The owner calls these directly, which saves a delegating call per command.
         self.outgoing = self._writer.outgoing
         self.long_answers = self._writer.long_answers
         self.refill = self._writer.refill
         self.unsent_length = self._writer.unsent_length
         self.corrupt_next_data = self._writer.corrupt_next_data
+        self.succeed = self._writer.succeed  # only for commands without a `transfer`
         self.writable = self._framer.writable
         self.settle = self._framer.settle
         self.unfinished_lun = self._framer.unfinished_lun
-        self.command_of = self._commands.get  # the unanswered command with a task tag
-        # For commands that had all their data at once
-        self.respond_now = self._writer.respond
-        self.succeed_now = self._writer.succeed
-
-    @property
-    def window(self) -> CommandWindow:
-        return self._writer.window
 
     # Receiving
 
@@ -173,7 +176,7 @@ class TargetConnection:
         return events
 
     def _fail(self, error: ProtocolError, position: int | None) -> None:
-        """Answer a violation of the protocol, and end the connection."""
+        """Report a protocol violation to the initiator, and stop the connection."""
         if self._login.begun and self._readers is _LOGIN_READERS:
             self._events.append(self.refuse_session(error))
             return
@@ -183,9 +186,12 @@ class TargetConnection:
         self._events.append(ConnectionFailed(error))
 
     def _reject(self, reason: RejectReason, position: int) -> None:
-        """Reject one PDU (section 11.17). The connection goes on."""
-        header = bytes(self._framer.memory[position : position + BHS_LENGTH])
+        """Reject one PDU (section 11.17). The connection continues."""
+        header = self._header_at(position)
         self._writer.queue(Reject(reason=reason, stat_sn=self._writer.next_stat_sn()), header)
+
+    def _header_at(self, position: int) -> bytes:
+        return bytes(self._framer.memory[position : position + BHS_LENGTH])
 
     def _reject_unsupported(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         self._reject(RejectReason.COMMAND_NOT_SUPPORTED, position)
@@ -197,12 +203,23 @@ class TargetConnection:
             return False
         return True
 
-    def _in_order(self, opcode: int, cmd_sn: int, action: Callable[[], None]) -> None:
-        """Run `action` when it is the turn of `cmd_sn`, or at once if the PDU is immediate."""
-        if opcode & IMMEDIATE:
-            action()
-        else:
-            self._writer.window.deliver(cmd_sn, action)
+    def _enqueue(self, opcode: int, cmd_sn: int, request: Command | _Request | None) -> None:
+        """Deliver an immediate request now, and any other in CmdSN order."""
+        window = self.session.window
+        for due in [request] if opcode & IMMEDIATE else window.receive(cmd_sn, request):
+            match due:
+                case Command():
+                    self._deliver_command(due)
+                case _Request(TaskManagementRequest() as pdu):
+                    self._manage_tasks(pdu)
+                case _Request(NopOut() as pdu, _, data):
+                    self._echo(pdu, data)
+                case _Request(TextRequest() as pdu, header, data):
+                    self._exchange_text(pdu, data, header)
+                case _Request(LogoutRequest() as pdu):
+                    self._log_out(pdu)
+                case _:  # aborted before it was due
+                    window.complete(1)
 
     # Login
 
@@ -222,18 +239,20 @@ class TargetConnection:
         )
 
     def resume_login(self) -> SessionRequested | LoginFailed | None:
-        """Continue a login that was held. Returns its event, if it is already at its end."""
+        """Continue a held login. Return its event if that ends the login."""
         try:
             agreement = self._login.resume()
         except ProtocolError as error:
             return self.refuse_session(error)
         return None if agreement is None else SessionRequested(agreement)
 
-    def accept_session(self, tsih: int) -> None:
-        """Send the last Login Response and begin the full feature phase."""
+    def accept_session(self, tsih: int, session: TargetSession) -> None:
+        """Send the final Login Response, and begin the full feature phase of `session`."""
         self.agreement = agreement = self._login.accept(tsih)
-        self.early = self._writer.window.early
-        parameters = agreement.parameters
+        self.session = session
+        self._writer.commands = session.commands
+        parameters = session.attach(self._writer.window, agreement.parameters)
+        agreement.parameters = parameters
         self._framer.max_segment_length = parameters.max_recv_data_segment_length
         self._framer.header_digest = self._writer.header_digest = parameters.header_digest
         self._framer.data_digest = parameters.data_digest
@@ -248,7 +267,7 @@ class TargetConnection:
         self._frame_limit = 1 if agreement.discovery else PDUS_AT_ONCE
 
     def refuse_session(self, error: ProtocolError) -> LoginFailed:
-        """Refuse the login with the status of `error`, and end the connection."""
+        """Deny the login with the status of `error`, and stop the connection."""
         self._login.refuse(error)
         self._stopped = True
         return LoginFailed(self._login.initiator_name, self._login.target_name, error)
@@ -256,32 +275,35 @@ class TargetConnection:
     # SCSI commands and their data
 
     def _read_command(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        """Read a SCSI Command. This handles the usual ones: in order, and with all their data."""
+        """Read a SCSI Command. The common case, in order and with all its data, is inlined."""
         opcode, flags, lengths, lun, itt, expected_length, cmd_sn, _, cdb = _unpack_command(
             self._framer.memory, position
         )
         command = Command(itt, lun, cdb, flags, expected_length, cmd_sn)
-        window = self._writer.window
+        session = self.session
+        window = session.window
         if (
             opcode == _SCSI_COMMAND
             and cmd_sn == window.expected
             and cmd_sn != window.limit
             and not window.early
-            and itt not in self._commands
+            and itt not in session.commands
             and itt != RESERVED_TAG
         ):
             direction = flags & _DIRECTION_AND_FINAL
-            if not (lengths or direction & _WRITE) and (direction & _READ or not expected_length):
+            if lengths:  # it exceeds any data length if there is an AHS
+                is_complete = (
+                    direction == _WRITE_AND_FINAL
+                    and lengths == expected_length <= self._immediate_length
+                    and data is not BAD_DIGEST
+                )
+            else:
+                is_complete = not direction & _WRITE and (direction & _READ or not expected_length)
+            if is_complete:
+                if data is not None:
+                    command.data.append(data)
                 window.expected = (cmd_sn + 1) & SERIAL_MASK
-                self._events.append(command)
-                return
-            if (  # `lengths` is larger than any length of data if there is an AHS
-                direction == _WRITE_AND_FINAL
-                and 0 < lengths == expected_length <= self._immediate_length
-                and data is not BAD_DIGEST
-            ):
-                window.expected = (cmd_sn + 1) & SERIAL_MASK
-                command.data.append(data)  # type: ignore[arg-type]
+                session.commands[itt] = command
                 self._events.append(command)
                 return
         self._read_other_command(command, opcode, position, data, ahs)
@@ -294,61 +316,50 @@ class TargetConnection:
         data: memoryview | None,
         ahs: bytes,
     ) -> None:
-        """Read a command that is immediate, early or wrong, or that has an AHS or needs data."""
+        """Read a command that is immediate, early or invalid, or that has an AHS or needs data."""
+        session = self.session
         if not self._intact(data, position):
             return
         if opcode & IMMEDIATE:
             command.credit = 0
-            if sum(not other.credit for other in self._commands.values()) >= IMMEDIATE_MAX:
+            if sum(not other.credit for other in session.commands.values()) >= IMMEDIATE_MAX:
                 self._reject(RejectReason.IMMEDIATE_COMMAND_REJECT, position)
                 return
-        elif not self._writer.window.admits(command.cmd_sn):
+        elif not session.window.admits(command.cmd_sn):
             return
         if not command.flags & _READ_OR_WRITE:
             command.expected_length = 0  # without R or W bit, there is no data
-        if command.itt in self._commands or command.itt == RESERVED_TAG:
+        if command.itt in session.commands or command.itt == RESERVED_TAG:
             self._reject(RejectReason.TASK_IN_PROGRESS, position)
             return
         if ahs:
             command.cdb += extended_cdb(ahs)
-        assert self.agreement is not None
-        refusal = accept_data(command, data, self.agreement.parameters)
-        early = not opcode & IMMEDIATE and command.cmd_sn != self._writer.window.expected
-        if early:
-            command.credit = 0  # if it is aborted before its turn, MaxCmdSN must not move yet
+        command.rejection = accept_data(command, data, session.parameters)
+        if command.credit and command.cmd_sn != session.window.expected:
             command.data = [bytes(piece) for piece in command.data]
-        self._commands[command.itt] = command
-        deliver = partial(self._deliver_command, command, opcode, refusal)
-        self._in_order(opcode, command.cmd_sn, deliver)
+        session.commands[command.itt] = command
+        self._enqueue(opcode, command.cmd_sn, command)
 
-    def _deliver_command(self, command: Command, opcode: int, refusal: bytes) -> None:
-        command.credit = 0 if opcode & IMMEDIATE else 1
-        if self._commands.get(command.itt) is not command:  # it was aborted before its turn
-            self._writer.window.complete(command.credit)
-        elif refusal:
-            self.respond(command, CHECK_CONDITION, sense=refusal, data_out_length=0)
-        elif command.transfer is not None:
-            self._events.append(TransferRequested(command))
+    def _deliver_command(self, command: Command) -> None:
+        if command.rejection:
+            self.respond(command, CHECK_CONDITION, sense=command.rejection, data_out_length=0)
         else:
-            del self._commands[command.itt]
-            self._events.append(command)
+            self._events.append(TransferRequested(command) if command.transfer else command)
 
     def solicit(self, command: Command, wanted: int) -> Command | None:
-        """Ask for the first `wanted` bytes of a command's data. Return it if they are here."""
+        """Request the first `wanted` bytes of a command's data. Return it if they have arrived."""
         transfer = command.transfer
         assert transfer is not None
         transfer.wanted = min(wanted, command.expected_length)
         if transfer.complete:
-            del self._commands[command.itt]
             return command
         self._transfers.add(command)
         self.send_r2ts()
         return None
 
     def send_r2ts(self) -> None:
-        """Send the R2Ts that are allowed now. Call this after an abort, which makes room."""
-        assert self.agreement is not None
-        for r2t in self._transfers.due(self.agreement.parameters):
+        """Send the R2Ts that are allowed now. Call this after an abort, which frees capacity."""
+        for r2t in self._transfers.due(self.session.parameters):
             r2t.stat_sn = self._writer.stat_sn
             self._writer.queue(r2t)
 
@@ -357,9 +368,9 @@ class TargetConnection:
             self._framer.memory, position
         )
         length = data_segment_length(lengths)
-        command = self._commands.get(itt)
-        if command is None or command.transfer is None:
-            return  # the command was answered or aborted
+        command = self.session.commands.get(itt)
+        if command is None or command.transfer is None or command.transfer.complete:
+            return  # the command needs no more data, or has ended
         transfer = command.transfer
         if transfer.answer is not None:
             self._discard(transfer, flags)
@@ -375,18 +386,17 @@ class TargetConnection:
         if data is not None:
             command.data.append(bytes(data))
         if transfer.complete:
-            del self._commands[itt]
             self._events.append(command)
         elif transfer.wanted is not None and flags & FINAL:
             self._transfers.add(command)
         self.send_r2ts()
 
     def _fail_transfer(self, command: Command, transfer: Transfer, flags: int) -> None:
-        """End a command whose data is missing: error recovery level 0 cannot get it again.
+        """Fail a command that lost data, which error recovery level 0 cannot request again.
 
         See sections 7.8 and 7.9.
         """
-        if command.cmd_sn in self._writer.window.early:
+        if self.session.is_early(command):
             raise ProtocolError("data is missing for a command that cannot be answered yet")
         self.respond(command, CHECK_CONDITION, sense=PROTOCOL_SERVICE_CRC_ERROR)
         self._events.append(TransferFailed(command))
@@ -394,15 +404,11 @@ class TargetConnection:
         self.send_r2ts()
 
     def _discard(self, transfer: Transfer, flags: int) -> None:
-        """Discard a Data-Out PDU. After the last sequence, give the answer that waits for it."""
+        """Discard a Data-Out PDU. After the last sequence, send the deferred response."""
         transfer.discard(flags)
         if transfer.answer is not None and not transfer.sequences:
             transfer.answer()
             self.send_r2ts()
-
-    def defer(self, command: Command) -> None:
-        """Keep a command's task tag in use, because its answer comes in a later round."""
-        self._commands[command.itt] = command
 
     def respond(
         self,
@@ -413,65 +419,34 @@ class TargetConnection:
         data_out_length: int | None = None,
         data_in_length: int | None = None,
     ) -> None:
-        """Answer a command. If an R2T is unanswered, wait for its data first (section 11.4.2)."""
+        """Respond to a command. If data is still due, wait for it first (section 11.4.2)."""
         transfer = command.transfer
-        if transfer is not None and transfer.sequences:
-            command.data.clear()
+        if transfer is not None:
             self._transfers.remove(command)
-            transfer.answer = partial(self._respond_late, command, status, sense, data_out_length)
-            return
-        self._forget(command)
+            if transfer.sequences:
+                command.data.clear()
+                transfer.answer = partial(
+                    self._writer.respond, command, status, None, sense, data_out_length
+                )
+                return
         self._writer.respond(command, status, data, sense, data_out_length, data_in_length)
 
-    def _respond_late(
-        self, command: Command, status: int, sense: bytes, data_out_length: int | None
-    ) -> None:
-        if self._commands.pop(command.itt, None) is not None:
-            self._writer.respond(command, status, None, sense, data_out_length)
-
     def drop(self, command: Command) -> None:
-        """End an aborted command without an answer. Data that still arrives is discarded."""
-        self._forget(command)
-        self._writer.window.complete(command.credit)
-
-    def _forget(self, command: Command) -> None:
-        if self._commands.get(command.itt) is command:
-            del self._commands[command.itt]
+        """End an aborted command without a response. Data that still arrives is discarded."""
         self._transfers.remove(command)
+        self.session.abort(command)
 
     def close(self) -> None:
-        """Free all data, because the connection is closed."""
-        for held in (self.outgoing, self.long_answers, self.early, self._commands):
-            held.clear()
-
-    def owed(self) -> dict[int, int]:
-        """Return what the initiator must send next; if this stays the same, it is stuck.
-
-        The keys are the task tags of commands that wait for data, and the values how much has
-        arrived. If commands wait for an earlier one, RESERVED_TAG has its CmdSN.
-        """
-        owed = {
-            command.itt: command.transfer.received
-            for command in self._commands.values()
-            if command.transfer is not None and command.transfer.expects_data
-        }
-        if self.early:
-            owed[RESERVED_TAG] = self._writer.window.expected
-        return owed
-
-    @property
-    def early_length(self) -> int:
-        """How many bytes of data the commands have that wait for an earlier one."""
-        if not self.early:
-            return 0
-        waiting = (each for each in self._commands.values() if each.cmd_sn in self.early)
-        return sum(len(piece) for command in waiting for piece in command.data)
+        """Terminate the outstanding commands and free all data, because the connection closed."""
+        self.outgoing.clear()
+        self.long_answers.clear()
+        self.session.terminate_commands()
 
     # Task management, NOP, text, logout
 
     def _read_task_management(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = TaskManagementRequest.unpack(self._framer.memory, position)
-        self._in_order(request.opcode, request.cmd_sn, partial(self._manage_tasks, request))
+        self._enqueue(request.opcode, request.cmd_sn, _Request(request, b"", b""))
 
     def _manage_tasks(self, request: TaskManagementRequest) -> None:
         event = TaskManagementRequested(
@@ -480,6 +455,7 @@ class TargetConnection:
             request.lun,
             request.referenced_task_tag,
             0 if request.opcode & IMMEDIATE else 1,
+            self.session.covered_by(request),
         )
         response = self._respond_without_tasks(request, event.function)
         if response is None:
@@ -492,29 +468,27 @@ class TargetConnection:
         self, request: TaskManagementRequest, function: int
     ) -> TaskManagementResponse | None:
         """Return the response if it does not depend on SCSI tasks (section 11.6.1)."""
-        assert self.agreement is not None
         if function == TaskManagement.TASK_REASSIGN:
             return TaskManagementResponse.ALLEGIANCE_REASSIGNMENT_NOT_SUPPORTED
-        if function >= TaskManagement.QUERY_TASK and self.agreement.parameters.protocol_level < 2:
+        if function >= TaskManagement.QUERY_TASK and self.session.parameters.protocol_level < 2:
             return TaskManagementResponse.NOT_SUPPORTED  # these functions need RFC 7144
         if function != TaskManagement.ABORT_TASK:
             return None
         if request.referenced_task_tag in self._management:
             return TaskManagementResponse.FUNCTION_REJECTED  # the tag belongs to no SCSI task
-        window = self._writer.window
         if (
-            request.referenced_task_tag in self._commands
+            request.referenced_task_tag in self.session.commands
             or request.ref_cmd_sn == request.cmd_sn
             or serial_distance(request.cmd_sn, request.ref_cmd_sn) >= 1 << 31
-            or not window.admits(request.ref_cmd_sn)
+            or not self.session.window.admits(request.ref_cmd_sn)
         ):
             return None
-        # The command was lost on its way. Count it as received, so that later ones need not wait.
-        window.deliver(request.ref_cmd_sn, partial(window.complete, 1))
+        # The command was lost in transit. Count it as received, so that later ones need not wait.
+        self._enqueue(_SCSI_COMMAND, request.ref_cmd_sn, None)
         return TaskManagementResponse.FUNCTION_COMPLETE
 
     def task_management_response(self, request: TaskManagementRequested, response: int) -> None:
-        """Answer a task management request (section 11.6)."""
+        """Respond to a task management request (section 11.6)."""
         self._management.discard(request.itt)
         self._writer.window.complete(request.credit)
         self._writer.queue(
@@ -528,8 +502,9 @@ class TargetConnection:
         if not self._intact(data, position):
             return
         if request.itt != RESERVED_TAG:
-            echo = bytes(data) if data is not None else b""
-            self._in_order(request.opcode, request.cmd_sn, partial(self._echo, request, echo))
+            self._enqueue(
+                request.opcode, request.cmd_sn, _Request(request, b"", bytes(data or b""))
+            )
         elif not request.opcode & IMMEDIATE:
             raise ProtocolError("a NOP-Out without a task tag must be immediate")  # section 11.18
         elif request.ttt == self._ping_ttt != RESERVED_TAG:
@@ -543,9 +518,9 @@ class TargetConnection:
         self._writer.queue(response, data[: self._writer.max_segment_length])
 
     def ping(self, *, again: bool = False) -> bool:
-        """Send a NOP-In that must be answered. Return False if the last one is unanswered.
+        """Send a NOP-In that requires a reply. Return False if the last one has none yet.
 
-        `again`: send another one then. Only its answer will be an event.
+        With `again`, send another one anyway. Only the reply to that one is reported.
         """
         if self._ping_ttt != RESERVED_TAG and not again:
             return False
@@ -555,13 +530,9 @@ class TargetConnection:
 
     def _read_text(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = TextRequest.unpack(self._framer.memory, position)
-        if not self._intact(data, position):
-            return
-        text = bytes(data) if data is not None else b""
-        header = bytes(self._framer.memory[position : position + BHS_LENGTH])
-        self._in_order(
-            request.opcode, request.cmd_sn, partial(self._exchange_text, request, text, header)
-        )
+        if self._intact(data, position):
+            copy = _Request(request, self._header_at(position), bytes(data or b""))
+            self._enqueue(request.opcode, request.cmd_sn, copy)
 
     def _exchange_text(self, request: TextRequest, text: bytes, header: bytes) -> None:
         assert self._text is not None
@@ -579,10 +550,10 @@ class TargetConnection:
 
     def _read_logout(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = LogoutRequest.unpack(self._framer.memory, position)
-        self._in_order(request.opcode, request.cmd_sn, partial(self._log_out, request))
+        self._enqueue(request.opcode, request.cmd_sn, _Request(request, b"", b""))
 
     def _log_out(self, request: LogoutRequest) -> None:
-        """Answer what error recovery level 0 does not support; otherwise ask the owner."""
+        """Report a logout to the owner, unless error recovery level 0 does not support it."""
         assert self.agreement is not None
         reason = request.flags & 0x7F
         highest = LogoutReason.REMOVE_CONNECTION_FOR_RECOVERY
@@ -604,7 +575,7 @@ class TargetConnection:
             self._events.append(LogoutRequested(request.itt, LogoutReason(reason)))
 
     def accept_logout(self, event: LogoutRequested) -> None:
-        """Answer a logout. Nothing may be sent after this."""
+        """Confirm a logout. Nothing may be sent after this."""
         self._send_logout_response(event.itt, LogoutResponseCode.CLOSED)
 
     def _send_logout_response(self, itt: int, code: LogoutResponseCode) -> None:
@@ -623,7 +594,7 @@ class TargetConnection:
         self._notify(AsyncEvent.LOGOUT_REQUESTED, parameter3=within_s)
 
     def announce_drop(self) -> None:
-        """Tell the initiator that the target closes the connection now (section 11.9.1)."""
+        """Notify the initiator that the target is dropping the connection (section 11.9.1)."""
         assert self.agreement is not None
         cid, time2wait_s = self.agreement.cid, self.agreement.parameters.default_time2wait_s
         self._notify(AsyncEvent.CONNECTION_DROPPED, parameter1=cid, parameter2=time2wait_s)
@@ -635,7 +606,7 @@ class TargetConnection:
 
 _Reader = Callable[[TargetConnection, int, memoryview | None, bytes], None]
 
-# How each phase reads the PDUs of an initiator, by opcode.
+# The reader for each opcode, in each phase.
 
 _LOGIN_READERS: Mapping[int, _Reader] = {
     **dict.fromkeys(range(OPCODE_MASK + 1), TargetConnection._refuse_before_login),

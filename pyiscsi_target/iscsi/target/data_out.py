@@ -1,7 +1,7 @@
-"""How the data of a write gets to the target (RFC 7143 sections 4.2.5.2, 11.3, 11.7 and 11.8).
+"""Receiving the data of a write (RFC 7143 sections 4.2.5.2, 11.3, 11.7 and 11.8).
 
-An initiator can send the first part of the data without being asked. For the rest, the target sends
-R2T (Ready To Transfer) PDUs:
+An initiator may send the first part of the data unsolicited. The target requests the rest with R2T
+(Ready To Transfer) PDUs:
 
     initiator                                            target
     SCSI Command, 400 KiB expected, with immediate data
@@ -16,12 +16,12 @@ ImmediateData and InitialR2T decide what is allowed before the first R2T. Each r
 is a sequence: DataSN counts its PDUs, and the F bit marks the last one.
 
 The target always negotiates DataPDUInOrder=Yes and DataSequenceInOrder=Yes, so the data arrives in
-order. Nothing is assembled: a command's data is a list of pieces, and they go to the disk as they
-came (`pwritev`). If all data came with the command, it is written directly from the receive buffer.
+order. It is never assembled: the data of a command is a list of pieces, which are written as they
+are (`pwritev`). If all data came with the command, it is written directly from the receive buffer.
 
-After an abort, the target does not wait for data that it has asked for, although section 4.2.3.3
-says so for aborted task sets. Linux initiators do not send such data by default (FastAbort), so a
-LUN reset would run into its timeout. The target forgets the command at once, and discards Data-Out
+After an abort, the target does not wait for data that it has solicited, although section 4.2.3.3
+requires that for aborted task sets. By default, Linux initiators do not send such data (FastAbort),
+so a LUN reset would time out. The target discards the command immediately, and ignores Data-Out
 PDUs for its tag.
 """
 
@@ -34,19 +34,14 @@ from ..keys import Parameters
 from ..pdu import ReadyToTransfer
 from ..text import ProtocolError
 
-SOLICITED_LENGTH_MAX = 16 * 1024 * 1024  # bytes that R2Ts have asked for and that are not here yet
+SOLICITED_LENGTH_MAX = 16 * 1024 * 1024  # bytes that have been solicited and not yet received
 
 
 class Command:
-    """A SCSI command from an initiator. As an event it is ready to execute: `data` is complete.
-
-    `expected_length` is the Expected Data Transfer Length in bytes. `data` has the data-out in
-    pieces; if `transfer` is None, they are views of the receive buffer, valid until the round ends.
-    `credit` is what its answer adds to MaxCmdSN: 1, or 0 if the command is immediate.
-    """
+    """A SCSI command from an initiator. As an event, it has all its data and can be executed."""
 
     __slots__ = (
-        "attribute",
+        "aborted",
         "cdb",
         "cmd_sn",
         "credit",
@@ -55,6 +50,8 @@ class Command:
         "flags",
         "itt",
         "lun",
+        "rejection",
+        "task",
         "transfer",
     )
 
@@ -65,12 +62,20 @@ class Command:
         self.lun = lun
         self.cdb = cdb
         self.flags = flags
-        self.attribute = flags & 7  # ATTR (section 11.3.1)
-        self.expected_length = expected_length
+        self.expected_length = expected_length  # Expected Data Transfer Length, in bytes
         self.cmd_sn = cmd_sn
-        self.credit = 1
+        self.credit = 1  # what its response adds to MaxCmdSN; 0 for an immediate command
+        # Without a `transfer`, these are views of the receive buffer, valid until the round ends.
         self.data: list[memoryview | bytes] = []
         self.transfer: Transfer | None = None
+        self.rejection = b""  # sense data, if its data violates the negotiated keys
+        self.aborted = False
+        self.task: object = None  # for the owner: the SCSI task that executes it
+
+    @property
+    def attribute(self) -> int:
+        """The task attribute (section 11.3.1)."""
+        return self.flags & 7
 
 
 def extended_cdb(ahs: bytes) -> bytes:
@@ -98,10 +103,7 @@ class DataSequence:
 
 
 class Transfer:
-    """The data-out of a command that needs more than its immediate data.
-
-    Lengths and offsets are bytes.
-    """
+    """The data-out of a command that needs more than its immediate data. Lengths are bytes."""
 
     __slots__ = (
         "answer",
@@ -115,11 +117,11 @@ class Transfer:
 
     def __init__(self, immediate_length: int, unsolicited_end: int) -> None:
         self.received = immediate_length
-        self.solicited = immediate_length  # the end of all sequences until now
-        self.outstanding = 0  # what R2Ts have asked for and that is not here yet
-        self.wanted: int | None = None  # how much the CDB takes; known after `solicit`
+        self.solicited = immediate_length  # the end offset of the last sequence
+        self.outstanding = 0  # solicited by R2Ts and not yet received
+        self.wanted: int | None = None  # how much the CDB requires; set by `solicit`
         self.next_r2t_sn = 0
-        self.answer: Callable[[], None] | None = None  # waits for the end of the open sequences
+        self.answer: Callable[[], None] | None = None  # sends the response once no sequence is open
         self.sequences: list[DataSequence] = []
         if unsolicited_end > immediate_length:
             self.sequences.append(DataSequence(RESERVED_TAG, unsolicited_end))
@@ -153,7 +155,7 @@ class Transfer:
         return offset, length
 
     def in_sequence(self, data_sn: int) -> bool:
-        """Whether no Data-Out PDU is missing before this one (section 7.9)."""
+        """Return whether no Data-Out PDU is missing before this one (section 7.9)."""
         return not self.sequences or self.sequences[0].data_sn == data_sn
 
     def discard(self, flags: int) -> None:
@@ -185,7 +187,7 @@ class Transfer:
 
 
 class TransferQueue:
-    """The commands that wait for an R2T, and a limit on what R2Ts have asked for."""
+    """The commands that are waiting for an R2T, with a limit on the solicited data."""
 
     __slots__ = ("_next_ttt", "_outstanding", "_waiting")
 
@@ -201,7 +203,7 @@ class TransferQueue:
         return ttt
 
     def add(self, command: Command) -> None:
-        """Send R2Ts for a command when it is its turn."""
+        """Queue a command for its next R2Ts."""
         if command not in self._waiting:
             self._waiting.append(command)
 
@@ -211,7 +213,7 @@ class TransferQueue:
         transfer.outstanding -= length
 
     def remove(self, command: Command) -> None:
-        """Forget a command that has ended, perhaps before all its data was here."""
+        """Remove a command that has ended, even if some of its data has not arrived."""
         if command.transfer is not None:
             self.arrived(command.transfer, command.transfer.outstanding)
         if command in self._waiting:

@@ -1,6 +1,6 @@
-"""What the engine of a target asks of its owner, and what it tells.
+"""The events that a target connection reports to its owner.
 
-The most frequent event is `transfer.Command`: a SCSI command with all its data, ready to execute.
+The most frequent one is `data_out.Command`: a SCSI command that has all its data.
 """
 
 from dataclasses import dataclass
@@ -13,9 +13,9 @@ from .login import LoginResult
 
 @dataclass(slots=True)
 class LoginHeld:
-    """A login to a target waits until the server knows which server has the target.
+    """A login is deferred until the server knows which gateway serves the target.
 
-    Answer with `resume_login`, or with `refuse_session` and TargetMoved.
+    Call `resume_login`, or `refuse_session` with TargetMoved.
     """
 
     initiator_name: str
@@ -24,14 +24,14 @@ class LoginHeld:
 
 @dataclass(slots=True)
 class SessionRequested:
-    """A login needs a session. Answer with `accept_session` or `refuse_session`."""
+    """A login needs a session. Call `accept_session` or `refuse_session`."""
 
     agreement: LoginResult
 
 
 @dataclass(slots=True)
 class LoginFailed:
-    """A login was refused. Close the connection when the response is sent."""
+    """A login was denied. Close the connection once the response has been sent."""
 
     initiator_name: str
     target_name: str  # or NO_TARGET
@@ -40,9 +40,9 @@ class LoginFailed:
 
 @dataclass(slots=True)
 class TransferRequested:
-    """A write needs more data. Answer with `solicit`, or with `respond` to refuse it.
+    """A write needs more data. Call `solicit`, or `respond` to reject the command.
 
-    When all its data has arrived, the command itself is an event.
+    Once all its data has arrived, the command itself is reported as an event.
     """
 
     command: Command
@@ -57,21 +57,19 @@ class TransferFailed:
 
 @dataclass(slots=True)
 class TaskManagementRequested:
-    """An initiator wants to abort tasks or reset something.
-
-    Answer with `task_management_response`. `credit` is as in `transfer.Command`.
-    """
+    """A task management request. Call `task_management_response`."""
 
     itt: int
     function: int
     lun: int
     referenced_task_tag: int
-    credit: int
+    credit: int  # as in `Command`
+    commands: list[Command]  # those that it covers; some may have ended since it arrived
 
 
 @dataclass(slots=True)
 class LogoutRequested:
-    """The initiator logs out. Answer with `accept_logout`, after all other answers."""
+    """The initiator is logging out. Call `accept_logout` after all other responses."""
 
     itt: int
     reason: LogoutReason
@@ -79,7 +77,7 @@ class LogoutRequested:
 
 @dataclass(slots=True)
 class PingAnswered:
-    """The initiator has answered `ping`."""
+    """The initiator has received the last `ping`. Later events were sent after that."""
 
 
 @dataclass(slots=True)

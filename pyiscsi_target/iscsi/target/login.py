@@ -1,4 +1,4 @@
-"""The login, the target's side: stages, authentication and negotiation (RFC 7143 section 6.3).
+"""The target side of the login: stages, authentication and negotiation (RFC 7143 section 6.3).
 
 A connection begins with a login, which the initiator leads through stages:
 
@@ -14,15 +14,15 @@ to the next one (NSG), and the target agrees by setting the T bit too:
                    AuthMethod=None                                    TargetPortalGroupTag=1
     CSG=1 NSG=3 T  HeaderDigest=None, ...              CSG=1 NSG=3 T  HeaderDigest=None, ...
 
-The first request says who logs in to which target. A `LoginPolicy` knows the targets and decides
-who may use them. Every error ends the login, with a status that says why.
+The first request names the initiator and the target. A `LoginPolicy` knows the targets and decides
+who may use them. Every error ends the login with a status that gives the reason.
 
-If other servers have the same targets, the server decides at each login which of them serves it.
-Until then the login is held. It is either continued, or ends with `TargetMoved`. This comes before
-the authentication, so that a server needs no secret to say where the target is.
+If several servers offer the same target, they decide at each login which one serves it. Until then
+the login is held: it either continues or ends with `TargetMoved`. This happens before
+authentication, so that a server can redirect an initiator without knowing its CHAP secret.
 
 `TargetLogin` takes the header and text of each request and returns a `Reply`. `login_responses`
-sends it, and lets the server open the session before the last one.
+sends it, and lets the server open the session before the final one.
 """
 
 from collections.abc import Callable
@@ -48,20 +48,20 @@ AUTHENTICATION_KEYS = frozenset({"CHAP_A", "CHAP_I", "CHAP_C", "CHAP_N", "CHAP_R
 # Only the first request may have these (sections 13.4, 13.5 and 13.21).
 FIRST_KEYS = frozenset({"InitiatorName", "TargetName", "SessionType"})
 DISCOVERY = "Discovery"
-NO_TARGET = "discovery"  # what logs say in place of a target
-NEEDS_PASSWORD = "this target needs a password (CHAP), and the initiator has sent none"
-NEEDS_NO_PASSWORD = "this target has no password, and the initiator insists on one (CHAP)"
+NO_TARGET = "discovery"  # logged instead of a target name
+NEEDS_PASSWORD = "the target requires CHAP authentication, but the initiator did not offer it"
+NEEDS_NO_PASSWORD = "the initiator requires CHAP authentication, but the target has no CHAP secret"
 
 
 class LoginError(ProtocolError):
-    """The target refuses the login with this status (section 11.13.5)."""
+    """The target denies the login with this status (section 11.13.5)."""
 
     def __init__(self, status: LoginStatus, message: str) -> None:
         super().__init__(message, status=status)
 
 
 class TargetMoved(LoginError):
-    """The initiator must log in at another address, for now."""
+    """The initiator is temporarily redirected to another address."""
 
     def __init__(self, address: str) -> None:
         """`address` has no portal group tag (section 13.8)."""
@@ -73,26 +73,26 @@ class TargetMoved(LoginError):
 
 @dataclass(frozen=True, slots=True)
 class LoginOptions:
-    """What applies to an initiator at a target. For a discovery session, `name` is None."""
+    """The settings that apply to an initiator at a target. `name` is None for discovery."""
 
     name: str | None
     limits: Limits
     portal_group_tag: int = 1
     alias: str | None = None
     queue_depth: int = 16
-    credentials: tuple[Credentials, ...] = ()  # each is valid; none: no CHAP
-    held: bool = False  # the server decides which server has the target
+    credentials: tuple[Credentials, ...] = ()  # any of them is accepted; empty disables CHAP
+    held: bool = False  # defer the login until it is known which server has the target
 
 
 class LoginPolicy(Protocol):
     """Which targets exist, and who may use them. Every method may raise LoginError."""
 
     def discovery_terms(self, initiator_name: str) -> LoginOptions:
-        """Return the terms of a discovery session."""
+        """Return the options of a discovery session."""
         ...
 
     def target_terms(self, initiator_name: str, target_name: str) -> LoginOptions:
-        """Return the terms of a normal session."""
+        """Return the options of a normal session."""
         ...
 
     def send_targets(
@@ -108,7 +108,7 @@ class LoginPolicy(Protocol):
 
 @dataclass(slots=True)
 class LoginResult:
-    """The result of a login: all that the server needs to open a session."""
+    """The result of a login: everything that the server needs to open a session."""
 
     initiator_name: str
     isid: bytes
@@ -117,7 +117,7 @@ class LoginResult:
     terms: LoginOptions
     parameters: Parameters
     chap_user: str | None = None
-    initiator_alias: str | None = None  # such as the name of its host; anything may be in it
+    initiator_alias: str | None = None  # usually the host name; arbitrary text
 
     @property
     def discovery(self) -> bool:
@@ -131,7 +131,7 @@ class LoginResult:
 
 @dataclass(slots=True)
 class Reply:
-    """A Login Response to send. `agreed`: it is the last one, and needs an open session."""
+    """A Login Response to send. If `agreed`, it is the final one and needs an open session."""
 
     flags: int
     data: bytes = b""
@@ -140,7 +140,7 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A request that gets its reply when the server has decided which server has the target."""
+    """A request that is deferred until it is known which server has the target."""
 
     request: LoginRequest
     pairs: Pairs
@@ -168,9 +168,9 @@ class TargetLogin:
     _unannounced: Pairs = field(default_factory=list)
 
     def receive(self, request: LoginRequest, data: bytes) -> Reply | None:
-        """Return the reply to a request. None: the login is `held`.
+        """Return the reply to a request, or None if the login is `held`.
 
-        Raises ProtocolError, with the status to answer.
+        Raises ProtocolError, which carries the login status.
         """
         if self.held is not None:
             raise ProtocolError("a Login Request before the answer to the last one")
@@ -198,7 +198,7 @@ class TargetLogin:
         held = self.held
         assert held is not None
         self.held = None
-        # Not the terms from before: the config may have changed.
+        # Look the options up again, because the config may have changed.
         self._accept(self.policy.target_terms(self.initiator_name, self.target_name))
         return self._answer(held.request, held.pairs)
 
@@ -252,7 +252,7 @@ class TargetLogin:
                 raise ProtocolError(f"{name} must be in the first request")
 
     def _identify(self, pairs: dict[str, str]) -> LoginOptions:
-        """Return the terms for who logs in to which target (section 6.3.1)."""
+        """Return the options for the initiator and target that the keys name (section 6.3.1)."""
         name = pairs.get("InitiatorName")
         if not name:
             raise LoginError(LoginStatus.MISSING_PARAMETER, "InitiatorName is missing")
@@ -275,11 +275,14 @@ class TargetLogin:
         return self.policy.target_terms(name, target)
 
     def _accept(self, terms: LoginOptions) -> None:
-        """Negotiate under these terms from now on."""
+        """Start the negotiation with these options."""
+        assert self._first is not None
         self._terms = terms
         discovery = terms.name is None
         parameters = Parameters(max_recv_data_segment_length=LOGIN_SEGMENT_LENGTH)
-        self._negotiation = Negotiation(terms.limits.offers(), parameters, Sender.TARGET, discovery)
+        self._negotiation = Negotiation(
+            terms.limits.offers(), parameters, Sender.TARGET, discovery, not self._first.tsih
+        )
         if not discovery:
             if terms.alias:
                 self._unannounced.append(("TargetAlias", terms.alias))
@@ -298,7 +301,7 @@ class TargetLogin:
         chap_pairs = [pair for pair in pairs if pair[0] in AUTHENTICATION_KEYS]
         keys = dict(chap_pairs)
         if len(keys) != len(chap_pairs):
-            raise AuthenticationFailure("a CHAP key is there twice")
+            raise AuthenticationFailure("a CHAP key was sent twice")
         answers: Pairs = []
         methods = [value for name, value in pairs if name == "AuthMethod"]
         if methods:
@@ -327,7 +330,7 @@ class TargetLogin:
         return [("AuthMethod", wanted)]
 
     def _announce(self, answers: Pairs) -> Pairs:
-        """Add what the target declares: names at once, its segment length in the second stage."""
+        """Add the target's declarations: its names first, its segment length in stage 1."""
         announced = answers + self._unannounced
         self._unannounced = []
         assert self._terms is not None
@@ -354,7 +357,7 @@ class TargetLogin:
         return TRANSIT | stay | following
 
     def _continue_reply(self, data: bytes) -> Reply:
-        """Return the next part of the answer, as long as the initiator can receive (C bit)."""
+        """Return as much of the answer as the initiator can receive in one PDU (C bit)."""
         if data:
             raise ProtocolError("keys before the target's answer was complete")
         assert self._negotiation is not None

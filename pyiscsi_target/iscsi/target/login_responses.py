@@ -1,11 +1,9 @@
-"""The responses of a login (RFC 7143 sections 11.12 and 11.13).
+"""Numbering and sending the Login Responses (RFC 7143 sections 11.12 and 11.13).
 
-`target_login` has the rules; this module numbers and sends the responses.
-
-A login ends in two steps. First `receive` returns the agreement. Then the server opens the session,
-and `accept` sends the last response. If the new session replaces an old one, the server first ends
-the old one and waits until none of its commands runs any more. So a reinstated session never sees
-a late write of its predecessor.
+The rules of the login are in `login`. A login ends in two steps: `receive` returns its result, and
+`accept` sends the final response. In between, the server opens the session and closes the one that
+it replaces. The login does not wait for commands that the old session left on a disk. Instead,
+commands that overlap them wait (`scsi.scheduling`).
 """
 
 from collections.abc import Callable
@@ -16,12 +14,12 @@ from ..text import ProtocolError, encode_pairs
 from .login import LoginPolicy, LoginResult, Reply, TargetLogin, TargetMoved
 from .responses import ResponseWriter
 
-LOGIN_REQUESTS_MAX = 64  # in one login, so that an endless one fails
+LOGIN_REQUESTS_MAX = 64  # per login, so that an endless login fails
 _STAGE_BITS = 0x0C
 
 
 class LoginPhase:
-    """The login of one connection. `writer` gets the responses."""
+    """The login phase of one connection. Responses are queued on `writer`."""
 
     def __init__(
         self, policy: LoginPolicy, random_bytes: Callable[[int], bytes], writer: ResponseWriter
@@ -39,23 +37,23 @@ class LoginPhase:
 
     @property
     def initiator_name(self) -> str:
-        """Who logs in; empty until the first request."""
+        """The initiator's name; empty before the first request."""
         return self._login.initiator_name
 
     @property
     def target_name(self) -> str:
-        """The target, or NO_TARGET; empty until the first request."""
+        """The target's name, or NO_TARGET; empty before the first request."""
         return self._login.target_name
 
     @property
     def held(self) -> bool:
-        """Whether the last request gets its answer from `resume`, or from `refuse`."""
+        """Whether the response to the last request is deferred until `resume` or `refuse`."""
         return self._login.held is not None
 
     def receive(self, request: LoginRequest, data: bytes) -> LoginResult | None:
-        """Answer a request, or return the agreement if it was the last one.
+        """Respond to a request, or return the result of the login if it was the last request.
 
-        If the login is `held` afterwards, there is no answer yet. Raises ProtocolError.
+        If the login is `held` afterwards, no response has been sent. Raises ProtocolError.
         """
         self._requests += 1
         if self._final is not None:
@@ -69,7 +67,7 @@ class LoginPhase:
         return None if reply is None else self._answer(reply)
 
     def resume(self) -> LoginResult | None:
-        """Answer the request that was held, like `receive`."""
+        """Process the deferred request, like `receive`."""
         return self._answer(self._login.resume())
 
     def _answer(self, reply: Reply) -> LoginResult | None:

@@ -1,19 +1,19 @@
-"""What a target sends: the data and the status of commands (RFC 7143 sections 11.4 and 11.7).
+"""Sending the data and the status of commands (RFC 7143 sections 11.4 and 11.7).
 
-A read is answered with Data-In PDUs. None is longer than the initiator can receive, and after each
-MaxBurstLength bytes the F bit ends a sequence. If the status is GOOD, the last Data-In has it (S
-bit), so a short read needs one PDU. All other commands get a SCSI Response, with sense data if they
-failed. Both tell the residual: how much more or less data the CDB asks for than the initiator
-expects.
+A read gets Data-In PDUs. None is longer than the initiator can receive, and the F bit ends a
+sequence after each MaxBurstLength bytes. If the status is GOOD, the last Data-In carries it (S
+bit), so a short read needs only one PDU. All other commands get a SCSI Response, with sense data if
+they failed. Both report the residual: the difference between the length that the CDB specifies and
+the length that the initiator expects.
 
     Data-In  DataSN=0          Data-In  DataSN=1 F S, status GOOD
     Data-In  DataSN=0 F        SCSI Response  status CHECK CONDITION, sense data
 
-Each PDU that has a status takes the next StatSN, and the initiator acknowledges it with ExpStatSN
-(section 4.2.2.2). R2Ts and some NOP-Ins show the next StatSN without taking it.
+Each PDU with a status consumes the next StatSN, and the initiator acknowledges it with ExpStatSN
+(section 4.2.2.2). R2Ts and some NOP-Ins carry the next StatSN without consuming it.
 
-`outgoing` collects buffers, which are never copied together: a read adds a header and its data, and
-one `sendmsg` sends them all.
+`outgoing` is a list of buffers, which are never joined: a read adds a header and its data, and one
+`sendmsg` sends them all.
 """
 
 from collections.abc import Callable, Iterator
@@ -36,12 +36,12 @@ _OVERFLOW = int(DataInFlag.OVERFLOW)
 _UNDERFLOW = int(DataInFlag.UNDERFLOW)
 _PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
 
-PDUS_AT_ONCE = 512  # as many as one sendmsg takes; they take a millisecond
+PDUS_AT_ONCE = 512  # the most that fit into one sendmsg; encoding them takes a millisecond
 
 _pack_data_in = DataIn.LAYOUT.pack
 _pack_response = ScsiResponse.LAYOUT.pack
-# Both PDUs, where most fields are zero: opcode and flags, lengths, task tag, transfer tag, StatSN,
-# ExpCmdSN and MaxCmdSN
+# The layout that both PDUs share on success: opcode and flags, lengths, task tag, transfer tag,
+# StatSN, ExpCmdSN and MaxCmdSN.
 _pack_success = Struct(">II8xIIIII12x").pack
 _DATA_WITH_STATUS = _DATA_IN << 24 | (FINAL | DataInFlag.STATUS) << 16
 _GOOD = _SCSI_RESPONSE << 24 | FINAL << 16
@@ -52,9 +52,10 @@ _Residual = tuple[int, int]  # flag and count
 
 
 class LongAnswer:
-    """An answer of more than `PDUS_AT_ONCE` PDUs, and the buffers that must follow it (`behind`).
+    """A response of more than `PDUS_AT_ONCE` PDUs, and the buffers queued `behind` it.
 
-    Its PDUs have their numbers at once, but each part is made when the one before it has been sent.
+    Its sequence numbers are assigned immediately, but each part is encoded only after the previous
+    one has been sent.
     """
 
     __slots__ = ("behind", "data", "pdus", "pdus_left")
@@ -74,6 +75,7 @@ class ResponseWriter:
 
     __slots__ = (
         "_tail",
+        "commands",
         "data_digest",
         "header_digest",
         "long_answers",
@@ -88,15 +90,16 @@ class ResponseWriter:
     def __init__(self, stat_sn: int) -> None:
         self.stat_sn = stat_sn
         self.window = CommandWindow(0, 1)
+        self.commands: dict[int, Command] = {}  # the session's table; a response removes its entry
         self.outgoing: list[Buffer] = []
         self.long_answers: list[LongAnswer] = []
-        self._tail = self.outgoing  # takes the next PDU; it belongs to the last long answer, if any
+        self._tail = self.outgoing  # where the next PDU goes: behind the last long response, if any
         self.header_digest = False
         self.data_digest: Callable[..., bytes] | None = None  # computes it, if negotiated
         self.limit_lengths(8192, 262144)
 
     def corrupt_next_data(self) -> bool:
-        """Send a wrong digest with the next data, for tests. False: no data digests are in use."""
+        """Send a wrong digest with the next data (fault injection). False if digests are off."""
         if self.data_digest is None:
             return False
 
@@ -150,15 +153,16 @@ class ResponseWriter:
         data_out_length: int | None = None,
         data_in_length: int | None = None,
     ) -> None:
-        """Answer a SCSI command with data-in and status.
+        """Queue the data-in and status of a SCSI command.
 
-        `data_out_length` and `data_in_length` are how much data the CDB asks for. By default, that
-        is the expected length, and the length of `data`.
+        `data_out_length` and `data_in_length` are the lengths that the CDB specifies. They default
+        to the expected length and to the length of `data`.
         """
         expected = command.expected_length if command.flags & _READ else 0
         if data and status == 0 and data_in_length is None and len(data) == expected:
             self.succeed(command, data)
             return
+        self.commands.pop(command.itt, None)
         self.window.complete(command.credit)
         if data and expected and status == 0:
             requested = len(data) if data_in_length is None else data_in_length
@@ -167,10 +171,11 @@ class ResponseWriter:
         self._send_response(command, status, data, sense, expected, data_out_length, data_in_length)
 
     def succeed(self, command: Command, data: Buffer = b"") -> None:
-        """Answer GOOD to the usual command: it has moved all data that the initiator expects.
+        """Queue GOOD for a command that transferred exactly the expected length.
 
-        `data`: all of it if it is a read. Mostly it is one PDU, which also has the status.
+        For a read, `data` is all of its data. It usually fits into one PDU, along with the status.
         """
+        self.commands.pop(command.itt, None)
         window = self.window
         limit = window.limit = (window.limit + command.credit) & SERIAL_MASK
         length = len(data)
@@ -266,7 +271,7 @@ class ResponseWriter:
         return count
 
     def refill(self) -> None:
-        """Add the next PDUs of the first long answer to `outgoing`, which must be empty."""
+        """Add the next PDUs of the first long response to `outgoing`, which must be empty."""
         answer = self.long_answers[0]
         last, self._tail = self._tail, self.outgoing
         for header, piece in islice(answer.pdus, PDUS_AT_ONCE):
@@ -280,7 +285,7 @@ class ResponseWriter:
                 self._tail = self.outgoing
 
     def unsent_length(self) -> int:
-        """Return about how many bytes wait to be sent."""
+        """Return approximately how many bytes are waiting to be sent."""
         length = sum(map(len, self.outgoing))
         for answer in self.long_answers:
             length += len(answer.data) + sum(map(len, answer.behind))

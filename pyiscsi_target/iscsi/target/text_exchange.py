@@ -21,7 +21,7 @@ _TTT = 1  # one is enough for one exchange
 
 
 class TextExchange:
-    """The text exchange of one connection. `writer` gets the responses.
+    """The text exchange of one connection. Responses are queued on `writer`.
 
     What it negotiates takes effect at its end. An exchange that is rejected, replaced by a new one
     or never finished changes nothing (section 7.12).
@@ -74,7 +74,7 @@ class TextExchange:
     def _answer(self, pairs: Pairs) -> Pairs:
         requested = [value for name, value in pairs if name == "SendTargets"]
         if len(requested) > 1:
-            raise ProtocolError("SendTargets is there twice")
+            raise ProtocolError("SendTargets was sent twice")
         rest = [pair for pair in pairs if pair[0] != "SendTargets"]
         if self._negotiation is None:
             agreement = self._agreement
@@ -90,7 +90,7 @@ class TextExchange:
         return answers
 
     def _apply(self) -> None:
-        """Put into effect what was negotiated."""
+        """Apply the negotiated values."""
         if self._negotiation is not None:
             self._agreement.parameters = parameters = self._negotiation.parameters
             self._writer.limit_lengths(
@@ -114,7 +114,7 @@ class TextExchange:
         return answers
 
     def _send(self, request: TextRequest) -> None:
-        """Send the next part of the answer, as long as the initiator can receive."""
+        """Send as much of the answer as the initiator can receive in one PDU."""
         length = self._writer.max_segment_length
         chunk, self._unsent = self._unsent[:length], self._unsent[length:]
         if self._unsent:

@@ -179,7 +179,7 @@ class TestDamage:
         bad = self.bad(peer, data_out(1, 512), bytes(512))
         self.check(peer.send_bytes(stream + bad))
         connection = peer.target.connection
-        assert connection.command_of(1) is None
+        assert connection.session.commands.get(1) is None
         assert not connection._transfers._waiting
 
     def test_in_the_first_of_many_sequences(self):
@@ -291,7 +291,7 @@ class TestRoom:
     def test_an_answered_waiting_command_gets_no_r2t(self):
         peer, _ = self.begun(2)
         connection = peer.target.connection
-        waiting = connection.command_of(2)
+        waiting = connection.session.commands.get(2)
         assert isinstance(waiting, Command)
         connection.respond(waiting, CHECK_CONDITION, sense=PROTOCOL_SERVICE_CRC_ERROR)
         assert waiting not in connection._transfers._waiting

@@ -124,7 +124,7 @@ class TestAbortInTransfer:
         peer.send(data_out(1, 0, ttt=r2t.ttt, final=False), b"x" * 512)
         abort(peer, tag=1, ref_cmd_sn=1)
         connection = peer.target.connection
-        assert connection.command_of(1) is None
+        assert not connection.session.commands
         assert connection._transfers._outstanding == 0
         assert not connection._transfers._waiting
 

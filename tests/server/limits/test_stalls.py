@@ -7,7 +7,7 @@ def test_answers_that_are_not_read():
     watch = StallWatch(0)
     watch.sent_at_s = 10
     assert watch.overdue(69, 60, unread=True, owed={}) is None
-    assert "read its answers" in str(watch.overdue(71, 60, unread=True, owed={}))
+    assert "read its responses" in str(watch.overdue(71, 60, unread=True, owed={}))
     assert watch.overdue(71, 60, unread=False, owed={}) is None
 
 

@@ -33,7 +33,7 @@ async def test_connections_that_end_while_they_wait(tmp_path):
         await live.until(lambda: len(live.app.connections.open) == CROWD)
         for peer in crowd:
             peer.send_now(peer.login_request())
-        await live.until(lambda: bool(live.app.connections.turns._waiting))
+        await live.until(lambda: bool(live.app.connections.time_slices._waiting))
         for connection in list(live.app.connections.open):
             connection.close("test")
         await live.until(lambda: not live.app.connections.open)

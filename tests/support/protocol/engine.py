@@ -32,11 +32,11 @@ from pyiscsi_target.iscsi.target.events import (
     LogoutRequested,
     SessionRequested,
     TaskManagementRequested,
-    TransferFailed,
     TransferRequested,
 )
 from pyiscsi_target.iscsi.target.login import LoginError, LoginOptions
 from pyiscsi_target.iscsi.target.responses import Buffer, LongAnswer
+from pyiscsi_target.iscsi.target.session import TargetSession
 from pyiscsi_target.iscsi.text import ProtocolError, decode_pairs, encode_pairs
 from tests.support.protocol.pdus import Answer, decode_stream, frame
 
@@ -185,7 +185,6 @@ class Target:
         self.closed = False
         self.events: list[Event] = []
         self.commands: list[Command] = []
-        self.transfers: list[Command] = []  # whose data-out is on its way
         self.held = False
         self.session_error: ProtocolError | None = None
         self.manage: Callable[[TaskManagementRequested], int | None] = self._manage
@@ -225,14 +224,12 @@ class Target:
                 self.closed = True
             case SessionRequested():
                 self._open_session(event)
-            case TransferFailed(command):
-                self.transfers = [each for each in self.transfers if each is not command]
-            case TransferRequested(command):
+            case TransferRequested(command) if not command.aborted:
                 self._solicit(command)
             case TaskManagementRequested():
                 if (response := self.manage(event)) is not None:
                     self.connection.task_management_response(event, response)
-            case Command():
+            case Command(aborted=False):
                 self._execute(event)
             case _:
                 pass
@@ -241,7 +238,9 @@ class Target:
         if self.session_error is not None:
             self._handle(self.connection.refuse_session(self.session_error))
         else:
-            self.connection.accept_session(event.agreement.tsih or TSIH)
+            self.connection.accept_session(
+                event.agreement.tsih or TSIH, TargetSession(event.agreement.parameters)
+            )
 
     def _solicit(self, command: Command) -> None:
         wanted = self.disk.wanted(command)
@@ -251,14 +250,9 @@ class Target:
             )
         elif (complete := self.connection.solicit(command, wanted)) is not None:
             self._execute(complete)
-        else:
-            self.transfers.append(command)
 
     def _execute(self, command: Command) -> None:
-        if command in self.transfers:
-            self.transfers.remove(command)
         if self.held:
-            self.connection.defer(command)
             self.commands.append(command)
         else:
             self.connection.respond(command, **self.disk.execute(command))
@@ -270,19 +264,14 @@ class Target:
         return self.sent()
 
     def _manage(self, request: TaskManagementRequested) -> int:
-        """Abort one command for ABORT TASK, and all commands for every other function."""
-        if request.function != TaskManagement.ABORT_TASK:
-            affected = [*self.commands, *self.transfers]
-        else:
-            command = self.connection.command_of(request.referenced_task_tag)
-            if command is None:
-                return TaskManagementResponse.TASK_DOES_NOT_EXIST
-            affected = [command]
+        """Abort the commands that the engine says the request covers, on any LUN."""
+        affected = [*filter(self.connection.session.is_outstanding, request.commands)]
+        if request.function == TaskManagement.ABORT_TASK and not affected:
+            return TaskManagementResponse.TASK_DOES_NOT_EXIST
         for command in affected:
             self.connection.drop(command)
-            self.connection.send_r2ts()
-        self.commands = [each for each in self.commands if each not in affected]
-        self.transfers = [each for each in self.transfers if each not in affected]
+        self.connection.send_r2ts()
+        self.commands = [each for each in self.commands if not each.aborted]
         return TaskManagementResponse.FUNCTION_COMPLETE
 
 

@@ -45,7 +45,7 @@ FAULTS = r"Traceback|internal_error|level=(error|critical)"
 
 
 @dataclass(frozen=True)
-class Backend:
+class AttackTarget:
     """The addresses and the state folder of the server."""
 
     address: Address
@@ -56,7 +56,7 @@ class Backend:
 class Siege:
     """What an attack needs: connections to the server, and a seeded random source."""
 
-    def __init__(self, place: Backend, seed: int) -> None:
+    def __init__(self, place: AttackTarget, seed: int) -> None:
         self.place = place
         self.random = random.Random(seed)
         self.peers: list[Peer] = []
@@ -92,7 +92,7 @@ class Siege:
         self.peers.clear()
 
 
-async def newcomer(place: Backend) -> None:
+async def newcomer(place: AttackTarget) -> None:
     """Log in as a new initiator, and read."""
     initiator = Initiator(name="iqn.2026-11.example.test:good-newcomer")
     portal = Portal(*place.address)
@@ -101,9 +101,9 @@ async def newcomer(place: Backend) -> None:
         await session.read(0, 0, 8)
 
 
-def _place_of(server: Server, directory: Path) -> Backend:
+def _place_of(server: Server, directory: Path) -> AttackTarget:
     host, _, port = server.web().rpartition(":")
-    return Backend(server.address, (host, int(port)), directory / "state")
+    return AttackTarget(server.address, (host, int(port)), directory / "state")
 
 
 @dataclass
@@ -115,7 +115,7 @@ class Outcome:
 
 
 @contextlib.asynccontextmanager
-async def besieged(directory: Path) -> AsyncIterator[tuple[Backend, Outcome]]:
+async def besieged(directory: Path) -> AsyncIterator[tuple[AttackTarget, Outcome]]:
     """Run a server to attack. At the end, check the client, the log and the memory."""
     with serving(SETUP, directory, source=ROOT) as process:
         pid = process.process.pid
