@@ -83,6 +83,7 @@ class LogicalUnit:
         self.mode = ModeState(settings)
         self.attentions = UnitAttentions()
         self.statistics = Statistics()
+        self.last_failure: tuple[str, bool, float] | None = None  # reason, permanent, Unix time
         self.writing_hosts = WritingHosts()
         self.failover_watch = FailoverWatch()
         self.tasks = TaskSet()
@@ -123,6 +124,8 @@ class LogicalUnit:
         """
         returns = store.is_ready and not self.store.is_ready
         before = self.settings
+        if store is not self.store:
+            self.last_failure = None
         self._use_store(store, settings)
         if returns:
             asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
@@ -223,6 +226,8 @@ class LogicalUnit:
         else:
             self.statistics.read_errors += 1
         log_event(logger, logging.ERROR, "disk_error", disk=self.name, reason=error)
+        if self.last_failure is None or not self.last_failure[1]:
+            self.last_failure = str(error), error.is_permanent, time()
         sense_key, asc = sense_of(error.fault, writing=writing)
         information = None
         if sense_key is SenseKey.MEDIUM_ERROR and error.offset_bytes is not None:

@@ -58,10 +58,12 @@ class PeerPolicy:
                 self._service.on_news()
             raise LoginError(LoginStatus.NOT_FOUND, "there is no such target")
         address = self._peer.address
-        if targets.admit(target_name, initiator_name, address) is None:
+        if targets.rule_for(target_name, initiator_name, address) is None:
             raise LoginError(
                 LoginStatus.AUTHORIZATION_FAILURE, "the target does not admit this initiator"
             )
+        if not target.enabled:  # initiators keep retrying after this status
+            raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "the target is disabled")
         return LoginOptions(
             name=iscsi_names.normalise(target_name),
             limits=engine_limits(target),
