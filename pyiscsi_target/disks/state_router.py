@@ -37,7 +37,7 @@ class StateRouter(StateStore):
         self._pools = pools
         self._locations: dict[str, ObjectReader | None] = {}  # by disk; None: the state directory
         self._owners: dict[str, ObjectReader] = {}  # by name, for per-disk documents
-        self._moves = False  # two machines take turns using the state directory
+        self._moves = False  # the state directory fails over between two machines
 
     def place_disks(self, config: Config) -> None:
         """Locate the state of the configured disks. Blocking.

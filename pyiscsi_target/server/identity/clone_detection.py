@@ -6,7 +6,7 @@ therefore records where it runs. If the path has changed and the old directory s
 identities, this one is a copy. If the machine has changed, the old directory cannot be checked, so
 the operator is warned once.
 
-With `moves`, two machines take turns using the directory, each at its own path. Only a third
+With `moves`, the directory fails over between two machines, each with its own path. Only a third
 machine or another path then indicates a copy.
 """
 

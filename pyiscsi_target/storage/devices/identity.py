@@ -45,7 +45,7 @@ class DeviceIdentity:
     primary: str | None
     """The best ID, usually the WWN. None if the device has no persistent ID."""
     serials: tuple[str, ...] = ()
-    """Further IDs that no other device has. They distinguish devices with the same primary ID."""
+    """Further IDs that no other device has, best first, for when the primary ID is not unique."""
 
     def __str__(self) -> str:
         if self.primary is None:
@@ -55,11 +55,14 @@ class DeviceIdentity:
     def matches(self, other: "DeviceIdentity") -> bool:
         """Return whether both identify the same device.
 
-        One common serial number is enough, because a drive may move to another enclosure.
+        Only the best serial number must match, so a drive may move to another enclosure. It need
+        not be the best on both sides, because shared serial numbers are omitted.
         """
         if self.primary is None or self.primary != other.primary:
             return False
-        return not (self.serials and other.serials and set(self.serials).isdisjoint(other.serials))
+        if not (self.serials and other.serials):
+            return True
+        return self.serials[0] in other.serials or other.serials[0] in self.serials
 
 
 def identity_of(device: Device) -> DeviceIdentity:

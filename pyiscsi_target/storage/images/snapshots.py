@@ -107,15 +107,15 @@ def require_takeable(image: Path, name: str) -> None:
             " snapshot first (`disk delete-snapshot`)"
         )
         raise StorageError(StorageFault.INVALID, message)
-    is_raw = not supports_differencing(image)
-    data_bytes = new_file.allocated_bytes(image) if is_raw else 0
     try:  # test the file system with empty files
         with TemporaryDirectory(prefix=".pyiscsi-target-", dir=image.parent) as directory:
             source, target = Path(directory, "source"), Path(directory, "target")
             source.touch()
-            if not is_raw:
+            if supports_differencing(image):
                 _link(source, target, image)
-            elif data_bytes > COPY_LIMIT_BYTES and not _can_reflink(source, target):
+            elif _can_reflink(source, target):
+                return
+            elif (data_bytes := new_file.allocated_bytes(image)) > COPY_LIMIT_BYTES:
                 message = (
                     f"{image}: {data_bytes} bytes are too many to copy (the limit is"
                     f" {COPY_LIMIT_BYTES}), and this file system does not support reflinks; convert"

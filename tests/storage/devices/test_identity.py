@@ -1,6 +1,6 @@
 import pytest
 
-from pyiscsi_target.storage.devices.identity import device_with, identity_of, lasting_link
+from pyiscsi_target.storage.devices.identity import DeviceIdentity, device_with, identity_of, lasting_link
 
 
 @pytest.mark.parametrize(
@@ -94,3 +94,10 @@ def test_paths_of_a_multipath_device_may_share_a_wwn(devices):
     devices.make_of(devices.add("dm-0", dm__uuid="mpath-36001"), *paths)
     link = devices.link("disk/by-id/wwn-0x6001", paths[0])
     assert lasting_link(paths[0]) == link
+
+
+def test_drives_in_one_enclosure_differ_but_a_drive_may_change_enclosures():
+    recorded = DeviceIdentity("naa.5", ("drive-1", "bridge-1"))
+    assert recorded.matches(DeviceIdentity("naa.5", ("drive-1", "bridge-2")))
+    assert recorded.matches(DeviceIdentity("naa.5", ("bridge-1",)))
+    assert not recorded.matches(DeviceIdentity("naa.5", ("drive-2", "bridge-1")))
