@@ -108,12 +108,12 @@ class Ceph(Backend):
             size_bytes = store.measure()
             if self._opened is not None:
                 self._warn_of_new_name(self._opened)
-                self._warn_of_harm(self._opened, store, size_bytes)
+                self._log_hazard(self._opened, store, size_bytes)
                 if not store.capabilities.read_only:
                     available_bytes = self._opened.available_bytes()
         return ProbeResult(size_bytes, available_bytes=available_bytes)
 
-    def _warn_of_harm(self, image: Image, store: BackingStore, size_bytes: int) -> None:
+    def _log_hazard(self, image: Image, store: BackingStore, size_bytes: int) -> None:
         """Log changes that would make the image unusable at the next takeover."""
         harm = None if store.capabilities.read_only else image.why_not_durable()
         served = DiskRecord(self.config.image_format, store.size_bytes)

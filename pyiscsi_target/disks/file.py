@@ -37,7 +37,7 @@ from .file_checks import (
     require_same_device,
 )
 from .images import Image, device_of, mark_image
-from .legacy import Kept, image_chain, kept_of, to_keep
+from .legacy import LegacySettings, image_chain, legacy_keys, legacy_settings
 from .records import DiskRecord, DiskRecords, Entry, last_served, state_errors
 
 _log = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ class File(Backend):
             if is_new and dry_run:
                 return self._absent_child(config.differencing_of)
             self._require_child(config.differencing_of, is_new=is_new, locks=opening.locks)
-        kept, folders = self._kept(), config.parent_folders(self.whole.server.parent_folders)
+        legacy, folders = self._legacy(), config.parent_folders(self.whole.server.parent_folders)
         request = DiskRequest(
             size_bytes=config.size_bytes if served is None else None,
             read_only=config.read_only,
@@ -115,9 +115,9 @@ class File(Backend):
             format=ImageFormat[config.format.upper()] if config.format else None,
             creates=served is None,
             parent_folders=None
-            if kept.parent_folders is None
-            else (*folders, *kept.parent_folders),
-            served_bytes=kept.served_bytes,
+            if legacy.parent_folders is None
+            else (*folders, *legacy.parent_folders),
+            served_bytes=legacy.served_bytes,
             dry_run=dry_run,
             locks=opening.locks,
         )
@@ -184,9 +184,13 @@ class File(Backend):
 
     # The disk's record
 
-    def _kept(self) -> Kept:
+    def _legacy(self) -> LegacySettings:
         """Return the settings inherited from older versions. Blocking. Raises StorageError."""
-        return Kept() if self.config.image_format is ImageFormat.RAW else kept_of(self._entry())
+        return (
+            LegacySettings()
+            if self.config.image_format is ImageFormat.RAW
+            else legacy_settings(self._entry())
+        )
 
     def _entry(self) -> Entry | None:
         with state_errors():
@@ -216,14 +220,14 @@ class File(Backend):
         if opened is not None or image is None:  # later, the path may lead to another file
             image = _with_known_serials(self._image(), image)
         served = DiskRecord(image_format, size, image)
-        kept: Entry = {}
+        legacy: Entry = {}
         if opened is not None and image_format is not ImageFormat.RAW:
-            kept = to_keep(opened, self._kept())
-        if served == self._served and not kept:
+            legacy = legacy_keys(opened, self._legacy())
+        if served == self._served and not legacy:
             return
         try:
             with state_errors():
-                self.records.change(self.name, {**served.entry, **kept})
+                self.records.change(self.name, {**served.entry, **legacy})
         except StorageError as error:
             if must_save:
                 raise

@@ -25,7 +25,7 @@ from ..storage.devices.identity import (
     device_with,
     identity_of,
     is_device,
-    lasting_link,
+    persistent_link,
     shared_id,
 )
 from ..storage.file.faults import open_error
@@ -128,7 +128,7 @@ def require_same_device(name: str, path: Path, served: Image) -> None:
     new = DeviceIdentity(None) if device is None else identity_of(device)
     message = f"{path}: is not the same device as before: found {new} instead of {own}"
     if found := device_with(own):
-        message += f'; to serve the old device, set path = "{lasting_link(found) or found.node}"'
+        message += f'; to serve the old device, set path = "{persistent_link(found) or found.node}"'
     command = shlex.join(["pyiscsi-target", "disk", "accept-device", name])
     message += f"; if you replaced the device, run: {command} --config CONFIG"
     raise StorageError(StorageFault.INVALID, message)
@@ -143,7 +143,7 @@ def names_that_change(config: Config, base_dir: Path) -> Iterator[Message]:
             continue
         is_kernel_name = path == device.node and not path.is_symlink()
         shared = shared_id(device) if is_kernel_name or path.parent.name == "by-id" else None
-        link = lasting_link(device) if is_kernel_name or shared else None
+        link = persistent_link(device) if is_kernel_name or shared else None
         if link == path or not (link or shared):
             continue
         message = "may refer to another device after the server reboots"

@@ -22,7 +22,7 @@ from ..scsi.identifiers import (
     seed_of_new_disk,
 )
 from ..state.store import StateError, StateReader, StateStore, is_in_use
-from .images import DOCUMENT, describe_image, give_images, mark_image
+from .images import DOCUMENT, assign_images, describe_image, mark_image
 
 _NEVER_SERVED: Mapping[str, str | None] = {"format": None}
 
@@ -85,9 +85,9 @@ def note_image(name: str, disk: DiskConfig, directory: Path) -> None:
         if recorded.get("device") and recorded.get("path") == image.get("path"):
             return  # the path may lead to another device by now
         if name in disks and recorded != image:
-            if "image" not in disks[name]:  # last served by an older version: see `kept_of`
+            if "image" not in disks[name]:  # last served by an older version: see `legacy_settings`
                 disks[name].setdefault("served_bytes", 0)
-            give_images(disks, {name: image})
+            assign_images(disks, {name: image})
             store.save(DOCUMENT, {"disks": disks})
     finally:
         store.close()

@@ -63,7 +63,7 @@ def mark_image(path: str, state_dir: Path) -> Image:
     return {**describe_image(path, state_dir), **marks}
 
 
-def give_images(disks: dict[str, dict[str, Any]], images: Mapping[str, Image]) -> None:
+def assign_images(disks: dict[str, dict[str, Any]], images: Mapping[str, Image]) -> None:
     """Assign images to disks, taking each away from any disk that had it before."""
     owners = {image["file"]: name for name, image in images.items() if image.get("file")}
     for other, entry in disks.items():

@@ -20,31 +20,31 @@ _Image = VhdDisk | FixedVhd | VhdxDisk
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class LegacySettings:
     """The inherited settings of one disk."""
 
     parent_folders: tuple[Path, ...] | None = ()  # additional ones; None allows any, for now
     served_bytes: int | None = None  # see `storage.vhd.sizes`
 
 
-def kept_of(entry: Entry | None) -> Kept:
+def legacy_settings(entry: Entry | None) -> LegacySettings:
     """Return the inherited settings in a disk's entry."""
     if entry is None or entry.get("format", "") is None:  # never served
-        return Kept()
+        return LegacySettings()
     folders = entry.get("parent_folders", [] if "format" in entry else None)
     # Versions that record the image also record an ambiguous size, so this is a different file.
     served_bytes = entry.get("served_bytes", None if "image" in entry else 0)
-    return Kept(None if folders is None else tuple(map(Path, folders)), served_bytes)
+    return LegacySettings(None if folders is None else tuple(map(Path, folders)), served_bytes)
 
 
-def to_keep(disk: BackingStore, kept: Kept) -> Entry:
+def legacy_keys(disk: BackingStore, legacy: LegacySettings) -> Entry:
     """Return the keys to add to an open disk's entry when it gets a `format`.
 
     From then on, parents are allowed only in the directories that they are in now.
     """
     more: dict[str, object] = {}
     images = list(image_chain(disk))
-    if kept.parent_folders is None:
+    if legacy.parent_folders is None:
         folders = {str(Path(parent.file.name).resolve().parent) for parent in images[1:]}
         more["parent_folders"] = sorted(folders)
     if images and not isinstance(images[0], VhdxDisk):

@@ -16,7 +16,7 @@ from ..storage.base import StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.devices.identity import DeviceIdentity
 from ..util.similar_names import SimilarNames
-from .images import DOCUMENT, Image, device_of, give_images
+from .images import DOCUMENT, Image, assign_images, device_of
 
 Entry = Mapping[str, Any]
 
@@ -137,6 +137,6 @@ class DiskRecords:
             before = {name: dict(disks[name]) for name in changes}
             for name, one in changes.items():
                 disks[name].update(one)
-            give_images(disks, images)
+            assign_images(disks, images)
             if any(disks[name] != entry for name, entry in before.items()):
                 self.store.save(DOCUMENT, {"disks": disks})

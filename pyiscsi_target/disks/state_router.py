@@ -46,7 +46,7 @@ class StateRouter(StateStore):
         """
         disks = {name: pool_of(disk.path) for name, disk in config.disks.items()}
         objects = self._pools.open(filter(None, disks.values()))
-        self._pools.require_own(_writable_images(config))
+        self._pools.require_unclaimed(_writable_images(config))
         locations = {disk: pool and objects[pool] for disk, pool in disks.items()}
         for disk, location in locations.items():
             if self._locations.get(disk, location) is not location:
@@ -85,12 +85,12 @@ class StateRouter(StateStore):
 
     def _load_of_disk(self, name: str) -> Document | None:
         document = self._owners[name].load(name) or self.local.load(name)
-        return document and _of_this_boot(document)
+        return document and _with_current_boot_id(document)
 
     def _load_moved(self, name: str) -> Document | None:
         """Load a per-disk document and save this machine's boot ID, to detect its next reboot."""
         document = self.local.load(name)
-        if document is None or document == (restarted := _of_this_boot(document)):
+        if document is None or document == (restarted := _with_current_boot_id(document)):
             return document
         self.local.save(name, restarted)
         return restarted
@@ -200,7 +200,7 @@ def _writable_images(config: Config) -> Iterator[ImageName]:
             yield image
 
 
-def _of_this_boot(document: Document) -> Document:
+def _with_current_boot_id(document: Document) -> Document:
     """Adopt this machine's boot ID, because a failover is a target restart, not a power loss."""
     return {**document, "boot_id": read_boot_id()}
 

@@ -24,7 +24,7 @@ from .digests import Difference
 from .messages import Answer
 
 QUESTION_S = 0.5  # between polls
-QUESTIONS, SILENCE_S = 2, 2.0  # missed polls and seconds of silence before a takeover
+MAX_MISSED_POLLS, SILENCE_S = 2, 2.0  # missed polls and seconds of silence before a takeover
 HAND_OVER_S = 10.0  # how long to wait for a designated successor
 RETURN_S = 60.0  # an initiator that returns within this time may not have reached the active server
 LOGIN_S = 2.0  # for a redirected login to appear in the active server's response
@@ -87,7 +87,7 @@ class Standby:
             return owner.name == self.name or (is_late and self._may_serve)
         self._missed += 1
         self._silence_s += max(QUESTION_S, found.waited_s)
-        is_gone = self._missed >= QUESTIONS and self._silence_s >= SILENCE_S
+        is_gone = self._missed >= MAX_MISSED_POLLS and self._silence_s >= SILENCE_S
         return is_gone and self._may_serve
 
     @property

@@ -27,7 +27,7 @@ from . import state_file
 from .state_file import Document, StateError
 
 PATIENCE_S = 1  # how long to wait for the owner's response
-QUESTIONS = 2  # missed polls before the owner is replaced
+MAX_MISSED_POLLS = 2  # missed polls before the owner is replaced
 WATCH_RETRY_S = 1.0
 
 _OWNER = "owner"
@@ -131,7 +131,7 @@ class ObjectReader:
             raise OwnedByOther(self.where, owner)
 
     def _answers(self, owner: Owner) -> bool:
-        return any(self.ask(owner, {}) is not None for _ in range(QUESTIONS))
+        return any(self.ask(owner, {}) is not None for _ in range(MAX_MISSED_POLLS))
 
     def save(self, name: str, document: Document) -> None:
         """Do nothing, because a reader never saves."""

@@ -108,7 +108,7 @@ class PoolObjects:
         else:
             answered.set_result(None)
 
-    def require_own(self, images: Iterable[ImageName]) -> None:
+    def require_unclaimed(self, images: Iterable[ImageName]) -> None:
         """Raise NoPool if the state of any of the images is in a different state object."""
         by_pool: dict[PoolName, list[ImageName]] = {}
         for image in images:
@@ -122,7 +122,11 @@ class PoolObjects:
                 raise NoPool(str(error), name) from error
             for image in its_images:
                 found = claims.get(image.image)
-                if found is None or found.state_object == own or not _is_of(image, login, found):
+                if (
+                    found is None
+                    or found.state_object == own
+                    or not _claim_matches(image, login, found)
+                ):
                     continue
                 message = claimed(image, login, found.state_object, own)
                 raise NoPool(message, (*name, image.image))
@@ -149,7 +153,7 @@ class PoolObjects:
             client.close()
 
 
-def _is_of(name: ImageName, login: Login, claim: Claim) -> bool:
+def _claim_matches(name: ImageName, login: Login, claim: Claim) -> bool:
     """Return whether the claim is for this image, not for a deleted one of the same name."""
     try:
         with closing(Image(name, login, read_only=True)) as image:

@@ -8,7 +8,7 @@ from pathlib import Path
 from .base import BackingStore, ImageKind, StorageError, StorageFault
 from .blocks.chain import paths_between
 from .blocks.image_file import ImageFile
-from .file.allocation import overwrite_in_place
+from .file.allocation import make_sparse, overwrite_in_place
 from .file.faults import open_error
 from .file.io import FileIo
 from .file.new_file import new_file
@@ -89,6 +89,8 @@ def fill_new(file_path: Path, path: Path, image: NewImage, parent: BackingStore 
         raise open_error(error, str(path)) from error
     if image.kind is ImageKind.FIXED:
         overwrite_in_place(fd)  # with copy-on-write, its writes could fail for lack of space
+    elif image.format is ImageFormat.RAW:  # Hyper-V rejects sparse VHD and VHDX files
+        make_sparse(fd)
     file = FileIo(fd, str(path))
     try:
         _FILL[image.format](file, path, image, parent)

@@ -81,7 +81,7 @@ _ARCHIVES = (
 _COMPRESSED = (".gz", ".xz", ".zst", ".lz4", ".bz2")
 
 # Signatures of a disk that is in use, which may still start with the first bytes of an old archive.
-_USED_DISKS = (
+_DISK_SIGNATURES = (
     (510, b"\x55\xaa"),  # an MBR, NTFS, FAT
     (512, b"EFI PART"),
     (4096, b"EFI PART"),
@@ -106,11 +106,11 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
             f"{path}: is a VHD Set, which only describes a disk; use the .avhdx file next to it,"
             " which contains the data",
         )
-    head, tail = _ends_of(path)
+    head, tail = _head_and_tail(path)
     found = _container_in(head, tail)
     if found is None:  # a fixed VHD may hold anything before its footer
         _require_no_archive(path, head, option.format(image_format.name.lower()))
-    if found is None and image_format is not ImageFormat.RAW and _is_filled(path):
+    if found is None and image_format is not ImageFormat.RAW and _is_nonempty(path):
         named = image_format.name
         raise StorageError(
             StorageFault.INVALID,
@@ -142,13 +142,13 @@ def require_format(path: Path, image_format: ImageFormat, option: str) -> None:
     )
 
 
-def _is_filled(path: Path) -> bool:
+def _is_nonempty(path: Path) -> bool:
     return path.is_file() and path.stat().st_size > 0
 
 
 def _require_no_archive(path: Path, head: bytes, option: str) -> None:
     """Raise StorageError (INVALID) if the file is an archive, which would appear blank."""
-    if not path.is_file() or any(head.startswith(magic, at) for at, magic in _USED_DISKS):
+    if not path.is_file() or any(head.startswith(magic, at) for at, magic in _DISK_SIGNATURES):
         return
     found = next((one for one in _ARCHIVES if head.startswith(one.magic)), None)
     found = found or (_TAR if _is_tar(head) else None)
@@ -179,7 +179,7 @@ def _unpacked(path: Path) -> Path:
     return new
 
 
-def _ends_of(path: Path) -> tuple[bytes, bytes]:
+def _head_and_tail(path: Path) -> tuple[bytes, bytes]:
     """Return the first and last bytes of a file or device. Raises StorageError."""
     if not (path.is_file() or path.is_block_device()):
         return b"", b""  # opening it will fail later, and reading a pipe would block

@@ -201,15 +201,15 @@ class SnapshotRequests:
     def _use_of(self, disk: str) -> str | None:
         """Return an error message if the disk is in use, otherwise None."""
         unit = self._disks.units[disk]
-        hosts = initiators_of(unit)
-        if not hosts and self._disks.by_name[disk].tracker.is_being_copied:
+        initiators = initiators_of(unit)
+        if not initiators and self._disks.by_name[disk].tracker.is_being_copied:
             return (
                 f'disk "{disk}" is being backed up; wait, or use --force and the backup will fail'
             )
-        if not hosts:
+        if not initiators:
             return None
-        owners = [host for host in hosts if host in reserved_by(unit)]
-        who = f"{owners[0]}, which has reserved it" if owners else " and ".join(hosts)
+        owners = [host for host in initiators if host in reserved_by(unit)]
+        who = f"{owners[0]}, which has reserved it" if owners else " and ".join(initiators)
         return (
             f'disk "{disk}" is in use by {who}; disconnect it first, or use --force and then'
             " rescan the disk on each initiator"

@@ -67,7 +67,7 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
             continue
         before, after = changed[name]
         say(f'Disk "{name}": {before.logical_unit_name} is now {after.logical_unit_name}')
-        _warn_of_kept(name, disk)
+        _warn_of_configured_ids(name, disk)
         if name in reserved:
             command = shlex.join(["pyiscsi-target", "reservations", str(config)])
             say(f'Disk "{name}" keeps its reservations. To see them, run: {command}', err=True)
@@ -76,7 +76,7 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
             say(line)
 
 
-def _warn_of_kept(name: str, disk: DiskConfig) -> None:
+def _warn_of_configured_ids(name: str, disk: DiskConfig) -> None:
     for key in ("naa", "serial"):
         if getattr(disk, key) is not None:
             say(f'Disk "{name}" keeps the {key} set in the config. Change it for a copy.', err=True)

@@ -94,7 +94,7 @@ def shared_id(device: Device) -> str | None:
     return primary[0] if primary and not _unshared(primary) else None
 
 
-def lasting_link(device: Device) -> Path | None:
+def persistent_link(device: Device) -> Path | None:
     """Return a link in /dev that always leads to this device, or None if udev created none.
 
     If the primary ID is shared, only a link that contains a unique serial number qualifies.

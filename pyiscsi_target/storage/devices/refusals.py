@@ -12,7 +12,7 @@ except ImportError:  # Windows, which has no such devices
     pwd = None  # type: ignore[assignment]
 
 from .device import ROOT, Device, device_at
-from .identity import lasting_link
+from .identity import persistent_link
 from .uses import together, uses_of
 
 _RULES = "/etc/udev/rules.d/99-pyiscsi-target.rules"
@@ -57,7 +57,7 @@ def _permission(path: Path, device: Device) -> str | None:
 
 def rule_for(device: Device, user: str) -> str | None:
     """Return a udev rule that gives the device to `user`, or None without a persistent link."""
-    link = lasting_link(device)
+    link = persistent_link(device)
     if link is None:
         return None
     name = _UNSAFE.sub("?", str(link.relative_to(ROOT / "dev")))

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .device import ROOT, Device
-from .identity import lasting_link
+from .identity import persistent_link
 
 _ESCAPE = re.compile(rb"\\([0-7]{3})")  # octal escapes in /proc files
 _OWN_SYSTEM = re.compile(r"/|/usr|/var|/(boot|etc)(/.*)?")  # in a container, parts of /etc
@@ -97,13 +97,13 @@ def _hide_from_lvm(served: Device) -> str:
     """Return instructions that keep LVM from activating the volumes on a device again."""
     if (ROOT / "etc/lvm/devices/system.devices").exists():  # then LVM ignores its filters
         return shlex.join(["lvmdevices", "--deldev", str(served.node)])
-    pattern = re.sub(r"[^\w/:=@-]", ".", str(lasting_link(served) or served.node))
+    pattern = re.sub(r"[^\w/:=@-]", ".", str(persistent_link(served) or served.node))
     return f'add "r|^{pattern}$|" to global_filter in /etc/lvm/lvm.conf'
 
 
 def _mounted_at(device: Device) -> Iterator[str]:
     number = device.read("dev")
-    for fields in words_of("proc/self/mountinfo"):
+    for fields in proc_fields("proc/self/mountinfo"):
         source = fields[fields.index("-") + 2]  # btrfs reports an anonymous device number
         if fields[2] == number or _is_node_of(source, device):
             yield fields[4]
@@ -111,14 +111,14 @@ def _mounted_at(device: Device) -> Iterator[str]:
 
 def swap_spaces() -> list[Path]:
     """Return the active swap devices and files. Blocking."""
-    return [(ROOT / fields[0].lstrip("/")).resolve() for fields in words_of("proc/swaps")]
+    return [(ROOT / fields[0].lstrip("/")).resolve() for fields in proc_fields("proc/swaps")]
 
 
 def _is_node_of(path: str, device: Device) -> bool:
     return path.startswith("/dev/") and (ROOT / path.lstrip("/")).resolve() == device.node
 
 
-def words_of(file: str) -> Iterator[list[str]]:
+def proc_fields(file: str) -> Iterator[list[str]]:
     """Yield the unescaped fields of each line of a /proc file, where a space is \\040."""
     try:
         lines = (ROOT / file).read_bytes().splitlines()

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import monotonic
 
 from .device import ROOT, Device
-from .uses import Use, swap_spaces, together, uses_of, words_of
+from .uses import Use, proc_fields, swap_spaces, together, uses_of
 
 _RECENT_S = 1.0
 
@@ -55,7 +55,7 @@ def _is_same(path: str, image: Path) -> bool:
     """Return whether the kernel's `path` is the image, which a container may mount elsewhere."""
     candidates = [path]
     if not os.path.lexists(path):
-        for _, _, _, folder, mount_point, *_ in words_of("proc/self/mountinfo"):
+        for _, _, _, folder, mount_point, *_ in proc_fields("proc/self/mountinfo"):
             if folder != "/" and f"{folder}/" in path:
                 candidates.append(f"{mount_point}/{path.partition(f'{folder}/')[2]}")
     for candidate in candidates:

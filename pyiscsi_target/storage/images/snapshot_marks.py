@@ -44,7 +44,7 @@ def deletion_mark(snapshot: Path) -> Path:
     return snapshot.with_name(snapshot.name + ".deleting")
 
 
-def is_second_name(image: Path, snapshot: Path) -> bool:
+def is_same_file(image: Path, snapshot: Path) -> bool:
     """Return whether `snapshot` is the image itself, as after a crash during a snapshot."""
     try:
         return snapshot.samefile(image)
@@ -54,7 +54,7 @@ def is_second_name(image: Path, snapshot: Path) -> bool:
 
 def snapshots_among(image: Path, candidates: Collection[Path]) -> list[Path]:
     """Return the candidates that are snapshots of the image. Raises OSError."""
-    files = [path for path in candidates if path.is_file() and not is_second_name(image, path)]
+    files = [path for path in candidates if path.is_file() and not is_same_file(image, path)]
 
     @cache
     def chain() -> set[Path]:

@@ -39,7 +39,7 @@ from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
 from .children import create_child
 from .orphans import parents_of, unlocked
-from .snapshot_marks import deletion_mark, is_second_name, protect, snapshots_among
+from .snapshot_marks import deletion_mark, is_same_file, protect, snapshots_among
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 COPY_LIMIT_BYTES = 4 << 30  # for a raw file, because I/O is paused while it is copied
@@ -90,7 +90,7 @@ def list_snapshots(image: Path, *, entries: Iterable[Path] | None = None) -> lis
 def _require_unused(image: Path, name: str) -> Path:
     """Return the path for a new snapshot. Raises StorageError (INVALID) if the name is taken."""
     snapshot = snapshot_path(image, name)
-    if os.path.lexists(snapshot) and not is_second_name(image, snapshot):
+    if os.path.lexists(snapshot) and not is_same_file(image, snapshot):
         what = "this snapshot already exists"
         if all(one.name != name for one in list_snapshots(image)):
             what = "this file already exists and is not a snapshot"
@@ -175,9 +175,9 @@ def _become_parent(image: Path, snapshot: Path, locks: Locks, size_bytes: int | 
         sync_directory(image.parent)  # or the new snapshot could appear half deleted
     _link(image, snapshot, image)
     try:
-        _put_child(image, snapshot, mode, locks, size_bytes)
+        _replace_with_child(image, snapshot, mode, locks, size_bytes)
     except BaseException:
-        if is_second_name(image, snapshot):  # otherwise the child exists and needs its parent
+        if is_same_file(image, snapshot):  # otherwise the child exists and needs its parent
             with contextlib.suppress(OSError):  # Windows: it is locked under its other name
                 snapshot.unlink()
         raise
@@ -199,7 +199,9 @@ def _link(source: Path, target: Path, image: Path) -> None:
         raise StorageError(StorageFault.INVALID, message) from error
 
 
-def _put_child(image: Path, parent: Path, mode: int, locks: Locks, size_bytes: int | None) -> None:
+def _replace_with_child(
+    image: Path, parent: Path, mode: int, locks: Locks, size_bytes: int | None
+) -> None:
     """Replace the image with a new child of `parent`, by default of the same size."""
     temporary = replacement_for(image)
     temporary.unlink(missing_ok=True)
@@ -242,7 +244,7 @@ def restore_snapshot(image: Path, name: str, locks: Locks | None = None) -> None
         mode = stat.S_IMODE(image.stat().st_mode if image.exists() else 0o600)
         drop_unfinished(image)
         if supports_differencing(image):
-            _put_child(image, snapshot, mode, locks, size_then(image, snapshot, locks))
+            _replace_with_child(image, snapshot, mode, locks, size_then(image, snapshot, locks))
         else:
             copy_file(snapshot, image, mode=mode, locks=locks)
 
@@ -278,7 +280,7 @@ def existing_snapshot(image: Path, name: str) -> Path:
     if name not in known:
         names = ", ".join(known) or "none"
         message = f"{snapshot}: no such snapshot of {image.name}; existing snapshots: {names}"
-        if snapshot.is_file() and not is_second_name(image, snapshot):
+        if snapshot.is_file() and not is_same_file(image, snapshot):
             message += "; if this file is a snapshot, make it read-only"
         raise StorageError(StorageFault.MISSING, message)
     return snapshot
@@ -296,7 +298,7 @@ def drop_unfinished(image: Path) -> None:
         names = [
             path
             for path in _candidates(image).values()
-            if is_second_name(image, path) and not path.is_symlink()
+            if is_same_file(image, path) and not path.is_symlink()
         ]
         for path in names:
             path.unlink()

@@ -1,6 +1,11 @@
 import pytest
 
-from pyiscsi_target.storage.devices.identity import DeviceIdentity, device_with, identity_of, lasting_link
+from pyiscsi_target.storage.devices.identity import (
+    DeviceIdentity,
+    device_with,
+    identity_of,
+    persistent_link,
+)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +78,7 @@ def test_the_link_that_lasts(devices, name, links, best):
     devices.link("disk/by-id/aaa-of-another", devices.add("sdz"))
     for link in links:
         devices.link(f"disk/{link}", device)
-    found = lasting_link(device)
+    found = persistent_link(device)
     assert (found and str(found).partition("/dev/")[2]) == best
 
 
@@ -86,14 +91,14 @@ def test_a_hidden_nvme_path_is_not_a_second_device(devices):
     namespace = devices.add("nvme0n1", wwid="eui.17", hidden="0")
     link = devices.link("disk/by-id/nvme-eui.17", namespace)
     assert device_with(identity_of(namespace)) == namespace
-    assert lasting_link(namespace) == link
+    assert persistent_link(namespace) == link
 
 
 def test_paths_of_a_multipath_device_may_share_a_wwn(devices):
     paths = [devices.add(name, device__wwid="naa.6001") for name in ("sda", "sdb")]
     devices.make_of(devices.add("dm-0", dm__uuid="mpath-36001"), *paths)
     link = devices.link("disk/by-id/wwn-0x6001", paths[0])
-    assert lasting_link(paths[0]) == link
+    assert persistent_link(paths[0]) == link
 
 
 def test_drives_in_one_enclosure_differ_but_a_drive_may_change_enclosures():
