@@ -578,3 +578,14 @@ async def test_a_served_file_that_was_moved_is_logged(tmp_path, monkeypatch):
             assert "move it back" in str(live.events("disk_file_lost")[-1]["hint"])
             (tmp_path / "elsewhere").rename(image)
             await live.until(lambda: not live.app._disks.by_name["disk"].is_file_lost)
+
+
+async def test_the_port_opens_only_when_logins_work(tmp_path):
+    app = Application(config_of(tmp_path), tmp_path)
+    starting = asyncio.create_task(app.start())
+    while not app._portals.listeners:  # noqa: ASYNC110 - checks every turn of the event loop
+        await asyncio.sleep(0)
+    has_targets = bool(app.service.devices)
+    await starting
+    await app.drain()
+    assert has_targets

@@ -157,7 +157,7 @@ def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) 
 def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> None:
     """Raise StorageError if the disk cannot be opened, unless the running server has it open."""
     try:
-        disk.place.require_usable()
+        disk.backend.require_usable()
     except StorageError as error:
         files = {os.path.realpath(one["path"]): one for one in served.values()}
         own = files.get(os.path.realpath(disk.path or disk.config.path))

@@ -1,17 +1,21 @@
 """Without permissions on a file system, others still cannot control the server or see its token."""
 
 import asyncio
+import shutil
 import stat
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from pyiscsi_target.admin import private_folder
-from pyiscsi_target.admin.control import ControlServer, ask
+from pyiscsi_target.admin.control import ControlServer, NotRunning, ask
 from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, token_of
-from tests.support.servers.live import recording
+from pyiscsi_target.cli import main
+from tests.support.servers.live import MIB, config_of, recording, serving
+from tests.support.storage.images import sparse_image
 from tests.support.system.small_file_system import small_file_system
 
 TOKEN = "a-token-of-an-older-version"
@@ -174,3 +178,32 @@ def test_a_new_token_is_not_written_to_an_old_file(tmp_path):
     file.chmod(0o644)
     assert file.read_text() != token_of(tmp_path) == file.read_text()
     assert file.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.fixture(params=["umask=000", "umask=077"])
+def exfat(tmp_path, request):
+    """A file system that cannot hold Unix sockets."""
+    if shutil.which("mount.exfat-fuse") is None or shutil.which("mkfs.exfat") is None:
+        pytest.skip("needs exfat-fuse and exfatprogs")
+    image, mounted = sparse_image(tmp_path / "exfat.fs", 32 * MIB), tmp_path / "exfat"
+    mounted.mkdir()
+    subprocess.run(["mkfs.exfat", image], check=True, capture_output=True)
+    mount = ["mount", "-t", "exfat-fuse", "-o", f"loop,{request.param}", str(image), str(mounted)]
+    if subprocess.run(mount, capture_output=True).returncode:
+        pytest.skip("nothing can be mounted here")
+    yield mounted
+    subprocess.run(["umount", "--lazy", mounted], check=True)
+
+
+async def test_commands_work_in_a_container_without_unix_sockets(exfat, monkeypatch):
+    monkeypatch.setattr(private_folder, "in_container", lambda: True)
+    config = config_of(exfat, disks={"data": {"path": "data.vhdx", "size": MIB}})
+    file = str(exfat / "config.toml")
+    for name in ("first", "restarted"):
+        async with serving(config, exfat):
+            for words in (["status", file], ["disk", "snapshot", name, "data", "--config", file]):
+                done = await asyncio.to_thread(CliRunner().invoke, main, words)
+                assert done.exit_code == 0, done.output
+            assert names(exfat, "control") == ["state/control"]  # for the health check
+        with pytest.raises(NotRunning):
+            ask(exfat / "state", "status")

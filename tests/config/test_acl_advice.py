@@ -67,10 +67,10 @@ def test_names_in_other_forms(tmp_path, rule):
         (["[2001:db8::7]/32"], "matches no iSCSI name"),
         (["iqn.2026-11.lab.example.*"], "write 'iqn.2026-11.lab.example*'"),
         (["iqn.2026-11.lab.example:node.*"], "or 'iqn.2026-11.lab.example:node.?*'"),
-        (["224.0.0.18"], "is the address of no host"),
+        (["224.0.0.18"], "is a multicast address"),
         (["10.0.0.0"], "write '10.0.0.0/24'"),
         ([{"address": "2001:db8::"}], "write '2001:db8::/64'"),
-        (["2001:db8::7"], "no portal has IPv6"),
+        (["2001:db8::7"], "no portal uses IPv6"),
         (["iqn.*", {"name": NODE, "luns": {1: "disk"}}], "because 'iqn.*' comes before it"),
         (["10.0.0.0/8", {"address": "10.1.0.0/16", "max_iops": 5}], "because '10.0.0.0/8' comes"),
     ],
@@ -99,8 +99,8 @@ def test_rules_that_mean_what_they_say(tmp_path, rules):
 @pytest.mark.parametrize(
     ("user", "why"),
     [
-        ("cluster ", "ends with a blank"),
-        ("\u00a0cluster", "begins with a blank"),
+        ("cluster ", "ends with a space"),
+        ("\u00a0cluster", "begins with a space"),
         ("“cluster”", "has quotes around the name"),
         ("clus\u200bter", "an invisible character (U+200B)"),
         ("lab cluster", None),

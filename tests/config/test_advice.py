@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.config.load import load_config, warnings_of
 
-TARGET = '[targets."iqn.2026-11.lab.example:X"]\n'
+TARGET = '[targets."iqn.2026-11.lab.example:x"]\n'
 DISK = '[disks.a]\npath = "ram:"\nsize = "1 MiB"\n'
 SOUND = DISK + TARGET + 'luns = { 0 = "a" }\ninitiators = ["*"]\n'
 
@@ -27,7 +27,7 @@ def warnings(directory, text):
         ("", "None: : has no targets"),
         (
             DISK + TARGET + 'luns = { 0 = "a" }\n',
-            '4: targets."iqn.2026-11.lab.example:X": admits no initiators',
+            '4: targets."iqn.2026-11.lab.example:x": allows no initiators',
         ),
         (SOUND.replace("0 =", "1 ="), "5: targets.*luns: has no LUN 0"),
         (
@@ -95,7 +95,7 @@ def test_secret_files(tmp_path, mode, secret, doubts):
     assert len(found) == len(doubts)
     for doubt, warning in zip(doubts, found, strict=True):
         assert doubt in warning
-        assert warning.startswith('7: targets."iqn.2026-11.lab.example:X".chap.secret_file: ')
+        assert warning.startswith('7: targets."iqn.2026-11.lab.example:x".chap.secret_file: ')
         assert secret not in warning
 
 
@@ -113,9 +113,9 @@ def test_the_warning_names_one_of_several_secret_files(tmp_path):
 @pytest.mark.parametrize(
     ("secret", "doubt"),
     [
-        (b"a-good-secret \r\n", "ends with a blank, which counts as a part"),  # `echo` of cmd.exe
+        (b"a-good-secret \r\n", "ends with a space, which is treated as part"),  # `echo` of cmd.exe
         (b"a-good-secret\t", "ends with a tab"),
-        (b" a-good-secret", "begins with a blank"),
+        (b" a-good-secret", "begins with a space"),
         (b'"a-good-secret"\n', "has quotes around the secret"),
         ("\u201ca-secret\u201d".encode(), "has quotes around the secret"),
         (b"cluster\tsecret\n", "contains a tab"),

@@ -119,15 +119,15 @@ def test_the_name_that_hosts_see(wwn, naa):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"", "is empty, so nothing was configured there"),
+        (b"", "is empty; look for"),
         (b"\n", "is empty"),
         (b'{"version": 11, "disks": {', "is not valid JSON"),
         (b"\xff\xfe{}", "is not valid JSON"),
         (b"[" * 100_000, "is not valid JSON (nested too deeply)"),
-        (b"[]", "is not a table"),
+        (b"[]", "is not a JSON object"),
         (b"{}", "version: is missing"),
-        (b'{"version": true}', "version: is not of the type int"),
-        (b" " * (MAX_BYTES + 1), "has more than 16 MiB"),
+        (b'{"version": true}', "version: is not of type int"),
+        (b" " * (MAX_BYTES + 1), "is larger than 16 MiB"),
     ],
     ids=["empty", "blank", "cut off", "binary", "deep", "list", "none", "type", "large"],
 )
@@ -151,16 +151,16 @@ CLIENT = ("targets", TARGET, "clients", HOST_1)
 @pytest.mark.parametrize(
     ("place", "value", "message"),
     [
-        (("disks",), [], "disks: is not a table"),
-        (("disks", "rbd/data"), None, 'disks."rbd/data": is not a table'),
+        (("disks",), [], "disks: is not a JSON object"),
+        (("disks", "rbd/data"), None, 'disks."rbd/data": is not a JSON object'),
         (("disks", "rbd/data", "pool"), None, 'disks."rbd/data".pool: is missing'),
-        (("disks", "rbd/data", "wwn"), 7, "wwn: is not of the type str"),
-        ((*CLIENT, "luns", "rbd/data", "lun_id"), "0", "lun_id: is not of the type int"),
-        ((*CLIENT, "luns", "rbd/data", "lun_id"), 3, "has the LUN 3, as"),
+        (("disks", "rbd/data", "wwn"), 7, "wwn: is not of type str"),
+        ((*CLIENT, "luns", "rbd/data", "lun_id"), "0", "lun_id: is not of type int"),
+        ((*CLIENT, "luns", "rbd/data", "lun_id"), 3, "has the same LUN (3) as"),
         ((*CLIENT, "luns", "rbd/gone"), {"lun_id": 9}, '"rbd/gone": is not in `disks`'),
         ((*CLIENT, "auth", "username"), None, "auth.username: is missing"),
-        ((*CLIENT, "auth"), "none", "auth: is not a table"),
-        (("targets", TARGET, "ip_list"), "192.0.2.1", "ip_list: is not of the type list"),
+        ((*CLIENT, "auth"), "none", "auth: is not a JSON object"),
+        (("targets", TARGET, "ip_list"), "192.0.2.1", "ip_list: is not of type list"),
     ],
 )
 def test_a_damaged_entry(place, value, message):

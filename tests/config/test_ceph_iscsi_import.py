@@ -149,7 +149,7 @@ def test_odd_names(tmp_path):
 @pytest.mark.parametrize(
     ("disk", "key", "note"),
     [
-        ({"backstore": "rbd"}, "product", "had the backstore rbd"),
+        ({"backstore": "rbd"}, "product", "used the backstore rbd"),
         ({"wwn": ""}, "serial", "has no `wwn`"),
     ],
 )
@@ -166,8 +166,8 @@ def test_a_disk_whose_names_are_not_known(tmp_path, disk, key, note):
 @pytest.mark.parametrize(
     ("stranger", "note"),
     [
-        (client(VERSION, BOTH), "has no password there"),
-        (client(VERSION, {}, TWO), "has no disks at"),
+        (client(VERSION, BOTH), "has no CHAP secret"),
+        (client(VERSION, {}, TWO), "has no disks on"),
     ],
 )
 def test_a_host_that_could_not_use_the_disks(tmp_path, stranger, note):

@@ -34,14 +34,14 @@ def test_the_variable_decides_if_both_are_here(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("portals", "tables", "message"),
     [
-        ({"a": [HERE]}, {}, "gateways: has 1 of them; two gateways share"),
-        ({"a": [HERE], "b": [HERE]}, {}, "is also a portal of gateway 'a'"),
+        ({"a": [HERE]}, {}, "gateways: must define exactly two gateways, not 1"),
+        ({"a": [HERE], "b": [HERE]}, {}, "is also a portal of gateway .a."),
         ({"a": [HERE], "b": [ELSEWHERE, "192.0.2.2"]}, {}, "needs as many addresses as"),
-        ({"a": [HERE], "b": ["0.0.0.0:3260"]}, {}, "no address that the other gateway can send"),
+        ({"a": [HERE], "b": ["0.0.0.0:3260"]}, {}, "cannot be the target of a redirect"),
         (
             {"a": [HERE], "b": [ELSEWHERE]},
             {"disks.file": {"path": "file.img", "size": "1 GiB"}},
-            "disks.file.path: is not in Ceph",
+            "disks.file.path: is not a Ceph image",
         ),
         (
             {"a": [HERE], "b": [ELSEWHERE]},

@@ -130,7 +130,7 @@ max_outstanding_r2t = 0
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("web = true", "web: is no address (true); write '127.0.0.1:9860', or false for no page"),
+        ("web = true", "web: is not an address (true); write '127.0.0.1:9860', or false"),
     ],
 )
 def test_mistakes_about_the_web_page(tmp_path, line, expected):

@@ -5,6 +5,7 @@ import pytest
 from pyiscsi_target.config.load import ConfigError, load_config
 from pyiscsi_target.disks.identities import identities_of
 from pyiscsi_target.state.store import StateStore
+from tests.support.servers.live import MIB, config_of, serving
 
 NAA = "6001405f2a3b4c5d6e7f8091a2b3c4d5"
 
@@ -27,7 +28,7 @@ def test_the_disk_has_this_name(tmp_path):
 @pytest.mark.parametrize(
     ("names", "message"),
     [
-        ([NAA, f"naa.{NAA.upper()}"], "disks.d1.naa: is also the NAA name of disk 'd0'"),
+        ([NAA, f"naa.{NAA.upper()}"], "disks.d1.naa: is also the WWN of disk"),
         ([NAA[1:]], "disks.d0.naa: has the unknown type 0"),
         ([NAA[:16]], "names that begin with 6 have 32"),
     ],
@@ -36,3 +37,26 @@ def test_names_that_are_refused(tmp_path, names, message):
     with pytest.raises(ConfigError) as refused:
         load_config(write(tmp_path, *names))
     assert message in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("keys", "designators"),
+    [
+        ({"eui64": "23766663562363837"}, {2: b"7ff5b687"}),
+        ({"t10_id": "FREEBSD MYDEVID   0"}, {1: b"FREEBSD MYDEVID   0"}),
+    ],
+)
+async def test_no_generated_designator_outranks_a_migrated_one(tmp_path, keys, designators):
+    disks = {
+        "old": {"path": "ram:", "size": MIB, **keys},
+        "other": {"path": "ram:", "size": MIB, "t10_id": "FREEBSD MYDEVID   1"},
+    }
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer = await live.log_in()
+        page = (await peer.command(bytes((0x12, 1, 0x83, 4, 0, 0)), read_bytes=1024)).data[4:]
+    found = {}
+    while page:
+        if not page[1] & 0x30:  # of the logical unit
+            found[page[1] & 0x0F] = page[4 : 4 + page[3]]
+        page = page[4 + page[3] :]
+    assert found == {1: found[1], **designators}

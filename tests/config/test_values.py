@@ -138,7 +138,7 @@ def test_a_throughput_in_bits(text, bytes_per_second, unambiguous):
     ],
 )
 def test_invalid_throughputs(wrong, right):
-    with pytest.raises(ValueError, match=f"write one like '{right}'"):
+    with pytest.raises(ValueError, match=f"write a value like '{right}'"):
         parse_throughput(wrong)
 
 
@@ -177,9 +177,9 @@ def test_an_endpoint_as_text(text):
     [
         ("::1:3260", r"write it like '\[::1\]:3260'"),
         ("::1", r"write it like '\[::1\]:3260'"),
-        ("lab1:3260", "has a name in place of a numeric address; .* or the address of lab1"),
+        ("lab1:3260", "has a host name instead of a numeric address; .* or the address of lab1"),
         ("http://127.0.0.1", "is a URL"),
-        ("[::1]:3260 127.0.0.1", r"in quotes of its own, like \['\[::1\]:3260', '127.0.0.1'\]"),
+        ("[::1]:3260 127.0.0.1", r"separately, like \['\[::1\]:3260', '127.0.0.1'\]"),
         (":3260", "numeric address"),
         ("[127.0.0.1]:3260", "brackets"),
         ("127.0.0.1:65536", "port"),

@@ -20,6 +20,6 @@ def test_a_missing_permission_names_the_owner_of_the_folder(monkeypatch, tmp_pat
 def test_a_container_without_its_folder_says_how_to_mount_it(monkeypatch, tmp_path):
     monkeypatch.setenv(VOLUME, str(tmp_path))
     for number in (errno.ENOENT, errno.EACCES, errno.EROFS):
-        assert f"--volume FOLDER:{tmp_path}" in reason(error(number, tmp_path / "config.toml"))
+        assert f"--volume DIRECTORY:{tmp_path}" in reason(error(number, tmp_path / "config.toml"))
     monkeypatch.setenv(VOLUME, "/proc")  # something is mounted there
     assert reason(error(errno.ENOENT, tmp_path / "x.toml")) == "No such file or directory"

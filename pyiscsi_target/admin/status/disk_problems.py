@@ -82,7 +82,7 @@ class DiskProblems:
                 harm="its file was moved, replaced or deleted",
             )
 
-        harm = getattr(disk.place, "harm", None)
+        harm = getattr(disk.backend, "harm", None)
         if disk.why_not_ready is None and harm is not None:
             yield Problem(
                 "image_harmed",
@@ -112,7 +112,7 @@ class DiskProblems:
 
     def _space(self, disk: ServedDisk) -> Iterator[Problem]:
         """Yield an alert for low free space, unless the file is fully allocated."""
-        free_bytes, used_bytes = disk.available_bytes, disk.allocated_bytes
+        free_bytes, used_bytes = disk.available_bytes, disk.own_bytes
         size_bytes = disk.unit.store.size_bytes
         if (
             disk.why_not_ready is not None

@@ -77,7 +77,7 @@ class Reloader:
 
     async def plan(self, config: Config) -> Plan:
         """Return the changes that applying this config would make."""
-        await self.disks.look()
+        await self.disks.probe()
         return self._plan(self._served(), config)
 
     def _served(self) -> _Served:

@@ -3,6 +3,7 @@
 import asyncio
 import email
 import json
+import os
 import sys
 from email.policy import default
 from typing import Any
@@ -49,11 +50,11 @@ async def test_one_cause_is_one_entry_of_one_message(tmp_path):
         await live.until(lambda: (tmp_path / "mail").exists() and not news._processes)
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
     text = mail.get_content().strip().replace("\r", "")
-    assert mail["Subject"].endswith("b has taken over disk data from a.")
+    assert mail["Subject"].endswith('b has taken over disk "data" from a.')
     assert text.split("\n\n") == [
-        "b has taken over disk data from a.",
-        f"{HOST} holds one.\\nIt is gone ü. The same holds for: two. Start it.",
-        "This has ended: No space.",
+        'b has taken over disk "data" from a.',
+        f'{HOST} holds one.\\nIt is gone ü. Also affected: "two". Start it.',
+        "Resolved: No space.",
     ]
     assert json.loads((tmp_path / "json").read_text())["text"].endswith(text)
 
@@ -64,7 +65,7 @@ async def test_it_can_be_tried(tmp_path):
     async with serving(config, tmp_path):
         words = ["notify", str(tmp_path / "config.toml")]
         done = await asyncio.to_thread(CliRunner().invoke, main, words)
-    assert done.stdout == f"{sys.executable} has got a message: sent\n", done.output
+    assert done.stdout == f"Sent a test notification through {sys.executable}: sent\n", done.output
     assert b"This is a test." in (tmp_path / "mail").read_bytes()
     other = config.server.model_copy(update={"on_problem": ()})
     assert differences(config.server, other) == ("on_problem",)  # the address may be a secret
@@ -85,3 +86,36 @@ async def test_a_program_that_is_missing():
     answer = await Notifier(lambda: program).answer_test({"program": program})
     assert answer["status"]
     assert "No such file" in answer["output"]
+
+
+async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
+    """The child outlives the program, and may still write to the inherited pipe."""
+    monkeypatch.setattr(alerts, "TIMEOUT_S", 20)
+    gate, done = tmp_path / "gate", tmp_path / "done"
+    os.mkfifo(gate)
+    os.mkfifo(done)
+    program = ["sh", "-c", f"(cat {gate}; echo late; echo alive > {done}) & echo queued"]
+    answer = await Notifier(lambda: program).answer_test({"program": program})
+    assert answer == {"status": 0, "output": "queued"}
+    await asyncio.to_thread(gate.write_text, "")
+    assert await asyncio.to_thread(done.read_text) == "alive\n"
+
+
+async def test_a_failed_notification_is_an_alert_and_is_retried(tmp_path, monkeypatch):
+    """The program is next to the config, not in the working directory."""
+    monkeypatch.setattr(alerts, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(alerts, "RETRY_MAX_S", 0.05)
+    script, mail = tmp_path / "notify", tmp_path / "mail"
+    script.write_text(f"#!/bin/sh\ntest -e {tmp_path}/up && cat >> {mail}\n")
+    script.chmod(0o755)
+    config = config_of(tmp_path, server={"on_problem": ["./notify"]})
+    async with serving(config, tmp_path) as live:
+        problems = live.app.status.problems
+        problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+        await live.until(lambda: len(live.events("not_told")) > 1)
+        assert [one.kind for one in problems.find()] == ["notification_failed"]
+        (tmp_path / "up").touch()
+        await live.until(lambda: not problems.find())
+    body = mail.read_text().partition("\n\n")[2]
+    assert body.startswith("Delayed since ")
+    assert body.count("No space.") == 1

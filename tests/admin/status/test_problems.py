@@ -99,11 +99,11 @@ async def test_space_is_short(live):
     """Not if the file has all its space already."""
     disk = live.app._disks.by_name["disk"]
     await live.until(lambda: disk.available_bytes is not None)  # the next look is in 10 s
-    disk.available_bytes, disk.allocated_bytes = FULL_BYTES, MIB
+    disk.available_bytes, disk.own_bytes = FULL_BYTES, MIB
     (problem,) = await problems(live)
     assert problem["kind"] == "disk_nearly_full"
     assert "can grow by only 1 MiB" in problem["text"]
-    disk.allocated_bytes = 64 * MIB
+    disk.own_bytes = 64 * MIB
     assert await problems(live) == []
 
 
@@ -156,7 +156,7 @@ async def test_one_host_that_has_many_disks(tmp_path):
         assert [one["disk"] for one in found["problems"]] == names
         (entry,) = found["summary"]
         assert (entry["initiator"], entry["disk"]) == (INITIATOR, None)
-        assert "The same holds for: disk1, disk2, disk3, disk4, disk5, 2 more." in entry["text"]
+        assert '"disk1", "disk2", "disk3", "disk4", "disk5", and 2 more.' in entry["text"]
         await run(entry)
         assert await problems(live) == []
 
@@ -238,10 +238,7 @@ async def test_a_missing_password(tmp_path):
             await live.log_in()
         (problem,) = await problems(live)
         assert (problem["needs_password"], problem["target"]) == (True, TARGET)
-        assert (
-            f"the user host and its password, which is in {tmp_path / 'secret'}"
-            in problem["remedy"]
-        )
+        assert f'"host" and the secret from {tmp_path / "secret"}' in problem["remedy"]
         config = live.app.service.config
         open_target = config.targets[TARGET].model_copy(update={"chap": None})
         live.app.service.config = config.model_copy(update={"targets": {TARGET: open_target}})
@@ -361,8 +358,8 @@ async def test_a_deleted_image_is_rescued(live, tmp_path):
 @pytest.mark.parametrize(
     ("key", "is_harmful", "harm", "silent"),
     [
-        ("disks.a.path", True, "does not take over", " --force"),
-        ("targets.x.chap.secret_file", False, "could not log in", None),
+        ("disks.a.path", True, "will not take over", " --force"),
+        ("targets.x.chap.secret_file", False, "unable to log in", None),
         ("server.web", False, "in server.web.", None),
     ],
 )
@@ -384,9 +381,9 @@ async def test_gateways_whose_configs_differ(live, key, is_harmful, harm, silent
 async def test_an_image_that_could_not_be_opened_again(live):
     place: Any = SimpleNamespace(harm="it was cut short; make it longer")
     disk = live.app._disks.by_name["disk"]
-    before, disk.place = disk.place, place
+    before, disk.backend = disk.place, place
     (problem,) = live.app.status.problems.find()
-    disk.place = before
+    disk.backend = before
     assert (problem.kind, problem.disk) == ("image_harmed", "disk")
     assert "it was cut short; make it longer" in problem.text
 
