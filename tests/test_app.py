@@ -85,7 +85,7 @@ async def test_damaged_or_newer_state_stops_the_start(tmp_path):
     for file in files:
         file.write_bytes(content[:100])
     said = await refuses_to_start(tmp_path)
-    assert "'identities' cannot be read" in said
+    assert '"identities" cannot be read' in said
     assert all(str(file) in said for file in files)
     assert "restore its files from a backup" in said
 
@@ -96,7 +96,7 @@ async def test_damaged_or_newer_state_stops_the_start(tmp_path):
         newer = state_file.encode(9, {})
     (tmp_path / "state" / f"{name}.json").write_bytes(newer)
     said = await refuses_to_start(tmp_path)
-    assert f"{name}.json: has format 3 of a newer version" in said
+    assert f"{name}.json: was written in format 3 by a newer version" in said
 
 
 async def test_a_port_in_use(tmp_path):

@@ -1,9 +1,7 @@
 """`pyiscsi-target status`: show disks, reservation owners, sessions and alerts."""
 
 import contextlib
-import re
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -12,6 +10,7 @@ import click
 from rich.console import Console
 
 from ..admin.control import Json, ask
+from ..admin.names import short_names
 from ..config.load import load_config
 from ..config.values import format_size
 from ..log import Field, KeyValueFormatter
@@ -22,7 +21,6 @@ from .output import json_option, local_time, plain, print_table, say_json
 WATCH_INTERVAL_S = 2.0
 SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
 _EVENTS = 5
-_DRAWN = re.compile(r"([0-9a-f]+:)?[0-9a-f]{6,}")
 
 
 @click.command()
@@ -192,10 +190,7 @@ def _initiator(port: str) -> str:
 
 
 def _short_names(report: Json) -> dict[str, str]:
-    """Map names to short names, such as `node1` for `iqn.2026-11.example:node1.lab.example`.
-
-    Names stay longer where they would be ambiguous. A randomly generated name becomes its alias.
-    """
+    """Map each initiator and target in the report to its short name."""
     names = set(report["missing"]) | {target["name"] for target in report["targets"]}
     names |= {session["initiator"] for session in report["sessions"]}
     names |= {one[end] for one in report["failovers"] for end in ("from", "to") if one[end]}
@@ -203,18 +198,7 @@ def _short_names(report: Json) -> dict[str, str]:
         reservations = disk["reservations"]
         names |= {one["initiator"] for one in reservations["registrations"]}
         names |= {_initiator(reservations["reserved_by"] or "")}
-    owns = {name: name.partition(":")[2] for name in names}
-    hosts = {name: own.partition(".")[0] for name, own in owns.items()}
-    short: dict[str, str] = {}
-    for shorter in (owns, hosts):
-        count = Counter(shorter.values())
-        short |= {name: text for name, text in shorter.items() if text and count[text] == 1}
-    short = {name: short.get(name, name) for name in names}
-    # iscsi-iname generates names like `01:5f2b3c8a9d1`. An alias must not mimic another name.
-    aliases = {name: alias for name, alias in report.get("aliases", {}).items() if name in names}
-    count = Counter([*short.values(), *aliases.values()])
-    drawn = {name for name, text in short.items() if _DRAWN.fullmatch(text)}
-    return short | {name: one for name, one in aliases.items() if name in drawn and count[one] == 1}
+    return short_names(names, report.get("aliases", {}))
 
 
 def _failover(failover: Json, names: Mapping[str, str]) -> str:

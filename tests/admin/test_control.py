@@ -119,7 +119,7 @@ async def test_a_refusal_has_the_reason(directory):
 
 
 async def test_an_internal_error_does_not_show_details(directory, caplog):
-    with pytest.raises(ControlError, match=r"^internal error: RuntimeError; see the log"):
+    with pytest.raises(ControlError, match=r"^internal error: RuntimeError; see the server's log"):
         await asyncio.to_thread(ask, directory, "fail")
     assert "with a detail" in caplog.text
     assert await asyncio.to_thread(ask, directory, "echo")
@@ -160,7 +160,7 @@ async def test_a_silent_client_gets_an_error(directory, monkeypatch):
 
 async def test_too_many_connections(directory, monkeypatch):
     monkeypatch.setattr(control, "CONNECTIONS_MAXIMUM", 0)
-    with pytest.raises(ControlError, match=r"without a whole answer|no server is running"):
+    with pytest.raises(ControlError, match=r"without a complete response|no server is running"):
         await asyncio.to_thread(ask, directory, "echo")
 
 
@@ -234,7 +234,7 @@ async def test_an_answer_that_was_cut_short_is_an_error(tmp_path):
 
     with channel.short_path(tmp_path) as path:
         server = await asyncio.start_unix_server(cut, path)
-    with pytest.raises(ControlError, match="without a whole answer"):
+    with pytest.raises(ControlError, match="without a complete response"):
         await asyncio.to_thread(ask, tmp_path, "echo")
     server.close()
     await server.wait_closed()
@@ -277,7 +277,7 @@ async def test_a_frozen_server_gets_no_request(directory, monkeypatch, others):
     with contextlib.closing(StateStore(directory)):
         with monkeypatch.context() as patch:
             patch.setattr(control, "FROZEN_S", 0.01)
-            with pytest.raises(ControlError, match=r"has not answered .*SIGCONT"):
+            with pytest.raises(ControlError, match=r"has not responded .*SIGCONT"):
                 ask(directory, "note")  # in the event loop, so that the server stands still
         while "echo" not in await asyncio.to_thread(ask_patiently, directory):
             pass
@@ -322,7 +322,7 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
         finally:
             thawed.set()
 
-    with pytest.raises(ControlError, match="has not answered"):
+    with pytest.raises(ControlError, match="has not responded"):
         await asyncio.to_thread(ask_and_thaw)
     assert questions >= 4
     await asyncio.to_thread(control._require_awake, tmp_path)  # all that came before it have left
@@ -388,7 +388,7 @@ async def test_another_program_on_the_port_of_a_killed_server_is_not_believed(
 
 def test_a_server_that_does_not_answer_counts_as_running(tmp_path):
     store = StateStore(tmp_path)
-    with pytest.raises(ControlError, match="does not answer") as raised:
+    with pytest.raises(ControlError, match="cannot be reached") as raised:
         ask(tmp_path, "echo")
     assert not isinstance(raised.value, NotRunning)
     store.close()

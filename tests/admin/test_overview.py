@@ -39,12 +39,12 @@ def test_overview(tmp_path):
                 admitted=(
                     "iqn.*",
                     "192.0.2.0/24 (0: quorum)",
-                    "eui.* (own password)",
+                    "eui.* (own CHAP secret)",
                     "* (no LUNs)",
                 ),
                 terms=("CHAP", "data digest"),
             ),
-            TargetRow("iqn.2026-11.lab.example:b", (), ("nobody",), ()),
+            TargetRow("iqn.2026-11.lab.example:b", (), ("none",), ()),
         ),
         portals=("[::1]:3260",),
         urls=(

@@ -40,9 +40,7 @@ def test_a_config_is_written(source):
     assert result.exit_code == 0, result.output
     assert "moved.toml: written" in result.stdout
     assert result.stdout.splitlines()[-1] == "pyiscsi-target serve moved.toml"
-    assert (
-        "password of user-2 is encrypted; write it into moved.user-2.chap-secret" in result.stderr
-    )
+    assert '"user-2" is encrypted; write it to moved.user-2.chap-secret' in result.stderr
     checked = CliRunner().invoke(main, ["check", "moved.toml"])
     assert checked.exit_code == 2
     assert "moved.user-2.chap-secret: No such file or directory; create it" in checked.output
@@ -55,8 +53,8 @@ def test_passwords_are_asked_for(source, monkeypatch):
     monkeypatch.setattr(ceph_iscsi_import, "on_terminal", lambda: True)
     result = init("moved.toml", "--from", source.name, answers="short\npassword-of-2\n")
     assert result.exit_code == 0, result.output
-    assert f"Password of user-2 ({HOST_2})" in result.output
-    assert "a password has at least 12 characters" in result.output
+    assert f'CHAP secret of "user-2" ({HOST_2})' in result.output
+    assert "must have at least 12 characters" in result.output
     assert "password-of-2" not in result.output
     _, rule = load_config(Path("moved.toml")).targets[TARGET].initiators
     assert rule.chap[0].secret.reveal() == b"password-of-2"

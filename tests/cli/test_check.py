@@ -138,12 +138,12 @@ def test_all_problems_at_once(tmp_path):
         found = problems(tmp_path)
         assert files(tmp_path) == before
     expected = {
-        "server.portals[0]": "this host does not have the address",
+        "server.portals[0]": "this machine does not have the address",
         "server.portals[1]": "stop the program that uses it",
         "disks.missing": "add the size",
         "disks.nowhere": "no such directory; only directories below",
         "disks.larger": "has 1024 bytes, but the configured size is 512",
-        "disks.damaged": "is no VHDX, although its name says so",
+        "disks.damaged": "is not a VHDX",
         "disks.foreign": "qemu-img convert",
         "disks.child": "parent",
         "disks.used": "in use by another process",
@@ -175,7 +175,7 @@ async def test_a_running_server_and_what_it_left(tmp_path):
         file.write_bytes(b"damaged")
     found = problems(tmp_path)
     assert found.keys() == {"disks.cut", "disks.lost"}
-    assert "it was cut short" in found["disks.cut"]
+    assert "has been truncated" in found["disks.cut"]
     assert "reservations CONFIG --clear-lost lost" in found["disks.lost"]
     for file in (tmp_path / "state").glob("identities*"):
         file.write_bytes(b"damaged")
@@ -190,7 +190,7 @@ async def test_what_the_running_server_says(tmp_path):
         live.app._disks.by_name["disk"].check_file()
         found = await asyncio.to_thread(problems, tmp_path)
         assert found == {
-            "disks.disk": "the running server says: its file was moved, replaced or deleted"
+            "disks.disk": "the running server reports: its file was moved, replaced or deleted"
         }
 
 
@@ -213,7 +213,7 @@ def test_a_copied_folder(tmp_path):
     commands = CliRunner()
     warned = commands.invoke(main, ["check", str(copy / "config.toml")])
     assert warned.exit_code == 0
-    assert f"those in {lab}/state have the same ones" in warned.stderr
+    assert f"those in {lab}/state have the same identities" in warned.stderr
     line = warned.stderr.partition("run: pyiscsi-target ")[2].partition(" [warning]")[0]
     words = shlex.split(line.replace("CONFIG", str(copy / "config.toml")))
     assert commands.invoke(main, words).exit_code == 0

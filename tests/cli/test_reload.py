@@ -48,7 +48,7 @@ async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
         refused = await run(tmp_path)
         assert refused.exit_code == 1
         assert "removed  disk disk" in refused.stdout
-        assert f"disks.disk: would be removed, but {INITIATOR} uses it" in refused.stderr
+        assert f"disks.disk: would be removed, but is in use by {INITIATOR}" in refused.stderr
         assert "not applied" in refused.stderr
         assert (await run(tmp_path, "--force")).exit_code == 0
 

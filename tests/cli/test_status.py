@@ -71,7 +71,7 @@ def test_who_owns_a_disk_and_who_is_gone():
             missing=[NODE.format(1), "iqn.x"],
         )
     )
-    cells = ["quorum", "1 GiB", "3 MiB", "70 GiB", "SLOW: 85.2 ms", "node1 (gone)", "node2"]
+    cells = ["quorum", "1 GiB", "3 MiB", "70 GiB", "SLOW: 85.2 ms", "node1 (offline)", "node2"]
     assert lines[1].split("  ") == cells
     assert lines[4].startswith("node2  192.0.2.2  ")
     assert lines[4].endswith("1234  10 MiB/s    1.2 ms")
@@ -116,8 +116,8 @@ def test_the_last_failover_of_each_disk():
     lines = shown(report(failovers=failovers))
     for expected in (
         r"a: failover at .* from node2 to node1, 11\.3 s without writes",
-        r"b: failover at .* from node1 to node2, which has not written yet",
-        r"c: node1 has lost the disk or is gone; no writes since .*",
+        r"b: failover at .* from node1 to node2, no writes yet",
+        r"c: node1 lost the disk or disconnected; no writes since .*",
     ):
         assert [line for line in lines if re.fullmatch(expected, line)], lines
 
@@ -166,8 +166,8 @@ async def test_they_show_a_running_server(tmp_path):
     assert "reservation_changed disk=quorum action=reserve" in text.stdout
     assert json.loads(values.stdout)["disks"][0]["name"] == "quorum"
     assert json.loads(values.stdout)["aliases"] == {INITIATOR: "web1"}
-    assert f"1 host is connected: {INITIATOR} (has reserved quorum)." in restart.stdout
-    not_kept = "The reservations of quorum survive a restart of the server, but not of its machine"
+    assert f'1 initiator is connected: {INITIATOR} (has reserved "quorum").' in restart.stdout
+    not_kept = 'on "quorum" will survive a restart of the service but not a reboot'
     assert not_kept in restart.stdout
     assert not_kept in text.stdout
     last = log.stdout.splitlines()[-1]

@@ -185,7 +185,7 @@ def test_one_password_in_both_directions(tmp_path):
     }
     config, done = take(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
     assert all(rule.mutual_chap is None for rule in config.targets[TARGET].initiators)
-    assert any("no mutual CHAP any more" in one for one in done.notes)
+    assert any("mutual CHAP was turned off" in one for one in done.notes)
 
 
 def test_other_notes(tmp_path):
@@ -200,8 +200,8 @@ def test_other_notes(tmp_path):
         "immediate_data = False",
         "rbd:ssd/quorum",
         "192.0.2.1, 192.0.2.2",
-        "has the version 12",
-        f"{TARGET}-2 is left out",
+        "has format version 12",
+        f"{TARGET}-2 was skipped",
     ):
         assert any(note in one for one in done.notes), note
 
@@ -211,5 +211,5 @@ def test_nothing_is_written_if_something_is_wrong(tmp_path):
     with pytest.raises(ConfigError, match="contains a secret of 5 bytes"):
         take(tmp_path, {TARGET: target(VERSION, short, IMAGES)})
     assert [path.name for path in tmp_path.iterdir()] == ["gateway.conf"]
-    with pytest.raises(ConfigError, match="no target at which a host could use a disk"):
+    with pytest.raises(ConfigError, match="no target has a disk"):
         take(tmp_path, {TARGET: target(VERSION, {}, IMAGES)})

@@ -116,7 +116,7 @@ def test_a_strange_value_anywhere(directory, strange):
         ),
         (
             f"[server]\n{'k' * 5000} = 1",
-            f':2: server."{"k" * 76}...: is not a known key; known here: '
+            f':2: server."{"k" * 76}...: is not a known key; valid keys here: '
             + ", ".join(ServerConfig.model_fields),
         ),
     ],

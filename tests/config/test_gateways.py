@@ -35,7 +35,7 @@ def test_the_variable_decides_if_both_are_here(tmp_path, monkeypatch):
     ("portals", "tables", "message"),
     [
         ({"a": [HERE]}, {}, "gateways: must define exactly two gateways, not 1"),
-        ({"a": [HERE], "b": [HERE]}, {}, "is also a portal of gateway .a."),
+        ({"a": [HERE], "b": [HERE]}, {}, "is also a portal of gateway"),
         ({"a": [HERE], "b": [ELSEWHERE, "192.0.2.2"]}, {}, "needs as many addresses as"),
         ({"a": [HERE], "b": ["0.0.0.0:3260"]}, {}, "cannot be the target of a redirect"),
         (

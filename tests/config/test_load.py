@@ -75,7 +75,8 @@ def test_a_whole_file(tmp_path):
     assert target.initiators[1].luns == {0: "scratch"}
     assert [chap.secret.reveal() for chap in target.chap] == [b"secret- one-way"]
     assert target.limits.max_burst_length == 2 * 2**20
-    assert warnings_of(config, tmp_path / "config.toml") == []
+    (warning,) = warnings_of(config, tmp_path / "config.toml")
+    assert "names are lower case" in warning.message
 
 
 @pytest.mark.usefixtures("secrets")
@@ -140,7 +141,7 @@ def test_mistakes_about_the_web_page(tmp_path, line, expected):
 
 def test_all_mistakes_are_reported_at_once(tmp_path):
     assert mistakes(tmp_path, MISTAKES) == [
-        "1: bogus: is not a known key; known here: server, disks, targets, gateways",
+        "1: bogus: is not a known key; valid keys here: server, disks, targets, gateways",
         '3: server.portals[1]: has an IPv6 address without brackets ("::1:3260"); '
         "write it like '[::1]:3260'",
         "4: server.state_dirr: is not a known key; did you mean 'state_dir'?",
@@ -278,7 +279,7 @@ def test_one_secret_cannot_be_used_in_both_directions(tmp_path):
 def test_two_disks_with_links_to_the_same_file(tmp_path):
     (tmp_path / "link.img").symlink_to("a.img")
     text = '[disks.a]\npath = "a.img"\n[disks.b]\npath = "link.img"\n'
-    assert ["is also the file of disk 'a'" in line for line in mistakes(tmp_path, text)] == [True]
+    assert ['is also the file of disk "a"' in line for line in mistakes(tmp_path, text)] == [True]
 
 
 def test_several_disks_in_memory(tmp_path):

@@ -215,7 +215,7 @@ async def test_no_address_at_all():
         portals.refresh()
         assert not portals.open
         assert portals.prepare(endpoints) == {}
-        with pytest.raises(PortalError, match="use one that it has"):
+        with pytest.raises(PortalError, match="use a local address"):
             portals.prepare([Endpoint("198.51.100.1", 3260)])
 
 

@@ -94,7 +94,7 @@ class DiskProblems:
 
     def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Problem]:
         """Yield an alert for failed I/O, unless another alert already explains it."""
-        failure = getattr(disk.unit, "last_failure", None)
+        failure = disk.unit.last_failure
         if failure is None or disk.why_not_ready is not None:
             return
         reason, is_permanent, time_s = failure

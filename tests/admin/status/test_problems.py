@@ -329,7 +329,7 @@ async def test_a_file_that_comes_back_is_logged(live, tmp_path):
     ):
         assert not live.events("problem_ended")
         old.rename(new)
-        live.app._disks.news.set()  # the next look at the files is now
+        live.app._disks.probe_requested.set()  # the next look at the files is now
         await live.until(lambda event=event: bool(live.events(event)))
         live.app.status.measure(0)
     assert len(live.events("disk_file_lost")) == 1
@@ -381,7 +381,7 @@ async def test_gateways_whose_configs_differ(live, key, is_harmful, harm, silent
 async def test_an_image_that_could_not_be_opened_again(live):
     place: Any = SimpleNamespace(harm="it was cut short; make it longer")
     disk = live.app._disks.by_name["disk"]
-    before, disk.backend = disk.place, place
+    before, disk.backend = disk.backend, place
     (problem,) = live.app.status.problems.find()
     disk.backend = before
     assert (problem.kind, problem.disk) == ("image_harmed", "disk")

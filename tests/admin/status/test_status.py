@@ -27,7 +27,11 @@ async def test_it_reports_disks_sessions_and_who_is_missing(tmp_path):
         report = await status(live)
     assert report["missing"] == [ABSENT]
     assert report["targets"] == [
-        {"name": TARGET, "luns": [{"lun": 0, "disk": "quorum"}, {"lun": 1, "disk": "memory"}]}
+        {
+            "name": TARGET,
+            "enabled": True,
+            "luns": [{"lun": 0, "disk": "quorum"}, {"lun": 1, "disk": "memory"}],
+        }
     ]
     quorum, memory = report["disks"]
     assert (quorum["name"], quorum["size_bytes"], quorum["problem"]) == ("quorum", MIB, None)

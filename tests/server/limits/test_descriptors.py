@@ -48,7 +48,7 @@ def test_images_need_open_files(monkeypatch, hard, files, is_enough):
     monkeypatch.setattr(descriptors, "resource", Limits(64, hard))
     why = too_few_for(files)
     assert (why is None) == is_enough
-    assert why is None or f"may have {hard};" in why
+    assert why is None or f"the limit is {hard};" in why
 
 
 @pytest.mark.parametrize("system", ["linux", "darwin"])

@@ -83,7 +83,7 @@ async def test_an_osd_that_stands_still_at_the_start_holds_up_only_its_disks(
             async with Session.connect(portal, FILES) as session:
                 await session.ready(0)
                 [waiting] = live.events("waiting_for_ceph")
-                assert "the Ceph pool rbd does not answer" in waiting["reason"]
+                assert "the Ceph pool rbd is not responding" in waiting["reason"]
                 ceph.osd.send_signal(signal.SIGCONT)
                 async with Session.connect(portal, TARGET, timeout_s=60) as other:
                     await other.ready(0)

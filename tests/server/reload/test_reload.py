@@ -236,7 +236,7 @@ async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
         await flushing.wait()
         assert not await write(peer, b"goes on")
         assert not asked.done()
-        with pytest.raises(ControlError, match="disk b: takes too long"):
+        with pytest.raises(ControlError, match='disk "b": timed out'):
             await asked
         monkeypatch.undo()
 
@@ -499,7 +499,7 @@ async def test_a_file_that_was_replaced(tmp_path):
         put_in_place(tmp_path, b"new")
         refused = await reload(live, tmp_path, disks=disks)
         assert not refused["applied"]
-        assert "would be exchanged, but iqn." in refused["harmful"][0]["message"]
+        assert "would be replaced, but is in use by iqn." in refused["harmful"][0]["message"]
         assert await read(peer) == b"old"
         await peer.log_out()
         answer = await reload(live, tmp_path, disks=disks)
@@ -517,7 +517,10 @@ async def test_a_file_that_was_replaced_by_one_that_cannot_be_served(tmp_path):
         peer = await live.log_in()
         assert not await write(peer, b"old")
         await peer.log_out()
-        for size_bytes, reason in ((4 * MIB, "it was cut short"), (9 * MIB, "configured size is")):
+        for size_bytes, reason in (
+            (4 * MIB, "has been truncated"),
+            (9 * MIB, "configured size is"),
+        ):
             put_in_place(tmp_path, b"new", size_bytes)
             with pytest.raises(ControlError, match=rf"nothing has changed: .*{reason}"):
                 await reload(live, tmp_path, disks=disks)
