@@ -1,4 +1,4 @@
-"""Read CHAP secrets from a file, so that they are not on a command line or in a script."""
+"""Read CHAP secrets from a file, which keeps them out of command lines and scripts."""
 
 import os
 import shlex
@@ -9,6 +9,7 @@ from typing import Any
 
 from ..iscsi.chap import Credentials
 from ..util.regular_file import open_regular
+from ..util.user_text import TextFileError, decode_text
 
 FILE_BYTES_MAXIMUM = 4096
 FORM = (
@@ -23,29 +24,33 @@ _SHARED = 0o077
 def read_chap_file(path: str | os.PathLike[str]) -> Credentials:
     """Read credentials from a small TOML file. Only its owner may have access (chmod 600).
 
+    The file may be UTF-8, or UTF-16 with a byte order mark, as Windows PowerShell writes it.
+
     ::
 
-        name = "node-a"                  # of the initiator
+        name = "node-a"                  # the initiator's CHAP name
         secret = "node to target"
-        target_name = "cluster"          # these two for mutual CHAP
+        target_name = "cluster"          # only for mutual CHAP
         target_secret = "target to node"
 
-    Raises ValueError, whose message never has any content of the file.
+    Raises ValueError, whose message never contains a secret.
     """
     path = Path(path)
     try:
-        content = _read_private(path)
+        text = decode_text(_read_private(path))
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror or error}") from None
+    except TextFileError as error:
+        raise ValueError(f"{path} {error}") from None
     try:
-        keys = tomllib.loads(content.decode())
+        keys = tomllib.loads(text)
     except (ValueError, RecursionError):
-        raise ValueError(f"{path} is not TOML; write {FORM}") from None
+        raise ValueError(f"{path} is not TOML; expected {FORM}") from None
     return _credentials(path, keys)
 
 
 def _read_private(path: Path) -> bytes:
-    """Read the file. Checks the mode of the open file, because its name can change."""
+    """Read the file, checking its permissions after opening it so that it cannot be swapped."""
     with open_regular(path) as file:
         mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
         if os.name == "posix" and mode & _SHARED:
@@ -54,17 +59,17 @@ def _read_private(path: Path) -> bytes:
             )
         content = file.read(FILE_BYTES_MAXIMUM + 1)
     if len(content) > FILE_BYTES_MAXIMUM:
-        raise ValueError(f"{path} is longer than {FILE_BYTES_MAXIMUM} bytes; write {FORM}")
+        raise ValueError(f"{path} is longer than {FILE_BYTES_MAXIMUM} bytes; expected {FORM}")
     return content
 
 
 def _credentials(path: Path, keys: dict[str, Any]) -> Credentials:
     if unknown := keys.keys() - {*_REQUIRED, *_MUTUAL}:
-        raise ValueError(f"{path}: {', '.join(sorted(unknown))} is not a known key; write {FORM}")
+        raise ValueError(f"{path}: unknown key {', '.join(sorted(unknown))}; expected {FORM}")
     mutual = any(key in keys for key in _MUTUAL)
     for key in (*_REQUIRED, *(_MUTUAL if mutual else ())):
         if not isinstance(keys.get(key), str) or not keys[key]:
-            raise ValueError(f"{path}: {key} must be a non-empty string; write {FORM}")
+            raise ValueError(f"{path}: {key} must be a non-empty string; expected {FORM}")
     if mutual and keys["secret"] == keys["target_secret"]:
         raise ValueError(f"{path}: secret and target_secret must differ (RFC 7143 section 9.2.1)")
     return Credentials(

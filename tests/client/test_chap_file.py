@@ -78,3 +78,12 @@ def test_bytes_that_are_not_text(tmp_path):
     path.write_bytes(b'name = "\xff"')
     with pytest.raises(ValueError, match="is not TOML"):
         read_chap_file(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_written_by_windows_tools(tmp_path, encoding):
+    path = tmp_path / "chap.toml"
+    path.write_bytes('name = "node"\r\nsecret = "geheimnis-größe"\r\n\r\n'.encode(encoding))
+    path.chmod(0o600)
+    credentials = read_chap_file(path)
+    assert (credentials.name, credentials.secret) == ("node", "geheimnis-größe".encode())
