@@ -77,8 +77,9 @@ class Simulation:
 
     @property
     def is_steady(self) -> bool:
-        """Whether both nodes are healthy and no incident is in progress."""
-        return not self._in_incident and all(node.is_healthy for node in self.nodes.values())
+        """Whether the log has started, both nodes are healthy, and no incident is in progress."""
+        is_healthy = all(node.is_healthy for node in self.nodes.values())
+        return is_healthy and bool(self.scene.log.writers) and not self._in_incident
 
     def press(self, type: IncidentType) -> None:
         """Start an incident now. A power failure affects the owner."""

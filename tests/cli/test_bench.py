@@ -61,7 +61,7 @@ def test_two_targets_are_compared(server, tmp_path):
     assert result.exit_code == 0, result.output
     assert f"A: {server.url(1)}" in result.stdout
     assert f"B: {tgt.url(1)}" in result.stdout
-    rows = [line for line in result.stdout.splitlines() if " in flight" in line]
+    rows = [line for line in result.stdout.splitlines() if "queue depth" in line]
     assert len(rows) == 4
 
 
@@ -75,7 +75,7 @@ def test_the_first_disk_is_found(tmp_path):
         assert json.loads(result.stdout)[0]["disks"][0]["url"] == tgt.url(1)
         result = run(tgt.url(0), *SHORT)
     assert result.exit_code == 1
-    assert "LUN 0 is not a disk; the target has these: 1" in result.output
+    assert "LUN 0 is not a disk; available LUNs: 1" in result.output
 
 
 def test_an_empty_disk_may_be_written(server, folder):
@@ -86,14 +86,14 @@ def test_an_empty_disk_may_be_written(server, folder):
 
 
 def test_an_empty_disk_gets_a_warning(server):
-    assert "looks empty" in run(server.url(2), *SHORT).stderr
+    assert "appears to be empty" in run(server.url(2), *SHORT).stderr
 
 
 @pytest.mark.parametrize(
     ("arguments", "status", "message"),
     [
         (["iscsi://127.0.0.1:1/iqn.2026-11.example.test:none"], 1, "127.0.0.1:1"),
-        (["http://127.0.0.1/"], 2, "is not iscsi://"),
+        (["http://127.0.0.1/"], 2, "is not of the form iscsi://"),
         (["iscsi://127.0.0.1/iqn.2026-11.example.test:a"] * 3, 2, "one or two"),
         (["iscsi://127.0.0.1/iqn.2026-11.example.test:a", "--overwrite", "X"], 2, "--allow-writes"),
     ],
@@ -111,5 +111,5 @@ async def test_a_redirection_is_followed_and_told(tmp_path):
         result = await asyncio.to_thread(run, url, *SHORT, "--json")
         host, port = live.address(1)
     assert result.exit_code == 0, result.output
-    assert f"{url}: redirects to {host}:{port}, which is measured" in result.stderr
+    assert f"{url}: redirected; measuring {host}:{port}" in result.stderr
     assert len(json.loads(result.stdout)) == 4

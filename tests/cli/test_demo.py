@@ -74,7 +74,7 @@ def test_errors_of_the_server_are_reported(monkeypatch):
     monkeypatch.setattr(Simulation, "run", complains)
     result = demo()
     assert result.exit_code == 1
-    assert "the server has logged errors: disk_is_ill" in result.stderr
+    assert "the server logged errors: disk_is_ill" in result.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
@@ -89,7 +89,7 @@ def test_ctrl_c_ends_it_cleanly(monkeypatch, number):
     monkeypatch.setattr(importlib.import_module("pyiscsi_target.cli.demo"), "print_event", on_event)
     result = demo()
     assert result.exit_code == 130
-    assert result.stderr == "Interrupted. The server and its disk are removed.\n"
+    assert result.stderr == "Interrupted. The temporary server and its disk were removed.\n"
     assert not any(event.text.startswith("preempts") for event in told)
 
 

@@ -27,7 +27,7 @@ def test_portals(text, portal, canonical):
     "text", ["", ":3260", "::1", "::1:3260", "host:", "host:x", "host:0", "host:65536", "[::1]3260"]
 )
 def test_invalid_portals(text):
-    with pytest.raises(ValueError, match=r"is not HOST|is not between"):
+    with pytest.raises(ValueError, match=r"is not of the form HOST|must be between"):
         Portal.parse(text)
 
 
@@ -68,18 +68,18 @@ def test_urls(url, parsed):
 @pytest.mark.parametrize(
     ("url", "complaint"),
     [
-        ("", "is not iscsi://HOST"),
-        (IQN, "is not iscsi://HOST"),
-        (f"http://host/{IQN}", "is not iscsi://HOST"),
+        ("", "is not of the form iscsi://HOST"),
+        (IQN, "is not of the form iscsi://HOST"),
+        (f"http://host/{IQN}", "is not of the form iscsi://HOST"),
         (f"iscsi:///{IQN}", "the host is missing"),
         ("iscsi://host", "not a target name"),
         ("iscsi://host/disk", "'disk' is not a target name"),
-        (f"iscsi://host:0/{IQN}", "is not between 1 and 65535"),
-        (f"iscsi://host/{IQN}/x", "'x' is not a LUN"),
-        (f"iscsi://host/{IQN}/16384", "'16384' is not a LUN"),
-        (f"iscsi://host/{IQN}/-1", "'-1' is not a LUN"),
-        (f"iscsi://host/{IQN}/0/1", "'0/1' is not a LUN"),
-        (f"iscsi://host/{IQN}/0?x=1", "nothing may follow"),
+        (f"iscsi://host:0/{IQN}", "must be between 1 and 65535"),
+        (f"iscsi://host/{IQN}/x", "'x' is not a valid LUN"),
+        (f"iscsi://host/{IQN}/16384", "'16384' is not a valid LUN"),
+        (f"iscsi://host/{IQN}/-1", "'-1' is not a valid LUN"),
+        (f"iscsi://host/{IQN}/0/1", "'0/1' is not a valid LUN"),
+        (f"iscsi://host/{IQN}/0?x=1", "must not have a query"),
     ],
 )
 def test_what_is_wrong_with_a_url(url, complaint):

@@ -52,7 +52,7 @@ def test_a_missing_file(tmp_path):
         ('name = "x"\nsecret = 12', "secret must be a non-empty string"),
         (ONE_WAY + 'target_name = "Hidden"', "target_secret must be a non-empty string"),
         (ONE_WAY + 'target_secret = "Hidden"', "target_name must be a non-empty string"),
-        (ONE_WAY + 'password = "Hidden"', "password is not a known key"),
+        (ONE_WAY + 'password = "Hidden"', "unknown key password"),
         (MUTUAL.replace("target to node", "node to target"), "must differ"),
         (ONE_WAY + "#" * 5000, "longer than 4096 bytes"),
         ("name = " + "[" * 4000, "is not TOML"),
@@ -76,7 +76,7 @@ def test_a_pipe_is_refused_at_once(tmp_path):
 def test_bytes_that_are_not_text(tmp_path):
     path = private(tmp_path / "chap.toml", "")
     path.write_bytes(b'name = "\xff"')
-    with pytest.raises(ValueError, match="is not TOML"):
+    with pytest.raises(ValueError, match="is not UTF-8 text"):
         read_chap_file(path)
 
 

@@ -26,7 +26,7 @@ def test_both_ways(number, raw):
 
 @pytest.mark.parametrize("number", [-1, 16384, 1 << 31, 1 << 64])
 def test_invalid_luns(number):
-    with pytest.raises(ValueError, match="is not a LUN"):
+    with pytest.raises(ValueError, match="is not a valid LUN"):
         encode_lun(number)
 
 

@@ -146,7 +146,7 @@ async def test_a_unit_that_is_not_there(live):
 async def test_what_cannot_be_sent(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         await session.ready(0)
-        with pytest.raises(ValueError, match="not whole blocks"):
+        with pytest.raises(ValueError, match="not a multiple of the block size"):
             await session.write(0, 0, bytes(BLOCK + 1))
         with pytest.raises(ValueError, match="cannot have both"):
             await session.execute(0, bytes(6), data_out=b"x", read_length=1)
@@ -263,12 +263,12 @@ async def test_a_long_page_is_read_again_with_more_room():
 
 async def test_a_page_with_an_impossible_length():
     session = Answering(b"\0\x83\xff\xff" + bytes(70000))
-    with pytest.raises(BadAnswer, match="65535 bytes of 65539"):
+    with pytest.raises(BadAnswer, match="65535 of 65539 bytes"):
         await session.vital_product_data(0, 0x83)
 
 
 async def test_a_list_of_luns_that_ends_early():
-    with pytest.raises(BadAnswer, match="16 bytes of 4294967303"):
+    with pytest.raises(BadAnswer, match="16 of 4294967303 bytes"):
         await Answering(b"\xff" * 16).report_luns()
 
 

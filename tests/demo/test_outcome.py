@@ -35,8 +35,8 @@ def test_a_takeover(arrived):
 def test_an_owner_that_keeps_the_disk():
     kept: list[Takeover | Kept] = [Kept(type, "B", "A") for type in get_args(IncidentType)]
     assert summary(Outcome(kept, 9)) == [
-        "Node A lost its power. Node B went on writing.",
-        "The network was cut. Node B was alive, and kept the disk.",
-        "The disk was slow. Node B stayed its owner.",
+        "Node A lost power. Node B continued writing.",
+        "The network was partitioned. Node B defended and kept the disk.",
+        "The disk was slow. Node B remained the owner.",
         "All 9 records are on the disk, unchanged.",
     ]

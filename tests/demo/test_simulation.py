@@ -106,13 +106,13 @@ class TestIncidents:
             "A registers key 000000414D736674",
             "B registers key 000000424D736674",
             "A reserves",
-            "A POWER FAILS in record",
-            "B misses 2 heartbeats of A",
+            "A LOSES POWER writing record",
+            "B misses 2 heartbeats from A",
             "B challenges",
-            "B nobody defends",
+            "B challenge is not contested",
             "B preempts A",
             "B reads back all",
-            "A is back",
+            "A reconnects",
             "A record",
             "A registers key 000000414D736674",
             "A reads all",
@@ -128,7 +128,7 @@ class TestIncidents:
     async def test_the_other_node_loses_its_power(self, played):
         outcome = await played.run(POWER_OF_B)
         assert outcome.results == [Kept("power", "A", "B")]
-        assert played.told[5:-1] == ["B POWER FAILS", "B is back: the same nexus"]
+        assert played.told[5:-1] == ["B LOSES POWER", "B reconnects as the same nexus"]
 
     async def test_the_network_is_cut(self, played):
         """Both nodes reach the disk. The owner defends it, and the challenger loses."""
@@ -136,13 +136,13 @@ class TestIncidents:
         assert outcome.results == [Kept("network", "A", "B")]
         told = [line.partition(":")[0] for line in played.told[5:-1]]
         assert told == [
-            "A NETWORK IS CUT",
-            "B misses 2 heartbeats of A",
+            "A NETWORK DOWN",
+            "B misses 2 heartbeats from A",
             "B challenges, waits 0.5 s",
             "A preempts the challenger",
             "B is preempted",
             f"B {[e for e in played.events if e.type == 'refused'][1].text.split(':')[0]}",
-            "A hears B again",
+            "A can reach B again",
             "B registers key 000000424D736674",
         ]
 
@@ -208,7 +208,7 @@ class TestServersThatAreWrong:
 
     async def test_a_registration_is_not_kept(self, played, monkeypatch):
         monkeypatch.setattr(Reservations, "register", nothing)
-        await played.fails("the registered keys are not those of the two nodes")
+        await played.fails("the registered keys do not match the keys of the two nodes")
 
     async def test_a_reservation_is_invisible(self, played, monkeypatch):
         monkeypatch.setattr(Reservations, "read_reservation", nothing)
@@ -220,7 +220,7 @@ class TestServersThatAreWrong:
 
         # The first wait is for heartbeats, the second is the challenge.
         played.at("wait", "B", arm)
-        await played.fails("node B was preempted, but node A is dead")
+        await played.fails("node B was preempted, but node A is off")
 
     async def test_a_preemption_does_nothing(self, played, monkeypatch):
         monkeypatch.setattr(Reservations, "preempt", nothing)
@@ -238,12 +238,12 @@ class TestServersThatAreWrong:
 
     async def test_an_acknowledged_record_is_lost(self, played):
         played.at("power", "A", lambda: played.put(1, bytes(BLOCK)))
-        await played.fails("record 1 of node A was acknowledged, but is lost")
+        await played.fails("record 1 of node A was acknowledged but is missing")
 
     async def test_a_record_is_overwritten(self, played):
         other = Record(1, "C").encode(BLOCK)
         played.at("power", "A", lambda: played.put(1, other))
-        await played.fails("node C has overwritten record 1 of node A")
+        await played.fails("node C overwrote record 1 of node A")
 
     async def test_a_record_appears_that_nobody_has_written(self, played):
         def write_two():
@@ -252,7 +252,7 @@ class TestServersThatAreWrong:
                 played.put(number, Record(number, "A").encode(BLOCK))
 
         played.at("power", "A", write_two)
-        await played.fails("is on the disk, but no node has written it")
+        await played.fails("is on the disk, but no node wrote it")
 
     async def test_the_preempted_node_can_write(self, played, monkeypatch):
         def open_the_gate():
@@ -272,7 +272,7 @@ class TestServersThatAreWrong:
                 raise
 
         monkeypatch.setattr(Session, "write", always)
-        await played.fails("a refused write has changed the disk")
+        await played.fails("a rejected write modified the disk")
 
     async def test_the_new_owner_loses_its_reservation(self, played):
         played.at("refused", "A", played.forget)
@@ -280,7 +280,7 @@ class TestServersThatAreWrong:
 
     async def test_a_record_is_lost_after_the_takeover(self, played):
         played.at("refused", "A", lambda: played.put(2, bytes(BLOCK)))
-        await played.fails("record 2 of node [AB] was acknowledged, but is lost")
+        await played.fails("record 2 of node [AB] was acknowledged but is missing")
 
     async def test_the_disk_refuses_its_owner(self, played, monkeypatch):
         def close_the_gate():

@@ -57,14 +57,14 @@ def test_records_of_one_node_share_a_row():
         record("A", 1),
         record("A", 2),
         record("A", 3),
-        Event(0.4, "A", "power", "POWER FAILS"),
+        Event(0.4, "A", "power", "LOSES POWER"),
         record("A", 4),
         record("B", 5),
     ):
         add_row(rows, event)
     assert [(row.event.node, row.text) for row in rows] == [
         ("A", "writes records 1 to 3"),
-        ("A", "POWER FAILS"),
+        ("A", "LOSES POWER"),
         ("A", "writes record 4"),
         ("B", "writes record 5"),
     ]

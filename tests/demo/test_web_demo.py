@@ -92,6 +92,6 @@ async def test_a_disk_that_fails_is_reported(server, monkeypatch):
     stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
     playing = asyncio.create_task(stage.run())
     demo = await page.until(lambda demo: demo["outcome"])
-    assert demo["outcome"] == ["The disk has failed: a node is still registered after CLEAR"]
+    assert demo["outcome"] == ["The demo failed: a node is still registered after CLEAR"]
     assert stage.failures == [f"seed {CLASSIC_SEED}: a node is still registered after CLEAR"]
     playing.cancel()

@@ -28,12 +28,12 @@ def test_without_a_lun_the_first_disk_is_taken(tgt):
 
 
 def test_a_lun_that_is_no_disk_is_named_with_those_that_are(tgt):
-    with pytest.raises(NotMeasured, match=r"LUN 0 is not a disk; the target has these: 1$"):
+    with pytest.raises(NotMeasured, match=r"LUN 0 is not a disk; available LUNs: 1$"):
         find(tgt.url(0))
 
 
 def test_a_lun_that_does_not_exist(tgt):
-    with pytest.raises(NotMeasured, match=r"LUN 7 is not a disk; the target has these: 1$"):
+    with pytest.raises(NotMeasured, match=r"LUN 7 is not a disk; available LUNs: 1$"):
         find(tgt.url(7))
 
 

@@ -166,7 +166,9 @@ async def test_a_disk_in_use_is_not_touched(live):
         assert await session.ready(0) == []
     assert report.conclusion is Conclusion.UNPROVEN
     assert report.counts[Verdict.FAIL] == 0
-    in_use = [r for r in report.results if r.seen.startswith("the disk is in use: others are")]
+    in_use = [
+        r for r in report.results if r.seen.startswith("the disk is in use: other initiators")
+    ]
     assert {r.check.area for r in in_use} >= {"Reservations", "Arbitration", "Data"}
     assert all((r.verdict, r.prevented) == (Verdict.SKIP, True) for r in in_use)
     assert report.results[-1].verdict is Verdict.PASS
@@ -359,11 +361,11 @@ async def test_a_check_has_a_time_limit(live):
 
 
 async def test_an_exception_in_a_check_is_reported(live, caplog):
-    live.allowed_error = "check x broke"
+    live.allowed_error = "check x crashed"
     result = await judge_one(live, check_that(lambda cluster: ZeroDivisionError("0")))
     assert result.verdict is Verdict.FAIL
     assert result.seen == "internal error in the check (ZeroDivisionError: 0); please report this"
-    assert "check x broke" in caplog.text
+    assert "check x crashed" in caplog.text
 
 
 # The clean-up

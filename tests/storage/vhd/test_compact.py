@@ -124,7 +124,7 @@ async def test_a_disk_that_was_resized(shrinks):
     await disk.close()
     raw = disk.file.killed()
     disk = open_blocks(RecordingFile(raw, read_only=True))
-    assert any("the block table is behind blocks" in one.text for one in await disk.findings())
+    assert any("the block table follows data blocks" in one.text for one in await disk.findings())
     file = WatchedFile(raw, 3)
     disk = open_blocks(file)
     await disk.compact(forget)

@@ -146,7 +146,7 @@ def test_a_damaged_header():
         (0, r"block allocation table at byte 1552: block 4 at byte 0 overlaps the footer copy"),
         (1, "overlaps the dynamic disk header"),
         (3, "overlaps the block allocation table"),
-        (0xFFFFFFFE, "is not within the file"),
+        (0xFFFFFFFE, "is beyond the end of the file"),
     ],
 )
 def test_blocks_where_they_cannot_be(entry, message):
@@ -159,7 +159,7 @@ async def test_blocks_that_overlap():
     raw = await filled()
     (first,) = struct.unpack_from(">I", raw, TABLE)
     for entry in (first, first + 1, first + 16, first - 16):
-        refuse(with_entry(raw, 4, entry), "overlaps|not within")
+        refuse(with_entry(raw, 4, entry), "overlaps|beyond the end")
     refuse(with_entry(raw, 4, first), "block 0 at byte .* overlaps another")
 
 

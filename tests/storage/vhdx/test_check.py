@@ -19,8 +19,8 @@ async def test_findings_and_repair():
     file = RecordingFile(bytes(content))
     disk = open_disk(file)
     assert [(finding.remedy, finding.text) for finding in await disk.findings()] == [
-        (Remedy.REPAIR, "the header at byte 131072 is damaged, its copy is intact"),
-        (Remedy.REPAIR, "the region table at byte 262144 is damaged, its copy is intact"),
+        (Remedy.REPAIR, "the header at byte 131072 is damaged, but its copy is intact"),
+        (Remedy.REPAIR, "the region table at byte 262144 is damaged, but its copy is intact"),
         (Remedy.COMPACT, "the file has 2 MiB of unused space"),
     ]
     await disk.repair()
@@ -32,5 +32,5 @@ async def test_findings_and_repair():
     left = RecordingFile(disk.file.killed(), read_only=True)
     found = await open_disk(left).findings()
     assert [finding.text for finding in found if finding.remedy is Remedy.REPAIR] == [
-        "the log has changes that are not in their places yet"
+        "the log contains changes that have not been replayed"
     ]

@@ -55,14 +55,14 @@ def test_small_blocks_have_a_larger_log(block_bytes, log_mib):
     [
         (NewDisk(0), "the size 0"),
         (NewDisk(64 * TIB + 512), "at most 64 TiB"),
-        (NewDisk(513), "whole sectors"),
-        (NewDisk(512, logical_sector_bytes=4096), "whole sectors"),
+        (NewDisk(513), "multiple of the sector size"),
+        (NewDisk(512, logical_sector_bytes=4096), "multiple of the sector size"),
         (NewDisk(MIB, block_bytes=3 * MIB), "power of 2"),
         (NewDisk(MIB, block_bytes=512 * MIB), "power of 2"),
         (NewDisk(MIB, block_bytes=MIB // 2), "power of 2"),
         (NewDisk(MIB, logical_sector_bytes=1024), "neither 512 nor 4096"),
-        (NewDisk(MIB, ImageKind.DIFFERENCING), "needs a parent"),
-        (NewDisk(MIB, parent=LINK), "no other has one"),
+        (NewDisk(MIB, ImageKind.DIFFERENCING), "must have a parent"),
+        (NewDisk(MIB, parent=LINK), "other disks must not"),
     ],
 )
 def test_impossible_disks(disk, match):

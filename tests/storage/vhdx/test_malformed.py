@@ -250,11 +250,11 @@ def region(content, index, entry):
 @pytest.mark.parametrize(
     ("guid", "place", "length", "required", "match"),
     [
-        (bytes(16), 5 * MIB, MIB, 1, "is required, and this program does not know it"),
+        (bytes(16), 5 * MIB, MIB, 1, "is required but not supported"),
         (BAT_REGION.bytes_le, 5 * MIB, MIB, 1, "is there twice"),
         (bytes(16), MIB, MIB, 0, "overlaps the"),
         (bytes(16), BLOCKS, MIB, 0, "overlap something else"),
-        (bytes(16), 5 * MIB + 512, MIB, 0, "not whole MiB"),
+        (bytes(16), 5 * MIB + 512, MIB, 0, "multiples of 1 MiB"),
         (bytes(16), 500 * MIB, MIB, 0, "not in the file"),
     ],
 )
@@ -283,7 +283,7 @@ def metadata_entry(content, flags, offset=80 * KIB, length=8):
 
 async def test_metadata_items_that_are_not_known(clean):
     reopened(metadata_entry(clean, 0))
-    fails(metadata_entry(clean, 4), "is required, and this program does not know it")
+    fails(metadata_entry(clean, 4), "is required but not supported")
     fails(metadata_entry(clean, 5), "is required")
     fails(metadata_entry(clean, 0, offset=64 * KIB), "overlaps the")
     fails(metadata_entry(clean, 0, offset=100), "in the metadata table itself")
@@ -373,7 +373,7 @@ def test_a_log_that_writes_where_it_must_not(dirty):
         (0, "into the headers"),
         (HEADER_OFFSETS[0], "into the headers"),
         (LOG + 4096, "into the log"),
-        (1 << 60, "where no VHDX file"),
+        (1 << 60, "beyond the maximum file size"),
     ):
         content = put_sealed(dirty, start, length, 64 + 16, struct.pack("<Q", place))
         fails(content, match, LOG)

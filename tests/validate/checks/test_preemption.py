@@ -129,5 +129,5 @@ async def test_two_nodes_have_a_bystander(live, breaker):
     attention = report.results[2]
     assert attention.check.importance is Importance.REQUIRED
     assert attention.verdict is Verdict.FAIL
-    assert attention.seen == "path 2 of node 1 got 2Ah/05h REGISTRATIONS PREEMPTED"
+    assert attention.seen == "path 2 of node 1 received 2Ah/05h REGISTRATIONS PREEMPTED"
     assert attention.expected == "no unit attention"

@@ -36,7 +36,7 @@ def test_plain_lines():
         "        see: SPC-5 clause 5.14.11.4",
         "",
         "Device",
-        "  WARN  The disk supports forced unit access: DPOFUA=0",
+        "  WARN  The disk supports force unit access (FUA): DPOFUA=0",
         "        expected: DPOFUA=1",
         "        see: SBC-4, Mode parameter header",
         "",
