@@ -308,7 +308,7 @@ def test_a_good_image(tmp_path, suffix):
     assert done("repair", path) == f"{path}: no errors found\n"
 
 
-@pytest.mark.parametrize(("offset", "which"), [(0, "copy of the footer"), (-512, "at the end")])
+@pytest.mark.parametrize(("offset", "which"), [(0, "footer copy"), (-512, "the footer is damaged")])
 def test_footers_are_repaired(tmp_path, offset, which):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "10M")
@@ -371,7 +371,7 @@ def test_a_damaged_or_missing_parent(tmp_path):
     damage(parent, 0)
     result = disk("check", child)
     assert result.exit_code == 1
-    assert f"parent {parent}: the copy of the footer" in result.stdout
+    assert f"parent {parent}: the footer copy" in result.stdout
     parent.unlink()
     result = disk("check", child)
     assert result.exit_code == 1
@@ -497,7 +497,7 @@ def test_a_copy_that_stopped_half_way(tmp_path, caplog):
     done("convert", tmp_path / "data.img", whole)
     raw = whole.read_bytes()
     copy.write_bytes(raw[: 5 * MIB].ljust(len(raw), b"\0"))
-    what = "the image was not closed, or the file was not copied completely"
+    what = "the image was not closed cleanly, or it is an incomplete copy"
     checked = disk("check", copy)
     assert checked.exit_code == 1
     assert what in checked.stdout
@@ -505,7 +505,7 @@ def test_a_copy_that_stopped_half_way(tmp_path, caplog):
     assert what in converted.stderr
     caplog.clear()
     repaired = done("repair", copy)
-    assert f"repaired: the footer at the end is missing: {what}" in repaired
+    assert f"repaired: the footer at the end of the file is missing: {what}" in repaired
     assert "image_incomplete" in caplog.messages
     assert done("check", copy) == f"{copy}: no errors found\n"
 

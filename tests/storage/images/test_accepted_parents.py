@@ -71,4 +71,4 @@ def test_a_child_by_another_program(tmp_path, caplog, creator, time_stamp):
     done("info", child)
     assert "parent_time_differs" in caplog.messages
     change(child, lambda footer, header: (footer, replace(header, parent_unique_id=b"x" * 16)))
-    assert "is another disk" in refused("info", child)
+    assert "is a different disk" in refused("info", child)
