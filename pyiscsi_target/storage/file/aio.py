@@ -46,7 +46,7 @@ if sys.platform == "linux":
 
 
 @cache
-def system_call(*, blocking: bool) -> Callable[..., int]:
+def _system_call(*, blocking: bool) -> Callable[..., int]:
     """Return syscall(2) for five arguments. It releases the interpreter lock if `blocking`."""
     function = (ctypes.CDLL if blocking else ctypes.PyDLL)(None, use_errno=True).syscall
     function.argtypes, function.restype = (ctypes.c_long,) * 6, ctypes.c_long
@@ -83,7 +83,7 @@ class AioContext:
         if numbers is None:
             raise OSError(errno.ENOSYS, "Linux AIO is not available")
         setup, self._io_submit, self._io_getevents = numbers
-        self._call = system_call(blocking=False)
+        self._call = _system_call(blocking=False)
         if not _idle_contexts:
             created = ctypes.c_long()
             if self._call(setup, CAPACITY, ctypes.addressof(created), 0, 0, 0):
@@ -146,19 +146,13 @@ class AioContext:
         fd: int,
         flags: int,
         on_complete: Callable[[list[T]], None],
-        *,
-        readahead: bool = False,
     ) -> Callable[..., None]:
         """Return a function that submits the operations; the caller must call it exactly once.
 
         Call it in a thread with `blocking=True`, or on the event loop without arguments.
         `on_complete` receives operations as they complete, including those that the kernel rejects.
-
-        With `readahead`, each operation is first attempted with RWF_NOWAIT. That starts all
-        buffered reads in parallel before the first one blocks, and takes twice as much of `free`.
         """
         command, signal = opcode | fd << 32, _SIGNAL_EVENTFD | self._eventfd << 32
-        first: list[int] = []
         words: list[int] = []
         tag, flags = self._last_tag, flags << 32
         for operation in operations:
@@ -170,15 +164,12 @@ class AioContext:
                 operation.offset_bytes,
             )
             words += tag, flags, command, address, length, at, 0, signal
-            if readahead:
-                first += 0, NOWAIT << 32, command, address, length, at, 0, 0
         self._last_tag = tag
-        iocbs = array("Q", first + words)
-        self.free -= len(iocbs) // _IOCB_WORDS
-        return partial(self._submit, iocbs)
+        self.free -= len(operations)
+        return partial(self._submit, array("Q", words))
 
     def _submit(self, iocbs: "array[int]", *, blocking: bool = False) -> None:
-        call = system_call(blocking=True) if blocking else self._call
+        call = _system_call(blocking=True) if blocking else self._call
         start, words = iocbs.buffer_info()
         pointers = array("Q", range(start, start + 8 * words, 8 * _IOCB_WORDS))
         address, count = pointers.buffer_info()
@@ -205,13 +196,12 @@ class AioContext:
             self._complete(list(zip(tags, results, strict=True)))
 
     def _complete(self, results: list[tuple[int, int]]) -> None:
-        """Deliver (tag, result) pairs. Tag 0 is a readahead attempt, whose result is unused."""
+        """Deliver (tag, result) pairs."""
         self.free += len(results)
         batches: defaultdict[Callable[[list[Any]], None], list[Operation]] = defaultdict(list)
         for tag, result in results:
-            if tag:
-                operation, on_complete = self._in_flight.pop(tag)
-                operation.result = result
-                batches[on_complete].append(operation)
+            operation, on_complete = self._in_flight.pop(tag)
+            operation.result = result
+            batches[on_complete].append(operation)
         for on_complete, operations in batches.items():
             on_complete(operations)

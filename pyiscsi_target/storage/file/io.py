@@ -42,13 +42,12 @@ from .durability import Durability
 from .faults import storage_error
 from .file_system import is_remote
 from .freeze import FreezeProbe, always, freeze_probe, never
-from .page_cache import WriteExclusion, cache_probe, direct_write_alignment, shares_folio
+from .page_cache import WriteExclusion, direct_write_alignment, shares_folio
 from .request_queue import SLOW_DISK_S, RequestQueue
 from .workers import Workers
 
 LITTLE_BYTES = 256 * 1024  # dirty data that is cheaper to write back than one more sync
 WRITTEN_BACK_S = 60.0  # after this time, the kernel has written dirty data back automatically
-HITS_UNTIL_WARM = 16  # consecutive cache hits after which reads stop probing the cache first
 
 _Write = tuple[int, Sequence[Buffer]]  # the offset and the data
 R = TypeVar("R")
@@ -99,8 +98,6 @@ class FileIo(BlockingFile):
         self._closed = False
         self._queue: RequestQueue | None = None
         self._inline_fd = fd  # for `read_now`; -1 once all reads must use threads
-        self._is_cached: Callable[[int, int], bool] | None = None
-        self._probes_left = 0
         self._freeze_probe: FreezeProbe | None = None
         self._may_write = always
         self._running_copies = 0
@@ -125,7 +122,6 @@ class FileIo(BlockingFile):
         self.uses_aio = True
         if takes_nowait(self.fd):
             self.reads_nowait, self.read_now = True, self._read_cached
-            self._is_cached = cache_probe(self.fd)
         if self.length.is_file and not self.read_only:
             self.write_now = self._write_to_file
             if alignment_bytes := direct_write_alignment(self.fd):
@@ -188,18 +184,13 @@ class FileIo(BlockingFile):
     # Reads
 
     def _read_cached(self, offset_bytes: int, into: memoryview) -> bool:
-        if self._probes_left and self._is_cached is not None:
-            if not self._is_cached(offset_bytes, len(into)):
-                self._probes_left = HITS_UNTIL_WARM
-                return False
-            self._probes_left -= 1
+        """Read from the page cache. On a miss, the kernel starts loading the range."""
         try:
             if os.preadv(self._inline_fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
                 self.cache_hits += 1
                 return True
         except OSError:  # usually EAGAIN; the read that follows reports other errors
             pass
-        self._probes_left = HITS_UNTIL_WARM
         return False
 
     def _read_plainly(self, offset_bytes: int, into: memoryview) -> bool:
@@ -495,7 +486,7 @@ class FileIo(BlockingFile):
         fd, self.fd, self._inline_fd, self._may_write = self.fd, -1, -1, never
         if fd < 0:
             return
-        self._is_cached, self.uses_aio = None, False
+        self.uses_aio = self.reads_nowait = False
         if self._freeze_probe is not None:
             self._freeze_probe.close()
         for other in (self._range_sync_fd, self.direct_fd):

@@ -1,44 +1,17 @@
-"""Working alongside Linux's page cache: what it holds, and mixing it safely with O_DIRECT."""
+"""The rules for mixing O_DIRECT writes with Linux's page cache."""
 
 import asyncio
 import mmap
 import os
 import stat
-import sys
-from array import array
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
-from .aio import Operation, system_call
-from .file_system import BTRFS, EXT4, XFS, file_system_type, has_plain_extents
+from .aio import Operation
+from .file_system import EXT4, XFS, file_system_type, has_plain_extents
 
-_CACHESTAT = 451  # Linux 6.5; the same number on all architectures but Alpha and MIPS
 _PAGE_SHIFT = mmap.PAGESIZE.bit_length() - 1
 _FOLIO_SHIFT = 2 * _PAGE_SHIFT - 3  # the largest unit of the page cache: 2 MiB with 4 KiB pages
-
-
-def cache_probe(fd: int) -> Callable[[int, int], bool] | None:
-    """Return a function that reports whether (offset, length) is cached, or None if unsupported.
-
-    A read with RWF_NOWAIT gives the same answer, but a miss also starts readahead, which costs the
-    caller about 30 us. This takes 2 us. Stacked file systems would always report a miss.
-    """
-    if sys.platform != "linux":
-        return None
-    if not (stat.S_ISBLK(os.fstat(fd).st_mode) or file_system_type(fd) in (EXT4, XFS, BTRFS)):
-        return None
-    call = system_call(blocking=False)
-    words = array("Q", [0, 1, 0, 0, 0, 0, 0])  # struct cachestat_range, then struct cachestat
-    query = words.buffer_info()[0]
-    if sys.maxsize < 1 << 32 or call(_CACHESTAT, fd, query, query + 16, 0, 0):
-        return None
-
-    def is_cached(offset_bytes: int, length_bytes: int) -> bool:
-        words[0], words[1] = offset_bytes, length_bytes
-        failed = call(_CACHESTAT, fd, query, query + 16, 0, 0)
-        return bool(failed) or words[2] << _PAGE_SHIFT >= length_bytes
-
-    return is_cached
 
 
 def direct_write_alignment(fd: int) -> int:

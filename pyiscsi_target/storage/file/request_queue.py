@@ -1,7 +1,8 @@
 """The submitted reads and writes of one file, which complete through callbacks, not tasks.
 
   request                     route
-  cache miss                  a buffered AIO read; one thread hand-off per batch
+  cache miss                  `read_now` has started readahead, so the page cache is polled; if the
+                              data is late, a thread waits for it, with one AIO call per batch
   durable write               an O_DIRECT AIO write with RWF_DSYNC, submitted on the event loop, or
                               by a thread if the kernel would block
   durable write, otherwise    group commit: a buffered write, then a sync shared with other writes
@@ -18,13 +19,15 @@ error to report. It stays in flight meanwhile, so that the caller keeps its rang
 import asyncio
 import errno
 import os
-from collections import defaultdict
+import threading
+from collections import defaultdict, deque
 from collections.abc import Coroutine, Sequence
 from functools import partial
 from time import monotonic
 from typing import Any, Protocol
 
 from ...util.event_loop import PollingEventLoop
+from ...util.memory import page_aligned
 from ..base import THREADS_PER_STORE, Buffer, Completion, OnComplete, StorageError, StorageFault
 from ..submission import start_later
 from .aio import DATA_SYNC, DSYNC, NOWAIT, READ, WRITE, AioContext, Operation
@@ -37,10 +40,22 @@ from .workers import Job, Workers
 QUEUE_DEPTH = 128
 SLOW_DISK_S = 0.1  # above this latency, a disk gets only as many requests as it has threads
 STALL_S = 0.02  # above this latency, the device's queue may be full, so submitting may block
+MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling for reads has timed out
+SCRATCH_BYTES = 256 * 1024  # larger reads are not polled
 WRITES_PER_REVIEW = 64  # how often the choice between direct writes and group commit is reviewed
 
 _NO_BUFFER = memoryview(b""), 0
 _Result = bytes | StorageError | None
+
+
+class _Scratch(threading.local):
+    """The buffer for polled reads, which all files of an event loop share."""
+
+    def __init__(self) -> None:
+        self.memory = page_aligned(SCRATCH_BYTES)
+
+
+_scratch = _Scratch()
 
 
 class QueuedFile(Protocol):
@@ -105,6 +120,9 @@ class RequestQueue:
         self._reads: list[_Request] = []  # these three lists wait for `_start`
         self._direct_writes: list[_Request] = []
         self._buffered_writes: list[_Request] = []
+        self._polled: deque[_Request] = deque()  # reads, oldest first
+        self._poll_until_s = 0.0
+        self._backoff = self._unpolled_batches = 0
         self._unsynced: list[_Request] = []  # written, and waiting for the next shared sync
         self._is_syncing = False
         self._syncs: set[asyncio.Event] = set()  # one for each AIO sync in flight
@@ -179,13 +197,12 @@ class RequestQueue:
         if writes := self._direct_writes:
             self._direct_writes = []
             self._start_direct_writes(writes)
-        if reads := self._reads:
-            self._reads = []
-            self._start_reads(reads)
         if writes := self._buffered_writes:
             self._buffered_writes = []
             self._start_buffered_writes(writes)
-        self._poll_if_fast()
+        if reads := self._reads:
+            self._reads = []
+            self._start_reads(reads)
 
     def _poll_if_fast(self) -> None:
         """Let the event loop poll for the completion if sleeping would take longer."""
@@ -203,14 +220,56 @@ class RequestQueue:
     # Reads
 
     def _start_reads(self, reads: list[_Request]) -> None:
+        loop = self._loop
+        if self._polled:
+            self._polled += reads
+        elif self._unpolled_batches:
+            self._unpolled_batches -= 1
+            self._read_in_threads(reads)
+        elif self._file.reads_nowait and isinstance(loop, PollingEventLoop) and loop.patience_s:
+            self._polled += reads
+            self._poll_until_s = monotonic() + 2 * loop.patience_s
+            loop.call_soon(self._poll_reads, 2 * loop.patience_s)
+        else:
+            self._read_in_threads(reads)
+
+    def _poll_reads(self, patience_s: float) -> None:
+        """Complete the reads whose data has arrived, once in each iteration of the event loop.
+
+        Waking a thread, and being woken by it, takes longer than a read from an SSD.
+        """
+        polled, fd, scratch = self._polled, self._file.fd, _scratch.memory
+        results: list[tuple[_Request, _Result]] = []
+        try:
+            while polled and (length_bytes := polled[0].length_bytes) <= SCRATCH_BYTES:
+                into = scratch[:length_bytes]
+                if os.preadv(fd, (into,), polled[0].offset_bytes, NOWAIT) != length_bytes:
+                    break
+                results.append((polled.popleft(), into.tobytes()))
+        except OSError:  # usually EAGAIN; a read in a thread reports other errors
+            pass
+        if not self._file.reads_nowait:  # the file was truncated, so the data may be wrong
+            polled.extendleft(read for read, _ in reversed(results))
+            results, self._poll_until_s = [], 0.0
+        if results:
+            self._poll_until_s, self._backoff = monotonic() + patience_s, 0
+        elif monotonic() > self._poll_until_s:
+            self._unpolled_batches = self._backoff
+            self._backoff = min(2 * self._backoff + 1, MAX_UNPOLLED_BATCHES)
+            self._read_in_threads(list(polled))
+            polled.clear()
+        if polled:
+            self._loop.call_soon(self._poll_reads, patience_s)
+        self._complete(results)
+
+    def _read_in_threads(self, reads: list[_Request]) -> None:
         file, aio = self._file, self._aio
         if not self._has_thread():
             self._repeat(reads)
-        elif aio is not None and file.reads_nowait and aio.free >= 2 * len(reads):
+        elif aio is not None and file.reads_nowait and aio.free >= len(reads):
             for read in reads:
                 read.buffer = aio.take_buffer(read.length_bytes)
-            parallel = len(reads) > 1
-            submit = aio.prepare(reads, READ, file.fd, 0, self._aio_reads_ended, readahead=parallel)
+            submit = aio.prepare(reads, READ, file.fd, 0, self._aio_reads_ended)
             file.workers.start(Job(partial(submit, blocking=True)))
         else:
             for read in reads:
@@ -254,6 +313,7 @@ class RequestQueue:
             file.write_budget.charge(
                 aio.prepare(writes, WRITE, file.direct_fd, DSYNC | NOWAIT, ended)
             )
+            self._poll_if_fast()
         else:
             self._start_direct_writes_in_thread(writes)
 
@@ -274,7 +334,6 @@ class RequestQueue:
         if blocked := [write for write in writes if write.result in would_block]:
             writes = [write for write in writes if write.result not in would_block]
             self._start_direct_writes_in_thread(blocked)
-            self._poll_if_fast()
         self._direct_writes_ended(writes)
 
     def _direct_writes_ended(self, writes: list[_Request]) -> None:

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from unittest import mock
 
-from pyiscsi_target.storage.file import freeze, io
+from pyiscsi_target.storage.file import freeze
 from pyiscsi_target.storage.file.aio import AioContext
 from tests.support.system import seccomp
 
@@ -35,7 +35,6 @@ class Engine:
                 )
             if not self.has_aio:
                 patches.enter_context(without_aio())
-                patches.enter_context(mock.patch.object(io, "cache_probe", return_value=None))
             yield
 
 

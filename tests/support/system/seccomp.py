@@ -2,7 +2,7 @@
 
     python -m tests.support.system.seccomp [--deny-aio] COMMAND...
 
-With --deny-aio, Linux AIO and cachestat are denied too, which leaves the server only its threads.
+With --deny-aio, Linux AIO is denied too, which leaves the server only its threads.
 """
 
 import ctypes
@@ -11,7 +11,7 @@ import os
 import struct
 import sys
 
-IO_URING_SETUP, CACHESTAT = 425, 451
+IO_URING_SETUP = 425
 IO_SETUP = {"x86_64": 206, "ppc64le": 227}  # 0 on newer architectures
 
 _LOAD_NUMBER, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
@@ -39,6 +39,6 @@ if __name__ == "__main__":
     command, denied = sys.argv[1:], [IO_URING_SETUP]
     if command[0] == "--deny-aio":
         del command[0]
-        denied += IO_SETUP.get(os.uname().machine, 0), CACHESTAT
+        denied.append(IO_SETUP.get(os.uname().machine, 0))
     deny(denied)
     os.execvp(command[0], command)
