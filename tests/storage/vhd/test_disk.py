@@ -160,7 +160,7 @@ async def test_a_parent_that_has_changed_is_refused(tmp_path):
     child = make_child(tmp_path / "c.vhd", parent)
     await scribble(parent, 1)
     os.utime(parent, (1e9, 1e9))
-    with pytest.raises(StorageError, match=r"p\.vhd was changed after this child .*time stamp"):
+    with pytest.raises(StorageError, match=r"p\.vhd was modified after this child .*time stamp"):
         open_path(child)
 
 
@@ -186,7 +186,7 @@ async def test_the_time_of_the_file_counts_as_the_time_stamp(tmp_path):
     changed = replace(footer, time_stamp=stamp + 1)
     parent.write_bytes(parent.read_bytes()[:-512] + changed.pack())
     os.utime(parent, (stamp + 946684801, stamp + 946684801))
-    with pytest.raises(StorageError, match="was changed after this child"):
+    with pytest.raises(StorageError, match="was modified after this child"):
         open_path(child)
 
 
@@ -194,7 +194,7 @@ def test_another_disk_of_the_parents_name_is_refused(tmp_path):
     parent = put(tmp_path / "p.vhd", new_fixed(SIZE))
     child = make_child(tmp_path / "c.vhd", parent)
     put(parent, new_fixed(SIZE))
-    with pytest.raises(StorageError, match="another disk: its unique id") as caught:
+    with pytest.raises(StorageError, match="a different disk: its unique ID") as caught:
         open_path(child)
     assert caught.value.fault is StorageFault.INVALID
 
