@@ -160,7 +160,7 @@ async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(4)] == [0, 0, 0, 0]
         assert not (await peer.command(write_16(0, 1), data=old)).status
-        assert not tasks.barriers
+        assert not tasks.slow_path
 
 
 async def test_a_restore_also_restores_the_size(tmp_path):
