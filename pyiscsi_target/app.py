@@ -38,7 +38,7 @@ from .log import log_event
 from .pair.controller import CannotMove, FailoverController
 from .pair.gateway import Gateway
 from .pair.rules import QUESTION_S
-from .server.connection import Connection
+from .server.close_reason import CloseReason
 from .server.connections import Connections
 from .server.identity.clone_detection import warn_of_copy
 from .server.identity.port_numbers import portal_tags
@@ -328,7 +328,7 @@ class Application:
         patience_s = self.service.config.server.ping_interval_s + PONG_S
         reached: dict[str, bool] = {}
         for session in self.connections.sessions.by_tsih.values():
-            if session.nexus is not None and isinstance(session.connection, Connection):
+            if session.nexus is not None:
                 name = session.agreement.initiator_name
                 answers = session.connection.silent_s < patience_s
                 reached[name] = answers or reached.get(name, False)
@@ -506,7 +506,7 @@ class Application:
             await self._wait_for_users(timeout_s)
         else:  # initiators reconnect to the other gateway; a logout request would cost Linux 15 s
             self.drop_hosts("the server stops")
-        self.connections.close("server stops")
+        self.connections.close(CloseReason.SHUTDOWN)
         await self.connections.wait_until_ended(LOGOUT_GRACE_S)
         await self._background.close()
         await self._disks.close()

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
 
+from ...server.close_reason import PATH_FAILURES, CloseReason
 from ...server.connection import Connection
 from ...server.sessions import Session
 from ...server.transport.tcp_info import TcpState
@@ -22,13 +23,6 @@ SILENCE_S = 4.0  # an initiator that reconnects deliberately is silent for less 
 PROOF_BYTES = 1 << 20  # acknowledging this much proves that large packets arrive
 HOSTS_KEPT = 256
 
-# How connections end that nobody wanted to end. Many programs end theirs without a logout.
-_LOST = (
-    "no answer to a ping",
-    "the initiator does not",  # read its answers, or send data
-    "connection lost: Connection timed out",
-    "connection lost: No route to host",
-)
 _HEADERS_LENGTH = {4: 28, 6: 48}  # of IP and ICMP
 
 
@@ -112,15 +106,15 @@ class UnsteadyHosts:
         ):
             known.hung_at_s = None
 
-    def closed(self, session: Session, connection: Connection, reason: str) -> None:
+    def closed(self, session: Session, connection: Connection, reason: CloseReason | str) -> None:
         """Record a session that ended without a logout."""
         traffic = self._traffic.get(_key(session))
         is_replaced = (  # the initiator reconnected before the server noticed the failure
-            reason == "reinstated"
+            reason == CloseReason.REINSTATED
             and traffic is not None
             and self._now_s - traffic.heard_at_s >= SILENCE_S
         )
-        if is_replaced or reason.startswith(_LOST):
+        if is_replaced or reason in PATH_FAILURES:
             host = self._host(session, connection)
             host.lost_at_s.append(self._now_s)
             if traffic is not None:

@@ -128,7 +128,7 @@ class ServerStatus:
     def _sessions(self) -> Iterable[tuple[Session, Connection]]:
         """Yield the normal (not discovery) sessions with their connections."""
         for session in self._connections.sessions.by_tsih.values():
-            if session.nexus is not None and isinstance(session.connection, Connection):
+            if session.nexus is not None:
                 yield session, session.connection
 
     # The report

@@ -378,7 +378,7 @@ async def test_writes_for_the_old_file_of_a_disk(tmp_path):
         asked = asyncio.create_task(
             reload(live, tmp_path, force=True, disks=disks, targets=TARGETS)
         )
-        await live.until(lambda: bool(tasks.barriers))
+        await live.until(lambda: bool(tasks.slow_path))
         await peer.send(*writes[1:])
         await live.until(lambda: len(tasks.unfinished) == len(writes))
         store.gate.set()
