@@ -1,11 +1,12 @@
-"""The identity of a logical unit: vendor, product, serial number and unique names.
+"""The identity of a logical unit: vendor, product, serial number and WWNs.
 
-Hosts recognise a disk by its identity, so it never changes. All of it derives from a random 64-bit
-seed, which is stored under the disk's name. The image file may be moved, resized or converted.
+Initiators recognize a disk by its identity, so it must never change. It is derived from a random
+64-bit seed that is stored under the disk's name, so the image file can be moved, resized or
+converted.
 
-The unique names are locally administered ones, because the usual ones contain an IEEE company
-identifier. NAA 3h (SPC-5 clause 7.7.6.6) has 60 bits for local use. In the EUI-64 the U/L bit is
-set and the I/G bit is clear.
+The WWNs are locally administered, because global ones contain an IEEE company identifier. NAA 3h
+(SPC-5 clause 7.7.6.6) provides 60 bits for local use. In the EUI-64, the U/L bit is set and the I/G
+bit is clear.
 """
 
 import re
@@ -38,10 +39,10 @@ def check_ascii(name: str, text: str, maximum_length: int) -> None:
 
 
 def seed_of_new_disk(random: int) -> int:
-    """A seed whose NAA designator and EUI-64 are the same eight bytes.
+    """Return a seed whose NAA designator and EUI-64 are the same eight bytes.
 
-    udev names a path after the one and its multipath device after the other. The first byte is 32h,
-    36h, 3Ah or 3Eh. Disks of older versions have other seeds, and keep them.
+    udev names a path after one of them and its multipath device after the other. The first byte is
+    32h, 36h, 3Ah or 3Eh. Disks created by older versions keep their existing seeds.
     """
     return random & ~(0xF3 << 56) | _NAA_LOCALLY_ASSIGNED << 60 | _LOCALLY_ADMINISTERED
 
@@ -52,7 +53,7 @@ def naa_from_seed(seed: int) -> bytes:
 
 
 def parse_naa(text: str) -> bytes:
-    """An NAA designator as hosts and targets write it: `naa.6001...`, `wwn-0x6001...`, `6001...`.
+    """Parse an NAA designator such as `naa.6001...`, `wwn-0x6001...` or `6001...`.
 
     Raises ValueError.
     """

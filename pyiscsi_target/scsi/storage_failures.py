@@ -2,7 +2,7 @@
 
 Initiators retry a command while a disk is "becoming ready". That is appropriate when the problem
 clears without intervention: an initiator that starts before the server has mounted the disk's file
-system loses no time, and none of its own file systems turn read-only. It would be wrong while
+system loses no time, and its mounted file systems stay writable. It would be wrong while
 another server owns the disk. In that case the command must fail, so that the multipath driver
 switches to the path to that server.
 """

@@ -4,10 +4,12 @@ This module uses a dedicated connection with a blocking socket. With asyncio, wh
 client uses, each command would take longer on the initiator than on a fast target.
 """
 
+import math
 import random
 import secrets
 import socket
 import time
+from array import array
 from dataclasses import dataclass, field
 
 from ..client import (
@@ -29,9 +31,10 @@ from ..iscsi.initiator.events import (
     LoginFinished,
     TargetFailed,
 )
-from .latencies import Latencies
 
 _ATTENTIONS_MAXIMUM = 64
+_BUCKETS_PER_FACTOR = 100  # per factor of e, which makes a bucket 1% wide
+_BUCKETS = 28 * _BUCKETS_PER_FACTOR  # from 1 ns to more than 20 minutes
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +82,34 @@ class DiskInfo:
     block_size: int
     size_bytes: int
     initiator: Initiator
+
+
+class Latencies:
+    """A compact histogram of command latencies, with logarithmic buckets that are 1% wide."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._counts = array("Q", bytes(8 * _BUCKETS))
+
+    def add(self, latency_ns: int) -> None:
+        index = int(math.log(latency_ns) * _BUCKETS_PER_FACTOR) if latency_ns > 1 else 0
+        self._counts[min(index, _BUCKETS - 1)] += 1
+        self.count += 1
+
+    def merge(self, other: "Latencies") -> None:
+        for index, count in enumerate(other._counts):
+            self._counts[index] += count
+        self.count += other.count
+
+    def percentile_s(self, percent: float) -> float:
+        """Return the latency at a percentile. Raises ValueError if the histogram is empty."""
+        wanted = math.ceil(self.count * percent / 100)
+        seen = 0
+        for index, count in enumerate(self._counts):
+            seen += count
+            if count and seen >= wanted:
+                return math.exp((index + 0.5) / _BUCKETS_PER_FACTOR) / 1e9
+        raise ValueError("no command has completed")
 
 
 @dataclass(slots=True)

@@ -150,7 +150,7 @@ async def test_what_cannot_be_sent(live):
             await session.write(0, 0, bytes(BLOCK + 1))
         with pytest.raises(ValueError, match="cannot have both"):
             await session.execute(0, bytes(6), data_out=b"x", read_length=1)
-        with pytest.raises(ValueError, match="not a LUN"):
+        with pytest.raises(ValueError, match="not a valid LUN"):
             session.submit(-1, bytes(6))
         assert (await session.execute(0, bytes(6))).good
 

@@ -127,7 +127,7 @@ async def test_what_shrinks_away_is_free_again():
 
 async def test_no_data_is_cut_off(empty):
     disk = open_raw(await filled(empty))
-    with pytest.raises(StorageError, match="contains data at byte") as caught:
+    with pytest.raises(StorageError, match="data at byte") as caught:
         await disk.resize(SIZE - 512)
     assert caught.value.fault is StorageFault.INVALID
     assert disk.size_bytes == SIZE
@@ -137,7 +137,7 @@ async def test_no_data_is_cut_off(empty):
 @pytest.mark.parametrize("size", [0, 513, 64 << 40])
 async def test_sizes_that_cannot_be(empty, size):
     disk = open_raw(empty)
-    with pytest.raises(StorageError, match="is not a multiple of 512"):
+    with pytest.raises(StorageError, match="must be a positive multiple of 512"):
         await disk.resize(size)
 
 

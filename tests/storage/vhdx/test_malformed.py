@@ -211,7 +211,7 @@ def test_one_good_header_is_enough(clean):
     for offset in HEADER_OFFSETS:
         reopened(put(clean, offset + 100, b"x"))
     content = put(put(clean, HEADER_OFFSETS[0], b"x"), HEADER_OFFSETS[1], b"x")
-    fails(content, "header at byte 65536: neither", HEADER_OFFSETS[0])
+    fails(content, "header at byte 65536: both", HEADER_OFFSETS[0])
 
 
 def test_headers_of_one_number(clean):
@@ -235,7 +235,7 @@ def test_one_good_region_table_is_enough(clean):
     content = clean
     for offset in REGION_TABLE_OFFSETS:
         content = put(content, offset + CHECKSUM_OFFSET, b"xxxx")
-    fails(content, "region table at byte 196608: neither", REGION_TABLE_OFFSETS[0])
+    fails(content, "region table at byte 196608: both", REGION_TABLE_OFFSETS[0])
 
 
 def region(content, index, entry):
@@ -251,11 +251,11 @@ def region(content, index, entry):
     ("guid", "place", "length", "required", "match"),
     [
         (bytes(16), 5 * MIB, MIB, 1, "is required but not supported"),
-        (BAT_REGION.bytes_le, 5 * MIB, MIB, 1, "is there twice"),
+        (BAT_REGION.bytes_le, 5 * MIB, MIB, 1, "duplicate region"),
         (bytes(16), MIB, MIB, 0, "overlaps the"),
         (bytes(16), BLOCKS, MIB, 0, "overlap something else"),
         (bytes(16), 5 * MIB + 512, MIB, 0, "multiples of 1 MiB"),
-        (bytes(16), 500 * MIB, MIB, 0, "not in the file"),
+        (bytes(16), 500 * MIB, MIB, 0, "outside the file"),
     ],
 )
 def test_a_third_region(clean, guid, place, length, required, match):
@@ -271,7 +271,7 @@ def test_an_unknown_region_that_is_not_required_is_kept(clean):
 def test_a_region_is_missing(clean):
     entry = bytes(range(16)) + struct.pack("<QII", METADATA, MIB, 0)
     index = 0 if clean[REGION_TABLE_OFFSETS[0] + 16 :].startswith(METADATA_REGION.bytes_le) else 1
-    fails(region(clean, index, entry), "there is no metadata region")
+    fails(region(clean, index, entry), "the metadata region is missing")
 
 
 def metadata_entry(content, flags, offset=80 * KIB, length=8):
@@ -310,8 +310,8 @@ def bat_entry(content, block, place, state):
     [
         (BLOCKS, 6, r"BAT entry 1 \(payload block 1\) at byte 3145736: .* overlap"),
         (BAT, 6, "overlap"),
-        (0, 6, "not in the file"),
-        (400 * MIB, 6, "not in the file"),
+        (0, 6, "outside the file"),
+        (400 * MIB, 6, "outside the file"),
         (BLOCKS + 512, 6, "reserved bits"),
         (5 * MIB, 7, "PARTIALLY_PRESENT in a disk without parent"),
         (5 * MIB, 4, "there is no state 4"),
