@@ -1,8 +1,9 @@
-"""The commands that connect a host to a target, ready to paste."""
+"""Ready-to-paste commands that connect an initiator to a target."""
 
 import re
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
 
 from ..config.model import ChapConfig, TargetConfig, is_pattern
 from ..config.values import Endpoint
@@ -13,29 +14,89 @@ from .control import ControlError, Json
 
 _WILDCARDS = ("0.0.0.0", "::")
 _UNKNOWN = "ADDRESS"
-_QEMU = "iqn.2008-11.org.linux-kvm"  # what QEMU calls itself by default
+_QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 
-_PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # the same in all shells, and in URLs
+_PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in any shell or in a URL
+
+
+@dataclass(frozen=True, slots=True)
+class _System:
+    """The commands for one operating system."""
+
+    name: str
+    title: str
+    commands: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Instructions:
+    systems: list[_System]
+    notes: list[str]
+
+    def lines(self) -> Iterator[str]:
+        for system in self.systems:
+            yield f"# {system.title}"
+            yield from system.commands
+        yield from (f"# {note}" for note in self.notes)
 
 
 def connect_lines(
     name: str, target: TargetConfig, portals: Sequence[Endpoint], *, has_two_gateways: bool = False
 ) -> Iterator[str]:
-    """The lines for Windows, Linux and QEMU. Their titles are comments in all shells."""
-    portal = min(portals, key=lambda portal: ":" in portal.host)  # IPv4, if there is one
-    host = portal.host
-    if host in _WILDCARDS:
-        host = _UNKNOWN if in_container() else address(host)
-    default = portal.port == ISCSI_PORT
-    place = host if default and ":" not in host else str(Endpoint(host, portal.port))
-    # If initiators have passwords of their own, the lines are for the first of them.
-    own = None if target.chap else next((rule for rule in target.initiators if rule.chap), None)
-    chap = next(reversed((own or target).chap), None)  # the newest one
+    """Yield the commands for Windows, Linux and QEMU, with titles and notes as comments."""
+    return _instructions(name, target, portals, has_two_gateways).lines()
 
-    yield "# Windows PowerShell, as administrator"
+
+async def answer_connect(service: RunningConfig, request: Json) -> Json:
+    """Return the connection commands for a `target`, as `lines`, and as `systems` and `notes`."""
+    config, name = service.config, str(request.get("target"))
+    if name not in config.targets:
+        known = ", ".join(config.targets) or "none"
+        raise ControlError(f'target "{name}" does not exist; available targets: {known}')
+    bound = [portal.endpoint for portal in service.portals]
+    portals = config.server.advertise or bound or config.server.portals
+    instructions = _instructions(name, config.targets[name], portals, bool(config.gateways))
+    return {"lines": [*instructions.lines()], **asdict(instructions)}
+
+
+def _instructions(
+    name: str, target: TargetConfig, portals: Sequence[Endpoint], has_two_gateways: bool
+) -> _Instructions:
+    portal = min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
+    if portal.host in _WILDCARDS:
+        portal = Endpoint(_UNKNOWN if in_container() else address(portal.host), portal.port)
+    is_short = portal.port == ISCSI_PORT and ":" not in portal.host
+    location = portal.host if is_short else str(portal)
+    # If only individual initiators have CHAP secrets, the commands are for the first of them.
+    rule = None if target.chap else next((one for one in target.initiators if one.chap), None)
+    chap = next(reversed((rule or target).chap), None)  # the newest secret
+
+    notes = []
+    if chap:
+        notes.append(f"SECRET is in {chap.secret.path}" + (f", for {rule}" if rule else ""))
+    if portal.host == _UNKNOWN:
+        notes.append(f"{_UNKNOWN} is the address of the machine that runs this container")
+    allows_qemu = any(
+        one.address or is_pattern(one.name or "") or one.name == _QEMU for one in target.initiators
+    )
+    windows = _windows(name, portal, chap, has_two_gateways)
+    linux = _linux(name, location, chap, has_two_gateways)
+    qemu = _qemu(f"{location}/{name}/{min(target.luns, default=0)}", chap)
+    qemu_title = "QEMU" if allows_qemu else f"QEMU, after you allow its initiator name: {_QEMU}"
+    systems = [
+        _System("Windows", "Windows PowerShell, as administrator", [*windows]),
+        _System("Linux", "Linux, as root, with open-iscsi", [*linux]),
+        _System("QEMU", qemu_title, [qemu]),
+    ]
+    return _Instructions(systems, notes)
+
+
+def _windows(
+    name: str, portal: Endpoint, chap: ChapConfig | None, has_two_gateways: bool
+) -> Iterator[str]:
     yield "Set-Service MSiSCSI -StartupType Automatic; Start-Service MSiSCSI"
-    port = "" if default else f" -TargetPortalPortNumber {portal.port}"
-    yield f"New-IscsiTargetPortal -TargetPortalAddress {host}{port}"
+    port = "" if portal.port == ISCSI_PORT else f" -TargetPortalPortNumber {portal.port}"
+    yield f"New-IscsiTargetPortal -TargetPortalAddress {portal.host}{port}"
     login = (
         f" -AuthenticationType ONEWAYCHAP -ChapUsername {_powershell(chap.user)} -ChapSecret SECRET"
         if chap
@@ -45,57 +106,34 @@ def connect_lines(
     if has_two_gateways:
         yield "Set-MPIOSetting -NewPDORemovePeriod 60  # only with MPIO; then restart Windows"
 
-    yield "# Linux, as root, with open-iscsi"
-    yield f"iscsiadm -m discovery -t sendtargets -p {place}"
+
+def _linux(
+    name: str, location: str, chap: ChapConfig | None, has_two_gateways: bool
+) -> Iterator[str]:
+    yield f"iscsiadm -m discovery -t sendtargets -p {location}"
     node = f"iscsiadm -m node -T {name}"
-    if not has_two_gateways:  # hosts log in to both
-        node += f" -p {place}"
+    if not has_two_gateways:  # otherwise, log in to both
+        node += f" -p {location}"
     if chap:
         for key, value in (("authmethod", "CHAP"), ("username", chap.user), ("password", "SECRET")):
             yield f"{node} -o update -n node.session.auth.{key} -v {shlex.quote(value)}"
     yield f"{node} --login"
     if has_two_gateways:
-        yield "# Then set no_path_retry to 12 in the defaults of /etc/multipath.conf"
-
-    admitted = any(
-        rule.address or is_pattern(rule.name or "") or rule.name == _QEMU
-        for rule in target.initiators
-    )
-    yield "# QEMU" if admitted else f"# QEMU, after you have admitted its name: {_QEMU}"
-    lun = min(target.luns, default=0)
-    yield _qemu(f"{place}/{name}/{lun}", chap)
-
-    if chap:
-        yield f"# SECRET is in {chap.secret.path}" + (f", for {own}" if own else "")
-    if host == _UNKNOWN:
-        yield f"# {host} is the address of the machine that runs this container"
-
-
-async def answer_connect(service: RunningConfig, request: Json) -> Json:
-    """The `lines` that connect a host to a `target`."""
-    config, name = service.config, str(request.get("target"))
-    if name not in config.targets:
-        raise ControlError(f"no target {name!r}; the server has: {', '.join(config.targets)}")
-    reached = [portal.endpoint for portal in service.portals]
-    portals = config.server.advertise or reached or config.server.portals
-    lines = connect_lines(
-        name, config.targets[name], portals, has_two_gateways=bool(config.gateways)
-    )
-    return {"lines": [*lines]}
-
-
-def _powershell(text: str) -> str:
-    """The text as one word of PowerShell, where curly quotes are quotes, too."""
-    if _PLAIN.fullmatch(text):
-        return text
-    return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", text) + "'"
+        yield "# Then set no_path_retry to 12 in the defaults section of /etc/multipath.conf"
 
 
 def _qemu(url: str, chap: ChapConfig | None) -> str:
-    """The command for a disk. libiscsi decodes no `%20` in the name of a URL's user."""
+    """Return a qemu-img command. libiscsi does not percent-decode the user name in a URL."""
     if chap is None:
         return f"qemu-img info iscsi://{url}"
     if _PLAIN.fullmatch(chap.user):
         return f"qemu-img info iscsi://{chap.user}%SECRET@{url}"
     user = f"LIBISCSI_CHAP_USERNAME={shlex.quote(chap.user)}"
     return f"{user} LIBISCSI_CHAP_PASSWORD=SECRET qemu-img info iscsi://{url}"
+
+
+def _powershell(text: str) -> str:
+    """Quote a word for PowerShell, which also treats curly quotes as quotes."""
+    if _PLAIN.fullmatch(text):
+        return text
+    return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", text) + "'"

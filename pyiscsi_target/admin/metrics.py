@@ -1,13 +1,13 @@
-"""What Prometheus can learn about the running server: one row of `METRICS` for each metric.
+"""The Prometheus metrics of the running server, one row of `METRICS` each.
 
-The server counts in plain integers, which are read when somebody asks: metrics cost the data path
-nothing. `web.metrics` turns the answer into text.
+The data path only increments plain integers, which are read at each scrape. `web.metrics` converts
+the response to text.
 """
 
 import asyncio
 import platform
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Literal
@@ -20,6 +20,7 @@ from ..scsi.logical_unit import LogicalUnit
 from ..scsi.monitoring.statistics import DURATIONS_S, Durations
 from ..server.connections import Connections
 from ..server.running_config import RunningConfig
+from ..util.tasks import periodically
 from .control import Json
 from .handlers.faults import ActiveFaults
 from .status.problem import KINDS
@@ -40,14 +41,14 @@ class Sources:
     loop_lag: Durations
 
 
-# The values of the labels, and the value. That of a histogram has two parts, see `_histogram`.
+# The label values, followed by the value. A histogram's value has two parts: see `_histogram`.
 Sample = tuple[Any, ...]
 Read = Callable[[Sources], Iterable[Sample]]
 
 
 @dataclass(frozen=True, slots=True)
 class MetricRow:
-    """One metric. The names of counters get the ending `_total`."""
+    """One metric. Counters are exported with the suffix `_total`."""
 
     kind: Literal["counter", "gauge", "histogram"]
     name: str
@@ -57,13 +58,13 @@ class MetricRow:
 
 
 def _histogram(durations: Durations) -> Sample:
-    """The buckets, each with the count of all smaller ones, and the sum."""
+    """Return the cumulative buckets and the sum."""
     bounds = [*map(str, DURATIONS_S), "+Inf"]
     return list(zip(bounds, accumulate(durations.counts), strict=True)), durations.total_s
 
 
 def _of_disks(read: Callable[[ServedDisk], float | None]) -> Read:
-    """A value of each disk. None: unknown."""
+    """Sample one value per disk, omitting disks for which `read` returns None."""
 
     def samples(sources: Sources) -> Iterator[Sample]:
         for disk in sources.disks.by_name.values():
@@ -74,7 +75,7 @@ def _of_disks(read: Callable[[ServedDisk], float | None]) -> Read:
 
 
 def _of_operations(read: Callable[[LogicalUnit], dict[str, int]]) -> Read:
-    """Values of each disk by operation."""
+    """Sample one value per disk and operation."""
 
     def samples(sources: Sources) -> Iterator[Sample]:
         for disk in sources.disks.by_name.values():
@@ -85,7 +86,7 @@ def _of_operations(read: Callable[[LogicalUnit], dict[str, int]]) -> Read:
 
 
 def _waits(sources: Sources) -> Iterator[Sample]:
-    """Without the empty ones: they would be most of the answer if there are many disks."""
+    """Yield the non-empty histograms. With many disks, empty ones would dominate the response."""
     for disk in sources.disks.by_name.values():
         for operation, durations in disk.unit.statistics.waits.items():
             if any(durations.counts):
@@ -115,13 +116,13 @@ def _problems(sources: Sources) -> Iterable[Sample]:
     return [(kind, found[kind]) for kind in KINDS]
 
 
-def _harmed_disks(sources: Sources) -> Iterator[Sample]:
+def _disks_with_problems(sources: Sources) -> Iterator[Sample]:
     for disk in sources.disks.by_name.values():
         yield disk.name, sources.problems.harm(disk) is not None
 
 
 def _of_luns(read: Callable[[LogicalUnit], Iterable[Sample]]) -> Read:
-    """Values of each LUN of each target. A disk that is in two targets comes twice."""
+    """Sample each LUN of each target. A disk that is mapped twice is reported twice."""
 
     def samples(sources: Sources) -> Iterator[Sample]:
         for name, target in sources.service.config.targets.items():
@@ -145,91 +146,91 @@ _LUN = ("target", "lun", "disk")
 # fmt: off
 METRICS: tuple[MetricRow, ...] = (
     MetricRow("counter", "pyiscsi_commands", _DISK,
-              "All SCSI commands.",
+              "SCSI commands received.",
               _of_disks(lambda disk: disk.unit.statistics.commands)),
     MetricRow("counter", "pyiscsi_operations", _OPERATION,
-              "Commands that read or write data.",
+              "Read and write commands.",
               _of_operations(lambda unit: {"read": unit.statistics.read_commands,
                                            "write": unit.statistics.write_commands})),
     MetricRow("counter", "pyiscsi_bytes", _OPERATION,
-              "Bytes that they read or write.",
+              "Bytes read and written.",
               _of_operations(lambda unit: {"read": unit.statistics.read_bytes,
                                            "write": unit.statistics.write_bytes})),
     MetricRow("counter", "pyiscsi_copied_bytes", _DISK,
-              "Bytes that were copied to the disk for hosts, without crossing the network.",
+              "Bytes written to the disk by offloaded copies (EXTENDED COPY).",
               _of_disks(lambda disk: disk.unit.statistics.copied_bytes)),
     MetricRow("histogram", "pyiscsi_command_wait_seconds", _OPERATION,
-              "How long commands took that had to wait: for the disk, a flush or each other."
-              " The others finish within microseconds and are not timed.",
+              "Latency of commands that waited for the disk, a flush or another command."
+              " Other commands complete within microseconds and are not timed.",
               _waits),
     MetricRow("gauge", "pyiscsi_commands_in_flight", _DISK,
-              "Commands that wait for the disk, for their data or for each other.",
+              "Commands waiting for the disk, for their data or for another command.",
               _of_disks(lambda disk: len(disk.unit.tasks.unfinished))),
     MetricRow("counter", "pyiscsi_disk_errors", _OPERATION,
-              "Reads and writes of the file that failed.",
+              "Failed reads and writes of the backing storage.",
               _of_operations(lambda unit: {"read": unit.statistics.read_errors,
                                            "write": unit.statistics.write_errors})),
     MetricRow("counter", "pyiscsi_check_conditions", _DISK,
-              "Commands that ended in CHECK CONDITION: errors and unit attentions.",
+              "Commands that completed with CHECK CONDITION: errors and unit attentions.",
               _of_disks(lambda disk: disk.unit.statistics.check_conditions)),
     MetricRow("counter", "pyiscsi_errors", _LUN,
-              "The old name of `pyiscsi_check_conditions_total`.",
+              "Former name of `pyiscsi_check_conditions_total`.",
               _of_luns(lambda unit: [(unit.statistics.check_conditions,)])),
     MetricRow("gauge", "pyiscsi_disk_problem", _DISK,
-              "1 if the disk does not work or its data is in danger. `status` says why.",
-              _harmed_disks),
+              "1 if the disk is unavailable or its data is at risk. `status` shows the cause.",
+              _disks_with_problems),
     MetricRow("gauge", "pyiscsi_problems", ("kind",),
-              "What needs somebody now. `status` names each problem and its remedy.",
+              "Active alerts. `status` describes each alert and its remedy.",
               _problems),
     MetricRow("gauge", "pyiscsi_disk_size_bytes", _DISK,
-              "The size that hosts see.",
+              "Disk capacity as seen by initiators.",
               _of_disks(lambda disk: disk.unit.store.size_bytes)),
     MetricRow("gauge", "pyiscsi_disk_allocated_bytes", _DISK,
-              "The space that the file takes.",
+              "Space that the disk occupies on the server, including its snapshots.",
               _of_disks(lambda disk: disk.allocated_bytes)),
     MetricRow("gauge", "pyiscsi_disk_available_bytes", _DISK,
-              "The free space of the file system, or what `space_limit` leaves.",
+              "Free space on the disk's file system, or the space left under `space_limit`.",
               _of_disks(lambda disk: disk.available_bytes)),
     MetricRow("gauge", "pyiscsi_reservation_holder", ("disk", "initiator"),
-              "1 for the initiator that has reserved the disk.",
+              "1 for the initiator that holds the disk's reservation.",
               _holders),
     MetricRow("counter", "pyiscsi_reservation_changes", _DISK,
-              "Changes of the registrations or of the persistent reservation.",
+              "Changes to the registrations or the persistent reservation.",
               _of_disks(lambda disk: disk.unit.statistics.reservation_changes)),
     MetricRow("counter", "pyiscsi_reservation_conflicts", _DISK,
-              "Commands that ended in RESERVATION CONFLICT.",
+              "Commands that completed with RESERVATION CONFLICT.",
               _of_disks(lambda disk: disk.unit.statistics.reservation_conflicts)),
     MetricRow("gauge", "pyiscsi_sessions", ("target",),
-              "Open sessions. Those for discovery have no target.",
+              "Open sessions. Discovery sessions have an empty target label.",
               _sessions),
     MetricRow("counter", "pyiscsi_logins", ("result",),
-              "Logins that were accepted, or refused for this reason.",
+              "Login attempts, by result: accepted, or the reason for denial.",
               _logins),
     MetricRow("gauge", "pyiscsi_faults", (),
-              "Faults on purpose that there are now.",
+              "Active injected faults.",
               lambda sources: [(sources.faults.count,)]),
     MetricRow("gauge", "pyiscsi_memory_budget_bytes", (),
-              "Memory that all connections together may take for data.",
+              "Limit on the data buffers of all connections.",
               lambda sources: [(sources.connections.memory.length,)]),
     MetricRow("gauge", "pyiscsi_memory_used_bytes", (),
-              "How much of it they have taken.",
+              "Memory in use for data buffers.",
               lambda sources: [(sources.connections.memory.used_length,)]),
     MetricRow("histogram", "pyiscsi_event_loop_lag_seconds", (),
-              "How late the event loop ran a timer. All commands wait that long.",
+              "Event loop lag, which delays all commands.",
               lambda sources: [_histogram(sources.loop_lag)]),
     MetricRow("gauge", "pyiscsi_build_info", ("version", "python"),
-              "1, with the versions that run.",
+              "Always 1. The labels have the server and Python versions.",
               lambda sources: [(__version__, platform.python_version(), 1)]),
 )
 
-# How the address `metrics` of a config has always shown these two. On the web page they have fewer
-# labels.
+# The `metrics` address exports these two per LUN, for compatibility. The web UI's `/metrics`
+# exports them per disk.
 BY_LUN: tuple[MetricRow, ...] = (
     MetricRow("counter", "pyiscsi_commands", (*_LUN, "operation"),
-              "All SCSI commands.",
+              "SCSI commands received.",
               _of_luns(_commands_by_operation)),
     MetricRow("counter", "pyiscsi_bytes", (*_LUN, "operation"),
-              "Bytes that commands read or write.",
+              "Bytes read and written.",
               _of_luns(lambda unit: [("read", unit.statistics.read_bytes),
                                      ("write", unit.statistics.write_bytes)])),
 )
@@ -237,9 +238,9 @@ BY_LUN: tuple[MetricRow, ...] = (
 
 
 async def answer_metrics(sources: Sources, request: Json) -> Json:
-    """All `metrics`, each with the fields of its row, and with its `samples`.
+    """Return all `metrics`, each with the fields of its row and its `samples`.
 
-    With `by_lun`, two of them are those of `BY_LUN`.
+    If the request sets `by_lun`, the rows of `BY_LUN` replace those of the same name.
     """
     by_lun = {row.name: row for row in BY_LUN if request.get("by_lun")}
     metrics: list[Json] = []
@@ -247,20 +248,20 @@ async def answer_metrics(sources: Sources, request: Json) -> Json:
         row = by_lun.get(row.name, row)
         head = {"kind": row.kind, "name": row.name, "help": row.help, "labels": row.labels}
         metrics.append({**head, "samples": list(row.read(sources))})
-        await asyncio.sleep(0)  # with many disks, commands would have to wait
+        await asyncio.sleep(0)  # let I/O proceed, because this takes a while with many disks
     return {"metrics": metrics}
 
 
 async def sample_loop_lag(
-    observe: Callable[[float], None],
-    *,
-    interval_s: float = LAG_INTERVAL_S,
-    now: Callable[[], float] | None = None,
-    sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
+    observe: Callable[[float], None], interval_s: float = LAG_INTERVAL_S
 ) -> None:
-    """Measure how late a timer runs, and pass it to `observe`, until cancelled."""
-    now = now or asyncio.get_running_loop().time
-    while True:
-        due = now() + interval_s
-        await sleep(interval_s)
-        observe(max(0.0, now() - due))
+    """Measure how late a periodic timer fires, and pass that to `observe`, until cancelled."""
+    now = asyncio.get_running_loop().time
+    due_s = 0.0
+
+    def schedule() -> float:
+        nonlocal due_s
+        due_s = now() + interval_s
+        return interval_s
+
+    await periodically(lambda: observe(max(0.0, now() - due_s)), schedule)

@@ -1,6 +1,6 @@
-"""Runs the web page in a process of its own, beside the server. `web` has what that process does.
+"""Supervises the separate process that serves the web UI (the `web` package).
 
-The server binds the port and keeps it, starts the process again if it dies, and kills it at a stop
+The server binds and keeps the port, restarts the process if it dies, and kills it at shutdown
 without waiting.
 """
 
@@ -24,55 +24,57 @@ from ..config.values import Endpoint
 from ..log import LogFormat, log_event
 from ..server.local_addresses import address
 from ..server.portal import bind, bound_endpoint
+from ..util.user_text import TextFileError, read_text
 from .private_folder import folder_of
 
-# In the state directory. People have copied the first one to hosts that read metrics, so it does
-# not let anybody change disks or the config.
+# Relative to the state directory. Users copy the first token to their monitoring systems, so it
+# does not permit changes to disks or the configuration.
 TOKEN_FILE = Path("web", "token")
 ADMIN_TOKEN_FILE = Path("web", "admin-token")
-RESTART_S = 1.0  # after the first end; each time twice as long
+RESTART_S = 1.0  # the first restart delay, which doubles each time
 RESTART_MAX_S = 60.0
 
+_TOKEN_MAX = 4096  # bytes
 _MODULE = f"{__package__.partition('.')[0]}.web"
 
 _log = logging.getLogger(__name__)
 
 
 def token_of(state_dir: Path, name: Path = TOKEN_FILE) -> str:
-    """A token of the page: drawn once, for the owner to read. Raises OSError."""
+    """Return a token, generating it on first use. Only the owner can read it. Raises OSError."""
     entry = state_dir / name
     path = folder_of(state_dir) / name
-    for file in (entry, path):  # Windows has modes of folders, but not of files
+    for file in (entry, path):  # on Windows, only directories have modes
         file.parent.mkdir(mode=0o700, exist_ok=True)
     if path != entry:
         _move_token(entry, path)
     token = _read_token(path)
-    if token is None or path.is_symlink():  # the state has left a file system without permissions
+    if token is None or path.is_symlink():  # the state was moved to a file system with permissions
         token = token or secrets.token_urlsafe()
         _write_token(path, token)
     return token
 
 
 def _move_token(entry: Path, path: Path) -> None:
-    """Let `entry` lead to `path`, which gets its token."""
+    """Move the token from `entry` to `path`, and make `entry` a symbolic link to it."""
     if entry.is_symlink() and os.readlink(entry) == str(path):
         return
     token = _read_token(entry)
     entry.unlink(missing_ok=True)
-    with suppress(OSError):  # some file systems have no links
+    with suppress(OSError):  # some file systems have no symbolic links
         entry.symlink_to(path)
-        path.unlink(missing_ok=True)  # who deletes the link wants another token
+        path.unlink(missing_ok=True)  # deleting the link requests a new token
     if token is not None:
         _write_token(path, token)
 
 
 def _read_token(path: Path) -> str | None:
-    """None: there is none, or a crash has cut it off."""
+    """Return the stored token, or None if it is missing or was truncated by a crash."""
     try:
-        token = path.read_text(encoding="ascii", errors="replace").strip()
-    except FileNotFoundError:
+        token = read_text(path, _TOKEN_MAX).strip()
+    except (FileNotFoundError, TextFileError):
         return None
-    return token if re.fullmatch(r"[\w-]{20,}", token) else None
+    return token if re.fullmatch(r"[\w-]{20,}", token, re.ASCII) else None
 
 
 def _write_token(path: Path, token: str) -> None:
@@ -82,12 +84,12 @@ def _write_token(path: Path, token: str) -> None:
 
 
 def url_with_token(url: str, state_dir: Path, name: Path = TOKEN_FILE) -> str:
-    """The address of the page with a token. Browsers send no server what is behind `#`."""
+    """Return the URL with a token in its fragment, which browsers do not send to servers."""
     return f"{url}#token={token_of(state_dir, name)}"
 
 
 class WebProcess:
-    """The web page at `url`, from `start` to `stop`, and an address that has only the metrics."""
+    """Serves the web UI at `url` and the metrics at `metrics_url`, from `start` until `stop`."""
 
     def __init__(
         self,
@@ -101,8 +103,8 @@ class WebProcess:
     ) -> None:
         """Bind the ports. Raises OSError.
 
-        `config`: the file that the page may change. None: it changes neither disks nor config.
-        `metrics` may be the same as `endpoint`: then the page gives everybody the metrics.
+        `config` is the file that the web UI may change. Without it, the web UI has no actions.
+        If `metrics` equals `endpoint`, the web UI's metrics are public.
         """
         self._settings = {
             "state_dir": str(state_dir.absolute()),
@@ -116,7 +118,7 @@ class WebProcess:
         self._settings["open_metrics"] = metrics is not None and metrics == endpoint
         self._stopping = Event()
         self._process: subprocess.Popen[bytes] | None = None
-        self._sockets: dict[str, socket.socket] = {}  # of the page, and of the metrics alone
+        self._sockets: dict[str, socket.socket] = {}  # "page" and "metrics"
         self.url = None if endpoint is None else self._bind("page", endpoint)
         self.metrics_url: str | None = None
         if metrics is not None:
@@ -128,7 +130,7 @@ class WebProcess:
                 raise
 
     def _bind(self, name: str, endpoint: Endpoint) -> str:
-        """Returns the address for a browser."""
+        """Bind a socket and return its URL."""
         self._sockets[name] = bind(endpoint, may_be_missing=True)
         any_address = ip_address(endpoint.host).is_unspecified
         host = address(endpoint.host) if any_address else endpoint.host
@@ -147,7 +149,7 @@ class WebProcess:
         self._kill()
 
     def _run(self) -> None:
-        """Start the process again whenever it has ended. Runs in a thread."""
+        """Restart the process whenever it exits. Runs in a thread."""
         pause_s = RESTART_S
         while not self._stopping.is_set():
             began_at_s = monotonic()
@@ -161,11 +163,11 @@ class WebProcess:
         self._close()
 
     def _run_once(self) -> str:
-        """Returns why the process has ended."""
+        """Run the process and return why it exited."""
         program, environment = _python()
         try:
             process = subprocess.Popen(
-                [program, "-P", "-m", _MODULE],  # -P: no modules of the current directory
+                [program, "-P", "-m", _MODULE],  # -P: do not import from the current directory
                 env=environment,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
@@ -178,19 +180,19 @@ class WebProcess:
             if self._stopping.is_set():
                 self._kill()
             assert process.stdin is not None
-            with suppress(OSError):  # it has ended already
+            with suppress(OSError):  # it has already exited
                 process.stdin.write(self._first_line(process.pid))
                 process.stdin.flush()
             return f"exit status {process.wait()}"
 
     def _options(self) -> dict[str, Any]:
-        """Ctrl-C is for the server alone, so the process is not in its group."""
+        """Return Popen options for a new process group, so that Ctrl-C reaches only the server."""
         if sys.platform == "win32":
             return {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
         return {"process_group": 0, "pass_fds": [it.fileno() for it in self._sockets.values()]}
 
     def _first_line(self, pid: int) -> bytes:
-        """The settings, with the sockets."""
+        """Return the settings and the sockets as a line of JSON."""
         given = {name: _shared(listening, pid) for name, listening in self._sockets.items()}
         return json.dumps({**self._settings, "sockets": given}).encode() + b"\n"
 
@@ -200,18 +202,18 @@ class WebProcess:
 
 
 def _shared(listening: socket.socket, pid: int) -> object:
-    """What the process `pid` needs to open the socket."""
+    """Return what process `pid` needs to open the socket."""
     if sys.platform == "win32":
         return listening.share(pid).hex()
     return listening.fileno()
 
 
 def _python() -> tuple[str, dict[str, str] | None]:
-    """Python, and its environment.
+    """Return the Python executable and its environment.
 
-    In a virtual environment on Windows, `sys.executable` is a launcher, which starts Python as
-    another process. The socket would be shared with the launcher. So start Python itself, and name
-    the launcher in its environment, as `multiprocessing` does.
+    In a virtual environment on Windows, `sys.executable` is a launcher that starts Python as a
+    child, so the socket would be shared with the wrong process. Like `multiprocessing`, we start
+    Python directly and name the launcher in its environment.
     """
     base = getattr(sys, "_base_executable", sys.executable)
     if sys.platform != "win32" or base == sys.executable:

@@ -1,4 +1,5 @@
-"""The web page, its API and `/metrics`: a process of its own, which asks the running server.
+"""The web UI, its API and `/metrics`, served by a separate process that queries the server.
 
-So no browser, scrape or fault here can reach a disk or delay a stop. `admin.web_process` starts it.
+No browser, scrape or bug in this package can therefore block a disk or delay a shutdown.
+`admin.web_process` starts the process.
 """

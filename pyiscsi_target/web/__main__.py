@@ -1,6 +1,6 @@
-"""The web process. `admin.web_process` starts it, and sends its settings to its standard input.
+"""The web process. `admin.web_process` starts it and writes its settings to its standard input.
 
-It ends when that input ends. So it never outlives the server, not even one that was killed.
+It exits when that input is closed, so it never outlives the server, even one that was killed.
 """
 
 import json
@@ -21,11 +21,11 @@ from .app import metrics_app, web_app
 from .feed import Feed
 from .listener import listen
 
-NICENESS = 10  # disks come first
+NICENESS = 10  # disk I/O has priority
 
 
 def main() -> None:
-    """Serve until the standard input ends."""
+    """Serve until the standard input is closed."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd sends it to all processes
     if hasattr(os, "nice"):
         os.nice(NICENESS)
@@ -33,16 +33,16 @@ def main() -> None:
     log.configure(settings["log_format"], logging.ERROR)
     for name, given in settings["sockets"].items():
         Thread(target=partial(_listen, name, given, settings), daemon=True).start()
-    while os.read(sys.stdin.fileno(), 4096):  # not by `sys.stdin`, which Python could not close
+    while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
         pass
     os._exit(0)
 
 
 def _listen(name: str, given: Any, settings: dict[str, Any]) -> None:
-    """Serve the page or the metrics. If that fails, end the process: the server starts it again."""
+    """Serve the web UI or the metrics. On failure, exit, so that the server restarts us."""
     try:
         opens_metrics = settings["open_metrics"]
-        # The config's address `metrics` has the labels that it has always had.
+        # The `metrics` address keeps its per-LUN labels, for compatibility.
         feed = Feed(Path(settings["state_dir"]), by_lun=name == "metrics" or opens_metrics)
         if name == "metrics":
             app: Any = metrics_app(feed)

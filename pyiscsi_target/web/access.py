@@ -1,14 +1,13 @@
-"""Decides who may do what.
+"""Access control for HTTP requests.
 
-- The files of the page contain no data, so everybody gets them.
-- Reading needs a token, except from this host.
-- Every change needs a token. Changes of disks and of the config need that of the administrator.
+- The static files of the web UI contain no data, so they are public.
+- Reading requires a token, except from the server itself.
+- Every change requires a token. Changes to disks and the configuration require the admin token.
 
-Any web site can make a browser on this host send requests. So requests that come from another site
-are refused. And reading without the token needs this host's own name in `Host`: otherwise a site
-could let its name point to 127.0.0.1 and read the answers.
+Any website can make a local browser send requests, so cross-site requests are denied. Reading
+without a token also requires a loopback name in `Host`, which defeats DNS rebinding.
 
-Requests that are longer than any action needs are refused, because a body is kept in memory.
+Request bodies are buffered in memory, so their size is limited.
 """
 
 import re
@@ -22,24 +21,24 @@ from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-ACTIONS = "/api/actions"  # the paths that change disks and the config begin with this
-BODY_MAX = 1 << 20  # bytes; a snapshot of 10,000 disks names them in less
+ACTIONS = "/api/actions"  # the prefix of all paths that change disks or the configuration
+BODY_MAX = 1 << 20  # bytes; enough to name 10,000 disks in a snapshot request
 _JSON = "application/json"
 _TOO_LONG = f"the request is longer than {BODY_MAX} bytes"
 _READING = ("GET", "HEAD")
-# Values of Sec-Fetch-Site. "none": the person typed the address.
-_OWN_PAGE = ("same-origin", "none")
-_HOST = re.compile(r"\[?([^\]]*?)\]?(:[0-9]+)?")  # of an address: `[::1]:9860`, `localhost`
-_OF_PROXIES = ("forwarded", "via", "x-forwarded-for")
+# Values of Sec-Fetch-Site. "none" means that the user typed the URL.
+_SAME_SITE = ("same-origin", "none")
+_HOST = re.compile(r"\[?([^\]]*?)\]?(:[0-9]+)?")  # a Host header: `[::1]:9860`, `localhost`
+_PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for")
 
 
 class Access:
-    """Passes on allowed requests, and answers the others without reading their body."""
+    """Middleware that passes allowed requests on, and denies others without reading their body."""
 
     def __init__(
         self, app: ASGIApp, token: str, page: Container[str], admin_token: str | None = None
     ) -> None:
-        """`page`: the paths of the files that everybody gets. `admin_token`: None: nobody acts."""
+        """`page` has the public paths. Without an `admin_token`, all actions are denied."""
         self._app = app
         self._page = page
         self._authorization = _bearer(token)
@@ -58,8 +57,8 @@ class Access:
         if reads and scope["path"] in self._page:
             return None
         headers = Headers(scope=scope)
-        if _comes_from_elsewhere(headers):
-            return HTTPStatus.FORBIDDEN, "this request comes from another web site"
+        if _is_cross_site(headers):
+            return HTTPStatus.FORBIDDEN, "cross-site requests are not allowed"
         given = headers.get("authorization", "").encode()
         is_admin = self._admin is not None and compare_digest(given, self._admin)
         if scope["path"].startswith(ACTIONS):
@@ -68,17 +67,17 @@ class Access:
             return None
         if reads and is_local(scope):
             return None
-        why = "the token is missing or wrong; `pyiscsi-target web` prints the address with it"
+        why = "the token is missing or invalid; `pyiscsi-target web` prints a URL that includes it"
         return HTTPStatus.UNAUTHORIZED, why
 
 
 def _too_long(scope: Scope) -> tuple[HTTPStatus, str] | None:
-    length = Headers(scope=scope).get("content-length", "0")  # uvicorn lets only numbers pass
+    length = Headers(scope=scope).get("content-length", "0")  # uvicorn has validated it
     return (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _TOO_LONG) if int(length) > BODY_MAX else None
 
 
 def _limited(receive: Receive) -> Receive:
-    """For requests that do not tell their length before. Raises HTTPException."""
+    """Limit a body that has no Content-Length. The returned callable raises HTTPException."""
     length = 0
 
     async def receive_some() -> Message:
@@ -101,31 +100,31 @@ def _refused_action(
 ) -> tuple[HTTPStatus, str] | None:
     if not is_admin:
         why = (
-            "this needs the token of the administrator; `pyiscsi-target web --admin` prints the"
-            " address with it"
+            "this request requires the admin token; `pyiscsi-target web --admin` prints a URL that"
+            " includes it"
         )
         return HTTPStatus.UNAUTHORIZED, why
-    # Forms of other sites can send other types, but not this one.
+    # A cross-site form can send other content types, but not JSON.
     if not reads and headers.get("content-type", "").partition(";")[0].strip() != _JSON:
         return HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"the request needs Content-Type: {_JSON}"
     return None
 
 
-def _comes_from_elsewhere(headers: Headers) -> bool:
+def _is_cross_site(headers: Headers) -> bool:
     site, origin = headers.get("sec-fetch-site", "none"), headers.get("origin")
     own = {f"{scheme}://{headers.get('host')}" for scheme in ("http", "https")}
-    return site not in _OWN_PAGE or (origin is not None and origin not in own)
+    return site not in _SAME_SITE or (origin is not None and origin not in own)
 
 
 def is_local(scope: Scope) -> bool:
-    """Whether a program on this host asks, for itself and by a name of this host."""
+    """Whether the request comes from the server itself, by a loopback name and without a proxy."""
     headers = Headers(scope=scope)
     host = _HOST.fullmatch(headers.get("host", ""))
     return (
         scope["client"] is not None
         and _is_loopback(scope["client"][0])
         and _is_loopback(host[1] if host else "")
-        and not any(name in headers for name in _OF_PROXIES)
+        and not any(name in headers for name in _PROXY_HEADERS)
     )
 
 

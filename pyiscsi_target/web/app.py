@@ -1,4 +1,4 @@
-"""The routes: the page, its API and the metrics."""
+"""The HTTP routes: the web UI, its API and the metrics."""
 
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -29,33 +29,35 @@ from .actions.forms import forms
 from .actions.previews import Previews
 from .actions.routes import action_routes, refused_action
 from .feed import Feed
+from .inventory import inventory_routes
 from .metrics import CONTENT_TYPE
 
 STATIC = Path(__file__).parent / "static"
 PAGE = {"/", *(f"/{file.relative_to(STATIC).as_posix()}" for file in STATIC.rglob("*.*"))}
 METRICS = "/metrics"
 TITLE = "pyiscsi-target"
+SCHEMA_ALIASES = {"Grow": "Resize"}  # former name: current name
 
 
 Span = Literal["minutes", "hour", "day"]
 
 
 class History(TypedDict):
-    """What a disk did, oldest first."""
+    """A disk's I/O samples, oldest first."""
 
     step_s: int
     samples: list[list[float | None]]
 
 
 class Action(BaseModel):
-    """A button of the demo. `seed`: the play that begins now."""
+    """A button of the demo. `seed` selects the run to start."""
 
     action: str
     seed: int | None = None
 
 
 def metrics_app(feed: Feed) -> Starlette:
-    """Only the metrics, for everybody."""
+    """Return an application that serves only the metrics, without authentication."""
 
     async def metrics(request: Request) -> Response:
         try:
@@ -75,16 +77,16 @@ def web_app(
     admin_token: str | None = None,
     site: ActionContext | None = None,
 ) -> FastAPI:
-    """The application. `allows_faults`: whether clients with the token may add faults.
+    """Return the application that serves the web UI and the API.
 
-    `open_metrics`: whether everybody gets the metrics. `site`: what clients with the `admin_token`
-    may change.
+    `allows_faults` lets clients with the token inject faults. `open_metrics` makes the metrics
+    public. `site` is the configuration that clients with the `admin_token` may change.
     """
     app = FastAPI(
         title=TITLE,
         version=__version__,
         openapi_url="/api/openapi.json",
-        docs_url=None,  # these pages load scripts from another host
+        docs_url=None,  # these pages load scripts from a CDN
         redoc_url=None,
     )
     files = PAGE | {METRICS} if open_metrics else PAGE
@@ -98,9 +100,25 @@ def web_app(
     app.include_router(_reading(feed))
     app.include_router(_testing(feed, allows_faults=allows_faults))
     if site is not None:
+        app.include_router(inventory_routes(feed, site))
         app.include_router(action_routes(Previews(site)))
+        _keep_schema_aliases(app)
     app.mount("/", StaticFiles(directory=STATIC, html=True))
     return app
+
+
+def _keep_schema_aliases(app: FastAPI) -> None:
+    """Add the former schema names to the OpenAPI document, because generated clients use them."""
+    generate = app.openapi
+
+    def openapi() -> dict[str, Any]:
+        document = generate()
+        schemas = document["components"]["schemas"]
+        for old, new in SCHEMA_ALIASES.items():
+            schemas[old] = {**schemas[new], "title": old}
+        return document
+
+    app.openapi = openapi  # type: ignore[method-assign]
 
 
 class _EventStream(StreamingResponse):
@@ -112,88 +130,95 @@ class _Metrics(Response):
 
 
 def _reading(feed: Feed) -> APIRouter:
-    """What the server tells."""
+    """Return the read-only routes."""
     router = APIRouter()
 
     @router.get("/api/status", response_model=StatusReport)
     async def status() -> Response:
-        """The state of the server: what `pyiscsi-target status --json` prints."""
+        """Get the server's status, as `pyiscsi-target status --json` prints it."""
         return Response(await feed.status(), media_type="application/json")
 
     @router.get("/api/stream", response_class=_EventStream)
     async def stream() -> _EventStream:
-        """Server-sent events, one of each kind a second. `status` has the state of the server.
+        """Stream server-sent events, one of each kind per second. `status` is the server's status.
 
-        `samples` has a list of `{"time": ..., "disks": {NAME: [reads, writes, bytes read, bytes
-        written, latency]}}`: what each disk did in one second. The latency is the average in
-        seconds, or null. Disks that did nothing are left out. The first event has up to five
-        minutes.
+        `samples` is a list of `{"time": ..., "disks": {NAME: [reads, writes, bytes read, bytes
+        written, latency]}}`, each covering one second. The latency is the average in seconds, or
+        null. Idle disks are omitted. The first event covers up to five minutes.
         """
-        await feed.status()  # if that fails, the answer is an error
+        await feed.status()  # respond with an error status if the server is unavailable
         return _EventStream(_encoded(feed))
 
     @router.get("/api/history", response_model=History)
     async def history(disk: str, span: Span) -> Response:
-        """What a disk did in each step of the last five minutes, the last hour or the last day.
+        """Get a disk's I/O history for the last five minutes, hour or day.
 
         A sample has its time, the reads, writes, bytes read and bytes written per second, and the
         average latency in seconds, or null.
         """
         return Response(await feed.history(disk, span), media_type="application/json")
 
+    @router.get("/api/events")
+    async def events() -> Json:
+        """List the recent log `events`, oldest first. The status includes only the latest ones."""
+        return await feed.ask("events")
+
     @router.get("/api/forms")
     async def action_forms() -> list[Json]:
-        """The buttons and forms for what an administrator can change."""
+        """List the buttons and forms of the administrator's actions."""
         return forms()
 
     @router.get("/api/connect")
     async def connect(target: str) -> Json:
-        """The lines that connect a host to a target. Comments say for which hosts they are."""
+        """Get the commands that connect an initiator to a target.
+
+        `lines` is a script with comments. `systems` and `notes` are the same content, structured.
+        """
         return await feed.ask("connect", target=target)
 
     @router.get(METRICS, response_class=_Metrics)
     async def metrics() -> _Metrics:
-        """For Prometheus."""
+        """Get the metrics in the Prometheus text format."""
         return _Metrics(await feed.metrics())
 
     return router
 
 
 def _testing(feed: Feed, *, allows_faults: bool) -> APIRouter:
-    """Faults on purpose, and the demo."""
+    """Return the routes for fault injection and the demo."""
     router = APIRouter()
 
     async def change_faults(request: str, **arguments: object) -> Json:
         if not allows_faults:
-            raise ControlError("start the server with --allow-faults")
+            raise ControlError("fault injection is disabled; start the server with --allow-faults")
         return await feed.ask(request, **arguments)
 
     @router.post("/api/faults")
     async def add_fault(options: FaultOptions) -> Json:
-        """Begin a fault: `{"disk": "data", "latency": "200ms", "duration": "30s"}`.
+        """Inject a fault: `{"disk": "data", "latency": "200ms", "duration": "30s"}`.
 
-        The options are those of `pyiscsi-target fault add`. Answers with the number of the fault.
+        The options are those of `pyiscsi-target fault add`. Returns the fault's number.
         """
         return await change_faults("add_fault", options=options.model_dump(exclude_unset=True))
 
     @router.delete("/api/faults")
     async def clear_faults() -> Json:
-        """End all faults. Answers with their numbers."""
+        """Clear all injected faults. Returns their numbers."""
         return await change_faults("clear_faults")
 
     @router.delete("/api/faults/{fault}")
     async def clear_fault(fault: int) -> Json:
-        """End the fault with this number."""
+        """Clear the injected fault with this number."""
         return await change_faults("clear_faults", fault=fault)
 
     @router.delete("/api/sessions")
     async def drop(initiator: str | None = None) -> Json:
-        """Close the connections of an initiator, or all, as `pyiscsi-target fault drop` does."""
+        """Drop the connections of one or all initiators, like `pyiscsi-target fault drop`."""
         return await change_faults("drop", initiator=initiator)
 
     @router.post("/api/corrupt")
     async def corrupt(initiator: str | None = None) -> Json:
-        """Send a wrong data digest to an initiator, or to all, as `fault corrupt` does."""
+        """Send a bad data digest to one or all initiators, like `pyiscsi-target fault corrupt`."""
         return await change_faults("corrupt", initiator=initiator)
 
     @router.post("/api/demo")
@@ -205,13 +230,13 @@ def _testing(feed: Feed, *, allows_faults: bool) -> APIRouter:
 
 
 async def _encoded(feed: Feed) -> AsyncIterator[bytes]:
-    with suppress(ControlError):  # the client asks again, and learns the reason
+    with suppress(ControlError):  # the client reconnects and then receives the error
         async for event, data in feed.events():
             yield b"event: %b\ndata: %b\n\n" % (event, data)
 
 
 async def _refused(request: Request, error: Any) -> Response:
-    """The server has refused a change or a name, or does not answer."""
+    """Respond with 400 if the server rejected the request, or 503 if it is unavailable."""
     asks_for_all = request.method == "GET" and not request.query_params
     refused = not asks_for_all and not isinstance(error, NotRunning)
     status = HTTPStatus.BAD_REQUEST if refused else HTTPStatus.SERVICE_UNAVAILABLE
@@ -225,8 +250,8 @@ async def _unusable_name(request: Request, error: Any) -> Response:
 
 
 async def _invalid(request: Request, error: Any) -> Response:
-    """The body is no JSON, or its values are wrong."""
-    # Without "body", and without the name of the action
+    """Respond to a body that is not valid JSON or has invalid values."""
+    # Omit "body" and the action's name from the error's location.
     skipped = 2 if request.url.path == ACTIONS else 1
     errors = [{**one, "loc": one["loc"][skipped:]} for one in error.errors()]
     return JSONResponse({"detail": first_mistake(errors)}, HTTPStatus.UNPROCESSABLE_ENTITY)

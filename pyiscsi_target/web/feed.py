@@ -1,7 +1,7 @@
-"""What the running server says: asked at most once a second, however many want to know.
+"""Queries the running server at most once a second, however many clients there are.
 
-Nothing is asked while nobody looks. If an answer takes the server long, because it has many disks,
-it is asked less often.
+Nothing is queried while there are no clients. If a response is expensive, because the server has
+many disks, the interval grows.
 """
 
 import asyncio
@@ -16,72 +16,72 @@ from ..admin.control import ControlError, Json, ask
 from .metrics import metrics_text
 
 INTERVAL_S = 1.0
-SHARE_MAX = 0.02  # of its time that the server spends on answers of one kind
-PATIENCE_S = 10.0  # with a server that does not answer
-SAMPLES_MAX = 300  # that are kept: five minutes
-HISTORIES_MAX = 64  # answers about one disk that are kept
+SHARE_MAX = 0.02  # the share of its time that the server may spend on one kind of query
+PATIENCE_S = 10.0  # how long to wait for the server's response
+SAMPLES_MAX = 300  # five minutes
+HISTORIES_MAX = 64  # cached history responses
 
 
 class Shared:
-    """An answer that all who ask within an interval share."""
+    """A cached response, shared by all callers within an interval."""
 
-    def __init__(self, question: Callable[[], Awaitable[tuple[bytes, float]]]) -> None:
-        """`question` returns the answer, and for how many seconds the server was busy with it."""
-        self._question = question
+    def __init__(self, query: Callable[[], Awaitable[tuple[bytes, float]]]) -> None:
+        """`query` returns the response, and how many seconds the server spent on it."""
+        self._query = query
         self._answer: asyncio.Task[bytes] | None = None
-        self._next_at_s = 0.0  # when the server may be asked again
+        self._next_at_s = 0.0  # when the cached response expires
 
     async def get(self) -> bytes:
-        """Raises ControlError."""
+        """Return the current response. Raises ControlError."""
         if self._answer is None or (self._answer.done() and monotonic() >= self._next_at_s):
             self._answer = asyncio.create_task(self._ask())
         try:
             async with asyncio.timeout(PATIENCE_S):
                 return await asyncio.shield(self._answer)
         except TimeoutError as error:
-            raise ControlError("the server does not answer") from error
+            raise ControlError("the server is not responding") from error
 
     async def next(self) -> bytes:
-        """The first answer of the next interval. Raises ControlError."""
+        """Wait for the next interval and return its response. Raises ControlError."""
         await asyncio.sleep(self._next_at_s - monotonic())
         return await self.get()
 
     async def _ask(self) -> bytes:
         began_at_s = monotonic()
         self._next_at_s = began_at_s + INTERVAL_S
-        answer, busy_s = await self._question()
+        answer, busy_s = await self._query()
         self._next_at_s = began_at_s + max(INTERVAL_S, busy_s / SHARE_MAX)
         return answer
 
 
 class Feed:
-    """The state of the server that runs on `state_dir`, as the bytes that clients get."""
+    """The status, metrics and history of the server that uses `state_dir`, encoded for clients."""
 
     def __init__(self, state_dir: Path, *, by_lun: bool = False) -> None:
-        """`by_lun`: whether the metrics have the labels of the config's address `metrics`."""
+        """`by_lun` selects the per-LUN metric labels of the `metrics` address."""
         self._by_lun = by_lun
         self._state_dir = state_dir
         self._samples: deque[str] = deque(maxlen=SAMPLES_MAX)
-        self._sampled = 0  # how many there have been
-        self._sampled_at_s = 0.0  # the time of the last one
+        self._sampled = 0  # the total number of samples received
+        self._sampled_at_s = 0.0  # the time of the latest sample
         self._status = Shared(self._ask_status)
         self._metrics = Shared(self._ask_metrics)
         self._histories: dict[tuple[str, str], Shared] = {}  # by disk and span, the newest last
 
     async def ask(self, request: str, **arguments: object) -> Json:
-        """Raises ControlError."""
+        """Send an uncached control request. Raises ControlError."""
         return await asyncio.to_thread(ask, self._state_dir, request, **arguments)
 
     async def status(self) -> bytes:
-        """JSON. Raises ControlError."""
+        """Return the status as JSON. Raises ControlError."""
         return await self._status.get()
 
     async def metrics(self) -> bytes:
-        """Text for Prometheus. Raises ControlError."""
+        """Return the metrics in the Prometheus text format. Raises ControlError."""
         return await self._metrics.get()
 
     async def history(self, disk: str, span: str) -> bytes:
-        """What one disk did, in JSON. Raises ControlError."""
+        """Return a disk's I/O history as JSON. Raises ControlError."""
         key = disk, span
         shared = self._histories.pop(key, None) or Shared(partial(self._ask_history, disk, span))
         self._histories[key] = shared
@@ -90,7 +90,7 @@ class Feed:
         return await shared.get()
 
     async def events(self) -> AsyncIterator[tuple[bytes, bytes]]:
-        """Names of events, and their data in JSON. Who reads slowly misses some status.
+        """Yield event names and their JSON data. A slow reader skips status updates.
 
         Raises ControlError.
         """
@@ -104,7 +104,7 @@ class Feed:
             status = await self._status.next()
 
     async def _ask_status(self) -> tuple[bytes, float]:
-        """Asks for the samples, too: one request is cheaper than two."""
+        """Query the status and the new samples in one request, which is cheaper than two."""
         answer = await self.ask("live", after=self._sampled_at_s)
         if samples := answer["samples"]:
             self._samples += map(json.dumps, samples)

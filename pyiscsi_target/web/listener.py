@@ -1,8 +1,8 @@
-"""Serves an application at a socket, with uvicorn's side of HTTP.
+"""Serves an ASGI application on a socket, using uvicorn's HTTP protocol.
 
-uvicorn's own server would wake up ten times a second to see whether it should stop, also if nobody
-looks at the page. And it would wait forever for the rest of a request, and for a client that does
-not read: here, connections end if their client is silent, slow or one too many.
+uvicorn's own server wakes up ten times a second to check for a shutdown, even when idle. It also
+waits forever for the rest of a request, or for a client that does not read. This listener closes
+connections that are idle or stalled, and limits their number.
 """
 
 import asyncio
@@ -29,18 +29,18 @@ HEADERS = {
 
 
 class Connection(H11Protocol):
-    """Checks every `PATIENCE_S` that the client has done something if it is its turn."""
+    """Closes itself if the client makes no progress for `PATIENCE_S` while we wait for it."""
 
     def __init__(
         self, opened: dict["Connection", str], config: uvicorn.Config, state: ServerState
     ) -> None:
-        """`opened`: the hosts of all connections, oldest first."""
+        """`opened` maps all open connections to their client addresses, oldest first."""
         super().__init__(config, state, {})
         self._application, self.app = self.app, self._answer
         self._opened = opened
         self._paused = False
-        self._turns = 0  # how often the client has done what this waited for
-        self._answering = 0  # requests that the application has not answered yet
+        self._progress = 0  # counts requests received and writes resumed
+        self._answering = 0  # requests that the application has not responded to yet
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -50,7 +50,7 @@ class Connection(H11Protocol):
         self._schedule_check()
 
     def _make_room(self) -> None:
-        """Close the oldest connection of the host that has most of them."""
+        """Close the oldest connection of the client that has the most."""
         ((most, _),) = Counter(self._opened.values()).most_common(1)
         oldest = next(one for one, host in self._opened.items() if host == most)
         del self._opened[oldest]
@@ -67,12 +67,12 @@ class Connection(H11Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        self._turns += 1
+        self._progress += 1
         super().resume_writing()
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """The client has sent a whole request."""
-        self._turns += 1
+        """Pass a request to the application."""
+        self._progress += 1
         self._answering += 1
         try:
             await self._application(scope, receive, send)
@@ -80,11 +80,11 @@ class Connection(H11Protocol):
             self._answering -= 1
 
     def _schedule_check(self) -> None:
-        self._timer = self.loop.call_later(PATIENCE_S, self._check, self._turns)
+        self._timer = self.loop.call_later(PATIENCE_S, self._check, self._progress)
 
-    def _check(self, turns_before: int) -> None:
+    def _check(self, progress_before: int) -> None:
         waits = self._paused or not self._answering
-        if waits and turns_before == self._turns:
+        if waits and progress_before == self._progress:
             self.transport.abort()
         else:
             self._schedule_check()
@@ -93,7 +93,7 @@ class Connection(H11Protocol):
 def listen(app: ASGIApp, listening: socket.socket) -> None:
     """Serve `app` forever.
 
-    Windows' default loop cannot be relied on to take over a socket of another process.
+    Windows' default event loop cannot reliably adopt a socket from another process.
     """
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         runner.run(serve(app, listening))
@@ -105,7 +105,7 @@ async def serve(app: ASGIApp, listening: socket.socket) -> None:
         ws="none",
         log_config=None,
         access_log=False,
-        proxy_headers=False,  # clients could pretend to be on this host
+        proxy_headers=False,  # or clients could claim to be local
         server_header=False,
         headers=list(HEADERS.items()),
     )

@@ -1,4 +1,4 @@
-"""The text that Prometheus reads, from the server's answer to the request `metrics`."""
+"""Converts the server's response to a `metrics` request into the Prometheus text format."""
 
 import os
 from collections.abc import Iterable
@@ -35,10 +35,10 @@ class _Answer(Collector):
             for sample in metric["samples"]:
                 family.add_metric(sample[: len(labels)], *sample[len(labels) :])
             yield family
-        # The server has started this process.
+        # Our parent process is the server.
         yield from ProcessCollector(pid=os.getppid, registry=None).collect()
 
 
 def metrics_text(answer: Json) -> bytes:
-    """The metrics of the server, with those of its process."""
+    """Return the server's metrics, including its process metrics."""
     return generate_latest(_Answer(answer["metrics"]))

@@ -64,7 +64,9 @@ def test_an_initiator_with_a_password_of_its_own(tmp_path):
 def test_qemu_is_refused_where_only_other_names_are_admitted(initiator, told):
     target = TargetConfig.model_validate({"initiators": (initiator,)})
     lines = connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])
-    assert any("admitted its name: iqn.2008-11.org.linux-kvm" in line for line in lines) is told
+    assert (
+        any("allow its initiator name: iqn.2008-11.org.linux-kvm" in line for line in lines) is told
+    )
 
 
 @pytest.mark.parametrize("user", ["it's me", "lab svc", "lab;user", "$(reboot)", "a\u2019b"])

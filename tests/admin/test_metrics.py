@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import time
 
 import pytest
 
@@ -169,18 +170,17 @@ async def test_all_metrics_of_dashboard_and_alerts_exist(live):
     assert set(used) <= names
 
 
-async def test_loop_lag():
-    clock = 100.0
-    late = iter([0.0, 0.25, -0.001])
-    seen: list[float] = []
+async def test_loop_lag_is_measured_even_after_the_observer_fails():
+    seen, done = [], asyncio.Event()
 
-    async def sleep(delay_s):
-        nonlocal clock
-        try:
-            clock += delay_s + next(late)
-        except StopIteration:
-            raise asyncio.CancelledError from None
+    def observe(lag_s):
+        seen.append(lag_s)
+        if len(seen) == 1:
+            asyncio.get_running_loop().call_soon(time.sleep, 0.05)  # stalls the loop
+            raise RuntimeError("can't start new thread")
+        done.set()
 
-    with pytest.raises(asyncio.CancelledError):
-        await sample_loop_lag(seen.append, interval_s=0.5, now=lambda: clock, sleep=sleep)
-    assert seen == pytest.approx([0.0, 0.25, 0.0])
+    timer = asyncio.create_task(sample_loop_lag(observe, 0.01))
+    await done.wait()
+    timer.cancel()
+    assert seen[1] > 0.02

@@ -23,8 +23,8 @@ async def test_it_plays_the_seed_of_the_address(tmp_path, browser):
         url = address.partition("?")[0]
         async with showing(browser, url) as page:
             await page.goto(address)
-            await page.get_by_role("button", name="Pull the power of node A").click()
-            await expect(page.locator(".told")).to_contain_text("loses its power")
+            await page.get_by_role("button", name="Power off node A").click()
+            await expect(page.locator(".told")).to_contain_text("loses power")
             await expect(page.locator(".player.off")).to_contain_text("Node A")
             await expect(page.locator(".arm.cut")).to_have_count(1)
             assert await barriers(page) == []

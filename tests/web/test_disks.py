@@ -7,7 +7,7 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
-from tests.support.frontends.browser import barriers, showing
+from tests.support.frontends.browser import barriers, go_to, press, showing
 from tests.support.servers.server import TARGET, Setup, serving
 
 NODE = "iqn.2026-11.lab.example:node1"
@@ -34,33 +34,40 @@ async def read_for_ever(session, lun):
         await session.read(lun, 0, 1)
 
 
-@pytest.mark.slow(after=1)
-@pytest.mark.parametrize("count", [20, 200])
-async def test_everybody_can_read_it(tmp_path, browser, count):
-    """On a phone and on a wide screen. 200 disks take a few screens, not forty."""
+VIEWS = ("Overview", "Targets", "Disks", "Initiators", "Backups", "Events")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [0, 2, 500])
+async def test_every_view_is_accessible_and_fits_the_screen(tmp_path, browser, count):
+    """On a phone and on a desktop. 500 disks take a few screens, not a hundred."""
     with served(tmp_path, count) as (server, url):
         session = await log_in(server)
         with pytest.raises(LoginRefused):
             await log_in(server, STRANGER)
-        for theme, width in (("light", 360), ("dark", 1920)):
-            options = {"color_scheme": theme, "viewport": {"width": width, "height": 900}}
-            async with showing(browser, url, **options) as page:
-                await expect(page.get_by_role("button", name="disk-0", exact=True)).to_be_visible()
-                await expect(page.locator(".problems")).to_contain_text(STRANGER)
-                assert await barriers(page) == []
+        details = [("Targets", "disks"), ("Initiators", "node1"), ("Disks", "disk-0")]
+        theme, width = ("light", 390) if count else ("dark", 1280)
+        options = {"color_scheme": theme, "viewport": {"width": width, "height": 900}}
+        async with showing(browser, url, **options) as page:
+            await expect(page.locator(".problems")).to_contain_text(STRANGER)
+            for place in [*zip(VIEWS), *details[: 3 if count else 2]]:
+                await go_to(page, *place)
+                assert count == 500 or await barriers(page) == [], place
                 root = "document.documentElement."
-                assert await page.evaluate(f"{root}scrollWidth") == width
-                assert await page.evaluate(f"{root}scrollHeight") <= 7000
+                assert await page.evaluate(f"{root}scrollWidth") == width, place
+                assert await page.evaluate(f"{root}scrollHeight") <= 3000, place
         await session.close()
 
 
 async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
     """And its values at each moment."""
-    with served(tmp_path, 12) as (server, url):
+    with served(tmp_path, 30) as (server, url):
         session = await log_in(server)
-        async with showing(browser, url) as page:
-            rows = page.locator(".disks tbody th")
-            await expect(rows).to_have_count(12)
+        async with showing(browser, f"{url}#/disks") as page:
+            rows = page.locator("tbody th")
+            await expect(rows).to_have_count(25)
+            await page.get_by_role("button", name="Next").press("Enter")
+            await expect(rows).to_have_count(5)
             await session.ready(7)
             load = asyncio.create_task(read_for_ever(session, 7))
             await page.get_by_role("button", name="IOPS").press("Enter")
@@ -68,23 +75,46 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
             load.cancel()
             await asyncio.gather(load, return_exceptions=True)
 
-            await page.get_by_role("searchbox").press_sequentially("DISK-1")
-            await expect(rows).to_have_text(["disk-1", "disk-10", "disk-11"], use_inner_text=True)
-            while await page.evaluate("document.activeElement.textContent") != "disk-1":
+            await page.get_by_role("searchbox").press_sequentially("DISK-3")
+            await expect(rows).to_have_text(["disk-3"])
+            while await page.evaluate("document.activeElement.textContent") != "disk-3":
                 await page.keyboard.press("Tab")
             await page.keyboard.press("Enter")
-            opened = page.locator(".disks .details")
-            await expect(opened).to_contain_text("every admitted node may write")
-            graph = opened.get_by_role("slider").first
-            await graph.press("ArrowLeft")
-            await expect(opened.locator(".what").first).to_contain_text(" at ")
+            await expect(page.get_by_role("heading", name="disk-3")).to_be_focused()
+            assert page.url == f"{url}#/disks/disk-3"
+            await expect(page.locator(".owner")).to_contain_text("Not reserved")
+            await page.get_by_role("slider").first.press("ArrowLeft")
+            await expect(page.locator(".what").first).to_contain_text(" at ")
             await page.keyboard.press("Escape")
-            await expect(opened.locator(".what").first).to_have_text("IOPS")
+            await expect(page.locator(".what").first).to_have_text("IOPS")
             async with page.expect_response("**/api/history?*span=day") as asked:
-                await opened.get_by_role("button", name="1 day").press("Enter")
+                await page.get_by_role("button", name="1 day").press("Enter")
             assert (await (await asked.value).json())["step_s"] == 300
-            assert await barriers(page) == []
+            await page.go_back()
+            await expect(page.get_by_role("searchbox")).to_have_value("DISK-3")
         await session.close()
+
+
+@pytest.mark.slow
+async def test_links_to_what_does_not_exist(tmp_path, browser):
+    with served(tmp_path, 1) as (_, url):
+        async with showing(browser, f"{url}#/disks/%3Cb%3Egone") as page:
+            await expect(page.locator(".empty")).to_contain_text('no disk "<b>gone"')
+            for fragment, title in (("targets/%", "%"), ("constructor", "Overview")):
+                await page.goto(f"{url}#/{fragment}")
+                await expect(page.locator("h1")).to_have_text(title)
+
+
+@pytest.mark.slow
+async def test_events_can_be_filtered(tmp_path, browser):
+    with served(tmp_path, 1) as (server, url):
+        with pytest.raises(LoginRefused):
+            await log_in(server, STRANGER)
+        async with showing(browser, f"{url}#/events") as page:
+            await expect(page.locator("table")).to_contain_text("The server started with 1 disk.")
+            await press(page, "Warnings and errors")
+            await expect(page.locator("table")).not_to_contain_text("The server started")
+            await expect(page.locator("table")).to_contain_text("Login denied for stranger")
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import re
 from tests.support.servers.server import ROOT
 
 PACKAGE = ROOT / "pyiscsi_target"
-SENTENCES = PACKAGE / "web/static/parts/events.js"
+SENTENCES = PACKAGE / "web/static/parts/event_text.js"
 
 
 def _logged():

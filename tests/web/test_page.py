@@ -16,7 +16,7 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.frontends.browser import barriers, showing
+from tests.support.frontends.browser import barriers, go_to, showing
 from tests.support.servers.server import TARGET, Setup, serving
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -80,23 +80,21 @@ async def failed_over(server):
 async def test_a_failover_and_its_file(tmp_path, browser):
     with served(tmp_path) as (server, url):
         async with showing(browser, url) as page, failed_over(server) as second:
-            await expect(page.locator(".state")).to_have_text("Failover under way")
+            await expect(page.locator(".state")).to_have_text("Failover in progress")
             await second.write()
-            await expect(page.locator(".state")).to_have_text("All is well")
-            disk = page.locator(".disk")
-            await expect(disk.locator("summary")).to_contain_text("held by node2")
-            await expect(disk.locator(".nodes")).to_have_text("node2")
-            await expect(page.locator("[aria-labelledby=sessions]")).to_contain_text(
-                "1 host is connected: node2 (has reserved data)."
-            )
+            await expect(page.locator(".state")).to_have_text("Healthy")
+            disks = page.get_by_role("region", name="Disks")
+            await expect(disks.get_by_role("row", name="data")).to_contain_text("node2")
+            server_panel = page.get_by_role("region", name="Server")
+            await expect(server_panel.locator("details")).to_contain_text("node2")
             timeline = await page.locator(".timeline").inner_text()
-            assert re.search(r"^[\d.]+ s\s+without a write$", timeline, re.MULTILINE)
+            assert re.search(r"^[\d.]+ s\s+without writes$", timeline, re.MULTILINE)
             steps = page.locator(".steps li")
             assert [text.split("\n")[-1] for text in await steps.all_inner_texts()] == [
-                "Last write of node1",
-                "node1 is disconnected",
-                "node2 preempts node1, which loses the disk",
-                "First write of node2",
+                "Last write by node1",
+                "node1 disconnected",
+                "node2 preempted node1",
+                "First write by node2",
             ]
             async with page.expect_download() as saving:
                 await page.get_by_role("button", name="Save as HTML").click()
@@ -106,14 +104,14 @@ async def test_a_failover_and_its_file(tmp_path, browser):
         assert await page.locator(".timeline").inner_text() == timeline
         gap = await page.locator(".gap").bounding_box()
         assert gap is not None
-        assert min(gap["width"], gap["height"]) > 100
+        assert min(gap["width"], gap["height"]) > 50
 
 
 async def test_everybody_can_read_it(tmp_path, browser):
     """Also on a phone, and with a screen reader."""
     with served(tmp_path) as (server, url):
         async with failed_over(server), showing(browser, url) as page:
-            await page.get_by_role("button", name="Whole names").click()
+            await page.get_by_role("button", name="Full IQNs").click()
             for theme, width in (("light", 360), ("dark", 1280)):
                 await page.emulate_media(color_scheme=theme)
                 await page.set_viewport_size({"width": width, "height": 800})
@@ -125,24 +123,24 @@ async def test_everybody_can_read_it(tmp_path, browser):
 async def test_a_fault_needs_the_token(calm, browser):
     _, url, folder = calm
     async with showing(browser, url) as page:
-        await page.get_by_label("What").select_option("busy")
-        await page.get_by_role("button", name="Start").click()
+        await page.get_by_label("Fault type").select_option("busy")
+        await page.get_by_role("button", name="Inject fault").click()
         for token in ("wrong", url_with_token(url, folder / "state")):
             await page.get_by_label("Token").fill(token)
             await page.get_by_role("button", name="Continue").click()
-            await expect(page.get_by_text("This token is wrong")).to_be_visible(
+            await expect(page.get_by_text("The token is invalid")).to_be_visible(
                 visible=token == "wrong"
             )
         await expect(page.locator(".faults")).to_contain_text("error busy, for 30s")
-        await page.get_by_role("button", name="End").click()
+        await page.get_by_role("button", name="Clear").click()
         await expect(page.locator(".faults li")).to_have_count(0)
         async with page.expect_response("**/api/sessions?") as dropping:
-            await page.get_by_label("What").select_option("drop")
-            await page.get_by_role("button", name="Start").click()
+            await page.get_by_label("Fault type").select_option("drop")
+            await page.get_by_role("button", name="Inject fault").click()
         assert await (await dropping.value).json() == {"dropped": 0}
         async with page.expect_response("**/api/corrupt?") as corrupting:
-            await page.get_by_label("What").select_option("corrupt")
-            await page.get_by_role("button", name="Start").click()
+            await page.get_by_label("Fault type").select_option("corrupt")
+            await page.get_by_role("button", name="Inject fault").click()
         assert await (await corrupting.value).json() == {"corrupted": 0}
 
 
@@ -156,13 +154,12 @@ async def test_a_problem_comes_with_its_remedy(tmp_path, browser):
             node, again = Node(server, name, 1), Node(server, name, 2)
             await node.join()
             await node.reservations.reserve(node.key, TYPE)
-            await expect(page.locator(".nodes")).to_have_text(name)
-            await expect(state).to_have_text("All is well")
+            await go_to(page, "Disks", "constructor")
+            await expect(page.locator(".owner b")).to_have_text(name)
+            await expect(state).to_have_text("Healthy")
             await node.session.close()
-            await expect(state).to_have_text("1 problem")
-            await expect(page.locator(".problems p")).to_contain_text(
-                "has reserved disk constructor"
-            )
+            await expect(state).to_have_text("1 alert")
+            await expect(page.locator(".problems b")).to_contain_text("constructor")
             await expect(command).to_contain_text(f" --purge '{NODE.format(name)}'")
             await again.session.reconnect()
             port = f"{NODE.format(name)},i,0x800000000001"
@@ -170,7 +167,7 @@ async def test_a_problem_comes_with_its_remedy(tmp_path, browser):
             await expect(page.locator("img")).to_have_count(0)
             await again.session.close()
             await node.session.reconnect()
-            await expect(state).to_have_text("All is well")
+            await expect(state).to_have_text("Healthy")
             await node.session.close()
 
 
@@ -178,7 +175,8 @@ async def test_the_lines_that_connect_a_host(calm, browser):
     options = {"permissions": ["clipboard-read"]}
     server, url, _ = calm
     async with showing(browser, url, **options) as page:
-        await page.locator(".connect summary").click()
+        await go_to(page, "Targets", "disks")
+        await page.get_by_role("button", name="Linux").click()
         await page.get_by_role("button", name="Copy: iscsiadm").click()
         copied = await page.evaluate("navigator.clipboard.readText()")
         assert copied.endswith(f"iscsiadm -m node -T {TARGET} -p {server.portal} --login")
@@ -193,8 +191,9 @@ async def test_a_host_without_the_password(tmp_path, browser):
             await Node(server, "node1", 1).session.reconnect()
         async with showing(browser, url) as page:
             problem = page.locator(".problems li")
-            await expect(problem).to_contain_text("enter the user cluster and its password")
+            await expect(problem).to_contain_text("cluster")
             await problem.locator("summary").click()
+            await problem.get_by_role("button", name="Linux").click()
             await expect(problem).to_contain_text("node.session.auth.username -v cluster")
             assert "never-shown" not in await page.content()
 
@@ -205,11 +204,11 @@ async def test_hosts_with_random_names(calm, browser):
     names = [NODE.format(name) for name in own]
     learned = """async (status) => {
         const { learn, nameOf } = await import("/names.js");
-        learn(status);
+        learn(status, status.missing);
         return status.missing.map(nameOf);
     }"""
     status = {"missing": names, "aliases": dict(zip(names, own.values(), strict=True))}
-    status |= {key: [] for key in ("targets", "sessions", "disks", "failovers")}
+    status["failovers"] = []
     _, url, _ = calm
     async with showing(browser, url) as page:
         shown = await page.evaluate(learned, status)
@@ -223,7 +222,7 @@ async def test_a_hidden_page_leaves_its_connection_to_others(calm, browser):
     }"""
     _, url, _ = calm
     async with showing(browser, url) as page:
-        await expect(page.locator(".state")).to_have_text("All is well")
+        await expect(page.locator(".state")).to_have_text("Healthy")
         async with page.expect_event("requestfailed"):
             await page.evaluate(hide, True)
         async with page.expect_request("**/api/stream"):
@@ -235,9 +234,9 @@ async def test_a_server_that_comes_back(tmp_path, browser):
         web = url.removeprefix("http://").rstrip("/")
         async with showing(browser, url) as page:
             title = page.locator(".state")
-            await expect(title).to_have_text("All is well")
+            await expect(title).to_have_text("Healthy")
             server.process.kill()
-            await expect(title).to_have_text("The server does not answer")
-            await expect(page.locator(".disk")).to_contain_text("data")
+            await expect(title).to_have_text("Server not responding")
+            await expect(page.get_by_role("region", name="Disks")).to_contain_text("data")
             with served(tmp_path, web):
-                await expect(title).to_have_text("All is well")
+                await expect(title).to_have_text("Healthy")

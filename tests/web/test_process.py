@@ -138,7 +138,15 @@ def test_the_api_is_described(page):
     document = page.json("/api/openapi.json")
     assert {"/api/status", "/api/stream", "/metrics", "/api/faults"} <= document["paths"].keys()
     problem = document["components"]["schemas"]["DiskReport"]["properties"]["problem"]
-    assert "null if all is well" in problem["description"]
+    assert "null" in problem["description"]
+
+
+def test_the_api_document_keeps_what_generated_clients_use(page):
+    schemas = page.json("/api/openapi.json")["components"]["schemas"]
+    assert schemas["Grow"]["properties"] == schemas["Resize"]["properties"]
+    for name in ("TakeSnapshot", "Restore", "DeleteSnapshot"):
+        kinds = schemas[name]["properties"]["disk"]["anyOf"]
+        assert {kind["type"] for kind in kinds} == {"string", "array"}
 
 
 def test_faults(page):

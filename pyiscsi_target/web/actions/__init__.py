@@ -1,9 +1,9 @@
-"""What an administrator can change on the page: the actions in `admin.actions`.
+"""The HTTP interface to the administrator's actions in `admin.actions`.
 
-First the page shows what would change, and who notices it. `previews` makes sure that nothing else
-is done then.
+The web UI first shows what will change and which sessions are affected. `previews` ensures that
+exactly that is applied.
 
-This process makes these changes itself, as a command does, and asks the server to apply them. To
-edit a config with 200 disks takes Python 0.4 s, and in the server, all disks would wait meanwhile.
-It has the rights for that: it belongs to the same user and the same service as the server.
+Like a command, the web process makes each change itself and then asks the server to apply it.
+Editing a config with 200 disks takes 0.4 s, which would stall all I/O if the server did it. The web
+process has the necessary permissions, because it runs as the same user and in the same service.
 """

@@ -1,4 +1,4 @@
-"""What an administrator can choose in the forms of the page."""
+"""The values that the forms of the web UI offer."""
 
 from typing_extensions import TypedDict
 
@@ -18,9 +18,11 @@ class SnapshotReport(TypedDict):
 
 
 class Choices(TypedDict):
-    """`targets`: how many passwords each has. `images`: files that are no disk yet.
+    """The values that forms offer.
 
-    `snapshots`: of the named disk, newest first. `backup_folder`: where the page may write backups.
+    `targets` has the number of CHAP secrets of each target. `images` lists image files that are not
+    attached. `snapshots` lists those of the requested disk, newest first. `backup_folder` is the
+    directory to which the web UI may write backups.
     """
 
     targets: dict[str, int]
@@ -30,7 +32,7 @@ class Choices(TypedDict):
 
 
 def choices_of(site: ActionContext, disk: str | None) -> Choices:
-    """Blocking. Raises ExpectedError."""
+    """Return the snapshots of `disk`, or else all other choices. Blocking. Raises ExpectedError."""
     config = site.load()
     if disk is None:
         folder = config.server.backup_folder

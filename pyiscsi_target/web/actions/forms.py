@@ -1,32 +1,42 @@
-"""The buttons and forms of the page, made from the actions."""
+"""The buttons and forms of the web UI, generated from the action classes."""
 
 from dataclasses import asdict
+from typing import Literal, get_args, get_origin
 
-from ...admin.actions.action import Action, Button, FormField, fields_of, marked
+from pydantic.fields import FieldInfo
+
+from ...admin.actions.action import Action, FormField, fields_of, marked
 from ...admin.actions.all import ACTIONS
-from ...admin.actions.snapshots import TakeSnapshot
 from ...admin.control import Json
-
-_OF_ALL = Button(
-    "images", "Take a snapshot of all", "Take a snapshot of {disk} at the same instant", "Take it"
-)
 
 
 def forms() -> list[Json]:
-    """What `Button` says of each action that has one, and `FormField` of its `fields`."""
-    buttons: list[tuple[type[Action], Button]] = [
-        *((one, one.button) for one in ACTIONS if one.button is not None),
-        (TakeSnapshot, _OF_ALL),
-    ]
+    """Return the `Button` and the form `fields` of each action that has a button."""
     return [
-        {"action": one.model_fields["action"].default, **asdict(button), "fields": _fields(one)}
-        for one, button in buttons
+        {"action": one.model_fields["action"].default, **asdict(one.button), "fields": _fields(one)}
+        for one in ACTIONS
+        if one.button is not None
     ]
 
 
 def _fields(action: type[Action]) -> list[Json]:
     return [
-        {"name": field.alias or name, **asdict(asked), "required": field.is_required()}
+        {
+            "name": field.alias or name,
+            **asdict(form_field),
+            "required": field.is_required(),
+            "multiple": get_origin(field.annotation) is tuple,
+            "options": _options(field),
+        }
         for name, field in fields_of(action)
-        if (asked := marked(field, FormField)) is not None
+        if (form_field := marked(field, FormField)) is not None
     ]
+
+
+def _options(field: FieldInfo) -> list[tuple[str, str]] | None:
+    """Return the values and labels of a `Literal` field, with the default first."""
+    for kind in (field.annotation, *get_args(field.annotation)):
+        if get_origin(kind) is Literal:
+            values = sorted(get_args(kind), key=lambda value: value != field.default)
+            return [(one, one.upper() if "vhd" in one else one.capitalize()) for one in values]
+    return None

@@ -1,13 +1,14 @@
-"""An action is done as somebody has seen it, and once.
+"""Applies an action exactly as it was previewed, and only once.
 
-Each preview gets a random number, with which the action can be done. If the server, the config or
-another administrator has changed something meanwhile, so that the preview would look different now,
-nothing is done. A click that is repeated gets the answer of the first one.
+Each preview gets a random ID, which the client sends to apply it. If the server, the configuration
+or another administrator has changed anything that would alter the preview, nothing is applied. A
+repeated request gets the result of the first one.
 """
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
@@ -22,115 +23,123 @@ from ...util.threads import run_in_thread
 
 T = TypeVar("T")
 
-KEPT_MAX = 100  # previews; the oldest is forgotten
-LOOK_TIMEOUT_S = 20.0  # for folders and disks to answer
-TURN_TIMEOUT_S = 30.0  # for another change to end
+PREVIEWS_MAX = 100  # the oldest preview expires first
+READ_TIMEOUT_S = 20.0  # for file systems and disks to respond
+LOCK_TIMEOUT_S = 30.0  # for another change to finish
 
 
 class Outdated(ExpectedError):
-    """Nothing was done, because the preview is not true any more."""
+    """Nothing was changed, because the preview is no longer accurate."""
 
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """What an action would do. `warnings`: what else to know. `mark`: of the config's content."""
+    """What an action will do."""
 
     action: Action
     outcome: Outcome
     warnings: tuple[str, ...]
-    mark: str
+    config_hash: str
 
 
 @dataclass(slots=True)
-class _Seen:
+class _Entry:
     preview: Preview
-    doing: asyncio.Task[Outcome] | None = None
-    is_told: bool = False  # whether somebody has got the answer
+    task: asyncio.Task[Outcome] | None = None
+    is_reported: bool = False  # whether a client has received the result
 
 
 class Previews:
-    """The previews that the page has shown lately."""
+    """The recent previews, by ID."""
 
     def __init__(self, site: ActionContext) -> None:
         self.site = site
-        self._seen: dict[str, _Seen] = {}
+        self._entries: dict[str, _Entry] = {}
         self._changing = asyncio.Lock()
 
-    async def look(self, action: Action) -> tuple[str | None, Preview]:
-        """What the action would do, and the number to do it with: None if it must be insisted on.
+    async def create(self, action: Action) -> tuple[str | None, Preview]:
+        """Preview an action. The returned ID is None if the action requires `force`.
 
         Raises ExpectedError.
         """
-        preview = await self._look(action)
+        preview = await self._dry_run(action)
         if preview.outcome.harmful:
             return None, preview
-        number = secrets.token_urlsafe()
-        self._seen[number] = _Seen(preview)
-        if len(self._seen) > KEPT_MAX:
-            del self._seen[next(iter(self._seen))]
-        return number, preview
+        preview_id = secrets.token_urlsafe()
+        self._entries[preview_id] = _Entry(preview)
+        if len(self._entries) > PREVIEWS_MAX:
+            del self._entries[next(iter(self._entries))]
+        return preview_id, preview
 
-    async def _look(self, action: Action) -> Preview:
-        def look() -> Preview:
-            told: list[str] = []
-            site = replace(self.site, dry_run=True, tell=lambda level, text: told.append(text))
+    async def _dry_run(self, action: Action) -> Preview:
+        def run() -> Preview:
+            notes: list[str] = []
+            site = replace(self.site, dry_run=True, tell=lambda level, text: notes.append(text))
             try:
-                mark = sha256(site.file.read_bytes()).hexdigest()
+                config_hash = sha256(site.file.read_bytes()).hexdigest()
             except OSError as error:
                 raise ControlError(f"{site.file}: {reason(error)}") from error
             checked = action.from_page(site)
             outcome = checked.run(site)
             if not outcome.changes:
-                raise ControlError("nothing would change: the config says that already")
-            return Preview(checked, outcome, tuple(told), mark)
+                raise ControlError("nothing would change, because this is already configured")
+            return Preview(checked, outcome, tuple(notes), config_hash)
 
-        return await answered(look)
+        return await read_in_thread(run)
 
-    async def do(self, number: str) -> tuple[Preview, Outcome, bool]:
-        """Do what the preview with this number has shown. Raises ExpectedError.
+    async def apply(self, preview_id: str) -> tuple[Preview, Outcome, bool]:
+        """Apply a preview. Return it, its outcome, and whether this is the first response.
 
-        Also returns whether this is the first answer.
+        Raises ExpectedError.
         """
-        seen = self._seen.get(number)
-        if seen is None:
+        entry = self._entries.get(preview_id)
+        if entry is None:
             raise Outdated(
-                "nothing was done: the server was restarted since you looked, or that was long ago"
+                "nothing was changed, because the preview has expired or the server was restarted"
             )
-        if seen.doing is None:
-            seen.doing = asyncio.create_task(self._do(seen))
-            seen.doing.add_done_callback(lambda task: task.exception())  # the client may be gone
-        done = await asyncio.shield(seen.doing)
-        is_first, seen.is_told = not seen.is_told, True
-        return seen.preview, done, is_first
+        if entry.task is None:
+            entry.task = asyncio.create_task(self._apply(entry.preview))
+            # Retrieve the exception, in case the client has disconnected.
+            entry.task.add_done_callback(lambda task: task.exception())
+        outcome = await asyncio.shield(entry.task)
+        is_first, entry.is_reported = not entry.is_reported, True
+        return entry.preview, outcome, is_first
 
-    async def _do(self, seen: _Seen) -> Outcome:
+    async def _apply(self, preview: Preview) -> Outcome:
         try:
-            async with asyncio.timeout(TURN_TIMEOUT_S):
+            async with asyncio.timeout(LOCK_TIMEOUT_S):
                 await self._changing.acquire()
         except TimeoutError:
-            raise Outdated("nothing was done: another change is still under way") from None
+            raise Outdated("nothing was changed, because another change is in progress") from None
         try:
-            await self._require_same(seen)
-            return await run_in_thread(partial(seen.preview.action.run, self.site))
+            await self._require_current(preview)
+            return await run_in_thread(partial(preview.action.run, self.site))
         finally:
             self._changing.release()
 
-    async def _require_same(self, seen: _Seen) -> None:
-        """Raise Outdated if the preview would look different now."""
+    async def _require_current(self, preview: Preview) -> None:
+        """Raise Outdated if a new preview would differ."""
+        message = "nothing was changed, because the preview is out of date"
         try:
-            now = await self._look(seen.preview.action)
+            current = await self._dry_run(preview.action)
         except ExpectedError as error:
-            message = f"nothing was done, because something has changed: {error}"
-            raise Outdated(message) from error
-        if now != seen.preview:
-            raise Outdated("nothing was done: something has changed since you looked")
+            raise Outdated(f"{message}: {error}") from error
+        if current != preview:
+            raise Outdated(message)
 
 
-async def answered(look: Callable[[], T]) -> T:
-    """Look at files in a thread of its own: their file system may hang. Raises ExpectedError."""
+async def read_in_thread(read: Callable[[], T]) -> T:
+    """Call `read` in a dedicated thread, because a file system may hang. Raises ExpectedError."""
+    async with read_timeout():
+        return await run_in_thread(read)
+
+
+@asynccontextmanager
+async def read_timeout() -> AsyncIterator[None]:
+    """Raise ControlError if the block takes so long that a file system must be hung."""
     try:
-        async with asyncio.timeout(LOOK_TIMEOUT_S):
-            return await run_in_thread(look)
+        async with asyncio.timeout(READ_TIMEOUT_S):
+            yield
     except TimeoutError:
-        message = "a disk or its folder does not answer; try again when it does"
+        message = "a disk or its directory is not responding; try again later"
         raise ControlError(message) from None

@@ -1,4 +1,4 @@
-"""The requests of the page's actions. `access` has checked that the administrator sends them."""
+"""The routes for actions. `access` has already checked the admin token."""
 
 import asyncio
 from functools import partial
@@ -11,14 +11,15 @@ from typing_extensions import TypedDict
 
 from ...admin.actions.all import AnyAction
 from ...admin.control import Json
+from ...config.values import read_secret
 from ...util.errors import ExpectedError
 from ..access import ACTIONS, is_local
 from .choices import Choices, choices_of
-from .previews import Outdated, Previews, answered
+from .previews import Outdated, Previews, read_in_thread
 
 
 class PreviewReport(TypedDict):
-    """What an action would do."""
+    """What an action will do."""
 
     id: str | None
     changes: list[Json]
@@ -28,9 +29,10 @@ class PreviewReport(TypedDict):
 
 
 class PasswordReport(TypedDict):
-    """A new password.
+    """A new CHAP secret.
 
-    `secret` is only in the first answer, and null for other hosts, because HTTP is not encrypted.
+    `secret` is included only in the first response, and only for local clients, because HTTP is not
+    encrypted.
     """
 
     user: str
@@ -39,7 +41,7 @@ class PasswordReport(TypedDict):
 
 
 class DoneReport(TypedDict):
-    """What an action has done."""
+    """The result of an action."""
 
     text: str
     errors: list[str]
@@ -48,22 +50,22 @@ class DoneReport(TypedDict):
 
 
 def action_routes(previews: Previews) -> APIRouter:
-    """The routes."""
+    """Return the routes that preview and apply actions."""
     router = APIRouter()
 
     @router.get(ACTIONS)
     async def choices(disk: str | None = None) -> Choices:
-        """What the actions can be about: targets, free images, and the snapshots of a disk."""
-        return await answered(partial(choices_of, previews.site, disk))
+        """List the targets and unattached images, or the snapshots of a disk."""
+        return await read_in_thread(partial(choices_of, previews.site, disk))
 
-    @router.post(ACTIONS)
-    async def look(action: AnyAction) -> PreviewReport:
-        """Show what an action would do, and who notices it. Nothing changes yet.
+    @router.post(ACTIONS, name="look", summary="Preview an action")
+    async def preview_action(action: AnyAction) -> PreviewReport:
+        """Show what an action will do and which sessions it affects, without changing anything.
 
-        `id` is for the next request. It is null if the action would harm hosts. `harmful` says how;
-        then ask again with `"force": true`.
+        Use `id` to apply the action. It is null if the action would disrupt initiators, and
+        `harmful` explains why. To proceed anyway, repeat the request with `"force": true`.
         """
-        number, preview = await previews.look(action)
+        number, preview = await previews.create(action)
         return {
             "id": number,
             "changes": [*preview.outcome.changes],
@@ -72,18 +74,18 @@ def action_routes(previews: Previews) -> APIRouter:
             "command": preview.action.command_line(previews.site.file),
         }
 
-    @router.post(ACTIONS + "/{number}")
-    async def do(number: str, request: Request) -> DoneReport:
-        """Do what the preview with this `id` has shown.
+    @router.post(ACTIONS + "/{number}", name="do", summary="Apply a previewed action")
+    async def apply_action(number: str, request: Request) -> DoneReport:
+        """Apply the action whose preview has this `id`.
 
-        The status is 409 if it would not look the same now. Then nothing was done.
+        If the preview is out of date, nothing is changed and the status is 409.
         """
-        preview, done, is_first = await previews.do(number)
+        preview, done, is_first = await previews.apply(number)
         password: PasswordReport | None = None
         if done.password is not None:
             user, file = done.password.user, done.password.file
             shows = is_first and is_local(request.scope)
-            secret = await asyncio.to_thread(file.read_text, "utf-8") if shows else None
+            secret = (await asyncio.to_thread(read_secret, file)).decode() if shows else None
             password = {"user": user, "secret": secret, "file": str(file)}
         return {
             "text": "\n".join(done.lines),
@@ -96,7 +98,7 @@ def action_routes(previews: Previews) -> APIRouter:
 
 
 async def refused_action(request: Request, error: Any) -> Response:
-    """Answer with what a command would print."""
+    """Respond with the error message that the equivalent command would print."""
     assert isinstance(error, ExpectedError)
     status = HTTPStatus.CONFLICT if isinstance(error, Outdated) else HTTPStatus.BAD_REQUEST
     return JSONResponse({"detail": "\n".join(error.lines)}, status)

@@ -1,18 +1,18 @@
-// Lines for a shell, and a button that copies them.
+// Shell commands with a Copy button.
 
 import { h } from "./dom.js";
 
 export function lines(text) {
   return h("div.lines",
-    h("code", { tabindex: 0 }, text),
+    h("code", text),
     h("button", { type: "button", onclick: copy, "aria-label": `Copy: ${text.split("\n")[0]}` }, "Copy"));
 }
 
-// Also where the page has no encryption, and so no `navigator.clipboard`.
-export function copy({ currentTarget: button }) {
+// Uses execCommand, because `navigator.clipboard` is only available over HTTPS.
+function copy({ currentTarget: button }) {
   const selection = getSelection();
   selection.selectAllChildren(button.parentNode.querySelector("code"));
-  if (!document.execCommand("copy")) return; // the text stays selected
+  if (!document.execCommand("copy")) return; // leave the text selected, for Ctrl-C
   selection.removeAllRanges();
   button.classList.add("done");
   setTimeout(() => button.classList.remove("done"), 2000);

@@ -1,14 +1,32 @@
-// Draws the page from descriptions of elements. What has not changed stays as it is in the document,
-// so nothing flickers, and focus, selection and opened details survive an update.
+// A minimal virtual DOM. Unchanged nodes stay in the document, so nothing flickers, and focus, selection
+// and open <details> survive an update.
 //
-// Every text becomes a text node. Nothing here can turn a value into HTML.
+// All text becomes text nodes. Nothing here can turn a value into HTML.
 
 const SVG = "http://www.w3.org/2000/svg";
 
+let renderPage = null;
+let isScheduled = false;
+
+// Set the function that renders the whole page.
+export function onRedraw(render) {
+  renderPage = render;
+}
+
+// Render the page again before the next frame.
+export function redraw() {
+  if (isScheduled) return;
+  isScheduled = true;
+  requestAnimationFrame(() => {
+    isScheduled = false;
+    renderPage?.();
+  });
+}
+
 // Describe an element: h("p.note", { title: "..." }, "Text", h("b", "more text"))
 //
-// Children may be nested lists; null and false are left out. Attributes are set when they change.
-// Event listeners are functions, `style` is an object. With a `key`, an element keeps its identity
+// Children may be nested lists; null and false are omitted. Attributes are set when they change.
+// Event listeners are functions, and `style` is an object. An element with a `key` keeps its identity
 // when its siblings change.
 export function h(name, ...parts) {
   const [tag, ...classes] = name.split(".");
@@ -21,7 +39,7 @@ function isAttributes(part) {
   return part?.constructor === Object && part.tag === undefined;
 }
 
-// Make the children of an element look as described.
+// Update the children of an element to match the descriptions.
 export function draw(parent, ...children) {
   update(parent, flat(children));
 }

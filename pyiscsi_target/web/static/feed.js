@@ -1,21 +1,21 @@
-// Talks to the server: the stream of values, and requests that change something.
+// The HTTP client: the token, API requests and the status stream.
 
-const SILENCE_MS = 20000; // the stream says something every second, or a bit less often
+const SILENCE_MS = 20000; // the stream normally sends an event every second
 const RETRY_MS = 1000;
 const TOKEN = "pyiscsi-target token";
 
-export class Refused extends Error {} // the token is missing or wrong
+export class Unauthorized extends Error {} // the token is missing or invalid
 
-// The address that `pyiscsi-target web` prints has the token behind its #.
-// It leaves the address at once, so that it gets into no bookmark and no screenshot.
-export function takeToken() {
+// Store the token from the URL that `pyiscsi-target web` prints, and return whether there was one.
+// `fragment` replaces it in the address bar, so that it does not end up in a bookmark or a screenshot.
+export function takeToken(fragment = "") {
   if (!location.hash.startsWith("#token=")) return false;
   setToken(location.hash);
-  history.replaceState(null, "", location.pathname + location.search);
+  history.replaceState(null, "", location.pathname + location.search + fragment);
   return true;
 }
 
-// `text`: the token, or an address that ends with it.
+// `text`: the token, or a URL that ends with it.
 export function setToken(text) {
   sessionStorage.setItem(TOKEN, /[\w-]*$/.exec(text.trim())[0]);
 }
@@ -29,36 +29,34 @@ function headers() {
   return token ? { Authorization: `Bearer ${token}` } : {};
 }
 
-// Send a request that changes something, and get the answer. Throws Refused, or an Error that says
-// why it failed.
+// Send a request and return its JSON response. Throws Unauthorized, or an Error with the server's message.
 export async function send(method, path, body) {
   const json = body === undefined ? {} : { "Content-Type": "application/json" };
-  const answer = await fetch(path, {
+  const response = await fetch(path, {
     method,
     headers: { ...headers(), ...json },
     body: body === undefined ? undefined : JSON.stringify(body),
   });
-  if (answer.status === 401) throw new Refused();
-  if (!answer.ok) throw new Error(await reason(answer));
-  return answer.json();
+  if (response.status === 401) throw new Unauthorized();
+  if (!response.ok) throw new Error(await reason(response));
+  return response.json();
 }
 
-async function reason(answer) {
-  const text = await answer.text();
+async function reason(response) {
+  const text = await response.text();
   try {
     const { detail } = JSON.parse(text);
     return typeof detail === "string" ? detail : detail.map((one) => one.msg).join("; ");
   } catch {
-    return text || `the server answers ${answer.status}`;
+    return text || `the server responded with status ${response.status}`;
   }
 }
 
-// Follow the stream for ever. `tell(event, value)` gets its events, and "lost" when it breaks, with
-// the reason if there is an answer. Returns when the token is refused.
+// Follow the status stream, and reconnect when it breaks. `onEvent(event, value)` receives its events,
+// and "lost" with the server's error message, if any. Returns when the token is rejected.
 //
-// A hidden page has no stream: it would keep one of the six connections that all tabs of a browser
-// share.
-export async function follow(tell) {
+// A hidden tab closes its stream, because all tabs of a browser share six connections per server.
+export async function follow(onEvent) {
   for (;;) {
     if (document.hidden) await new Promise((resolve) => onNextChange(resolve));
     let why = null;
@@ -66,31 +64,31 @@ export async function follow(tell) {
     onNextChange(() => abort.abort(), abort.signal);
     let silence = setTimeout(() => abort.abort(), SILENCE_MS);
     try {
-      const answer = await fetch("api/stream", { headers: headers(), signal: abort.signal });
-      if (answer.status === 401) return;
-      if (!answer.ok) why = await reason(answer);
-      else for await (const [event, value] of eventsOf(answer.body)) {
+      const response = await fetch("api/stream", { headers: headers(), signal: abort.signal });
+      if (response.status === 401) return;
+      if (!response.ok) why = await reason(response);
+      else for await (const [event, value] of eventsOf(response.body)) {
         clearTimeout(silence);
         silence = setTimeout(() => abort.abort(), SILENCE_MS);
-        tell(event, value);
+        onEvent(event, value);
       }
     } catch {
-      // no answer, or the end of one
+      // the connection failed or was closed
     }
     clearTimeout(silence);
     abort.abort();
     if (document.hidden) continue;
-    tell("lost", why);
+    onEvent("lost", why);
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
 
-// Call `act` when the page is hidden or shown the next time.
-function onNextChange(act, signal) {
-  document.addEventListener("visibilitychange", act, { once: true, signal });
+// Call `callback` the next time that the tab is hidden or shown.
+function onNextChange(callback, signal) {
+  document.addEventListener("visibilitychange", callback, { once: true, signal });
 }
 
-// Server-sent events. EventSource would be simpler, but cannot send a token.
+// Parse server-sent events. EventSource would be simpler, but cannot send a token.
 async function* eventsOf(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";

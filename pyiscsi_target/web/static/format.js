@@ -1,8 +1,8 @@
-// Values as people read them.
+// Formats values for display.
 
 const BINARY = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
-// Two digits that matter, or all digits of a whole number: 0.42, 4.2, 42, 4,200
+// Two significant digits, or all digits of a larger number: 0.42, 4.2, 42, 4,200
 export function number(value) {
   if (value >= 10) return Math.round(value).toLocaleString("en");
   return String(Number(value.toPrecision(value < 1 ? 1 : 2)));
@@ -11,7 +11,8 @@ export function number(value) {
 export function bytes(value) {
   if (value === null || value === undefined) return "unknown";
   const power = Math.min(BINARY.length - 1, Math.max(0, Math.floor(Math.log2(Math.max(value, 1)) / 10)));
-  return `${number(value / 1024 ** power)} ${BINARY[power]}`;
+  const scaled = value / 1024 ** power;
+  return `${scaled < 100 ? Number(scaled.toFixed(power ? 1 : 0)) : number(scaled)} ${BINARY[power]}`;
 }
 
 export function latency(seconds) {
@@ -20,12 +21,12 @@ export function latency(seconds) {
   return seconds < 0.0001 ? "<0.1 ms" : `${number(seconds * 1000)} ms`;
 }
 
-// An average latency that hard disks only have with too much work.
+// Whether the average latency is so high that even a hard disk must be overloaded.
 export function isSlow({ latency_s: seconds }) {
   return seconds >= 0.05;
 }
 
-// A length of time that somebody waits for: "0.04 s", "3.2 s", "48 s", "5 min 20 s"
+// A duration: "0.04 s", "3.2 s", "48 s", "5 min 20 s"
 export function wait(seconds) {
   if (seconds < 0.1) return `${seconds.toFixed(2)} s`;
   if (seconds < 60) return `${seconds.toFixed(1)} s`;
@@ -43,7 +44,7 @@ export function age(iso, now) {
 
 const pad = (value) => String(value).padStart(2, "0");
 
-// The time of day here, as 18:22:09
+// The local time of day: 18:22:09
 export function clock(time) {
   const date = new Date(time);
   return `${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}`;
@@ -54,7 +55,11 @@ export function day(time) {
   return `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
 }
 
-// What `clock` and `day` are in, as "GMT+0100"
+export function dateTime(time) {
+  return `${day(time)} ${clock(time)}`;
+}
+
+// The time zone of `clock` and `day`: "GMT+0100"
 export function zone(time) {
   return /GMT\S*/.exec(new Date(time))[0];
 }
@@ -67,7 +72,13 @@ export function count(many, thing) {
   return `${many.toLocaleString("en")} ${thing}${many === 1 ? "" : "s"}`;
 }
 
-// A word for a shell.
+// Make a sentence of a server message. A leading path or config key keeps its case.
+export function sentence(text, capitalize = true) {
+  const start = capitalize && /^[a-z]+( |$)/.test(text) ? text[0].toUpperCase() + text.slice(1) : text;
+  return /[.!?:]$/.test(start) || text.includes("pyiscsi-target ") ? start : `${start}.`;
+}
+
+// Quote a word for a POSIX shell.
 export function quoted(word) {
   return /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'"'"'`)}'`;
 }

@@ -1,118 +1,142 @@
-// The page: gets values from the server and draws its parts again.
+// The application shell: follows the status stream, and renders the header, the navigation and the view.
 
-import { allowActions } from "./actions/buttons.js";
-import { draw, h } from "./dom.js";
-import { Refused, follow, hasToken, send, setToken, takeToken } from "./feed.js";
-import { quoted } from "./format.js";
+import { loadForms } from "./actions/buttons.js";
+import { updateDialog } from "./actions/dialog.js";
+import { lines } from "./copy.js";
+import { draw, h, onRedraw, redraw } from "./dom.js";
+import { Unauthorized, follow, hasToken, send, setToken, takeToken } from "./feed.js";
+import { clock, count, quoted, sentence } from "./format.js";
+import { buildModel } from "./model.js";
 import { learn, namesSwitch } from "./names.js";
-import { drawConnect } from "./parts/connect.js";
-import { drawDemo, drawDemoTitle, followSeed } from "./parts/demo.js";
-import { drawDisks } from "./parts/disks.js";
-import { drawEvents } from "./parts/events.js";
-import { anyUnderWay, drawFailovers } from "./parts/failovers.js";
-import { drawFaults } from "./parts/faults.js";
-import { drawHealth, drawProblems, headline } from "./parts/health.js";
-import { drawSessions } from "./parts/sessions.js";
+import { followSeed } from "./parts/demo.js";
+import { anyInProgress } from "./parts/failovers.js";
+import { href, route } from "./router.js";
 import { themeSwitch } from "./theme.js";
+import { backupsView } from "./views/backups.js";
+import { disksView } from "./views/disks.js";
+import { eventsView } from "./views/events.js";
+import { initiatorsView } from "./views/initiators.js";
+import { overviewView } from "./views/overview.js";
+import { targetsView } from "./views/targets.js";
+import { icon } from "./widgets.js";
 
+// A view takes the context (see `render`) and the name of an object, or null for the list.
+const VIEWS = new Map([
+  ["overview", ["Overview", overviewView]],
+  ["targets", ["Targets", targetsView]],
+  ["disks", ["Disks", disksView]],
+  ["initiators", ["Initiators", initiatorsView]],
+  ["backups", ["Backups", backupsView]],
+  ["events", ["Events", eventsView]],
+]);
 const WINDOW_S = 300;
-const LIVE_MS = matchMedia("(prefers-reduced-motion: reduce)").matches ? 1000 : 100;
+const TICK_MS = matchMedia("(prefers-reduced-motion: reduce)").matches ? 1000 : 100;
 
 let status = null;
-let lost = null; // if the server does not answer: `at`, when the last values came, and `why`
-let clockAhead = 0; // of this machine's clock, in ms
-let samples = []; // of the last five minutes, one a second
-let needsToken = null; // what goes on once there is a token
-let complaint = null; // why a change failed
-let isPlanned = false;
-let nextTick = 0; // the timer that counts while a failover is under way
-let steady = null; // the parts of the page that change only with new values
+let outage = null; // while the server is not responding: `at`, the time of the last status, and `why`
+let clockAhead = 0; // how far the browser's clock is ahead of the server's, in ms
+let samples = []; // one per second, for the last five minutes
+let afterToken = null; // what to retry once the user has entered a token
+let failure = null; // why the last request failed
+let tick = 0; // the timer that animates a failover in progress
+let hasNavigated = false;
 
-const [header, main, ask] = ["header", "main", "#ask"].map((one) => document.querySelector(one));
+const [header, nav, main, messages] = ["header", "nav", "main", "#messages"].map((one) => document.querySelector(one));
 
-function redraw() {
-  steady = null;
-  plan();
-}
-
-function plan() {
-  if (!isPlanned) requestAnimationFrame(drawAll);
-  isPlanned = true;
-}
-
-function drawAll() {
-  isPlanned = false;
+function render() {
   const now = Date.now() - clockAhead;
-  document.title = `${tabName()}: ${headline(status, lost, now)}`;
-  document.body.className = lost ? "old" : "";
-  draw(header,
-    drawTitle(now),
-    h("div.switches", namesSwitch(redraw), themeSwitch(redraw)),
-    status && !lost && !status.demo && drawProblems(status, redraw));
-  draw(ask, needsToken && tokenForm(), complaint && h("div.card", { role: "alert" },
-    h("p.complaint", complaint),
-    h("button", { onclick: () => { complaint = null; redraw(); } }, "Close")));
-  if (!status) return;
-  steady ??= [
-    drawSessions(status, now, redraw),
-    drawDisks(status, samples, redraw),
-    drawFaults(status, change, redraw),
-    drawConnect(status, redraw),
-    drawEvents(status, redraw),
+  const { view, name } = VIEWS.has(route().view) ? route() : { view: "overview", name: null };
+  const [title, drawView] = VIEWS.get(view);
+  const [tone, state] = health(now);
+  document.title = [state, name ?? title, status?.server.name.split(".")[0] || "pyiscsi-target"].join(" · ");
+  document.body.className = outage ? "stale" : "";
+  draw(header, drawHeader(tone, state));
+  draw(nav, h("ul", [...VIEWS].map(([id, [text]]) =>
+    h("li", h("a", { href: href(id), "aria-current": id === view && "page" }, icon(id), text)))));
+  draw(messages, afterToken && afterToken !== connect && tokenForm(), failure && h("div.card", { role: "alert" },
+    h("p.complaint", failure),
+    h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
+  if (afterToken === connect) return draw(main, tokenForm());
+  if (!status) return draw(main, h("h1", state), outage && outageBanner());
+  const model = buildModel(status);
+  learn(status, [...model.targets.keys(), ...model.initiators.keys()]);
+  updateDialog(model);
+  draw(main,
+    outage && outageBanner(),
+    !outage && model.inventoryError
+      && h("p.banner", { key: "inventory" }, `Cannot read the configuration: ${sentence(model.inventoryError, false)}`),
+    h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name)));
+  if (hasNavigated) { // screen readers and the keyboard continue at the new heading
+    main.querySelector("h1").focus({ preventScroll: true });
+    scrollTo(0, 0);
+    hasNavigated = false;
+  }
+  clearTimeout(tick);
+  if (!outage && view === "overview" && anyInProgress(status, now)) tick = setTimeout(redraw, TICK_MS);
+}
+
+// Return the tone and the text of the health indicator.
+function health(now) {
+  if (afterToken === connect) return ["", "Token required"];
+  if (outage) return ["bad", "Server not responding"];
+  if (!status) return ["", "Connecting…"];
+  if (anyInProgress(status, now)) return ["warn", "Failover in progress"];
+  return status.summary.length ? ["bad", count(status.summary.length, "alert")] : ["good", "Healthy"];
+}
+
+function drawHeader(tone, state) {
+  return [
+    h("a.brand", { href: href("overview") }, h("span.logo"), "pyiscsi-target"),
+    h("p.server", status && [h("b", status.server.name), h("span", `Version ${status.server.version}`)]),
+    h("a", { class: `health ${tone}`, href: href("overview") }, h("span.state", { role: "status" }, state)),
+    h("div.switches", namesSwitch(), themeSwitch(icon("moon"))),
   ];
-  draw(main, drawDemo(status, change), drawFailovers(status, now, redraw), steady);
-  clearTimeout(nextTick);
-  if (!lost && anyUnderWay(status, now)) nextTick = setTimeout(plan, LIVE_MS);
 }
 
-// Tabs are narrow: without the domain.
-function tabName() {
-  return status?.server.name.split(".")[0] || "iSCSI target";
+function outageBanner() {
+  const { at, why } = outage;
+  return h("p.banner", { key: "outage" },
+    why ? `${sentence(why)} ` : "The server is not responding. ",
+    at && `The values shown are from ${clock(at)}. `,
+    "Reconnecting automatically.");
 }
 
-function drawTitle(now) {
-  if (needsToken === read) return h("h1", "This page needs a token");
-  if (status?.demo && !lost) return drawDemoTitle(status.demo);
-  return drawHealth(status, lost, now);
-}
-
-// What the server says
+// The status stream
 
 function receive(event, value) {
   if (event === "status") {
-    if (status && status.server.version !== value.server.version) location.reload(); // a new page too
+    if (status && status.server.version !== value.server.version) location.reload(); // load the new UI
     status = value;
-    lost = null;
+    outage = null;
     clockAhead = Date.now() - Date.parse(status.time);
-    learn(status);
-    allowActions(status.server.config).then((areNew) => areNew && redraw());
-    followSeed(status, change);
+    loadForms(status.server.config);
+    followSeed(status, request);
   } else if (event === "samples") {
-    const last = value.at(-1).time; // earlier ones are later if the server's clock was set back
+    const last = value.at(-1).time; // older samples can have later times if the server's clock was set back
     samples = [...samples.filter((one) => one.time < value[0].time), ...value]
       .filter(({ time }) => time > last - WINDOW_S && time <= last);
   } else if (event === "lost") {
-    lost = { at: status && Date.parse(status.time), why: value };
+    outage = { at: status && Date.parse(status.time), why: value };
   }
   redraw();
 }
 
-async function read() {
-  needsToken = null;
+async function connect() {
+  afterToken = null;
   await follow(receive);
-  needsToken = read;
+  afterToken = connect;
   redraw();
 }
 
-// Changes, and the token for them
+// Requests without a preview (fault injection and the demo), and their token
 
-async function change(method, path, body) {
-  complaint = null;
+async function request(method, path, body) {
+  failure = null;
   try {
     await send(method, path, body);
   } catch (error) {
-    if (error instanceof Refused) needsToken = () => change(method, path, body);
-    else complaint = `That did not work: ${error.message}`;
+    if (error instanceof Unauthorized) afterToken = () => request(method, path, body);
+    else failure = `The request failed: ${error.message}`;
   }
   redraw();
 }
@@ -121,26 +145,33 @@ function tokenForm() {
   const onsubmit = (event) => {
     event.preventDefault();
     setToken(new FormData(event.target).get("token"));
-    const goOn = needsToken;
-    needsToken = null;
-    goOn();
+    const retry = afterToken;
+    afterToken = null;
+    retry();
     redraw();
   };
-  const cancel = () => { needsToken = null; redraw(); };
-  return h("form.card", { onsubmit },
-    needsToken !== read && h("h2", { role: "alert" }, "Changes need a token"),
-    hasToken() && h("p.complaint", "This token is wrong, or an old one."),
-    h("p", "Run this command where the server runs. Open the address that it prints, or paste it here."),
-    h("code", `pyiscsi-target web ${quoted(status?.server.config ?? "config.toml")}`),
+  const cancel = () => { afterToken = null; redraw(); };
+  const isSignIn = afterToken === connect;
+  const config = status?.server.config;
+  return h("form.card.token", { onsubmit, key: "token" },
+    isSignIn ? h("h1", "Sign in") : h("h2", { role: "alert" }, "This change requires a token"),
+    hasToken() && h("p.complaint", "The token is invalid or no longer current."),
+    h("p", "Run this command on the server. Then open the URL that it prints, or paste it here."),
+    lines(`pyiscsi-target web ${config ? quoted(config) : "CONFIG"}`),
     h("label",
       h("span", "Token"),
       h("input", { name: "token", type: "password", autocomplete: "off", required: true })),
     h("div.tools",
       h("button.main", "Continue"),
-      needsToken !== read && h("button", { type: "button", onclick: cancel }, "Cancel")));
+      !isSignIn && h("button", { type: "button", onclick: cancel }, "Cancel")));
 }
 
 takeToken();
-addEventListener("hashchange", () => { if (takeToken() && needsToken === read) read(); });
+addEventListener("hashchange", ({ oldURL }) => {
+  if (!takeToken(new URL(oldURL).hash)) hasNavigated = true;
+  else if (afterToken === connect) connect();
+  redraw();
+});
+onRedraw(render);
 redraw();
-read();
+connect();

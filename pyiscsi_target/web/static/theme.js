@@ -1,6 +1,6 @@
-// The theme follows the system until somebody chooses the other one.
+// The theme follows the system until the user selects the other one.
 
-import { h } from "./dom.js";
+import { h, redraw } from "./dom.js";
 
 const KEY = "pyiscsi-target theme";
 const system = matchMedia("(prefers-color-scheme: dark)");
@@ -20,7 +20,7 @@ function choose(theme) {
 
 choose(localStorage.getItem(KEY) ?? (system.matches ? "dark" : "light"));
 
-export function themeSwitch(redraw) {
+export function themeSwitch(icon) {
   const onclick = () => { choose(isDark() ? "light" : "dark"); redraw(); };
-  return h("button", { "aria-pressed": String(isDark()), onclick }, "Dark");
+  return h("button", { "aria-pressed": String(isDark()), "aria-label": "Dark theme", title: "Dark theme", onclick }, icon);
 }

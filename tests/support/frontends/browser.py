@@ -1,11 +1,11 @@
-"""Chromium without a window, for tests of the web page."""
+"""Chromium without a window, for tests of the web UI."""
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from playwright.async_api import Browser, Page, async_playwright, expect
+from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
 from tests.support.system.process import INSTALL_HINT, tool
 
@@ -48,6 +48,32 @@ async def showing(browser: Browser, url: str, **options: Any) -> AsyncIterator[P
     assert not elsewhere, elsewhere
     errors = [error for error in errors if not error.startswith("Failed to load resource")]
     assert not errors, errors
+
+
+async def press(scope: Page | Locator, name: str) -> None:
+    """Click the only button with this name."""
+    await scope.get_by_role("button", name=name, exact=True).click()
+
+
+async def go_to(page: Page, view: str, name: str | None = None) -> None:
+    """Open a view through the navigation, and then one of the objects that it lists."""
+    await page.get_by_role("navigation").get_by_role("link", name=view).click()
+    await expect(page.locator("h1")).to_have_text(view)
+    if name is not None:
+        await page.get_by_role("link", name=name, exact=True).first.click()
+        await expect(page.locator("h1")).to_have_text(name)
+
+
+async def confirm(page: Page, fields: Mapping[str, str] | None = None) -> None:
+    """Fill in the open dialog's `fields` by label, apply the preview, and wait for the result."""
+    dialog = page.get_by_role("dialog")
+    if fields is not None:
+        for label, text in fields.items():
+            await dialog.get_by_label(label).fill(text)
+        await press(dialog, "Continue")
+    await expect(dialog.locator(".changes").first).to_be_visible()
+    await dialog.locator("button.main").click()
+    await expect(dialog.get_by_role("heading", level=2)).to_have_text("Done")
 
 
 async def barriers(page: Page) -> list[str]:

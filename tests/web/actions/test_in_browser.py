@@ -18,7 +18,7 @@ from pyiscsi_target.client import (
     Session,
 )
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.browser import barriers, showing
+from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
 from tests.support.servers.server import TARGET, Setup, events, serving
 from tests.support.system.process import run_tool
 
@@ -38,41 +38,37 @@ def served(directory, web="127.0.0.1:0", count=1, **target):
         yield server, url_with_token(url, directory / "state", ADMIN_TOKEN_FILE)
 
 
-async def press(page, name):
-    await page.get_by_role("button", name=name, exact=True).click()
-
-
 async def test_first_shown_then_done(tmp_path, browser):
     """With the keyboard alone, and a page that had no token."""
     with served(tmp_path) as (server, url):
-        async with showing(browser, url.partition("#")[0]) as page:
-            await page.get_by_role("button", name="Grow").focus()
+        async with showing(browser, url.partition("#")[0] + "#/disks/data") as page:
+            await page.get_by_role("button", name="Expand").focus()
             await page.keyboard.press("Enter")
             dialog = page.get_by_role("dialog")
-            await expect(dialog.get_by_label("New size, now 8 MiB")).to_be_focused()
+            await expect(dialog.get_by_label("New size (currently 8 MiB)")).to_be_focused()
             await page.keyboard.type("16 MiB\n")
             await expect(dialog.get_by_label("Token")).to_be_focused()
             _, *words = shlex.split(await dialog.locator("code").inner_text())
             said = run_tool([sys.executable, "-m", "pyiscsi_target", *words]).stdout
             assert said.strip() == url
             await page.keyboard.type(f"{url}\n")
-            await expect(dialog.get_by_role("heading")).to_be_focused()
+            await expect(dialog.get_by_role("heading", level=2)).to_be_focused()
             await expect(dialog.locator(".changes")).to_contain_text(
-                "size is 16 MiB, and was 8 MiB"
+                "size will be changed from 8 MiB to 16 MiB"
             )
             assert load_config(tmp_path / "config.toml").disks["data"].size_bytes == 8 * MIB
             await page.keyboard.press("Tab")
-            await expect(dialog.get_by_role("button", name="Make it larger")).to_be_focused()
+            await expect(dialog.get_by_role("button", name="Expand")).to_be_focused()
             await page.keyboard.press("Enter")
-            await expect(dialog.get_by_role("heading")).to_have_text("Done")
+            await expect(dialog.get_by_role("heading", level=2)).to_have_text("Done")
             await expect(dialog.locator("code")).to_have_text(
                 f"pyiscsi-target disk resize data '16 MiB' --config {tmp_path / 'config.toml'}"
             )
             await page.keyboard.press("Escape")
-            await expect(page.get_by_role("button", name="Grow")).to_be_focused()
+            await expect(page.get_by_role("button", name="Expand")).to_be_focused()
             token = url.partition("=")[2]
             assert not [line for line in server.process.lines if token in line]
-            await expect(page.locator(".disk summary")).to_contain_text("16 MiB")
+            await expect(page.locator(".capacity")).to_contain_text("of 16 MiB")
     assert load_config(tmp_path / "config.toml").disks["data"].size_bytes == 16 * MIB
 
 
@@ -91,14 +87,16 @@ async def test_everybody_can_read_it(tmp_path, browser):
                     )
                     assert box[0] == box[1]
 
-            await press(page, "Attach a disk")
-            await expect(page.get_by_label("Image, or the name of a new one")).to_be_focused()
+            await go_to(page, "Targets", "disks")
+            await press(page, "Attach image")
+            await expect(page.get_by_label("Image file")).to_be_focused()
             await check()
             await press(page, "Cancel")
-            await press(page, "Set a new password")
+            await press(page, "CHAP secret")
+            await press(page, "Continue")
             await expect(page.locator(".changes")).to_be_visible()
             await check()
-            await press(page, "Set it")
+            await press(page, "Apply")
             await expect(page.get_by_role("heading", name="Done")).to_be_visible()
             secret = (tmp_path / "config.chap-secret").read_text()
             await expect(page.get_by_role("dialog")).to_contain_text(secret)
@@ -112,39 +110,78 @@ async def test_a_refused_node_and_a_dead_one(tmp_path, browser):
             second = Session(Portal(*server.address), TARGET, Initiator(SECOND))
             with pytest.raises(LoginRefused):
                 await second.reconnect()
-            await press(page, "Admit")
-            await expect(page.locator(".changes")).to_contain_text(f"It admits {SECOND}")
-            await press(page, "Admit it")
+            with pytest.raises(LoginRefused):
+                await Session.connect(Portal(*server.address), TARGET, Initiator(f"{FIRST}0"))
+            await press(page.locator(".problems li", has_text=f"{FIRST}0").first, "Dismiss")
+            await confirm(page)
+            await press(page, "Close")
+            await expect(page.locator(".problems li")).to_have_count(1)
+            await press(page, "Allow")
+            await expect(page.locator(".changes")).to_contain_text(f"{SECOND} will be allowed")
+            await confirm(page)
             await press(page, "Close")
             await second.reconnect()
-            await expect(page.locator("h1")).to_contain_text("All is well")
+            await expect(page.locator(".state")).to_contain_text("Healthy")
             await second.ready(0)
             reservations = Reservations(second, 0)
             await reservations.register(1)
             await reservations.reserve(1, ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY)
             await second.close()
-            problems = page.get_by_role("list", name="What needs somebody")
-            await problems.get_by_role("button", name="Remove its registrations").click()
-            await press(page, "Remove them")
+            await press(page.get_by_role("region", name="Alerts"), "Remove registrations")
+            await confirm(page)
             await press(page, "Close")
-            await expect(page.locator("h1")).to_contain_text("All is well")
+            await expect(page.locator(".state")).to_contain_text("Healthy")
 
 
-async def test_all_disks_at_one_instant(tmp_path, browser):
-    """Several disks take a line each. Together they get a snapshot, and it can be found again."""
+async def test_snapshots_of_all_disks(tmp_path, browser):
+    """They are created and restored together, and cloned or deleted individually."""
     with served(tmp_path, count=3) as (server, url):
         async with showing(browser, url) as page:
-            lines = page.locator(".disk summary")
-            await expect(lines).to_have_count(3)
-            await expect(lines.first).to_contain_text("0 B of 8 MiB used")
-            await expect(page.locator(".graph")).to_have_count(0)
-            await press(page, "Take a snapshot of all")
-            await page.get_by_label("Name of the snapshot").fill("monday")
-            await press(page, "Continue")
-            await expect(page.locator(".changes li")).to_have_count(3)
-            await press(page, "Take it")
-            await expect(page.get_by_role("heading", name="Done")).to_be_visible()
+            await go_to(page, "Disks")
+            await press(page, "Snapshot all disks")
+            await confirm(page, {"Snapshot name": "monday"})
             assert events(server.process, "snapshot_taken")[0]["disks"] == "data, logs, more"
+            await press(page, "Close")
+            await go_to(page, "Disks", "logs")
+            snapshots = page.get_by_role("region", name="Snapshots")
+            for button, fields in (
+                ("Restore all disks", None),
+                ("Restore", None),
+                ("Clone", {"Name": "copy"}),
+                ("Delete", None),
+            ):
+                await press(snapshots, button)
+                await confirm(page, fields)
+                await press(page, "Close")
+            await expect(snapshots).to_contain_text("This disk has no snapshots.")
+            restored = [one["disks"] for one in events(server.process, "snapshot_restored")]
+            assert restored == ["data, logs, more", "logs"]
+            await go_to(page, "Disks", "copy")
+
+
+@pytest.mark.slow
+async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
+    with served(tmp_path, initiators=[FIRST, "192.0.2.0/24"]) as (server, url):
+        async with showing(browser, url) as page:
+            await go_to(page, "Targets", "disks")
+            for button, state in (("Disable", "Disabled"), ("Enable", "Enabled")):
+                await press(page, button)
+                await expect(page.locator(".changes")).to_contain_text(f"will be {state.lower()}")
+                await confirm(page)
+                await press(page, "Close")
+                await expect(page.locator(".heading .badge")).to_have_text(state)
+            await press(page.get_by_role("row", name="192.0.2.0/24"), "Remove")
+            await confirm(page)
+            await press(page, "Close")
+            (rule,) = load_config(tmp_path / "config.toml").targets[TARGET].initiators
+            assert rule.name == FIRST
+            async with Session.connect(Portal(*server.address), TARGET, Initiator(FIRST)):
+                await press(page.locator(".title"), "Remove")
+                await expect(page.locator("dialog button.main")).to_be_disabled()
+                await page.get_by_label("Continue anyway").check()
+                await confirm(page)
+            await press(page, "Close")
+            await expect(page.locator(".empty")).to_contain_text("No targets")
 
 
 @pytest.mark.slow
@@ -152,8 +189,9 @@ async def test_a_double_click_only_looks(tmp_path, browser):
     """Its second click meets the button that does it."""
     with served(tmp_path) as (_, url):
         async with showing(browser, url) as page:
+            await go_to(page, "Disks", "data")
             await press(page, "Detach")
-            button = page.get_by_role("button", name="Remove it")
+            button = page.get_by_role("dialog").get_by_role("button", name="Detach")
             await button.dispatch_event("click", {"detail": 2})
             assert load_config(tmp_path / "config.toml").disks
             await button.click()
@@ -166,18 +204,19 @@ async def test_a_server_that_restarts_between_the_clicks(tmp_path, browser):
     with served(tmp_path) as (server, url):
         web = urlsplit(url).netloc
         async with showing(browser, url) as page:
+            await go_to(page, "Disks", "data")
             await press(page, "Detach")
             await expect(page.locator(".changes")).to_be_visible()
             server.process.kill()
-            await press(page, "Remove it")
             dialog = page.get_by_role("dialog")
-            await expect(dialog).to_contain_text("The server does not answer")
+            await press(dialog, "Detach")
+            await expect(dialog).to_contain_text("The server is not responding")
             with served(tmp_path, web):
                 await press(page, "Try again")
-                await expect(dialog).to_contain_text("the server was restarted since you looked")
+                await expect(dialog).to_contain_text("the server was restarted")
                 assert load_config(tmp_path / "config.toml").disks
-                await press(page, "Remove it")
-                await expect(dialog.get_by_role("heading")).to_have_text("Done")
+                await press(dialog, "Detach")
+                await expect(dialog.get_by_role("heading", level=2)).to_have_text("Done")
                 assert not load_config(tmp_path / "config.toml").disks
 
 
@@ -186,16 +225,17 @@ async def test_names_stay_text(tmp_path, browser):
     (tmp_path / name).write_bytes(bytes(MIB))
     with served(tmp_path) as (_, url):
         async with showing(browser, url) as page:
-            await press(page, "Attach a disk")
-            await page.get_by_label("Image, or the name of a new one").fill("data")
-            await page.get_by_label("Size, for a new image").fill("1 GiB")
+            await go_to(page, "Disks")
+            await press(page, "Attach image")
+            await page.get_by_label("Image file").fill("data")
+            await page.get_by_label("Size (only").fill("1 GiB")
             await press(page, "Continue")
-            await expect(page.get_by_role("alert")).to_contain_text("; name, size and format are")
-            await page.get_by_label("Size, for a new image").fill("")
-            await page.get_by_label("Image, or the name of a new one").fill(name)
+            await expect(page.get_by_role("alert")).to_contain_text("name, size and format")
+            await page.get_by_label("Size (only").fill("")
+            await page.get_by_label("Image file").fill(name)
             await press(page, "Continue")
             await expect(page.locator(".changes")).to_contain_text(name)
-            await press(page, "Attach it")
+            await press(page, "Attach")
             command = await page.get_by_role("dialog").locator("code").inner_text()
             assert str(tmp_path / name) in shlex.split(command)
             await expect(page.locator("img")).to_have_count(0)

@@ -1,39 +1,51 @@
-// Buttons for what an administrator can change. The page decides where they stand:
+// Buttons for the administrator's actions, generated from GET /api/forms.
 //
-//   actionsFor({ ...disk, kind: "disk" })                              `disk` of the status
-//   actionsFor({ ...problem, kind: "problem", name: problem.kind })    `problem` of the status
-//   actionsFor({ kind: "node", name: initiator })                      that is not connected
-//   actionsFor({ kind: "target", name: target })
-//   actionsFor({ kind: "server", disks })                              `disks` of the status
-//
-// Each returns a list of descriptions for `draw`. It is empty if nothing can be done.
+// `actionsFor` returns all buttons for an object, so a new action appears without a change here.
+// `actionButton` places one action explicitly. Neither returns a button if nothing can be changed.
 
-import { h } from "../dom.js";
+import { h, redraw } from "../dom.js";
 import { send } from "../feed.js";
 import { openDialog } from "./dialog.js";
-import { PLACES } from "./places.js";
+import { PLACEMENTS } from "./placements.js";
 
-let config = null; // the file that can change: none in a demo, or if it came through a pipe
-let forms = null; // of all actions: see GET /api/forms
+const DESTRUCTIVE = new Set(["detach", "remove-target", "disable-target", "restore", "delete-snapshot", "deny", "free"]);
 
-// `file`: the config. Returns whether there are new buttons.
-export async function allowActions(file) {
+let config = null; // the config file; null in the demo, or if the config came from a pipe
+let forms = null;
+
+export async function loadForms(file) {
   config = file;
-  if (!file || forms) return false;
+  if (!file || forms) return;
   forms = [];
   try {
     forms = await send("GET", "api/forms");
-  } catch { // the next status will ask again
+  } catch { // retry with the next status
     forms = null;
   }
-  return forms !== null;
+  redraw();
 }
 
-export function actionsFor(subject) {
-  if (!config || !forms) return [];
-  return forms.flatMap((form) => {
-    const about = PLACES[form.on](subject);
-    const onclick = () => openDialog(form, { ...subject, ...about }, about, config);
-    return about ? [h("button", { key: form.label, type: "button", onclick }, form.label)] : [];
+export function canChange() {
+  return Boolean(config && forms?.length);
+}
+
+// `subject`: what is shown, with its `kind` (see placements.js). `main`: the action to emphasize.
+// `except`: actions that the view places itself.
+export function actionsFor(subject, { main, except = [] } = {}) {
+  if (!canChange()) return [];
+  return forms.filter(({ action }) => !except.includes(action)).flatMap((form) => {
+    const about = PLACEMENTS[form.on]?.(subject);
+    return about ? [button(form, about, subject, form.action === main)] : [];
   });
+}
+
+// `about`: the fields of the request that are already known. `label` and `title` override the form's.
+export function actionButton(action, about, { isMain = false, label, title } = {}) {
+  const form = canChange() && forms.find((one) => one.action === action);
+  return form ? button({ ...form, label: label ?? form.label, fixedTitle: title }, about, {}, isMain) : null;
+}
+
+function button(form, about, subject, isMain) {
+  const onclick = () => openDialog({ ...form, isDestructive: DESTRUCTIVE.has(form.action) }, { ...subject, ...about }, about);
+  return h("button", { key: `${form.action} ${form.label}`, type: "button", class: isMain && "main", onclick }, form.label);
 }

@@ -1,242 +1,258 @@
-// The dialog of an action. First it shows what would change and who notices it, and a second click
-// does it. At the end it shows the command that does the same.
+// The dialog of an action: a form, a preview of the changes and the affected sessions, and the result
+// with the equivalent command.
 //
-// The server does only what it has shown, and that once. So a click can be repeated, and if something
-// has changed meanwhile, the dialog shows the new state and asks again.
+// The server applies only what it has previewed, and only once. A request can therefore be repeated
+// safely, and if anything has changed in the meantime, the dialog shows a new preview.
 
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
-import { Refused, hasToken, send, setToken } from "../feed.js";
-import { count, quoted } from "../format.js";
+import { Unauthorized, hasToken, send, setToken } from "../feed.js";
+import { count, quoted, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
-import { fieldsOf, filled, neededChoices } from "./fields.js";
-import { noticed, reasonOf, wordsOf } from "./words.js";
+import { connectCommands, rescanCommands } from "../parts/connect.js";
+import { invalidate } from "../resources.js";
+import { href, route } from "../router.js";
+import { icon } from "../widgets.js";
+import { describeDetail, forForm, quoteNames } from "./change_text.js";
+import { drawField, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
 
 const PATH = "api/actions";
-const FEW = 5; // changes that are shown at once
+const FEW = 5; // changes shown initially
+const ADDS_LUN = ["attach", "create-disk", "clone"];
+const REMOVES_OBJECT = ["detach", "remove-target"];
 
 const dialog = document.createElement("dialog");
 dialog.setAttribute("aria-labelledby", "act");
 dialog.className = "card act";
 document.body.append(dialog);
 
-let now = null; // what the dialog is about
+let current = null; // the state of the open dialog
+let model = null;
 
-// `about`: the part of the request that says what the action is about. `config`: the file that the
-// server was started with.
-export function openDialog(form, subject, about, config) {
+// Called on every render of the page, because results can show live data.
+export function updateDialog(newModel) {
+  model = newModel;
+  if (dialog.open && current.step === "done") show();
+}
+
+// `about`: the request fields that identify the `subject`.
+export function openDialog(form, subject, about) {
   const names = Object.fromEntries(Object.entries(about).map(([key, name]) =>
     [key, Array.isArray(name) ? count(name.length, key) : nameOf(name)]));
-  now = {
+  current = {
     form,
     subject,
     about,
-    config,
-    title: filled(form.title, names),
-    given: { action: form.action, ...about }, // the request
+    title: form.fixedTitle ?? filled(form.title, names),
+    request: { action: form.action, ...about },
     fields: [],
     step: null,
-    goOn: null, // repeats what has failed, or goes on once there is a token
+    retry: null, // repeats the request that failed or needed a token
     preview: null,
-    done: null,
-    complaint: null,
+    result: null,
+    error: null,
     isForced: false,
     isBusy: false,
   };
   show("wait");
   dialog.showModal();
-  begin();
+  loadChoices();
 }
 
-// Draw the dialog again. A new step gets the focus, so that a screen reader begins to read there.
-function show(step = now.step) {
-  const isNew = step !== now.step;
-  now.step = step;
-  draw(dialog, h("div", { key: step }, STEPS[step](now)));
+// Render the dialog. A new step takes the focus, so that screen readers announce it.
+function show(step = current.step) {
+  const isNew = step !== current.step;
+  current.step = step;
+  draw(dialog, h("div", { key: step }, STEPS[step](current)));
   if (isNew) (dialog.querySelector("[autofocus]") ?? dialog.querySelector("h2")).focus();
 }
 
-// Ask the server. `got` gets its answer, and `failed` what is wrong.
-async function ask(method, path, body, got, failed) {
-  const asking = now;
-  const again = () => ask(method, path, body, got, failed);
-  now.isBusy = true;
+// Send a request. Call `onResponse` with the response, or `onError` with the server's message.
+async function call(method, path, body, onResponse, onError) {
+  const caller = current;
+  const retry = () => call(method, path, body, onResponse, onError);
+  current.isBusy = true;
   show();
   let next;
   try {
-    const answer = await send(method, path, body);
-    next = () => got(answer);
+    const response = await send(method, path, body);
+    next = () => onResponse(response);
   } catch (error) {
     next = () => {
-      if (error instanceof Refused) {
-        now.goOn = again;
+      if (error instanceof Unauthorized) {
+        current.retry = retry;
         show("token");
-      } else if (error instanceof TypeError) { // no answer
-        now.goOn = again;
-        now.complaint = "The server does not answer. Try again: nothing is done twice.";
+      } else if (error instanceof TypeError) { // a network error
+        current.retry = retry;
+        current.error = "The server is not responding. It is safe to try again: the change is never applied twice.";
         show("wait");
       } else {
-        failed(error.message);
+        onError(error.message);
       }
     };
   }
-  asking.isBusy = false;
-  if (now === asking && dialog.open) next(); // otherwise somebody has closed it
+  caller.isBusy = false;
+  if (path.startsWith(`${PATH}/`)) invalidate();
+  if (current === caller && dialog.open) next(); // unless the user has closed the dialog
 }
 
-// Get what the administrator can choose.
-function begin() {
-  const { form, about, subject } = now;
-  const needed = neededChoices(form, about);
+function loadChoices() {
+  const { form, about, subject } = current;
+  const query = neededChoices(form, about);
   const start = (choices) => {
-    now.complaint = null;
-    now.fields = fieldsOf(form, about, subject, choices);
-    if (now.fields.length) show("form");
-    else look();
+    current.error = null;
+    current.fields = fieldsOf(form, about, subject, choices);
+    if (current.fields.length) show("form");
+    else loadPreview();
   };
-  if (!needed) start();
-  else ask("GET", `${PATH}?${new URLSearchParams(needed)}`, undefined, start, stop);
+  if (!query) start();
+  else call("GET", `${PATH}?${new URLSearchParams(query)}`, undefined, start, fail);
 }
 
-// Let the server say what would change. `complaint`: why it has not done it before.
-function look(complaint = null) {
-  const request = now.isForced ? { ...now.given, force: true } : now.given;
-  ask("POST", PATH, request, (preview) => {
-    Object.assign(now, { preview, complaint });
+// `error`: why the previous preview was not applied.
+function loadPreview(error = null) {
+  const request = current.isForced ? { ...current.request, force: true } : current.request;
+  call("POST", PATH, request, (preview) => {
+    Object.assign(current, { preview, error });
     show("preview");
-  }, (why) => (complaint || !now.fields.length ? stop(complaint ?? why) : correct(why)));
+  }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
 }
 
-function act() {
-  ask("POST", `${PATH}/${now.preview.id}`, {}, (done) => {
-    now.done = done;
+function apply() {
+  call("POST", `${PATH}/${current.preview.id}`, {}, (result) => {
+    current.result = result;
+    // Leave the view of an object that no longer exists, without taking the focus from the dialog.
+    if (REMOVES_OBJECT.includes(current.form.action)) history.replaceState(null, "", href(route().view));
     show("done");
-  }, look);
+  }, loadPreview);
 }
 
-function stop(complaint) {
-  Object.assign(now, { complaint, goOn: begin });
+function fail(error) {
+  Object.assign(current, { error, retry: loadChoices });
   show("wait");
 }
 
-function correct(complaint) {
-  now.complaint = complaint;
+function backToForm(error) {
+  current.error = error;
   show("form");
 }
 
 const STEPS = {
-  wait({ title, complaint, isBusy, goOn }) {
+  wait({ title, error, isBusy, retry }) {
     return [
       heading(title),
-      !isBusy && complain(complaint),
-      buttons(complaint && h("button.main", { onclick: () => goOn(), disabled: isBusy }, "Try again"), cancel()),
+      !isBusy && drawError(error),
+      buttons(error && h("button.main", { onclick: () => retry(), disabled: isBusy }, "Try again"), cancel()),
     ];
   },
 
-  form({ title, given, fields, complaint, isBusy }) {
+  form({ title, request, fields, error, isBusy }) {
     const onsubmit = (event) => {
       event.preventDefault();
-      const chosen = [...new FormData(event.target)].map(([name, value]) => [name, value.trim()]);
-      for (const [name, value] of chosen) now.given = { ...now.given, [name]: value || undefined };
-      now.isForced = false;
-      look();
+      Object.assign(current, { request: { ...request, ...valuesOf(event.target, fields) }, isForced: false });
+      loadPreview();
     };
-    const nothing = fields.find(({ none, options }) => none && !options.length);
-    if (nothing) return [heading(title), h("p", nothing.none), buttons(cancel("Close"))];
+    const unavailable = fields.find(({ none, options }) => none && !options.length);
+    if (unavailable) return [heading(title), h("p", unavailable.none), buttons(cancel("Close"))];
     return h("form", { onsubmit },
       heading(title),
-      fields.map((one, index) => field({ ...one, value: given[one.name] ?? one.value }, index)),
-      complain(complaint),
+      fields.map((one, index) => drawField({ ...one, value: request[one.name] ?? one.value }, index)),
+      drawError(error),
       buttons(h("button.main", { disabled: isBusy }, "Continue"), cancel()));
   },
 
-  preview({ title, form, fields, preview, complaint, isBusy, isForced }) {
+  preview({ title, form, fields, preview, error, isBusy, isForced }) {
     const { id, changes, warnings, harmful } = preview;
-    // The second click of a double click on "Continue" must not do it.
-    const onclick = (event) => event.detail < 2 && act();
-    const insist = (event) => { now.isForced = event.target.checked; look(); };
+    // The second click of a double click on "Continue" must not apply the change.
+    const onclick = (event) => event.detail < 2 && apply();
+    const force = (event) => { current.isForced = event.target.checked; loadPreview(); };
     return [
       heading(`${title}?`),
-      complain(complaint),
-      h("ul.changes", changes.slice(0, FEW).map(changed)),
+      drawError(error),
+      h("ul.changes", changes.slice(0, FEW).map(drawChange)),
       changes.length > FEW && h("details",
         h("summary", `${changes.length - FEW} more`),
-        h("ul.changes", changes.slice(FEW).map(changed))),
-      changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No session notices this."),
-      warnings.map((text) => h("p", text)),
-      harmful.map((text) => h("p.complaint", shorten(reasonOf(text)))),
-      (harmful.length > 0 || isForced) && h("label.check",
-        h("input", { type: "checkbox", onchange: insist, disabled: isBusy }), "Do it all the same"),
+        h("ul.changes", changes.slice(FEW).map(drawChange))),
+      changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be interrupted."),
+      warnings.map((text) => h("p", sentence(text))),
+      harmful.map((text) => h("p.complaint", shorten(forForm(text)))),
+      (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
+        h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
       buttons(
-        h("button.main", { onclick, disabled: isBusy || !id }, form.verb),
-        fields.length > 0 && h("button", { onclick: () => correct(null), disabled: isBusy }, "Back"),
+        h("button", { class: form.isDestructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
+        fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, "Back"),
         cancel()),
     ];
   },
 
-  done({ done: { text, errors, command, password } }) {
+  done({ result: { text, errors, command, password }, request }) {
+    const file = `${model.status.server.config}: `;
     return [
-      heading("Done"),
-      h("p", text),
-      complain(errors.join("\n")),
-      password && drawPassword(password),
-      h("p.soft", "This command does the same:"),
-      lines(command),
+      errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
+      h("div", text.split("\n").map((line) => h("p", sentence(line.replace(file, ""))))),
+      drawError(errors.join("\n")),
+      password && drawSecret(password, request.target),
+      rescan(request),
+      h("div.equivalent", h("h3", "Equivalent command"), lines(command)),
       buttons(h("button.main", { onclick: close }, "Close")),
     ];
   },
 
-  token({ goOn, config }) {
+  token({ retry }) {
     const onsubmit = (event) => {
       event.preventDefault();
       setToken(new FormData(event.target).get("token"));
       show("wait");
-      goOn();
+      retry();
     };
     return h("form", { onsubmit },
-      heading("This needs the token of the administrator"),
-      hasToken() && h("p.complaint", "The token of this page is wrong, an old one, or only for reading."),
-      h("p", "Run this command where the server runs. Open the address that it prints, or paste it here."),
-      lines(`pyiscsi-target web ${quoted(config)} --admin`),
-      field({ name: "token", label: "Token", type: "password" }, 0),
+      heading("Admin token required"),
+      hasToken() && h("p.complaint", "The current token is read-only, invalid or no longer current."),
+      h("p", "Run this command on the server. Then open the URL that it prints, or paste it here."),
+      lines(`pyiscsi-target web ${quoted(model.status.server.config)} --admin`),
+      drawField({ name: "token", label: "Token", type: "password", required: true }, 0),
       buttons(h("button.main", "Continue"), cancel()));
   },
 };
 
-function heading(text) {
-  return h("h2", { id: "act", tabindex: -1 }, text);
+function heading(content) {
+  return h("h2", { id: "act", tabindex: -1 }, content);
 }
 
-// The first one gets the focus.
-function field({ name, label, options, suggestions, ...attributes }, index) {
-  const given = { name, required: true, autocomplete: "off", autofocus: !index, ...attributes };
-  return h("label", { key: name }, h("span", label),
-    options ? h("select", { name, autofocus: !index }, options.map(([value, text]) => h("option", { value, key: value }, text)))
-      : h("input", { ...given, list: suggestions && `${name}s` }),
-    suggestions && h("datalist", { id: `${name}s` }, suggestions.map((value) => h("option", { value, key: value }))));
+function drawError(text) {
+  return text ? h("p.complaint", { role: "alert" }, forForm(text.replace(`${model.status.server.config}: `, ""))) : null;
 }
 
-function complain(text) {
-  return text && h("p.complaint", { role: "alert" }, reasonOf(text));
-}
-
-function changed({ action, what, details, sessions }) {
+function drawChange({ action, what, details, sessions }) {
+  const subject = quoteNames(what);
   return h("li",
-    h("b", shorten(`${what[0].toUpperCase()}${what.slice(1)} is ${action}`)),
-    details.flatMap(wordsOf).map((text) => h("div", text)),
-    sessions.map((text) => h("div", h("span.soft", "Session: "), shorten(noticed(text)))));
+    h("b", shorten(`${subject[0].toUpperCase()}${subject.slice(1)} will be ${action}`)),
+    details.flatMap((detail) => describeDetail(detail, "will be")).map((text) => h("div", text)),
+    sessions.map((text) => h("div", h("span.soft", "Affected session: "), shorten(text))));
 }
 
-function drawPassword({ user, secret, file }) {
-  return h("dl",
-    h("dt", "User"), h("dd", user),
-    h("dt", "Password"),
-    h("dd", secret ? [h("code", secret), h("p.soft", "It is shown only this once. The server has it in ", file)]
-      : `It is in ${file} on the server. The page shows it only there, because HTTP is not encrypted.`));
+function drawSecret({ user, secret, file }, target) {
+  return [
+    h("dl.secret",
+      h("dt", "CHAP user"), h("dd", h("code", user)),
+      h("dt", "CHAP secret"),
+      h("dd", secret ? [lines(secret), h("p.soft", `It is shown only once. The server stores it in ${file}.`)]
+        : `It is stored in ${file} on the server. It is not sent to remote browsers, because HTTP is not encrypted.`)),
+    secret && target && connectCommands(model.status, target, { secret }),
+  ];
+}
+
+// Initiators see a new size or a new LUN only after a rescan.
+function rescan({ action, disk }) {
+  if (action === "grow") return rescanCommands(model.inventory, model.disks.get(disk)?.users ?? [], { isExpanded: true });
+  if (!ADDS_LUN.includes(action)) return null;
+  const targets = [...model.targets.values()].filter(({ name }) => current.preview.changes.some(({ what }) => what === `target ${name}`));
+  const initiators = new Set(targets.flatMap(({ sessions }) => sessions.map((one) => one.initiator)));
+  return rescanCommands(model.inventory, initiators, { isExpanded: false });
 }
 
 function buttons(...all) {
-  return h("div.tools", now.isBusy && h("p.busy.soft", { role: "status" }, "Working …"), all);
+  return h("div.tools", { key: "buttons" }, current.isBusy && h("p.busy.soft", { key: "busy", role: "status" }, "Working…"), all);
 }
 
 function cancel(text = "Cancel") {

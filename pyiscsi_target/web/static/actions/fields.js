@@ -1,59 +1,104 @@
-// The fields of a form: what the administrator chooses, and what there is to choose from.
-//
-// `subject`: what the page shows where the button is. `choices`: see GET /api/actions.
+// The fields of an action's form.
 
-import { bytes, clock, day } from "../format.js";
+import { h } from "../dom.js";
+import { bytes, clock, dateTime, day } from "../format.js";
+import { nameOf } from "../names.js";
 
-// One row for each kind of `choices` of `admin/actions`. Without a row, it is a field for text.
+// One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
+// action is about and the response of GET /api/actions. It returns more properties for the field, or
+// false to omit the field.
 const CHOICES = {
   "images": (_, { images }) => ({ suggestions: images }),
 
-  // With one target there is nothing to choose.
   "targets": (_, { targets }) => {
-    const options = Object.keys(targets).map((name) => [name, name]);
+    const options = Object.keys(targets).map((name) => [name, nameOf(name)]);
     return options.length > 1 && { options };
   },
 
+  "initiators": () => ({
+    hint: "One per line: an IQN, the DNS name of a Windows node, an IP address or a network.",
+    placeholder: "node1.example.com\nnode2.example.com",
+  }),
+
   "snapshots": (_, { snapshots }) => ({
-    options: snapshots.map(({ name, taken }) => [name, `${name}, ${day(taken)} ${clock(taken)}`]),
-    none: "There are no snapshots of this disk.",
+    options: snapshots.map(({ name, taken }) => [name, `${name}, ${dateTime(taken)}`]),
+    none: "This disk has no snapshots.",
   }),
 
   "backup folder": (_, { backup_folder: folder }) => ({
     options: folder ? [[folder, folder]] : [],
-    none: "First name a folder in the config: backup_folder in [server].",
+    none: "Set backup_folder in the [server] section of the configuration first.",
   }),
 
   "new snapshot": () => ({
     value: `${day(Date.now())}-${clock(Date.now()).replaceAll(":", "")}`,
     pattern: "[A-Za-z0-9][A-Za-z0-9._\\-]{0,63}",
-    title: "Up to 64 letters, digits, dots, hyphens and underscores, without spaces",
+    hint: "Up to 64 letters, digits, dots, hyphens and underscores.",
+  }),
+
+  "secret": () => ({
+    type: "password",
+    autocomplete: "new-password",
+    placeholder: null,
+    hint: "Windows requires 12 to 16 characters.",
   }),
 
   "passwords": ({ target }, { targets }) => {
     const many = targets[target];
-    const other = many === 1 ? ["replaced", "End it now"] : ["dropped", "End all but the newest one"];
-    const kept = ["kept", "Add a new one, and keep it until all hosts have that"];
-    return many > 0 && { label: many === 1 ? "The old password" : `The ${many} passwords`, options: [kept, other] };
+    const options = [
+      ["kept", "Add a new secret, and keep the old one valid"],
+      many === 1 ? ["replaced", "Replace the secret now"] : ["dropped", "Remove all but the newest secret"],
+      ["removed", "Turn CHAP off"],
+    ];
+    return many > 0 && { label: "Change", options };
   },
 };
+const FROM_SERVER = ["images", "targets", "passwords", "backup folder"];
 
-// The parameters of GET /api/actions for the choices of this form, or null if it needs none.
+// Return the query for GET /api/actions that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {
   const kinds = fields.filter(({ name }) => !(name in about)).map(({ choices }) => choices);
   if (kinds.includes("snapshots")) return { disk: about.disk };
-  return kinds.some((kind) => ["images", "targets", "passwords", "backup folder"].includes(kind)) ? {} : null;
+  return kinds.some((kind) => FROM_SERVER.includes(kind)) ? {} : null;
 }
 
+// Return the fields that the user must fill in: those that are not in `about`.
 export function fieldsOf(form, about, subject, choices) {
   return form.fields.filter(({ name }) => !(name in about)).flatMap((field) => {
     const more = CHOICES[field.choices]?.(subject, choices) ?? {};
-    const { name, label, example: placeholder, required } = field;
-    return more ? [{ name, label: filled(label, subject), placeholder, required, ...more }] : [];
+    const { name, label, example: placeholder, required, multiple, options } = field;
+    return more ? [{ name, label: filled(label, subject), placeholder, required, multiple, options, ...more }] : [];
   });
 }
 
-// `{size_bytes}` in a text stands for what the subject has.
+// Replace placeholders such as `{size_bytes}` with the subject's values.
 export function filled(text, subject) {
   return text.replace(/\{(\w+)\}/g, (_, key) => (key.endsWith("bytes") ? bytes(subject[key]) : subject[key]));
+}
+
+// Return the request fields for a submitted form. Empty fields are undefined, so their defaults apply.
+export function valuesOf(element, fields) {
+  const data = new FormData(element);
+  return Object.fromEntries(fields.map(({ name, multiple, type }) => {
+    const text = type === "password" ? data.get(name) : data.get(name).trim();
+    if (!text) return [name, undefined];
+    return [name, multiple ? text.split("\n").map((line) => line.trim()).filter(Boolean) : text];
+  }));
+}
+
+// The first field gets the focus.
+export function drawField({ name, label, hint, options, suggestions, multiple, none, value, ...rest }, index) {
+  const id = `field-${name}`;
+  const common = { id, name, autofocus: !index, "aria-describedby": hint && `${id}-hint` };
+  const text = { ...common, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...rest };
+  const control = () => {
+    if (options) return h("select", common, options.map(([key, title]) => h("option", { value: key, key, selected: key === value }, title)));
+    if (multiple) return h("textarea", { ...text, rows: 3 }, value?.join("\n"));
+    return h("input", { ...text, value, list: suggestions && `${id}-list` });
+  };
+  return h("div.field", { key: name },
+    h("label", { for: id }, label, !options && !rest.required && !label.includes("(") && h("span.soft", " (optional)")),
+    control(),
+    suggestions && h("datalist", { id: `${id}-list` }, suggestions.map((key) => h("option", { value: key, key }))),
+    hint && h("p.soft", { id: `${id}-hint` }, hint));
 }

@@ -1,60 +1,52 @@
-// The targets, and the lines that connect a host to one of them.
+// Commands to run on an initiator: to connect to a target, and to rescan after a change.
 
-import { actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
-import { h } from "../dom.js";
-import { send } from "../feed.js";
+import { h, redraw } from "../dom.js";
+import { list, sentence } from "../format.js";
+import { configVersion } from "../model.js";
+import { nameOf } from "../names.js";
+import { resource } from "../resources.js";
 
-const FEW = 8; // targets, and LUNs of each, that are listed at once
+const PLACEHOLDER = /(?<=-ChapSecret |\.password -v |%|PASSWORD=)SECRET\b/g;
 
-const known = new Map(); // by target: its lines, or why there are none
+// By the inventory's `os`: its name, and what to do after the rescan of an expanded disk.
+const SYSTEMS = {
+  windows: ["Windows", "Then extend the volume on the node that owns the disk, in Disk Management or with Resize-Partition."],
+  linux: ["Linux", "Then extend the partition and the file system."],
+  esxi: ["VMware ESXi", "Then increase the capacity of the datastore."],
+  qemu: ["QEMU", "Run block_resize in the QEMU monitor, or restart the virtual machine."],
+};
+const LIKELY = ["windows", "linux"]; // for initiators whose operating system is unknown
 
-export function drawConnect({ server, targets }, redraw) {
-  const all = targets.map((target) => h("div", { key: target.name },
-    steps(target.name, redraw, [h("span.path", target.name), h("span.soft", " lines for Windows, Linux and QEMU")]),
-    luns(target),
-    h("div.tools", actionsFor({ kind: "target", name: target.name }))));
-  return h("section", { "aria-labelledby": "connect", key: "connect" },
-    h("h2", { id: "connect" }, "Connect a host"),
-    h("div.card",
-      h("p.soft", "The server listens on ", server.portals.map((portal, index) => [index > 0 && ", ", h("span.address", portal)])),
-      all.length <= FEW ? all : h("details", h("summary", `${all.length} targets`), all)));
+let selected = "Windows";
+
+// `secret`: a CHAP secret to insert into the commands.
+export function connectCommands(status, target, { secret } = {}) {
+  const { value, error } = resource(`api/connect?${new URLSearchParams({ target })}`, configVersion(status));
+  if (!value) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
+  const { title, commands } = value.systems.find(({ name }) => name === selected);
+  const inserts = /^[\w.-]+$/.test(secret ?? ""); // other secrets need different quoting in each shell
+  const text = commands.join("\n");
+  return h("div.connect",
+    h("div.segments", { role: "group", "aria-label": "Operating system" }, value.systems.map(({ name }) =>
+      h("button", { type: "button", "aria-pressed": String(name === selected), onclick: () => { selected = name; redraw(); } }, name))),
+    h("p.soft", title),
+    lines(inserts ? text.replace(PLACEHOLDER, secret) : text),
+    value.notes.filter((note) => !(inserts && note.startsWith("SECRET "))).map((note) => h("p.soft", note)));
 }
 
-function luns({ luns: all }) {
-  const text = all.map(({ lun, disk }) => `${lun}: ${disk}`).join(", ");
-  if (all.length <= FEW) return h("p.soft", text || "no LUNs");
-  return h("details", h("summary.soft", `${all.length} LUNs`), h("p.soft", text));
-}
-
-// The lines for a target, which open below `title`.
-export function steps(target, redraw, title) {
-  const ontoggle = ({ target: details }) => details.open && ask(target, redraw);
-  const found = known.get(target);
-  return h("details.connect", { ontoggle },
-    h("summary", title),
-    !found ? h("p.soft", "Looking …") : typeof found === "string" ? h("p.problem", found)
-      : found.map(([name, ...own]) => h("div", { key: name },
-        h("h3", name),
-        own.length > 0 && lines(own.join("\n")))));
-}
-
-// Anew each time: the password or the address may have changed.
-async function ask(target, redraw) {
-  try {
-    known.set(target, parts(await send("GET", `api/connect?${new URLSearchParams({ target })}`)));
-  } catch (error) {
-    known.set(target, `There are no lines: ${error.message}`);
-  }
-  redraw();
-}
-
-// A comment is the title of the lines below it.
-function parts({ lines: all }) {
-  const found = [];
-  for (const line of all) {
-    if (line.startsWith("# ")) found.push([line.slice(2)]);
-    else found.at(-1).push(line);
-  }
-  return found;
+// The rescan command for each operating system among `initiators`.
+export function rescanCommands(inventory, initiators, { isExpanded }) {
+  if (!inventory) return null;
+  const known = new Map(inventory.initiators.map(({ name, os }) => [name, os]));
+  return Object.entries(SYSTEMS).map(([os, [title, next]]) => {
+    const names = [...initiators].filter((name) => (known.get(name) ? known.get(name) === os : LIKELY.includes(os))).sort();
+    const command = inventory.rescan_commands[os];
+    if (!names.length || !(command || isExpanded)) return null;
+    const shown = names.length > 4 ? [...names.slice(0, 3).map(nameOf), `${names.length - 3} more`] : names.map(nameOf);
+    return h("div.rescan",
+      h("h3", `Rescan on ${list(shown)} (${names.some((name) => known.get(name)) ? title : `if ${title}`})`),
+      command && lines(command),
+      isExpanded && h("p.soft", next));
+  });
 }

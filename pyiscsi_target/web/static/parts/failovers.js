@@ -1,17 +1,18 @@
-// The last failover of each disk, older ones to choose from, and "Save as HTML".
+// The latest failover of each disk, a selector for earlier ones, and "Save as HTML".
 
-import { draw, h } from "../dom.js";
+import { draw, h, redraw } from "../dom.js";
 import { clock, day, wait, zone } from "../format.js";
 import { nameOf } from "../names.js";
-import { drawTimeline, gapOf, isUnderWay, startOf } from "./timeline.js";
+import { panel } from "../widgets.js";
+import { drawTimeline, gapOf, isInProgress, startOf } from "./timeline.js";
 
-const FEW = 3; // disks that are shown at first: many may have moved at once
+const FEW = 3; // disks shown initially; many can fail over together
 
 let showsAll = false;
-const chosen = new Map(); // by disk: the start of the failover that is shown instead of the last
+const chosen = new Map(); // by disk: the start of the failover that is shown instead of the latest
 
-export function anyUnderWay(status, now) {
-  return lastOfEachDisk(status).some((failover) => isUnderWay(failover, now));
+export function anyInProgress(status, now) {
+  return lastOfEachDisk(status).some((failover) => isInProgress(failover, now));
 }
 
 function lastOfEachDisk(status) {
@@ -19,7 +20,7 @@ function lastOfEachDisk(status) {
   return [...last.values()].sort((a, b) => startOf(b) - startOf(a));
 }
 
-// Whether several nodes use one disk, so that it can go from one to another.
+// Whether a failover is possible, because several nodes share a disk.
 function sharesDisks({ disks, sessions, failovers }) {
   const users = new Map();
   for (const { initiator, known_luns: luns } of sessions) {
@@ -29,19 +30,17 @@ function sharesDisks({ disks, sessions, failovers }) {
     || disks.some((disk) => disk.reservations.registrations.length > 0);
 }
 
-export function drawFailovers(status, now, redraw) {
+export function drawFailovers(status, now) {
   if (!sharesDisks(status)) return null;
   const disks = lastOfEachDisk(status);
   const onclick = () => { showsAll = !showsAll; redraw(); };
-  return h("section", { "aria-labelledby": "failovers", key: "failovers" },
-    h("h2", { id: "failovers" }, "Failovers"),
-    status.failovers.length === 0
-      && h("p.soft", "None yet.",
-        !status.demo && [" To see one, run ", h("code", "pyiscsi-target demo failover --web")]),
+  return panel("Failovers",
+    disks.length > FEW && h("button", { onclick }, showsAll ? "Show fewer" : `Show all ${disks.length}`),
+    status.failovers.length === 0 && h("p.soft", "No failovers since the server started."),
     disks.slice(0, showsAll ? undefined : FEW).map((last, index) => {
       const all = status.failovers.filter((one) => one.disk === last.disk).reverse();
       const shown = all.find((one) => startOf(one) === chosen.get(last.disk)) ?? last;
-      return h("details.failover.card", { key: last.disk, open: index === 0 },
+      return h("details.failover", { key: last.disk, open: index === 0 },
         h("summary",
           h("h3", last.disk),
           h("span", `${nameOf(shown.from)} → ${nameOf(shown.to)}`),
@@ -49,23 +48,22 @@ export function drawFailovers(status, now, redraw) {
           h("b.last", wait(gapOf(shown, now)))),
         drawTimeline(shown, now),
         h("div.tools",
-          all.length > 1 && choice(all, shown, now, redraw),
+          all.length > 1 && choice(all, shown, now),
           h("button", { onclick: () => save(shown, status) }, "Save as HTML")));
-    }),
-    disks.length > FEW && h("button", { onclick }, showsAll ? "Fewer" : `All ${disks.length}`));
+    }));
 }
 
-function choice(all, shown, now, redraw) {
+function choice(all, shown, now) {
   const onchange = (event) => {
     const { disk } = shown;
     const index = event.target.selectedIndex;
-    if (index === 0) chosen.delete(disk); // also later ones are shown then
+    if (index === 0) chosen.delete(disk); // follow the latest failover again
     else chosen.set(disk, startOf(all[index]));
     redraw();
   };
-  return h("label", "Shown: ", h("select", { onchange }, all.map((one, index) =>
+  return h("label", "Failover: ", h("select", { onchange }, all.map((one, index) =>
     h("option", { selected: one === shown },
-      `${index === 0 ? "the last one, " : ""}${when(one, now)}, ${wait(gapOf(one, now))}`))));
+      `${index === 0 ? "Latest, " : ""}${when(one, now)}, ${wait(gapOf(one, now))}`))));
 }
 
 function when(failover, now) {
@@ -73,11 +71,11 @@ function when(failover, now) {
   return day(start) === day(now) ? clock(start) : `${day(start)} ${clock(start)}`;
 }
 
-// One file that needs no server: the same picture, with the styles inside.
+// Download the timeline as a self-contained HTML file.
 function save(failover, status) {
   const { disk, from, to } = failover;
   const start = startOf(failover);
-  const title = `Failover of disk ${disk}`;
+  const title = `Failover of disk "${disk}"`;
   const page = document.createElement("html");
   page.lang = "en";
   draw(page,
@@ -98,7 +96,7 @@ function save(failover, status) {
   link.href = URL.createObjectURL(new Blob([html], { type: "text/html" }));
   link.download = `failover-${disk}-${day(start)}-${clock(start).replaceAll(":", "")}.html`;
   link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 60000); // the browser reads it meanwhile
+  setTimeout(() => URL.revokeObjectURL(link.href), 60000); // after the download has read it
 }
 
 function styleSheet(name) {

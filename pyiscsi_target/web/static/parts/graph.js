@@ -1,22 +1,35 @@
-// A graph of the last minutes or hours, as far back as there are samples. Its lines are SVG. Its text is
-// HTML, so that it keeps its size.
+// The IOPS, throughput and latency graphs. The lines are SVG, and the labels are HTML so that they do
+// not scale.
 //
-// The pointer, or the arrow keys, choose a moment: then all graphs of the disk show their values there.
+// The pointer or the arrow keys select a time, and all three graphs then show their values at that time.
 
-import { h } from "../dom.js";
-import { clock, day } from "../format.js";
+import { draw, h } from "../dom.js";
+import { bytes, clock, day, latency, number } from "../format.js";
 
 const HEIGHT = 100;
-const PAUSE_STEPS = 5; // without a sample, because the server was gone
+const PAUSE_STEPS = 5; // this many missing samples interrupt the line
 const UNITS = [{ text: "min", length_s: 60, most: 60 }, { text: "h", length_s: 3600, most: Infinity }];
 
-let chosen = null; // the time of a sample, while somebody looks at it
+let chosen = null; // the time of the selected sample
 
-// `history`: the `samples`, lists that begin with their time, and `step_s`, the time between them.
-// `again` draws all graphs of the disk once more, and gets an element in one of them.
-// `series`: the name of each line, and its index in a sample. `write`: writes a value with its unit.
-// `least`: the axis ends there or higher, at a round number in base 10 or 2.
-export function graph(label, title, history, again, series, write, least, base = 10) {
+// `history` has the `samples`, which are lists that start with their time, and their interval `step_s`.
+// `subject` names what they describe, for screen readers.
+export function graphs(subject, history) {
+  const one = (title, ...options) => graph(`${title} of ${subject}`, title, history, again, ...options);
+  const all = () => [
+    one("IOPS", [{ name: "read", index: 1 }, { name: "write", index: 2 }], number, 10),
+    one("Throughput", [{ name: "read", index: 3 }, { name: "write", index: 4 }], (value) => `${bytes(value)}/s`, 1024, 2),
+    one("Latency", [{ name: "average", index: 5 }], latency, 0.001),
+  ];
+  // Redraws only the graphs, because pointer events are frequent.
+  const again = (plot) => draw(plot.closest(".graphs"), all());
+  return h("div.graphs", all());
+}
+
+// `again` redraws all graphs, given an element in one of them. `series` has the name of each line and
+// its index in a sample. `write` formats a value with its unit. The axis ends at `least` or above, at a
+// round number in `base` 10 or 2.
+function graph(label, title, history, again, series, write, least, base = 10) {
   const { samples, step_s: step } = history;
   const values = series.flatMap(({ index }) => samples.map((sample) => sample[index] ?? 0));
   const top = roundUp(values.reduce((a, b) => Math.max(a, b), least), base);
@@ -58,27 +71,27 @@ function axis(length) {
   return { unit, count: Math.max(1, Math.ceil(length / unit.length_s - 0.05)) };
 }
 
-// What chooses a moment, and what ends that.
+// Return the event listeners that select and deselect a time.
 function pointing(samples, start, width, again) {
-  const look = (plot, time) => {
+  const select = (plot, time) => {
     if (time === chosen) return;
     chosen = time;
     again(plot);
   };
   const onpointermove = ({ currentTarget: plot, clientX }) => {
     const { left, width: length } = plot.querySelector("svg").getBoundingClientRect();
-    look(plot, nearest(samples, start + (width * (clientX - left)) / length)?.[0] ?? null);
+    select(plot, nearest(samples, start + (width * (clientX - left)) / length)?.[0] ?? null);
   };
   const onkeydown = (event) => {
     const at = samples.indexOf(chosen === null ? samples.at(-1) : nearest(samples, chosen));
     const steps = { ArrowLeft: -1, ArrowRight: 1, PageDown: -10, PageUp: 10, Home: -Infinity, End: Infinity };
     const to = at + steps[event.key];
-    if (event.key === "Escape") look(event.currentTarget, null);
+    if (event.key === "Escape") select(event.currentTarget, null);
     if (Number.isNaN(to) || !samples.length) return;
     event.preventDefault();
-    look(event.currentTarget, samples[Math.min(Math.max(to, 0), samples.length - 1)][0]);
+    select(event.currentTarget, samples[Math.min(Math.max(to, 0), samples.length - 1)][0]);
   };
-  const end = ({ currentTarget: plot }) => look(plot, null);
+  const end = ({ currentTarget: plot }) => select(plot, null);
   return { onpointermove, onpointerdown: onpointermove, onpointerleave: end, onkeydown, onblur: end };
 }
 
@@ -105,7 +118,7 @@ function line(name, parts, start, top, step) {
   ];
 }
 
-// The values with their times, in parts without a pause.
+// Split the [time, value] points into runs without a gap.
 function runs(samples, index, step) {
   const found = [];
   let before = null;
@@ -120,7 +133,7 @@ function runs(samples, index, step) {
   return found;
 }
 
-// The next of 1, 2, 5, 10, 20 and so on, or the next power of two.
+// Round up to 1, 2, 5, 10, 20 and so on, or to a power of two.
 function roundUp(value, base) {
   if (base === 2) return 2 ** Math.ceil(Math.log2(value));
   const power = 10 ** Math.floor(Math.log10(value));

@@ -1,12 +1,12 @@
-// The picture of one failover: what two nodes did, on a line whose length is time.
+// The timeline of one failover: what the two nodes did, on a time axis.
 
 import { h } from "../dom.js";
 import { clock, wait } from "../format.js";
 import { nameOf } from "../names.js";
 
 const MARGIN = 0.18; // of the line, before the first step and after the last
-const APART = 4; // percent of the line between two signs, at least
-const SETTLED_MS = 60000; // a new owner that does not write for so long has nothing to write
+const APART = 4; // the minimum distance between two markers, in percent of the line
+const SETTLED_MS = 60000; // a new owner that has not written by then is considered idle
 
 const TICKS = 6; // at most, in the gap
 const TICKS_S = [
@@ -14,31 +14,31 @@ const TICKS_S = [
   3600, 7200, 21600, 86400,
 ];
 
-// Each step: the node whose line it is on, its sign, and its sentence.
+// Each step has a lane, a marker and a description.
 const STEPS = {
-  last_write: ["from", "dot", (who) => `Last write of ${who}`],
-  disconnected: ["from", "cross", (who) => `${who} is disconnected`],
-  released: ["from", "ring", (who) => `${who} releases the disk`],
-  preempted: ["to", "diamond", (who, from) => `${who} preempts ${from}, which loses the disk`],
-  reserved: ["to", "ring", (who) => `${who} reserves the disk`],
-  first_write: ["to", "dot", (who) => `First write of ${who}`],
+  last_write: ["from", "dot", (who) => `Last write by ${who}`],
+  disconnected: ["from", "cross", (who) => `${who} disconnected`],
+  released: ["from", "ring", (who) => `${who} released the reservation`],
+  preempted: ["to", "diamond", (who, from) => `${who} preempted ${from}`],
+  reserved: ["to", "ring", (who) => `${who} reserved the disk`],
+  first_write: ["to", "dot", (who) => `First write by ${who}`],
 };
 
 export function startOf(failover) {
   return Date.parse(failover.steps[0].time); // its last write
 }
 
-// The seconds without a write, until `now` if the new owner has not written yet.
+// Return the seconds without writes, up to `now` if the new owner has not written yet.
 export function gapOf(failover, now) {
   return failover.gap_s ?? Math.max(0, (now - startOf(failover)) / 1000);
 }
 
-export function isUnderWay(failover, now) {
+export function isInProgress(failover, now) {
   return failover.gap_s === null && now - Date.parse(failover.steps.at(-1).time) < SETTLED_MS;
 }
 
 export function drawTimeline(failover, now) {
-  return h(isUnderWay(failover, now) ? "div.timeline.live" : "div.timeline",
+  return h(isInProgress(failover, now) ? "div.timeline.live" : "div.timeline",
     picture(failover, now),
     h("ol.steps", failover.steps.map((step, index) => {
       const [, sign, sentence] = STEPS[step.step];
@@ -50,7 +50,7 @@ export function drawTimeline(failover, now) {
     })));
 }
 
-// Besides the gap, a screen reader needs only the steps.
+// Screen readers get only the length of the gap, because the steps are listed separately.
 function picture(failover, now) {
   const gap = gapOf(failover, now);
   const { at, ticks } = scale(failover, gap);
@@ -60,13 +60,13 @@ function picture(failover, now) {
   return h("div.picture",
     lane(failover, "from", at, 0, start),
     h("div.gap", { style: { left: `${start}%`, width: `${end - start}%` } }),
-    h("p.gap-text", { style: { left: `${middle}%` } }, h("strong", wait(gap)), " without a write"),
+    h("p.gap-text", { style: { left: `${middle}%` } }, h("strong", wait(gap)), " without writes"),
     lane(failover, "to", at, writes ? end : 100, 100),
     h("div.axis", { "aria-hidden": "true" }, ticks.map((seconds) =>
       h("span", { style: { left: `${at(seconds)}%` } }, tick(seconds)))));
 }
 
-// The line of a node, thick where it writes.
+// A node's lane, which is thick while the node writes.
 function lane(failover, side, at, from, to) {
   return h("div", { class: `lane ${side}`, "aria-hidden": "true" },
     h("span.node", nameOf(failover[side])),
@@ -75,7 +75,7 @@ function lane(failover, side, at, from, to) {
       h("span.mark", { style: { left: `${place}%` } }, h("i", { class: `sign ${sign}` }))));
 }
 
-// The signs on a line and their places. Those of the same moment stand side by side in the gap.
+// Return a lane's markers and their positions. Simultaneous markers are spread out into the gap.
 function signs(failover, side, at) {
   const found = failover.steps.filter(({ step }) => STEPS[step][0] === side).map(({ step, time }) =>
     [STEPS[step][1], at((Date.parse(time) - startOf(failover)) / 1000)]);
@@ -88,10 +88,10 @@ function signs(failover, side, at) {
   return found;
 }
 
-// Where a second after the last write is on the line, in percent, and which seconds have a tick.
+// Return `at`, which maps seconds since the last write to a position in percent, and the ticks.
 function scale(failover, gap) {
   const step = TICKS_S.find((one) => gap / one <= TICKS) ?? gap / TICKS;
-  const length = failover.gap_s ?? step * TICKS; // rarely another one while the gap grows
+  const length = failover.gap_s ?? step * TICKS; // keeps the scale steady while the gap grows
   const at = (seconds) => 100 * (MARGIN + (seconds / (length || 1)) * (1 - 2 * MARGIN));
   const ticks = [];
   for (let seconds = 0; at(seconds) < 97 && length; seconds += step) ticks.push(seconds);

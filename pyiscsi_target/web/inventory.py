@@ -1,0 +1,63 @@
+"""The routes that list what is configured and stored, which the status does not include."""
+
+import asyncio
+import json
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar, get_args
+
+from fastapi import APIRouter
+
+from ..admin.actions.context import ActionContext
+from ..admin.inventory import Inventory, read_inventory
+from ..admin.names import OperatingSystem, rescan_command
+from ..util.threads import run_in_thread
+from .actions.previews import read_timeout
+from .feed import Feed
+
+T = TypeVar("T")
+
+
+class InventoryReport(Inventory):
+    """The inventory. `rescan_commands` has the rescan command of each initiator `os`, if any."""
+
+    rescan_commands: dict[str, str | None]
+
+
+def inventory_routes(feed: Feed, site: ActionContext) -> APIRouter:
+    """Return the read-only routes that require a config file."""
+    router = APIRouter()
+    images = _Reader()
+
+    @router.get("/api/inventory")
+    async def inventory() -> InventoryReport:
+        """List the targets, disks and initiators, as `target list --json` and the like do."""
+        return await images.read(partial(_list_inventory, site, await feed.status()))
+
+    return router
+
+
+def _list_inventory(site: ActionContext, status: bytes) -> InventoryReport:
+    inventory = read_inventory(site.load(), site.file, json.loads(status))
+    commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
+    return {**inventory, "rescan_commands": commands}
+
+
+class _Reader:
+    """Runs one blocking read at a time, so that a hung file system does not accumulate threads."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    async def read(self, read: Callable[[], T]) -> T:
+        """Return the result of `read`. Raises ExpectedError."""
+        async with read_timeout():
+            await self._lock.acquire()
+            task = asyncio.create_task(run_in_thread(read))
+            task.add_done_callback(self._finished)
+            return await asyncio.shield(task)
+
+    def _finished(self, task: asyncio.Task[T]) -> None:
+        self._lock.release()
+        if not task.cancelled():
+            task.exception()  # retrieve it, in case the caller has timed out

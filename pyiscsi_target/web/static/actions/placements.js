@@ -1,0 +1,37 @@
+// Where the web UI offers an action: one row for each value of `Button.on` in `admin/actions`.
+//
+// A row takes the object that is shown, and returns the request fields that identify it, or false if
+// the action does not apply. The object's `kind` is one of:
+//
+//   targets, disks, backups   a list view
+//   target, disk, backup      one of its objects
+//   destination               a backup directory
+//   rule                      an entry in a target's access list
+//   node                      a registered initiator, or one of its ports, that is not connected
+//   problem                   an alert; `name` is the alert's kind
+
+const STALE = ["holder_gone", "holder_removed", "registration_left"];
+const isDisk = ({ kind }) => kind === "disk";
+const isTarget = ({ kind }) => kind === "target";
+const isDenied = ({ kind, name }) => kind === "problem" && name === "initiator_refused";
+
+export const PLACEMENTS = {
+  "targets": ({ kind }) => kind === "targets" && {},
+  "disks": ({ kind }) => kind === "disks" && {},
+  "backups": ({ kind }) => kind === "backups" && {},
+  "target": (it) => isTarget(it) && { target: it.name },
+  "target name": (it) => isTarget(it) && { name: it.name },
+  "enabled target": (it) => isTarget(it) && it.enabled && { name: it.name },
+  "disabled target": (it) => isTarget(it) && !it.enabled && { name: it.name },
+  "allowed initiator": ({ kind, target, initiator }) => kind === "rule" && { target, initiator },
+  "disk": (it) => isDisk(it) && { disk: it.name },
+  "image": (it) => isDisk(it) && it.supports_snapshots && { disk: it.name },
+  "writable disk": (it) => isDisk(it) && it.path !== "ram:" && !it.read_only && { disk: it.name },
+  "backup": ({ kind, path }) => kind === "backup" && { folder: path },
+  "destination": ({ kind, folder }) => kind === "destination" && { folder },
+  "refused initiator": (it) => isDenied(it) && it.command && { initiator: it.initiator, ...(it.target && { target: it.target }) },
+  "denied login": (it) => isDenied(it) && { initiator: it.initiator },
+  "dead node": ({ kind, name, initiator, initiator_port: port }) =>
+    (kind === "node" && { initiator: name }) ||
+    (kind === "problem" && STALE.includes(name) && { initiator: port ?? initiator }),
+};

@@ -1,0 +1,104 @@
+// Joins the live status with the inventory (the configuration) into the objects that the views show.
+//
+// A server without a config file, such as the demo, has no inventory. Its views show the status alone.
+
+import { initiatorOf } from "./names.js";
+import { resource } from "./resources.js";
+
+// Log events after which the configuration, a disk's size or its snapshots may differ.
+const CHANGES = /^(reload|config_changed|snapshot_|resized|image_|disk_back)/;
+
+let lastChange = 0; // the number of the last such event
+let started = null; // when the server that numbered it started
+
+// Return a value that changes whenever the server's configuration may have changed.
+export function configVersion({ events, server }) {
+  if (started !== server.started) [started, lastChange] = [server.started, 0];
+  lastChange = events.findLast(({ event }) => CHANGES.test(event))?.number ?? lastChange;
+  return `${started} ${lastChange}`;
+}
+
+// Return `targets`, `disks` and `initiators`, each a Map by name.
+export function buildModel(status) {
+  // The inventory also reports which connected initiators match each access rule.
+  const version = `${configVersion(status)} ${status.sessions.length}`;
+  const { value: inventory = null, error } = status.server.config ? resource("api/inventory", version) : {};
+  const targets = targetsOf(status, inventory);
+  const disks = disksOf(status, inventory, targets);
+  const initiators = initiatorsOf(status, targets, disks);
+  return { status, targets, disks, initiators, inventory, inventoryError: error };
+}
+
+function targetsOf(status, inventory) {
+  const targets = new Map();
+  // `initiators` is null while the access list is unknown.
+  const defaults = () => ({ enabled: true, initiators: null, chap_users: [], mutual_chap: false, sessions: [] });
+  for (const target of inventory?.targets ?? []) targets.set(target.name, { ...target, sessions: [] });
+  for (const target of status.targets) targets.set(target.name, { ...defaults(), ...target, ...targets.get(target.name) });
+  for (const session of status.sessions) targets.get(session.target)?.sessions.push(session);
+  return targets;
+}
+
+function disksOf(status, inventory, targets) {
+  const details = new Map((inventory?.disks ?? []).map((disk) => [disk.name, disk]));
+  const disks = new Map(status.disks.map((disk) => [disk.name, {
+    snapshots: [], luns: [], ...details.get(disk.name), ...disk, users: new Set(), owners: ownersOf(disk),
+  }]));
+  for (const target of targets.values()) {
+    for (const { lun, disk } of target.luns) {
+      if (!details.has(disk)) disks.get(disk)?.luns.push({ target: target.name, lun });
+    }
+  }
+  for (const { initiator, known_luns: luns } of status.sessions) {
+    for (const { disk } of luns) disks.get(disk)?.users.add(initiator);
+  }
+  return disks;
+}
+
+// Return the initiators that hold the disk's reservation.
+function ownersOf({ reservations: { registrations, reserved_by: port } }) {
+  if (port) return [initiatorOf(port)];
+  return [...new Set(registrations.filter((one) => one.holder).map((one) => one.initiator))];
+}
+
+function initiatorsOf(status, targets, disks) {
+  const initiators = new Map();
+  const get = (name) => {
+    if (!initiators.has(name)) {
+      initiators.set(name, { name, sessions: [], targets: new Set(), owns: [], registered: new Set(), denied: [] });
+    }
+    return initiators.get(name);
+  };
+  for (const target of targets.values()) {
+    for (const { kind, name } of target.initiators ?? []) {
+      if (kind === "name") get(name).targets.add(target.name);
+    }
+  }
+  for (const session of status.sessions) {
+    get(session.initiator).sessions.push(session);
+    get(session.initiator).targets.add(session.target);
+  }
+  for (const disk of disks.values()) {
+    for (const name of disk.owners) get(name).owns.push(disk.name);
+    for (const { initiator } of disk.reservations.registrations) get(initiator).registered.add(disk.name);
+  }
+  status.missing.forEach(get);
+  for (const problem of status.summary) {
+    if (problem.kind === "initiator_refused" && problem.initiator) get(problem.initiator).denied.push(problem);
+  }
+  return new Map([...initiators].sort(([a], [b]) => compareNames(a, b)));
+}
+
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
+export const iopsOf = ({ per_second: rate }) => rate.read_commands + rate.write_commands;
+export const throughputOf = ({ per_second: rate }) => rate.read_bytes + rate.written_bytes;
+
+export function sum(items, value) {
+  return items.reduce((total, item) => total + (value(item) ?? 0), 0);
+}
+
+// Return the address of a session's initiator, without the port.
+export function addressOf({ address }) {
+  return address.replace(/:\d+$/, "").replace(/^\[|\]$/g, "");
+}

@@ -1,0 +1,30 @@
+// The active alerts, each with its remedy.
+
+import { actionsFor } from "../actions/buttons.js";
+import { lines } from "../copy.js";
+import { h } from "../dom.js";
+import { shorten } from "../names.js";
+import { icon } from "../widgets.js";
+import { connectCommands } from "./connect.js";
+
+const FEW = 4; // alerts shown initially
+
+export function drawAlerts(status, problems = status.summary) {
+  const items = (some) => h("ul.problems", some.map((one) => item(status, one)));
+  return problems.length > 0 && h("section.alerts", { key: "alerts", "aria-label": "Alerts" },
+    items(problems.slice(0, FEW)),
+    problems.length > FEW && h("details", h("summary", `${problems.length - FEW} more`), items(problems.slice(FEW))));
+}
+
+function item(status, problem) {
+  const { kind, disk, initiator, initiator_port: port, address, target, command } = problem;
+  const buttons = actionsFor({ ...problem, kind: "problem", name: kind });
+  return h("li", { key: JSON.stringify([kind, disk, initiator, port, address, command]) },
+    icon("alert"),
+    h("div",
+      h("p", h("b", kind === "initiator_refused" ? problem.text : shorten(problem.text))),
+      h("p", shorten(problem.remedy)),
+      h("div.remedy", buttons, command && lines(command)),
+      problem.needs_password && target
+        && h("details", h("summary", "Connection commands"), connectCommands(status, target))));
+}

@@ -1,0 +1,139 @@
+// Describes log events as sentences.
+
+import { describeDetail, quoteNames } from "../actions/change_text.js";
+import { bytes, count, list, wait } from "../format.js";
+import { initiatorOf, nameOf, shorten } from "../names.js";
+
+// One row for each log event. `describe` appends the event's reason.
+const SENTENCES = {
+  accept_failed: () => "The server could not accept a connection",
+  active: ({ gateway, instead_of: other }) =>
+    `Gateway "${gateway}" is now active${other ? `, replacing "${other}"` : ""}`,
+  active_gateway_not_reached: ({ peer }) => `${peer} cannot reach the active gateway`,
+  ceph_answers: () => "The Ceph cluster is responding again",
+  ceph_does_not_answer: () => "The Ceph cluster is not responding",
+  ceph_not_checked: () => "The server could not check for other clients of its Ceph images",
+  config_changed: ({ what, details }) =>
+    [`Configuration changed: ${quoteNames(what)}`, ...(details?.split("; ") ?? []).flatMap((one) => describeDetail(one, "was"))].map(shorten).join(". "),
+  config_differs: ({ key, other }) => `The configuration of gateway "${other}" differs in ${key}`,
+  config_warning: ({ key, message }) => `Configuration warning for ${key}: ${message}`,
+  connection_dropped: ({ peer }) => `The server closed the connection from ${peer}`,
+  connection_lost: ({ who }) => `${who} disconnected without logging out`,
+  connection_refused: ({ peer }) => `A connection from ${peer} was rejected`,
+  control_failed: ({ request }) => `The request "${request}" failed with an internal error`,
+  control_not_private: () => "The control socket is accessible to all local users",
+  discovery: ({ who, targets }) => `${who} ran discovery. Targets found: ${targets}`,
+  discovery_empty: ({ who }) => `${who} ran discovery and found no targets`,
+  disk_answers: ({ disk }) => `Disk "${disk}" is responding again`,
+  disk_back: ({ disk }) => `Disk "${disk}" is available again`,
+  disk_close_failed: ({ disk }) => `Disk "${disk}" could not be closed`,
+  disk_error: ({ disk }) => `I/O error on disk "${disk}"`,
+  disk_file_back: ({ disk }) => `The image file of disk "${disk}" is available again`,
+  disk_file_lost: ({ disk }) => `The image file of disk "${disk}" was moved, replaced or deleted`,
+  disk_hangs: ({ disk, waited_s: waited }) => `Disk "${disk}" has not responded for ${wait(waited)}`,
+  disk_not_grown: ({ disk }) => `Disk "${disk}" could not be expanded`,
+  disk_not_ready: ({ disk }) => `Disk "${disk}" is not ready`,
+  disk_space_low: ({ disk, available_bytes: free }) => `Only ${bytes(free)} of free space is left for disk "${disk}"`,
+  drain_cut_short: () => "The server is stopping without waiting for initiators to log out",
+  draining: () => "The server is stopping, and waiting for initiators to log out",
+  failover: ({ disk, from, to, gap_s: gap }) =>
+    `Disk "${disk}" failed over from ${nameOf(from)} to ${nameOf(to)}, after ${wait(gap)} without writes`,
+  fault_added: ({ fault }) => `Fault ${fault} was injected`,
+  fault_ended: ({ fault }) => `Injected fault ${fault} was cleared`,
+  few_descriptors: ({ possible }) => `The open file limit allows only ${possible} connections`,
+  handing_over: ({ to }) => `The disks are being handed over to gateway "${to}"`,
+  hosts_not_known: () => "The list of previously connected initiators could not be read",
+  hosts_not_stored: () => "The list of connected initiators could not be saved",
+  identities_copied: () => "The state directory may be a copy, so initiators could see two disks with the same serial number",
+  image_created: ({ disk, path }) => `${disk ? `Disk "${disk}"` : "An image"} was created: ${path}`,
+  image_harmed: ({ disk }) => `The image of disk "${disk}" may not open after a restart`,
+  image_incomplete: ({ path }) => `The image ${path} is truncated`,
+  image_renamed: ({ disk }) => `The image of disk "${disk}" was renamed. Update its path in the configuration`,
+  internal_error: () => "A command failed with an internal error",
+  listening: ({ portal }) => `The server is listening on ${portal}`,
+  login: ({ who, target }) => `${who} logged in to target "${nameOf(target)}"`,
+  login_denied: ({ who }) => `Login denied for ${who}`,
+  login_redirected: ({ who, to }) => `${who} was redirected to ${to}`,
+  login_timeout: ({ peer }) => `${peer} connected but did not log in`,
+  logout: ({ who }) => `${who} logged out`,
+  lost_reservations_cleared: ({ disk }) => `The lost reservations of disk "${disk}" were cleared`,
+  lun_exchanged: ({ lun, disk, before }) => `LUN ${lun} changed from disk "${before}" to disk "${disk}"`,
+  message: ({ message }) => message,
+  metrics: ({ url }) => `Metrics are available at ${url}`,
+  no_control_socket: () => "The control socket is unavailable, so commands cannot reach the server",
+  no_ipv6: ({ portal }) => `Portal ${portal} is unavailable, because the server has no IPv6`,
+  no_space_known: ({ disk }) => `The free space for disk "${disk}" is unknown`,
+  no_web: () => "The web UI could not start",
+  not_told: () => "The notification program (on_problem) failed",
+  not_watching: ({ where }) => `The server cannot watch ${where} for other clients`,
+  old_librbd: ({ hint }) => `The installed Ceph library is outdated: ${hint}`,
+  parent_time_differs: ({ path }) => `The parent image of ${path} may have been modified`,
+  place_not_stored: () => "The location of the server's state could not be saved",
+  portal_missing: ({ portal }) => `Portal ${portal} is unavailable, because the server does not have that address`,
+  predecessor_fenced: ({ name }) => `The previous server "${name}" was fenced`,
+  problem: ({ reason }) => shorten(reason),
+  problem_ended: ({ kind, disk, initiator }) =>
+    `Alert cleared: ${kind.replaceAll("_", " ")}${disk ? `, disk "${disk}"` : ""}${initiator ? `, ${nameOf(initiator)}` : ""}`,
+  protocol_error: ({ who }) => `Protocol error from ${who}`,
+  ready: ({ disks }) => `The server started with ${count(disks, "disk")}`,
+  registration_left: ({ disk, port }) =>
+    `${nameOf(initiatorOf(port))} reconnected, but its stale registration prevents it from writing to disk "${disk}"`,
+  reload_failed: () => "The new configuration could not be applied",
+  reload_refused: ({ key, message }) => `The new configuration was rejected: ${key ? `${key}: ` : ""}${message}`,
+  reload_unfinished: () => "The new configuration was only partly applied",
+  reloaded: () => "The configuration was reloaded",
+  replaced: () => "The server is stopping, because another server has taken over",
+  reservation_changed: ({ disk, action, by, removed, holder }) => {
+    const who = by === "operator" ? "An administrator" : nameOf(by);
+    if (removed) return `${who} removed the registration of ${names(removed)} from disk "${disk}"`;
+    if (/^register/i.test(action)) return `${who} updated its registration key on disk "${disk}"`;
+    return holder === by ? `${who} reserved disk "${disk}"` : `${who} released disk "${disk}"`;
+  },
+  reservations_lost: ({ disk }) => `The reservations of disk "${disk}" are lost`,
+  reservations_not_saved: ({ disk }) => `A reservation change on disk "${disk}" could not be saved`,
+  resized: ({ disk, size_bytes: size }) => `Disk "${disk}" was resized to ${bytes(size)}`,
+  size_not_stored: ({ disk }) => `The size of disk "${disk}" could not be saved`,
+  snapshot_deleted: ({ snapshot, disks }) => `Snapshot "${snapshot}" of ${diskNames(disks)} was deleted`,
+  snapshot_not_undone: ({ disk }) => `A failed snapshot of disk "${disk}" could not be rolled back`,
+  snapshot_restored: ({ snapshot, disks }) => `Snapshot "${snapshot}" of ${diskNames(disks)} was restored`,
+  snapshot_taken: ({ snapshot, disks }) => `Snapshot "${snapshot}" of ${diskNames(disks)} was created`,
+  standby: ({ gateway, active }) => `Gateway "${gateway}" is on standby, and "${active}" is active`,
+  start_failed: ({ error }) => `The server could not start: ${error}`,
+  state_file_damaged: () => "A state file was corrupt, so its second copy was used",
+  stopped: () => "The server stopped",
+  takeover_failed: () => "This gateway could not take over the disks",
+  target_admits_nobody: ({ target }) => `Target "${nameOf(target)}" has no allowed initiators`,
+  task_management: ({ who, function: name }) => `${who} sent a task management request: ${name.replaceAll("_", " ")}`,
+  two_writers: ({ disk, initiators }) => `${names(initiators)} are writing to disk "${disk}" without a reservation`,
+  waiting_for_ceph: () => "The server is waiting for the Ceph cluster",
+  waiting_for_control_request: () => "The server is waiting for a management command to finish",
+  waiting_for_disks: ({ disks }) => `The server is waiting for ${disks}`,
+  web: () => "The web UI started",
+  web_ended: () => "The web UI process exited and is being restarted",
+};
+const OMITS_REASON = new Set(["problem", "logout"]); // already in the sentence, or of no interest
+
+export function describe({ number, time, level, event, left_out: suppressed, ...fields }) {
+  const { initiator, peer, reason } = fields;
+  const who = initiator ? nameOf(initiator) : peer ?? "An initiator";
+  const isKnown = Object.hasOwn(SENTENCES, event);
+  let text = isKnown ? SENTENCES[event]({ ...fields, who }) : describeUnknown(event, fields);
+  if (isKnown && reason && !OMITS_REASON.has(event)) text += `: ${reason}`;
+  if (suppressed) text += ` (repeated ${count(suppressed, "time")})`;
+  return /[.!?]$/.test(text) ? text : `${text}.`;
+}
+
+function describeUnknown(event, fields) {
+  const words = event.replaceAll("_", " ");
+  const values = Object.entries(fields).map(([name, value]) => `${name.replaceAll("_", " ")} ${value}`);
+  return `${words[0].toUpperCase()}${words.slice(1)}${values.length ? `: ${values.join(", ")}` : ""}`;
+}
+
+function names(text) {
+  return list(text.split(", ").map(nameOf));
+}
+
+function diskNames(text) {
+  const all = text.split(", ");
+  return all.length > 3 ? count(all.length, "disk") : `disk${all.length > 1 ? "s" : ""} ${list(all.map((name) => `"${name}"`))}`;
+}

@@ -1,0 +1,63 @@
+// The snapshots of one disk, and those that several disks share.
+
+import { actionButton } from "../actions/buttons.js";
+import { bytes, count, dateTime } from "../format.js";
+import { sum } from "../model.js";
+import { table } from "../table.js";
+import { badge, links, panel } from "../widgets.js";
+import { actionsColumn } from "./lists.js";
+
+const NAME = { title: "Snapshot", cell: ({ name, complete }) => [name, !complete && [" ", badge("warn", "Partly deleted")]], sort: ({ name }) => name };
+const TAKEN = { title: "Created", style: "wide", cell: ({ taken }) => dateTime(taken), sort: ({ taken }) => Date.parse(taken) };
+const SIZE = { title: "Size", style: "number", cell: (one) => bytes(one.file_bytes), sort: (one) => one.file_bytes };
+
+const newestFirst = (snapshots) => snapshots.toSorted((a, b) => Date.parse(b.taken) - Date.parse(a.taken));
+
+export function diskSnapshots(disk, disks) {
+  const sets = snapshotSets(disks);
+  const buttons = ({ name }) => {
+    const about = { disk: disk.name, snapshot: name };
+    const all = sets.get(name).disks;
+    return [
+      actionButton("restore", about, { label: "Restore", title: `Restore disk "${disk.name}" from snapshot "${name}"` }),
+      all.length > 1 && restoreAll(name, all),
+      actionButton("clone", about, { label: "Clone", title: `Clone snapshot "${name}" of disk "${disk.name}"` }),
+      actionButton("delete-snapshot", about, { label: "Delete", title: `Delete snapshot "${name}" of disk "${disk.name}"` }),
+    ];
+  };
+  return panel("Snapshots", actionButton("snapshot", { disk: disk.name }),
+    table(`snapshots ${disk.name}`, [NAME, TAKEN, SIZE, actionsColumn(buttons)], newestFirst(disk.snapshots),
+      { empty: "This disk has no snapshots.", pageRows: 10 }));
+}
+
+export function allSnapshots(disks) {
+  const images = [...disks.values()].filter((disk) => disk.supports_snapshots).map(({ name }) => name);
+  const buttons = ({ name, disks: all }) => [
+    restoreAll(name, all),
+    actionButton("delete-snapshot", { disk: all, snapshot: name },
+      { label: "Delete", title: `Delete snapshot "${name}" of ${count(all.length, "disk")}` }),
+  ];
+  const members = { title: "Disks", style: "wide", cell: (set) => links("disks", set.disks) };
+  const title = "Create a crash-consistent snapshot of all disks";
+  return images.length > 0 && panel("Snapshots",
+    actionButton("snapshot", { disk: images }, { label: "Snapshot all disks", title }),
+    table("snapshots", [NAME, members, TAKEN, SIZE, actionsColumn(buttons)], newestFirst([...snapshotSets(disks).values()]),
+      { empty: "No snapshots.", pageRows: 10 }));
+}
+
+function restoreAll(snapshot, disks) {
+  const title = `Restore ${count(disks.length, "disk")} from snapshot "${snapshot}"`;
+  return actionButton("restore", { disk: disks, snapshot }, { label: disks.length > 1 ? "Restore all disks" : "Restore", title });
+}
+
+// Group the snapshots of all disks by name.
+function snapshotSets(disks) {
+  const members = Map.groupBy([...disks.values()].flatMap((disk) => disk.snapshots.map((one) => ({ ...one, disk: disk.name }))), (one) => one.name);
+  return new Map([...members].map(([name, all]) => [name, {
+    name,
+    taken: all[0].taken,
+    complete: all.every((one) => one.complete),
+    disks: all.map((one) => one.disk),
+    file_bytes: sum(all, (one) => one.file_bytes),
+  }]));
+}

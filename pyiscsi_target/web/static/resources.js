@@ -1,0 +1,38 @@
+// API responses that are not part of the status stream, cached and fetched only while a view needs them.
+
+import { redraw } from "./dom.js";
+import { send } from "./feed.js";
+
+const MAX_AGE_MS = 60000;
+const RETRY_MS = 5000;
+
+const cache = new Map(); // by path
+let generation = 0;
+
+// Return the last `value` of a GET request (null at first) and its `error`. The request is repeated
+// when `version` changes or the value is older than `maxAge`, and the page is then redrawn.
+export function resource(path, version = null, maxAge = MAX_AGE_MS) {
+  if (!cache.has(path)) cache.set(path, { value: null, error: null, version: null, at: 0, isLoading: false });
+  const entry = cache.get(path);
+  const wanted = `${generation} ${version}`;
+  const isStale = entry.version !== wanted || performance.now() - entry.at > (entry.error ? RETRY_MS : maxAge);
+  if (isStale && !entry.isLoading) load(path, entry, wanted);
+  return entry;
+}
+
+// Mark all cached responses as stale, because an action has changed something.
+export function invalidate() {
+  generation += 1;
+  redraw();
+}
+
+async function load(path, entry, version) {
+  Object.assign(entry, { isLoading: true, version });
+  try {
+    Object.assign(entry, { value: await send("GET", path), error: null });
+  } catch (error) {
+    entry.error = error.message;
+  }
+  Object.assign(entry, { isLoading: false, at: performance.now() });
+  redraw();
+}

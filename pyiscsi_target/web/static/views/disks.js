@@ -1,0 +1,91 @@
+// The Disks view: the list, and one disk with its properties, reservation, activity and snapshots.
+
+import { actionsFor } from "../actions/buttons.js";
+import { h, redraw } from "../dom.js";
+import { bytes, list, number } from "../format.js";
+import { choose, samplesOf, spans } from "../history.js";
+import { drawAlerts } from "../parts/alerts.js";
+import { graphs } from "../parts/graph.js";
+import { DISK, actionsColumn, diskState, diskType } from "../parts/lists.js";
+import { allSnapshots, diskSnapshots } from "../parts/snapshots.js";
+import { href } from "../router.js";
+import { table } from "../table.js";
+import { badge, capacity, emptyState, facts, link, links, notFound, panel, viewTitle } from "../widgets.js";
+
+const PARENT = ["disks", "Disks"];
+const COLUMNS = [DISK.nameWithState, DISK.state, DISK.capacity, DISK.type, DISK.target, DISK.owner, DISK.iops, DISK.throughput, DISK.latency];
+
+export function disksView(context, name) {
+  const { disks, targets } = context;
+  if (name !== null) return disks.has(name) ? details(context, disks.get(name)) : notFound(PARENT, "disk", name);
+  const actions = actionsFor({ kind: "disks" }, { main: "create-disk" });
+  if (!disks.size) {
+    return [viewTitle("Disks"), targets.size ? emptyState("disks", "No disks", "Create a disk, or attach an existing image file.", actions)
+      : emptyState("disks", "No disks", "Disks belong to a target, so create a target first.", h("a.button", { href: href("targets") }, "Go to Targets"))];
+  }
+  const search = (disk) => [disk.name, disk.path, disk.serial, disk.wwn, ...disk.users, ...disk.luns.map((one) => one.target),
+    ...disk.reservations.registrations.map((one) => one.initiator)];
+  return [
+    viewTitle("Disks", { actions }),
+    h("div.card", { key: "list" }, table("disks", COLUMNS, [...disks.values()], { search, searchLabel: "Search by name, path, serial or initiator" })),
+    allSnapshots(disks),
+  ];
+}
+
+function details({ status, disks, samples }, disk) {
+  const { name } = disk;
+  const alerts = status.problems.filter((one) => one.disk === name);
+  const actions = actionsFor({ ...disk, kind: "disk" }, { except: ["snapshot", "restore", "delete-snapshot"] });
+  const spanButtons = h("div.segments", { role: "group", "aria-label": "Time range" }, spans().map(({ name: span, text, isChosen }) =>
+    h("button", { onclick: () => { choose(span); redraw(); }, "aria-pressed": String(isChosen) }, text)));
+  return [
+    viewTitle(name, { parent: PARENT, badges: diskState(disk), actions }),
+    drawAlerts(status, alerts),
+    !alerts.length && disk.problem && h("p.banner", disk.problem),
+    h("div.card", { key: "facts" }, properties(disk, status.faults.filter((fault) => fault.disk === name))),
+    reservationPanel(disk),
+    panel("Activity", spanButtons, graphs(name, samplesOf(name, samples))),
+    disk.supports_snapshots && diskSnapshots(disk, disks),
+  ];
+}
+
+function properties(disk, faults) {
+  const code = (text) => text && h("code", text);
+  const limits = [disk.max_iops && `${number(disk.max_iops)} IOPS`, disk.max_throughput && `${bytes(disk.max_throughput)}/s`];
+  return facts(
+    [disk.allocated_bytes === null ? "Size" : "Used", capacity(disk)],
+    disk.available_bytes !== null && ["Free space on the server", bytes(disk.available_bytes)],
+    ["Type", diskType(disk)],
+    ["Serial number", code(disk.serial)],
+    ["WWN (UniqueId in Get-Disk)", code(disk.wwn)],
+    ["Path", code(disk.path)],
+    ["Target", disk.luns.length ? disk.luns.map(({ target, lun }) => h("div", link("targets", target), `, LUN ${lun}`)) : "None"],
+    ["Connected initiators", links("initiators", disk.users, 8)],
+    disk.block_size && ["Sector size", `${disk.block_size} bytes`],
+    ["Limits", limits.filter(Boolean).join(", ")],
+    disk.total.copied_bytes > 0 && ["Offloaded copies", bytes(disk.total.copied_bytes)],
+    ["Injected faults", list(faults.map((fault) => `#${fault.fault}`))]);
+}
+
+function reservationPanel({ name, owners, reservations, left_registrations: stale }) {
+  const state = (one) => {
+    if (stale.includes(one.initiator_port)) return badge("warn", "Stale");
+    return one.connected ? badge("good", "Connected") : badge("", "Not connected");
+  };
+  // A stale port is removed on its own, because its initiator has reconnected through another.
+  const buttons = (one) => !one.connected
+    && actionsFor({ kind: "node", name: stale.includes(one.initiator_port) ? one.initiator_port : one.initiator });
+  return panel("Reservation", null,
+    reservations.lost ? h("p.problem", "The reservation state is lost, so all access is denied until you clear it.")
+      : h("p.owner", owners.length
+        ? ["Reserved by ", h("b", links("initiators", owners, 8)), h("span.soft", ` (${reservations.type ?? "SCSI-2 RESERVE"})`)]
+        : "Not reserved. Every allowed initiator can write to this disk."),
+    reservations.registrations.length > 0 && table(`registrations ${name}`, [
+      { title: "Registered initiator", cell: (one) => [link("initiators", one.initiator), one.holder && [" ", badge("info", "Owner")]] },
+      { title: "Status", cell: state },
+      { title: "Key", style: "wide", cell: (one) => h("code", one.key) },
+      { title: "ISID", style: "wider", cell: (one) => h("code", one.initiator_port.split(",").at(-1)) },
+      { title: "Target port", style: "wider number", cell: (one) => one.target_port },
+      actionsColumn(buttons),
+    ], reservations.registrations, { key: (one) => `${one.initiator_port} ${one.target_port}`, pageRows: 10 }));
+}

@@ -1,0 +1,46 @@
+// The Events view: the server's recent log, as sentences.
+
+import { h, redraw } from "../dom.js";
+import { clock, day } from "../format.js";
+import { describe } from "../parts/event_text.js";
+import { resource } from "../resources.js";
+import { table } from "../table.js";
+import { badge, viewTitle } from "../widgets.js";
+
+const LEVELS = { warning: ["warn", "Warning"], error: ["bad", "Error"], critical: ["bad", "Critical"] };
+const COLUMNS = [
+  { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
+  { title: "Level", style: "wide slim", cell: ({ level }) => badge(...(LEVELS[level] ?? ["", "Info"])) },
+  { title: "Message", cell: (event) => h("span", { class: event.level }, describe(event)) },
+  { title: "Event", style: "wider", cell: ({ event }) => h("code.soft", event) },
+];
+
+let hidesInfo = false;
+
+export function eventsView({ status }) {
+  // The status has only the latest events. The server keeps more.
+  const first = status.events[0]?.number ?? 1;
+  const stored = first > 1 ? resource("api/events", `${status.server.started} ${first}`).value?.events ?? [] : [];
+  const events = [...stored.filter(({ number }) => number < first), ...status.events]
+    .filter(({ level }) => !hidesInfo || level in LEVELS).reverse();
+  const choice = (text, value) =>
+    h("button", { "aria-pressed": String(hidesInfo === value), onclick: () => { hidesInfo = value; redraw(); } }, text);
+  const actions = h("div.segments", { role: "group", "aria-label": "Level" }, choice("All", false), choice("Warnings and errors", true));
+  return [
+    viewTitle("Events", { actions }),
+    h("div.card", table("events", COLUMNS, events, {
+      key: ({ number }) => number,
+      search: (event) => [describe(event), event.event, event.initiator],
+      searchLabel: "Search events",
+      empty: hidesInfo ? "No warnings or errors." : "No events.",
+    })),
+  ];
+}
+
+// A compact list, newest first.
+export function eventList(events) {
+  if (!events.length) return h("p.soft", "No events.");
+  return h("ol.events", events.map((event) => h("li", { key: event.number },
+    h("time", { datetime: event.time }, clock(event.time)),
+    h("span", { class: event.level }, describe(event)))).reverse());
+}

@@ -1,0 +1,52 @@
+// The Initiators view: every initiator that is allowed, connected, registered or was recently denied.
+
+import { actionsFor } from "../actions/buttons.js";
+import { h } from "../dom.js";
+import { addressOf } from "../model.js";
+import { nameOf } from "../names.js";
+import { drawAlerts } from "../parts/alerts.js";
+import { INITIATOR, addInitiatorButton, initiatorState, sessionTable } from "../parts/lists.js";
+import { href } from "../router.js";
+import { table } from "../table.js";
+import { emptyState, facts, link, links, notFound, panel, viewTitle } from "../widgets.js";
+
+const PARENT = ["initiators", "Initiators"];
+const COLUMNS = [
+  { ...INITIATOR.name, cell: ({ name }) => [link("initiators", name), h("div.iqn", name)] },
+  INITIATOR.state, INITIATOR.address, INITIATOR.targets, INITIATOR.owns, INITIATOR.iops,
+];
+
+export function initiatorsView(context, name) {
+  const { status, initiators, targets, now } = context;
+  if (name !== null) return initiators.has(name) ? details(context, initiators.get(name)) : notFound(PARENT, "initiator", name);
+  const actions = targets.size > 0 && addInitiatorButton(null, true);
+  if (!initiators.size) {
+    const text = "Initiators appear here when you allow them on a target, or when they try to connect.";
+    return [viewTitle("Initiators"), emptyState("initiators", "No initiators", text, actions || h("a.button", { href: href("targets") }, "Go to Targets"))];
+  }
+  const search = (one) => [one.name, nameOf(one.name), ...one.sessions.map(addressOf), ...one.targets];
+  const first = { title: "Initiator", cell: (one) => [link("initiators", one.initiator), targets.size > 1 && h("div.iqn", `to ${nameOf(one.target)}`)] };
+  return [
+    viewTitle("Initiators", { actions }),
+    drawAlerts(status, status.summary.filter((one) => one.kind === "initiator_refused")),
+    h("div.card", { key: "list" }, table("initiators", COLUMNS, [...initiators.values()], { search, searchLabel: "Search by name or address" })),
+    panel("Sessions", null, sessionTable("sessions", first, status.sessions, now)),
+  ];
+}
+
+function details({ status, now }, initiator) {
+  const { name, sessions, registered } = initiator;
+  const actions = !sessions.length && registered.size > 0 && actionsFor({ kind: "node", name });
+  const first = { title: "Target", cell: (one) => link("targets", one.target) };
+  return [
+    viewTitle(nameOf(name), { parent: PARENT, badges: initiatorState(initiator), actions }),
+    drawAlerts(status, status.summary.filter((one) => one.initiator === name)),
+    h("div.card", { key: "facts" }, facts(
+      ["IQN", h("code", name)],
+      ["Alias", Object.hasOwn(status.aliases, name) && status.aliases[name]],
+      ["Targets", links("targets", initiator.targets, 8)],
+      ["Reserved disks", links("disks", initiator.owns, 8)],
+      ["Registered on", links("disks", registered, 8)])),
+    panel("Sessions", null, sessionTable(`sessions ${name}`, first, sessions, now)),
+  ];
+}

@@ -1,0 +1,80 @@
+// The Overview: alerts, key figures, reservation owners, activity and failovers.
+
+import { h } from "../dom.js";
+import { age, bytes, count, number } from "../format.js";
+import { totalSamples } from "../history.js";
+import { iopsOf, sum, throughputOf } from "../model.js";
+import { shorten } from "../names.js";
+import { drawAlerts } from "../parts/alerts.js";
+import { drawDemo, drawDemoTitle } from "../parts/demo.js";
+import { drawFailovers } from "../parts/failovers.js";
+import { drawFaults } from "../parts/faults.js";
+import { graphs } from "../parts/graph.js";
+import { DISK, INITIATOR } from "../parts/lists.js";
+import { drawSetup } from "../parts/setup.js";
+import { href } from "../router.js";
+import { table } from "../table.js";
+import { badge, facts, panel, viewTitle } from "../widgets.js";
+import { eventList } from "./events.js";
+
+const FEW = 6; // rows in each summary
+
+export function overviewView(context) {
+  const { status, disks, initiators, samples, now, request } = context;
+  if (status.demo) { // without alerts, because the demo causes them on purpose
+    return [drawDemoTitle(status.demo), drawDemo(status, request), drawFailovers(status, now), drawFaults(status, request)];
+  }
+  const setup = drawSetup(context);
+  return [
+    viewTitle("Overview"),
+    drawAlerts(status),
+    setup,
+    !setup && tiles(context),
+    disks.size > 0 && h("div.columns", { key: "lists" },
+      summary("disks", "Disks", [DISK.nameWithState, DISK.state, DISK.capacity, DISK.owner], disks,
+        (disk) => (disk.problem ? 2 : Math.min(1, disk.owners.length))),
+      summary("initiators", "Initiators", [INITIATOR.name, INITIATOR.state, INITIATOR.address], initiators,
+        (one) => (one.denied.length ? 2 : Math.min(1, one.sessions.length)))),
+    disks.size > 0 && panel("Activity", null, graphs("all disks", totalSamples(samples))),
+    drawFailovers(status, now),
+    drawFaults(status, request),
+    h("div.columns", { key: "server" },
+      panel("Recent events", h("a", { href: href("events") }, "All events"), eventList(status.events.slice(-FEW))),
+      serverPanel(status, now)),
+  ];
+}
+
+function tiles({ status, targets, disks, initiators }) {
+  const all = [...disks.values()];
+  const known = [...initiators.values()].filter((one) => one.sessions.length || one.targets.size || !one.denied.length);
+  const disabled = [...targets.values()].filter((one) => !one.enabled).length;
+  const tile = (view, label, value, note) =>
+    h("a.card.tile", { href: href(view) }, h("span.soft", label), h("b", value), h("span.soft", note));
+  return h("div.tiles", { key: "tiles" },
+    tile("targets", "Targets", number(targets.size), disabled ? `${disabled} disabled` : count(sum([...targets.values()], (one) => one.luns.length), "LUN")),
+    tile("disks", "Disks", number(all.length),
+      `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))} used`),
+    tile("initiators", "Initiators connected", `${known.filter((one) => one.sessions.length).length} of ${known.length}`,
+      count(status.sessions.length, "session")),
+    tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`));
+}
+
+// The first rows of a view's list. Those with the highest `priority` come first.
+function summary(view, title, columns, items, priority) {
+  const rows = [...items.values()].sort((a, b) => priority(b) - priority(a)).slice(0, FEW);
+  return panel(title, h("a", { href: href(view) }, items.size > FEW ? `All ${number(items.size)} ${view}` : `All ${view}`),
+    table(`overview ${view}`, columns.map((column) => ({ ...column, sort: null })), rows, { empty: `No ${view}.` }));
+}
+
+function serverPanel({ server, gateways, sessions, if_stopped: impact }, now) {
+  return panel("Server", null,
+    facts(
+      ["Portals", server.portals.map((portal) => h("div", portal))],
+      ["Uptime", age(server.started, now)],
+      server.config && ["Configuration", h("code", server.config)],
+      ...gateways.map(({ name, state }) =>
+        [`Gateway "${name}"`, badge({ active: "good", silent: "bad" }[state] ?? "", state === "silent" ? "not responding" : state)])),
+    sessions.length > 0 && h("details", h("summary", "Impact of a restart"),
+      impact.lines.map((text) => h("p", shorten(text))),
+      impact.harmful.map((text) => h("p.problem", shorten(text)))));
+}

@@ -1,0 +1,92 @@
+// The Targets view: the list, and one target with its LUNs, access list and connection commands.
+
+import { actionButton, actionsFor } from "../actions/buttons.js";
+import { h } from "../dom.js";
+import { list } from "../format.js";
+import { nameOf } from "../names.js";
+import { drawAlerts } from "../parts/alerts.js";
+import { connectCommands } from "../parts/connect.js";
+import { DISK, INITIATOR, actionsColumn, addInitiatorButton, initiatorState, sessionTable } from "../parts/lists.js";
+import { table } from "../table.js";
+import { badge, emptyState, facts, link, links, none, notFound, panel, viewTitle } from "../widgets.js";
+
+const PARENT = ["targets", "Targets"];
+
+const connectedTo = ({ sessions }) => new Set(sessions.map((one) => one.initiator));
+
+const COLUMNS = [
+  { title: "Target", cell: ({ name }) => [link("targets", name), h("div.iqn", name)], sort: ({ name }) => nameOf(name) },
+  { title: "Status", cell: targetState },
+  { title: "LUNs", style: "wide number", cell: ({ luns }) => luns.length, sort: ({ luns }) => luns.length },
+  { title: "Connected initiators", style: "wide", cell: (one) => links("initiators", connectedTo(one)), sort: (one) => connectedTo(one).size },
+  { title: "Authentication", style: "wide", cell: chapState },
+];
+
+export function targetsView(context, name) {
+  const { targets } = context;
+  if (name !== null) return targets.has(name) ? details(context, targets.get(name)) : notFound(PARENT, "target", name);
+  const actions = actionsFor({ kind: "targets" }, { main: "add-target" });
+  if (!targets.size) {
+    return [viewTitle("Targets"), emptyState("targets", "No targets", "A target is the group of disks that your nodes connect to.", actions)];
+  }
+  const search = (one) => [one.name, ...one.luns.map(({ disk }) => disk), ...connectedTo(one)];
+  return [
+    viewTitle("Targets", { actions }),
+    h("div.card", table("targets", COLUMNS, [...targets.values()], { search, searchLabel: "Search targets" })),
+  ];
+}
+
+function targetState({ enabled }) {
+  return enabled ? badge("good", "Enabled") : badge("", "Disabled");
+}
+
+function chapState({ initiators, chap_users: users, mutual_chap: isMutual }) {
+  if (!initiators) return none();
+  if (users.length) return badge("info", isMutual ? "Mutual CHAP" : "CHAP");
+  return initiators.some((rule) => rule.chap_users.length) ? badge("info", "CHAP per initiator") : badge("", "No CHAP");
+}
+
+function details({ status, disks, now }, target) {
+  const { name, enabled } = target;
+  const first = { title: "Initiator", cell: (one) => link("initiators", one.initiator) };
+  return [
+    viewTitle(nameOf(name), { parent: PARENT, badges: targetState(target), actions: actionsFor({ ...target, kind: "target" }, { except: ["allow"] }) }),
+    drawAlerts(status, status.summary.filter((one) => one.target === name)),
+    h("div.card", { key: "facts" }, facts(
+      ["IQN", h("code", name)],
+      ["Portals", status.server.portals.join(", ")],
+      target.initiators && ["Authentication", [chapState(target),
+        target.chap_users.length > 0 && ` User ${list(target.chap_users.map((user) => `"${user}"`))}`]])),
+    lunPanel(target, disks),
+    target.initiators && accessPanel(target),
+    enabled && panel("Connect an initiator", null, connectCommands(status, name)),
+    panel("Sessions", null, sessionTable(`sessions ${name}`, first, target.sessions, now)),
+  ];
+}
+
+function lunPanel({ name, luns }, disks) {
+  const rows = luns.filter(({ disk }) => disks.has(disk)).map(({ lun, disk }) => ({ ...disks.get(disk), lun }));
+  const number = { title: "LUN", style: "slim", cell: ({ lun }) => lun };
+  return panel("LUNs", [actionButton("create-disk", { target: name }), actionButton("attach", { target: name })],
+    table(`luns ${name}`, [number, DISK.nameWithState, DISK.state, DISK.capacity, DISK.type, DISK.owner], rows, {
+      key: ({ lun }) => lun, search: (disk) => [disk.name], searchLabel: "Search LUNs", empty: "This target has no disks.", pageRows: 10,
+    }));
+}
+
+function accessPanel(target) {
+  const sessions = Map.groupBy(target.sessions, (one) => one.initiator);
+  const isExact = ({ kind }) => kind === "name";
+  const rows = target.initiators.map((rule) =>
+    ({ ...rule, sessions: (isExact(rule) && !rule.address ? [rule.name] : rule.connected ?? []).flatMap((name) => sessions.get(name) ?? []) }));
+  return panel("Allowed initiators", addInitiatorButton(target),
+    table(`access ${target.name}`, [
+      { title: "Initiator", cell: (row) => (isExact(row) ? [link("initiators", row.name), h("div.iqn", row.rule)] : h("code", row.rule)) },
+      { title: "Status", cell: (row) => (isExact(row) || !row.sessions.length ? initiatorState(row) : badge("good", `${connectedTo(row).size} connected`)) },
+      INITIATOR.address,
+      { title: "CHAP user", style: "wider", cell: (row) => (row.chap_users.length ? row.chap_users : target.chap_users).join(", ") || none() },
+      actionsColumn((row) => actionsFor({ kind: "rule", target: target.name, initiator: row.rule })),
+    ], rows, {
+      key: ({ rule }) => rule, search: ({ rule }) => [rule], searchLabel: "Search initiators", pageRows: 10,
+      empty: "No initiators are allowed, so all logins to this target are denied.",
+    }));
+}

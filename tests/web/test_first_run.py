@@ -1,0 +1,82 @@
+"""From an empty directory to a running two-node cluster, using only the web UI."""
+
+import re
+
+import pytest
+from playwright.async_api import expect
+
+from pyiscsi_target.client import (
+    Credentials,
+    Initiator,
+    LoginRefused,
+    Portal,
+    Reservations,
+    ReservationType,
+    Session,
+)
+from tests.support.frontends.browser import confirm, go_to, press, showing
+from tests.support.system.process import child
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+NODES = ["node1.example.com", "node2.example.com"]
+SERVE = ["serve", "--portal", "127.0.0.1:0", "--web", "127.0.0.1:0"]
+
+
+async def connect(powershell, node, *, has_secret=True):
+    """Log in as a Windows node does when it runs these commands."""
+    given = dict(re.findall(r" -(\w+) (\S+)", powershell))
+    chap = Credentials(given["ChapUsername"], given["ChapSecret"].encode()) if has_secret else None
+    portal = Portal(given["TargetPortalAddress"], int(given["TargetPortalPortNumber"]))
+    initiator = Initiator(f"iqn.1991-05.com.microsoft:{node}", credentials=chap)
+    return await Session.connect(portal, given["NodeAddress"], initiator)
+
+
+async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
+    with child(SERVE, cwd=tmp_path, is_forked=True) as process:
+        url = process.wait_for_line(r"http://\S+#token=\S+")[0]
+        async with showing(browser, url, permissions=["clipboard-read"]) as page:
+            await press(page, "Create target")
+            await confirm(page, {"Name": "sql"})
+            await press(page, "Close")
+            for name, size in (("quorum", "64 MiB"), ("data", "1 GiB")):
+                await press(page, "Create disk")
+                await confirm(page, {"Name": name, "Size": size})
+                await press(page, "Close")
+            await press(page, "Add initiator")
+            await confirm(page, {"IQN": "\n".join(NODES)})
+            await press(page, "Close")
+            await press(page, "Enable CHAP")
+            await confirm(page, {})
+            await page.get_by_role("dialog").get_by_role("button", name="Copy: Set-Service").click()
+            powershell = await page.evaluate("navigator.clipboard.readText()")
+            await press(page, "Close")
+
+            with pytest.raises(LoginRefused):
+                await connect(powershell, NODES[0], has_secret=False)
+            sessions = [await connect(powershell, node) for node in NODES]
+            for key, session in enumerate(sessions, 1):
+                await session.ready(1)
+                await Reservations(session, 1).register(key)
+            kind = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
+            await Reservations(sessions[0], 1).reserve(1, kind)
+
+            await press(page, "Finish setup")
+            await expect(page.locator(".tiles")).to_contain_text("2 of 2")
+            await expect(page.locator(".state")).to_have_text("Healthy")
+            await go_to(page, "Targets", "sql")
+            await expect(page.locator(".facts")).to_contain_text("CHAP User")
+            allowed = page.get_by_role("region", name="Allowed initiators")
+            await expect(allowed.locator(".badge")).to_have_text(["Connected", "Connected"])
+            await go_to(page, "Disks", "data")
+            await expect(page.locator(".owner b")).to_have_text("node1")
+            await expect(page.locator(".facts")).to_contain_text("VHDX, dynamic")
+            serial = await sessions[0].vital_product_data(1, 0x80)
+            await expect(page.locator(".facts")).to_contain_text(serial[4:].decode())
+
+            await press(page, "Expand")
+            await confirm(page, {"New size": "2 GiB"})
+            await expect(page.locator(".rescan")).to_contain_text("node1 and node2 (Windows)")
+            await expect(page.locator(".rescan code")).to_have_text("Update-HostStorageCache")
+            for session in sessions:
+                await session.close()
