@@ -54,7 +54,7 @@ def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
 
 
 def _print(answer: Json, config: Path, *, dry_run: bool) -> None:
-    print_changes(answer["changes"], planned=dry_run)
+    print_changes(answer["changes"], planned=not answer["applied"])
     for problem in _problems(answer["harmful"]):
         say(problem.describe(config), err=True)
     for error in answer["errors"]:

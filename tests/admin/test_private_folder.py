@@ -197,7 +197,7 @@ def exfat(tmp_path, request):
 
 async def test_commands_work_in_a_container_without_unix_sockets(exfat, monkeypatch):
     monkeypatch.setattr(private_folder, "in_container", lambda: True)
-    config = config_of(exfat, disks={"data": {"path": "data.vhdx", "size": MIB}})
+    config = config_of(exfat, disks={"data": {"path": "data.img", "size": MIB}})
     file = str(exfat / "config.toml")
     for name in ("first", "restarted"):
         async with serving(config, exfat):

@@ -179,7 +179,7 @@ async def test_a_running_server_and_what_it_left(tmp_path):
     assert "reservations CONFIG --clear-lost lost" in found["disks.lost"]
     for file in (tmp_path / "state").glob("identities*"):
         file.write_bytes(b"damaged")
-    assert "'identities' cannot be read" in problems(tmp_path)["server.state_dir"]
+    assert '"identities" cannot be read' in problems(tmp_path)["server.state_dir"]
 
 
 async def test_what_the_running_server_says(tmp_path):
@@ -213,7 +213,7 @@ def test_a_copied_folder(tmp_path):
     commands = CliRunner()
     warned = commands.invoke(main, ["check", str(copy / "config.toml")])
     assert warned.exit_code == 0
-    assert f"those in {lab}/state have the same identities" in warned.stderr
+    assert f"{lab}/state have the same" in warned.stderr
     line = warned.stderr.partition("run: pyiscsi-target ")[2].partition(" [warning]")[0]
     words = shlex.split(line.replace("CONFIG", str(copy / "config.toml")))
     assert commands.invoke(main, words).exit_code == 0

@@ -1,6 +1,7 @@
 """`pyiscsi-target reload`."""
 
 import asyncio
+import re
 
 from click.testing import CliRunner
 
@@ -22,11 +23,11 @@ async def test_a_changed_config_is_applied(tmp_path):
         config_of(tmp_path, disks=disks, targets={TARGET: {"luns": {0: "new"}}})
         planned = await run(tmp_path, "--dry-run")
         assert planned.exit_code == 0
-        assert "added    disk new" in planned.stdout
+        assert re.search("disk new +will be added", planned.stdout)
         assert list(live.app._units) == ["disk"]
         done = await run(tmp_path)
         assert done.exit_code == 0
-        assert done.stdout == f"{planned.stdout}applied\n"
+        assert re.search("disk new +added.*\napplied\n$", done.stdout, re.DOTALL)
         assert list(live.app._units) == ["disk", "new"]
 
 
@@ -36,7 +37,7 @@ async def test_a_dry_run_finds_what_would_fail(tmp_path):
         config_of(tmp_path, disks=disks)
         planned = await run(tmp_path, "--dry-run")
         assert planned.exit_code == 1
-        assert "added    disk new" in planned.stdout
+        assert re.search("disk new +will be added", planned.stdout)
         assert f"disks.new: {tmp_path}/missing.img: no such file" in planned.stderr
 
 
@@ -47,7 +48,7 @@ async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
         config_of(tmp_path, disks=disks, targets={TARGET: {"luns": {1: "other"}}})
         refused = await run(tmp_path)
         assert refused.exit_code == 1
-        assert "removed  disk disk" in refused.stdout
+        assert re.search("disk disk +will be removed", refused.stdout)
         assert f"disks.disk: would be removed, but is in use by {INITIATOR}" in refused.stderr
         assert "not applied" in refused.stderr
         assert (await run(tmp_path, "--force")).exit_code == 0

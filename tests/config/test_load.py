@@ -149,12 +149,12 @@ def test_all_mistakes_are_reported_at_once(tmp_path):
         '8: disks.quorum.size: is not a size ("1 Gibi"); '
         "write a number of bytes, or a size like '10 GiB'",
         "9: disks.quorum.block_size: is not supported (1024); use 512 or 4096",
-        "11: disks.data.path: is also the file of disk 'quorum'; give each disk its own file",
+        '11: disks.data.path: is also the file of disk "quorum"; give each disk its own file',
         "12: disks.data.size: has no unit (1000); write '1000 GiB' or '1000 MiB'",
         "14: disks.data.vender: is not a known key; did you mean 'vendor'?",
-        "15: disks.memory.size: is missing; a disk in memory needs it: add size = '1 GiB'",
-        "17: disks.memory.serial: is also the serial number of disk 'data'; "
-        "use another one, or hosts treat them as the same disk",
+        "15: disks.memory.size: is missing, but a RAM disk needs one; add size = '1 GiB'",
+        '17: disks.memory.serial: is also the serial number of disk "data"; '
+        "use a different one, or initiators will treat the two as the same disk",
         "18: disks.\"bad name\": is not a valid name; use up to 64 letters, digits, '.', '_', '-'",
         "18: disks.\"bad name\".path: is missing; add it, such as path = 'disks/data.img'",
         "19: targets.cluster: is not an iSCSI name; use a name like 'iqn.2026-11.lab.example:host'",

@@ -1,5 +1,6 @@
 """Alerts about disks and their reservations."""
 
+import os
 import time
 from collections.abc import Collection, Iterator
 
@@ -9,13 +10,13 @@ from ...scsi.transport_ids import device_name
 from ...server.access.acl import ConfiguredTargets
 from ...server.running_config import RunningConfig
 from ...server.stale_registrations import left_registrations
-from ..command_line import command_line
+from ..command_line import command_line, quote
 from .problem import Problem
-from .rescue import rescue
 
 FULL_BYTES = 1 << 20  # with less free space than this, writes fail
 LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
 ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
+_DELETED = " (deleted)"  # the suffix that proc(5) adds to the link of a deleted file
 
 
 class DiskProblems:
@@ -71,7 +72,7 @@ class DiskProblems:
                 harm="its reservations are lost",
             )
         if disk.why_not_ready is None and disk.is_file_lost:
-            remedy, command = rescue(disk, self._config_file)
+            remedy, command = _rescue(disk, self._config_file)
             yield Problem(
                 "disk_file_lost",
                 f'The file of disk "{name}" was moved, replaced or deleted, and initiators are'
@@ -94,10 +95,9 @@ class DiskProblems:
 
     def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Problem]:
         """Yield an alert for failed I/O, unless another alert already explains it."""
-        failure = disk.unit.last_failure
-        if failure is None or disk.why_not_ready is not None:
+        if disk.unit.last_failure is None or disk.why_not_ready is not None:
             return
-        reason, is_permanent, time_s = failure
+        reason, is_permanent, time_s = disk.unit.last_failure
         remedy = f"Check the kernel log, and the health and free space of {_storage_of(disk)}."
         if is_permanent:
             harm = "every flush fails"
@@ -210,6 +210,36 @@ class DiskProblems:
                 disk=disk.name,
                 initiator=holder,
             )
+
+
+def _rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
+    """Return the remedy, and a command if there is one, for a moved or deleted disk file.
+
+    Linux keeps a deleted file for as long as a process has it open, so it can be copied from /proc.
+    """
+    path, descriptor = disk.path, disk.store and disk.store.locked_fd
+    try:
+        now = os.readlink(f"/proc/self/fd/{descriptor}")
+    except OSError:  # not Linux, or the disk is read-only
+        return (
+            f"Move it back to {path}, or copy the data from an initiator before the server stops.",
+            None,
+        )
+    old = quote(str(path))
+    if not now.endswith(_DELETED):
+        return "Move it back:", f"mv -n {quote(now)} {old}"
+    copy = f"cp -p /proc/{os.getpid()}/fd/{descriptor}"
+    if disk.is_replaced:
+        return (
+            f"A different file is now at {path}. Shut down the initiators of this disk, and save"
+            " its data before the server stops:",
+            f"{copy} {quote(f'{path}.rescued')}",
+        )
+    return (
+        "Do not stop the server, because it has the only copy of the data. Shut down the"
+        " initiators of this disk, then copy the file back and switch the server to the copy:",
+        f"{copy} {old} && {command_line('reload', config_file, '--force')}",
+    )
 
 
 def _storage_of(disk: ServedDisk) -> str:

@@ -33,7 +33,7 @@ async def test_failing_flushes_are_an_alert_that_does_not_expire(tmp_path, monke
         peer = await live.log_in()
         await peer.command(write_16(0, 1), data=b"x" * 512, immediate_bytes=512)
         file = live.app._units["disk"].store.file
-        file._durability.fail_from_now_on(OSError(errno.EIO, os.strerror(errno.EIO)))
+        file.durability.fail_from_now_on(OSError(errno.EIO, os.strerror(errno.EIO)))
         assert (await peer.command(SYNCHRONIZE_CACHE)).status
         status = await request(live, "status")
         assert [(one["kind"], one["disk"]) for one in status["problems"]] == [

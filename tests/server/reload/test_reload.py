@@ -254,7 +254,7 @@ async def test_a_disk_that_hangs_is_removed(tmp_path, monkeypatch):
         without: dict[str, Any] = {"disks": {"a": DISKS["a"]}, "targets": {TARGET: {}}}
         answer = await reload(live, tmp_path, force=True, **without)
         assert answer["applied"]
-        assert "may write" in answer["errors"][0]
+        assert "may yet write" in answer["errors"][0]
         with pytest.raises(ControlError, match=r"b\.img: in use"):
             await reload(live, tmp_path, disks=DISKS, targets=TARGETS)
         store.gate.set()
@@ -504,7 +504,7 @@ async def test_a_file_that_was_replaced(tmp_path):
         await peer.log_out()
         answer = await reload(live, tmp_path, disks=disks)
         assert answer["applied"]
-        assert "a.img is another file now" in answer["changes"][0]["details"][0]
+        assert "a.img is now a different file" in answer["changes"][0]["details"][0]
         assert await read(await live.log_in()) == b"new"
         assert not (await reload(live, tmp_path, disks=disks))["changes"]
 
