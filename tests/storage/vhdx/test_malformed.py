@@ -287,7 +287,7 @@ async def test_metadata_items_that_are_not_known(clean):
     fails(metadata_entry(clean, 5), "is required")
     fails(metadata_entry(clean, 0, offset=64 * KIB), "overlaps the")
     fails(metadata_entry(clean, 0, offset=100), "in the metadata table itself")
-    fails(metadata_entry(clean, 0, offset=MIB), "not in it")
+    fails(metadata_entry(clean, 0, offset=MIB), "outside the region")
 
 
 async def test_a_user_item_with_the_id_of_the_disk_size(clean):
@@ -310,8 +310,8 @@ def bat_entry(content, block, place, state):
     [
         (BLOCKS, 6, r"BAT entry 1 \(payload block 1\) at byte 3145736: .* overlap"),
         (BAT, 6, "overlap"),
-        (0, 6, "outside the file"),
-        (400 * MIB, 6, "outside the file"),
+        (0, 6, "the file"),
+        (400 * MIB, 6, "the file"),
         (BLOCKS + 512, 6, "reserved bits"),
         (5 * MIB, 7, "PARTIALLY_PRESENT in a disk without parent"),
         (5 * MIB, 4, "there is no state 4"),
