@@ -1,20 +1,30 @@
-"""The fast path: READ and WRITE without a `Task`, a coroutine or a lock.
+"""The fast path: READ and WRITE without a coroutine, a future or a thread.
 
-`execute` is the entire path of such a command through a logical unit. It first checks for anything
-that would make the command special, such as a reservation conflict, a unit attention or a reason
-for the slow path. If it finds one, it has done nothing, and `device_server.execute` runs the
-command instead. That also reports all errors.
+`FastPath.execute` first checks for anything that would make the command special, such as a
+reservation conflict, a unit attention or a reason for the slow path. If it finds one, it has done
+nothing, and `device_server.execute` runs the command instead. Otherwise there are two cases:
+
+- The page cache serves the read, or accepts the write. The command is complete.
+- The read misses the cache, or the write must be durable or would block. It is submitted to the
+  store, which calls back when it completes. Until then it is a RUNNING task with a queue slot and
+  a shared range lock, so aborts, PREEMPT, quiesces and COMPARE AND WRITE treat it like any other.
 """
 
 from collections.abc import Sequence
 from struct import Struct
-from time import time
-from typing import Protocol
+from time import monotonic, time
+from typing import Protocol, final
 
-from ..storage.base import Buffer
-from .task import Nexus
+from ..storage.base import Buffer, OnComplete, StorageError
+from .commands.read_write import FUA
+from .commands.table import COMMANDS
+from .device_server import failure, finish
+from .logical_unit import LogicalUnit
+from .reservations import Access
+from .task import Nexus, Result, Task
 
 _READ_10, _READ_16, _WRITE_10, _WRITE_16 = 0x28, 0x88, 0x2A, 0x8A
+_ROWS = {row.opcode: row for row in COMMANDS if row.service_action is None}
 _PERIPHERAL_LUNS = 0x00FF << 48  # peripheral device addressing
 
 # CDBs: operation code, flags (FUA and others), LBA, blocks, group number and control
@@ -34,54 +44,130 @@ class DataInMemory(Protocol):
         ...
 
 
-def execute(
-    nexus: Nexus, lun: int, cdb: bytes, length: int, data: Sequence[Buffer], memory: DataInMemory
-) -> Buffer | None:
-    """Read `length` bytes, or write `data`. Return the data-in, or None for the slow path."""
-    opcode = cdb[0]
-    if opcode == (_WRITE_10 if data else _READ_10):
-        _, flags, lba, group, blocks, control = _decode_10(cdb)
-    elif opcode == (_WRITE_16 if data else _READ_16):
-        _, flags, lba, blocks, group, control = _decode_16(cdb)
-    else:
-        return None
-    lu = nexus.luns.get(lun >> 48)
-    if (
-        lu is None
-        or lu.slow_path
-        or lun & ~_PERIPHERAL_LUNS
-        or flags | group | control
-        or blocks * lu.block_size != length
-        or not 0 < blocks <= lu.read_at_once_blocks
-        or lba + blocks > lu.block_count
-        or nexus.in_doubt
-        or ((pending := lu.attentions.pending) and nexus in pending)
-        or ((allowed := lu.unrestricted) is not None and nexus.key not in allowed)
-    ):
-        return None
-    statistics = lu.statistics
-    into: Buffer = b""
-    try:
-        if not data:
-            into = memory.allocate(length)
-            if not lu.store.read_now(lba * lu.block_size, into):
-                memory.take_back(length)
-                return None
-            statistics.read_commands += 1
-            statistics.read_bytes += length
-        elif (
-            lu.read_only
-            or lu.mode.software_write_protect
-            or not lu.mode.write_cache_enabled
-            or nexus.initiator_name is not lu.writing_hosts.last
-            or not lu.store.write_now(lba * lu.block_size, data)
+@final
+class SubmittedTask(Task):
+    """A READ or WRITE that has been submitted to the store. It is the token of the request."""
+
+    __slots__ = ("length", "lu")
+
+    length: int  # in bytes
+    lu: LogicalUnit
+
+    def complete(self, result: bytes | StorageError | None) -> Result | None:
+        """End the task with the store's result. Return its Result if it failed, otherwise None."""
+        lu = self.lu
+        slots = lu.tasks.slots
+        began_s = slots.taken[self]
+        lu.ranges.release(self)
+        slots.release(self, lu.store)
+        finish(lu, self, began_s)
+        return failure(lu, self, result) if isinstance(result, StorageError) else None
+
+
+class FastPath:
+    """The fast path of one nexus. `on_complete` receives its `SubmittedTask`s in batches."""
+
+    __slots__ = ("_memory", "_nexus", "_on_complete")
+
+    def __init__(self, nexus: Nexus, memory: DataInMemory, on_complete: OnComplete) -> None:
+        self._nexus = nexus
+        self._memory = memory
+        self._on_complete = on_complete
+
+    def execute(
+        self, lun: int, cdb: bytes, length: int, data: Sequence[Buffer]
+    ) -> Buffer | SubmittedTask | None:
+        """Read `length` bytes, or write `data`, which must have that length.
+
+        Returns the data-in if the command is complete, its task if it has been submitted, or None
+        if it needs the slow path. `data` is not used after this returns.
+        """
+        opcode = cdb[0]
+        if opcode == (_WRITE_10 if data else _READ_10):
+            _, flags, lba, group, blocks, control = _decode_10(cdb)
+        elif opcode == (_WRITE_16 if data else _READ_16):
+            _, flags, lba, blocks, group, control = _decode_16(cdb)
+        else:
+            return None
+        nexus = self._nexus
+        lu = nexus.luns.get(lun >> 48)
+        if (
+            lu is None
+            or lu.slow_path
+            or lun & ~_PERIPHERAL_LUNS
+            or (flags and not (data and flags == FUA))
+            or group
+            or control
+            or blocks * lu.block_size != length
+            or not 0 < blocks <= lu.read_at_once_blocks
+            or lba + blocks > lu.block_count
+            or nexus.in_doubt
+            or ((pending := lu.attentions.pending) and nexus in pending)
+            or (
+                (allowed := lu.unrestricted) is not None
+                and nexus.key not in allowed
+                and _is_forbidden(lu, nexus, Access.WRITES if data else Access.READS)
+            )
         ):
             return None
-        else:
-            lu.failover_watch.last_write_s = time()
-            statistics.write_commands += 1
-            statistics.write_bytes += length
-    except Exception:
-        return None
-    statistics.commands += 1
-    return into
+        statistics, store, offset = lu.statistics, lu.store, lba * lu.block_size
+        outcome: Buffer | SubmittedTask | None = b""
+        try:
+            if not data:
+                outcome = into = self._memory.allocate(length)
+                if not store.read_now(offset, into):
+                    self._memory.take_back(length)
+                    if (outcome := self._submit(lu, lun, cdb, lba, blocks, data)) is None:
+                        return None
+                statistics.read_commands += 1
+                statistics.read_bytes += length
+            else:
+                if lu.read_only or lu.mode.software_write_protect:
+                    return None
+                if nexus.initiator_name is not lu.writing_hosts.last:
+                    lu.notice_writer(nexus.initiator_name)
+                lu.failover_watch.last_write_s = time()
+                durable = bool(flags) or not lu.mode.write_cache_enabled
+                if (durable and not store.capabilities.volatile) or not store.write_now(
+                    offset, data
+                ):
+                    outcome = self._submit(lu, lun, cdb, lba, blocks, data, durable)
+                    if outcome is None:
+                        return None
+                statistics.write_commands += 1
+                statistics.write_bytes += length
+        except Exception:
+            return None  # the slow path repeats the operation, and reports its error
+        statistics.commands += 1
+        return outcome
+
+    def _submit(
+        self,
+        lu: LogicalUnit,
+        lun: int,
+        cdb: bytes,
+        lba: int,
+        blocks: int,
+        data: Sequence[Buffer],
+        durable: bool = False,
+    ) -> SubmittedTask | None:
+        """Submit a read or a write. Return None if the disk has no room or the store declines."""
+        tasks, store, size = lu.tasks, lu.store, lu.block_size
+        if not tasks.slots.has_room(store):
+            return None
+        task = SubmittedTask(self._nexus, lun, cdb)
+        if not (
+            store.submit_write(lba * size, data, durable, self._on_complete, task)
+            if data
+            else store.submit_read(lba * size, blocks * size, self._on_complete, task)
+        ):
+            return None
+        task.lu, task.row, task.length = lu, _ROWS[cdb[0]], blocks * size
+        tasks.enter(task, executing=True)
+        tasks.slots.taken[task] = monotonic()
+        lu.ranges.share(task, lba, lba + blocks)
+        return task
+
+
+def _is_forbidden(lu: LogicalUnit, nexus: Nexus, access: Access) -> bool:
+    return lu.reservations.lost or lu.conflicts(nexus, access)

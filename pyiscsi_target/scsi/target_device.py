@@ -138,7 +138,7 @@ class TargetDevice:
     def doubt(self, nexus: Nexus, is_doubtful: bool) -> None:
         """Set whether the initiator may have abandoned the nexus and retried on another path.
 
-        While it is in doubt, its commands get BUSY, and its running writes are stale.
+        While it is in doubt, it gets BUSY except for reads, and its running writes are stale.
         """
         nexus.in_doubt = is_doubtful
         if is_doubtful:

@@ -12,16 +12,17 @@ from ..iscsi.constants import FINAL, CommandFlag
 from ..iscsi.target.connection import TargetConnection
 from ..iscsi.target.data_out import Command
 from ..iscsi.target.events import TaskManagementRequested
-from ..scsi import fast_path
+from ..scsi.fast_path import FastPath, SubmittedTask
 from ..scsi.target_device import TargetDevice
 from ..scsi.task import Nexus, Result, Status, Task
 from ..scsi.task_management import TaskManagementFunction, TaskManagementResponse
+from ..storage.base import Completion, StorageError
 from ..util.event_loop import has_more_to_do
 from .limits.backlog import length_of
 from .limits.connection_memory import ConnectionMemory
 from .transport.busy_poll import Polling
 
-# The flags of a READ or WRITE that is a single PDU with the SIMPLE attribute
+# The flags of a READ or WRITE that is a single PDU. Bit 0 makes UNTAGGED the same as SIMPLE.
 _SIMPLE_READ = FINAL | int(CommandFlag.READ) | 1
 _SIMPLE_WRITE = FINAL | int(CommandFlag.WRITE) | 1
 
@@ -36,19 +37,30 @@ class CommandOwner(Protocol):
         """Run a coroutine. The connection does not end before it does."""
         ...
 
-    def advance(self) -> None:
-        """Send the responses and resume the backlog."""
+    def resume(self) -> None:
+        """Send the responses and resume the backlog. Does not raise."""
         ...
 
     def schedule_turn(self) -> None:
-        """Call `advance` in the next iteration of the event loop."""
+        """Call `resume` in the next iteration of the event loop."""
         ...
 
 
 class Commands:
     """Executes the commands of one I_T nexus on its target device."""
 
-    __slots__ = ("_engine", "_loop", "_memory", "_owner", "_polling", "device", "nexus")
+    __slots__ = (
+        "_engine",
+        "_fast_path",
+        "_idle",
+        "_loop",
+        "_memory",
+        "_owner",
+        "_polling",
+        "device",
+        "nexus",
+        "submitted",
+    )
 
     def __init__(
         self,
@@ -66,27 +78,76 @@ class Commands:
         self._memory = memory
         self._polling = polling
         self._owner = owner
+        self._fast_path = FastPath(nexus, memory, self._complete_submitted)
+        self.submitted = 0  # the number of `SubmittedTask`s, including aborted ones
+        self._idle: asyncio.Future[None] | None = None
 
     def execute(self, command: Command) -> None:
         """Execute a command that has all its data, and respond now or later."""
         if command.aborted:
             return  # by a task management request in the same batch of PDUs
-        flags = command.flags
+        flags = command.flags | 1
         if flags == _SIMPLE_READ or (
             flags == _SIMPLE_WRITE and command.data and not command.transfer
         ):
-            data = fast_path.execute(
-                self.nexus,
-                command.lun,
-                command.cdb,
-                command.expected_length,
-                command.data,
-                self._memory,
+            outcome = self._fast_path.execute(
+                command.lun, command.cdb, command.expected_length, command.data
             )
-            if data is not None:
-                self._engine.succeed(command, data)
+            if type(outcome) is SubmittedTask:
+                outcome.tag = command.itt
+                command.task = outcome
+                command.data.clear()  # the store has made a copy
+                self._memory.pending_length += outcome.length
+                self.submitted += 1
+                return
+            if outcome is not None:
+                self._engine.succeed(command, outcome)
                 return
         self._execute_task(command)
+
+    # Submitted commands
+
+    def _complete_submitted(self, completions: list[Completion]) -> None:
+        """Respond to the commands that the stores have completed, with one send for all."""
+        engine, memory, owner = self._engine, self._memory, self._owner
+        commands = engine.session.commands
+        is_open = not (owner.closed or owner.closing)
+        for task, result in completions:
+            assert type(task) is SubmittedTask
+            failed = task.complete(result)
+            memory.pending_length -= task.length
+            command = commands.get(task.tag)
+            if command is None or command.task is not task:
+                continue  # it was aborted, and its tag may be in use again
+            command.task = None
+            if not is_open:
+                continue
+            if task.aborted:
+                self._end_aborted(command, task)
+            elif failed is not None:
+                self._respond(command, failed)
+            elif result is None:
+                engine.succeed(command)
+            else:
+                assert not isinstance(result, StorageError)
+                memory.unsent_length += task.length
+                engine.succeed(command, result)
+        self.submitted -= len(completions)
+        if is_open:
+            owner.resume()
+            if self._polling is not None:
+                self._polling.answered()
+        elif self._idle is not None and not self.submitted:
+            self._idle.set_result(None)
+
+    async def wait_for_submitted(self) -> None:
+        """Wait until the stores have completed all submitted commands of a closed connection."""
+        if self.submitted:
+            self._idle = self._loop.create_future()
+            await asyncio.shield(self._idle)
+        del self._fast_path  # breaks a reference cycle
+
+    # The slow path
 
     def _execute_task(self, command: Command) -> None:
         """Execute a command on the slow path."""
@@ -144,7 +205,7 @@ class Commands:
         if has_more_to_do(self._loop):  # Ceph completes many commands together: batch the responses
             self._owner.schedule_turn()
         else:
-            self._owner.advance()
+            self._owner.resume()
         if self._polling is not None:
             self._polling.answered()
 
@@ -185,7 +246,7 @@ class Commands:
         """Use the memory and R2T capacity that an abort, perhaps by another session, has freed."""
         if not (self._owner.closed or self._owner.closing):
             self._engine.send_r2ts()
-            self._owner.advance()
+            self._owner.resume()
 
     def drop_failed(self, command: Command) -> None:
         """Remove the task of a command whose data transfer has failed."""

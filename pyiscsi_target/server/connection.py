@@ -40,6 +40,7 @@ from ..log import log_event
 from ..scsi.task import Nexus
 from ..scsi.task_management import TaskManagementFunction as Function
 from ..scsi.task_management import TaskManagementResponse as Response
+from ..storage.submission import start_submitted
 from .close_reason import CloseReason, reason_for
 from .commands import Commands
 from .connection_owner import ConnectionOwner, OpenSession
@@ -123,7 +124,7 @@ class Connection:
         try:
             length = self._socket.recv_into(memory)
         except (BlockingIOError, InterruptedError):
-            self._continue()
+            self.resume()
             return False
         except OSError as error:
             self.close(reason_for(error))
@@ -135,9 +136,11 @@ class Connection:
         was_silent = now_s - self._heard_at_s > DOUBT_S
         self._heard_at_s = now_s
         if was_silent:
-            self._end_silence(now_s)
+            self._check_liveness(now_s)
         self._process(length)
-        return self._reading and not (self._running or self._next_turn)
+        return self._reading and not (
+            self._running or self._next_turn or self._memory.pending_length
+        )
 
     def _process(self, length: int) -> None:
         """Handle the buffered PDUs, including `length` new bytes, until the time slice ends."""
@@ -147,7 +150,8 @@ class Connection:
             while engine.unread and not (self.closed or self._turn_is_over()):
                 self._handle(engine.receive(0))
             self._memory.received_length = engine.settle()
-            self.advance()
+            start_submitted()
+            self._advance()
         except Exception as error:
             self._fail(error)
 
@@ -166,18 +170,19 @@ class Connection:
             return
         now_s = self._loop.time()
         if now_s - self._turn_began_s > DOUBT_S:
-            self._end_silence(now_s)
+            self._check_liveness(now_s)
         self._turn_began_s = now_s
         if self._has_unread:
             self._has_unread = False
             self._engine.writable()
             self._process(0)
         else:
-            self._continue()
+            self.resume()
 
-    def _continue(self) -> None:
+    def resume(self) -> None:
+        """Call `_advance`, and close the connection if that fails."""
         try:
-            self.advance()
+            self._advance()
         except Exception as error:
             self._fail(error)
 
@@ -230,15 +235,14 @@ class Connection:
         lun = oldest.lun if oldest is not None else self._engine.unfinished_lun()
         return disk_of(self._nexus, lun)
 
-    def advance(self) -> None:
+    def _advance(self) -> None:
         """Send the responses, resume the backlog, and decide whether to keep reading."""
         self._flush()
         memory = self._memory
         engine = self._engine
         if self._reading and not (
             memory.unsent_length
-            or memory.pending_length
-            or memory.received_length > memory.share.room
+            or memory.pending_length + memory.received_length > memory.share.room
             or self._backlog
             or engine.unread
             or engine.session.window.early
@@ -329,7 +333,8 @@ class Connection:
     def _on_writable(self) -> None:
         self._heard_at_s = self._stalls.sent_at_s = self._turn_began_s = self._loop.time()
         self._liveness.took_answers(self._heard_at_s)
-        self._continue()
+        self._check_liveness(self._heard_at_s)
+        self.resume()
         if not (self.closed or self._engine.outgoing):
             self._writing = False
             self._loop.remove_writer(self._socket)
@@ -415,7 +420,7 @@ class Connection:
             event = engine.resume_login() if refusal is None else engine.refuse_session(refusal)
             if event is not None:
                 self._dispatch(event)
-            self.advance()
+            self._advance()
         except Exception as error:
             self._fail(error)
 
@@ -517,7 +522,6 @@ class Connection:
         silent_s = now_s - self._heard_at_s
         if self._memory.share.room > OWN_LENGTH and silent_s > IDLE_S:
             self._memory.give_back(self._backlog.data_length + self._engine.session.early_length)
-        self._liveness.checked_at_s = now_s
         self._check_liveness(now_s)
         if self.closed or not (self._reading or self._writing or self.closing):
             return  # silence means nothing while the server is not reading
@@ -548,17 +552,13 @@ class Connection:
             self._engine.ping()
             self._flush()
 
-    def _end_silence(self, now_s: float) -> None:
-        self._liveness.notice_standstill(now_s)
-        self._check_liveness(now_s)
-
     def _check_liveness(self, now_s: float) -> None:
         """Ping the initiator, and put the nexus in doubt if it may have abandoned this path."""
-        commands = self._commands
+        commands, liveness = self._commands, self._liveness
+        liveness.checked(now_s)
         if commands is None or self.closed or self.closing:
             return
         waits = bool(self._engine.session.commands)
-        liveness = self._liveness
         if self._reading and liveness.needs_ping(now_s, self._heard_at_s, waits=waits):
             liveness.pinged(now_s)
             self._engine.ping(again=True)
@@ -600,6 +600,8 @@ class Connection:
     async def _wait_for_running(self) -> None:
         while self._running:
             await asyncio.wait(self._running)
+        if self._commands is not None:
+            await self._commands.wait_for_submitted()
         self._commands, self._execute = None, _refuse  # breaks a reference cycle
         self._memory.end()
         self._owner.connection_ended(self)

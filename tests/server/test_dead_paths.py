@@ -9,6 +9,8 @@ import contextlib
 import socket
 from functools import partial
 
+import pytest
+
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import memory_budget
@@ -126,17 +128,45 @@ async def test_writes_that_wait_for_a_disk(tmp_path, monkeypatch):
         assert await write(dead, 100, b"3") == Status.GOOD, "it has answered"
 
 
-async def test_a_server_that_stood_still(tmp_path, monkeypatch):
-    """Nobody knows how old the commands are that it finds in its sockets."""
+async def pause(live, monkeypatch, peer, pdu, first):
+    """Pause the server for 6 s while a command arrives. `first` is what runs first afterwards."""
+    loop = asyncio.get_running_loop()
+    now = loop.time
+    peer.send_now(pdu)
+    monkeypatch.setattr(loop, "time", lambda: now() + 6)
+    (connection,) = live.app.connections.open
+    if first == "timer":
+        live.app.connections._check()
+    elif first == "writable":
+        connection._on_writable()
+
+
+@pytest.mark.parametrize("first", ["readable", "timer", "writable"])
+@pytest.mark.parametrize("answers_pings", [True, False])
+async def test_a_write_that_arrives_during_a_pause(tmp_path, monkeypatch, first, answers_pings):
+    """Nobody knows how old it is. The initiator's retry succeeds, even if it ignores pings."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
-        loop = asyncio.get_running_loop()
-        now = loop.time
-        tag, pdu = peer.scsi(write_16(0, 1), data=b"o" * BLOCK, immediate_bytes=BLOCK)
-        peer.send_now(pdu)
-        monkeypatch.setattr(loop, "time", lambda: now() + LONG_S)
-        assert (await peer.finish(tag)).status == Status.BUSY
+        peer.answers_pings = answers_pings
+        stale = [
+            peer.scsi(write_16(n, 1), data=b"o" * BLOCK, immediate_bytes=BLOCK) for n in (0, 1)
+        ]
+        await pause(live, monkeypatch, peer, b"".join(pdu for _, pdu in stale), first)
+        assert [(await peer.finish(tag)).status for tag, _ in stale] == [Status.BUSY] * 2
         assert len(peer.pings) == 1
+        assert await write(peer, 0, b"n") == Status.GOOD
+        assert [await content(peer, lba) for lba in (0, 1)] == [b"n", b"\0"]
+
+
+@pytest.mark.parametrize("first", ["readable", "timer"])
+async def test_a_read_that_arrives_during_a_pause(tmp_path, monkeypatch, first):
+    """It does no harm. iPXE sends it, and ignores pings."""
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        peer = await live.log_in()
+        peer.answers_pings = False
+        tag, pdu = peer.scsi(read_16(0, 1), read_bytes=BLOCK)
+        await pause(live, monkeypatch, peer, pdu, first)
+        assert (await peer.finish(tag)).data == bytes(BLOCK)
         assert await write(peer, 0, b"n") == Status.GOOD
 
 

@@ -188,7 +188,13 @@ CHANGES: Mapping[str, Change] = {
     "order": order,
     "blocks in exclusive use": exclusive,
 }
-SHORT = {"nothing", "a unit attention of another host"}
+SHORT = {
+    "nothing",
+    "a unit attention of another host",
+    "no write cache",
+    "reserved by itself",
+    "another host has written",
+}
 
 
 def odd_commands(peer):
@@ -248,13 +254,13 @@ async def test_both_ways_give_the_same(tmp_path, monkeypatch):
 
         return take
 
-    monkeypatch.setattr(fast_path, "execute", counted(fast_path.execute))
+    monkeypatch.setattr(fast_path.FastPath, "execute", counted(fast_path.FastPath.execute))
     directories = [tmp_path / "short", tmp_path / "long"]
     for directory in directories:
         directory.mkdir()
     short = await play(directories[0], taken)
     assert {name for name, count in taken.items() if count == 4} == SHORT
-    monkeypatch.setattr(fast_path, "execute", lambda *_: None)
+    monkeypatch.setattr(fast_path.FastPath, "execute", lambda *_: None)
     long = await play(directories[1], {"all": 0})
     assert len(short) == len(long)
     for one, other in zip(short, long, strict=True):

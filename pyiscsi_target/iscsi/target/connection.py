@@ -133,7 +133,8 @@ class TargetConnection:
         self._transfers = TransferQueue()
         self._management: set[int] = set()  # tags of task management requests without a response
         self._text: TextExchange | None = None
-        self._ping_ttt = RESERVED_TAG
+        self._ping_ttt = RESERVED_TAG  # of the ping that has no reply yet
+        self._ping_stat_sn = 0
         self.agreement: LoginResult | None = None
         self._stopped = False
         self.unread = False  # whether `receive(0)` may find more PDUs
@@ -276,9 +277,11 @@ class TargetConnection:
 
     def _read_command(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         """Read a SCSI Command. The common case, in order and with all its data, is inlined."""
-        opcode, flags, lengths, lun, itt, expected_length, cmd_sn, _, cdb = _unpack_command(
-            self._framer.memory, position
+        opcode, flags, lengths, lun, itt, expected_length, cmd_sn, exp_stat_sn, cdb = (
+            _unpack_command(self._framer.memory, position)
         )
+        if self._ping_ttt != RESERVED_TAG and self._acknowledges_ping(exp_stat_sn):
+            self._ping_answered()
         command = Command(itt, lun, cdb, flags, expected_length, cmd_sn)
         session = self.session
         window = session.window
@@ -508,8 +511,19 @@ class TargetConnection:
         elif not request.opcode & IMMEDIATE:
             raise ProtocolError("a NOP-Out without a task tag must be immediate")  # section 11.18
         elif request.ttt == self._ping_ttt != RESERVED_TAG:
-            self._ping_ttt = RESERVED_TAG
-            self._events.append(PingAnswered())
+            self._ping_answered()
+
+    def _acknowledges_ping(self, exp_stat_sn: int) -> bool:
+        """Return whether ExpStatSN acknowledges a response that was sent after the last ping.
+
+        That proves as much as a reply does, for initiators that ignore pings, such as iPXE.
+        """
+        sent = serial_distance(self._writer.stat_sn, self._ping_stat_sn)
+        return 0 < serial_distance(exp_stat_sn, self._ping_stat_sn) <= sent
+
+    def _ping_answered(self) -> None:
+        self._ping_ttt = RESERVED_TAG
+        self._events.append(PingAnswered())
 
     def _echo(self, request: NopOut, data: bytes) -> None:
         if not request.opcode & IMMEDIATE:
@@ -524,7 +538,7 @@ class TargetConnection:
         """
         if self._ping_ttt != RESERVED_TAG and not again:
             return False
-        self._ping_ttt = self._transfers.new_ttt()
+        self._ping_ttt, self._ping_stat_sn = self._transfers.new_ttt(), self._writer.stat_sn
         self._writer.queue(NopIn(ttt=self._ping_ttt, stat_sn=self._writer.stat_sn))
         return True
 

@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from typing import Any
 
 from ..logical_unit import LogicalUnit
+from ..reservations import Access
 from ..scheduling.fault_injection import Fault
 from ..sense import Asc, ReservationConflict, ScsiError, SenseKey, StatusError
 from ..task import Result, Status, Task
@@ -18,11 +19,14 @@ def check_state(lu: LogicalUnit, task: Task, row: CommandRow) -> None:
     """Raise the reason why the command may not run, in the order of SAM-6 clause 5.3.3.
 
     An outdated write fails first, because initiators would retry it after a unit attention. A nexus
-    in doubt gets BUSY before anything else, so that no unit attention is lost on a dead path.
+    in doubt gets BUSY before anything else, so that no unit attention is lost on a dead path. It
+    may still read, because a late read does no harm.
     """
     if row.writes and lu.tasks.is_outdated(task):
         raise ScsiError(SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED)
-    if task.nexus.in_doubt:
+    if task.nexus.in_doubt and (
+        row.access is not Access.READS or task.nexus in lu.attentions.pending
+    ):
         raise StatusError(Status.BUSY)
     if not row.flags & BEFORE_ATTENTION:
         report_attention(lu, task)

@@ -24,13 +24,10 @@ _Waiter = tuple[Task, int, asyncio.Future[bool]]  # with the length of its data
 class RoundRobinQueue:
     """Waiting commands, served round robin by initiator and LUN."""
 
-    __slots__ = ("_queues",)
+    __slots__ = ("waiters",)
 
     def __init__(self) -> None:
-        self._queues: dict[tuple[str, int], deque[_Waiter]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._queues)
+        self.waiters: dict[tuple[str, int], deque[_Waiter]] = {}
 
     async def wait(self, task: Task, length: int = 0) -> bool:
         """Wait until `next` selects the task. Raises TaskAborted.
@@ -40,7 +37,7 @@ class RoundRobinQueue:
         key = task.nexus.initiator_name, task.lun
         selected: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         waiter = task, length, selected
-        queue = self._queues.setdefault(key, deque())
+        queue = self.waiters.setdefault(key, deque())
         if task.attribute == TaskAttribute.HEAD_OF_QUEUE:  # it blocks all other tasks of the disk
             queue.appendleft(waiter)
         else:
@@ -53,20 +50,20 @@ class RoundRobinQueue:
 
     def next(self) -> tuple[Task, int]:
         """Wake the next task, and return it with the length of its data."""
-        key = next(iter(self._queues))
-        queue = self._queues.pop(key)
+        key = next(iter(self.waiters))
+        queue = self.waiters.pop(key)
         task, length, selected = queue.popleft()
         if queue:
-            self._queues[key] = queue  # behind the others
+            self.waiters[key] = queue  # behind the others
         task.on_abort = None
         selected.set_result(True)
         return task, length
 
     def _remove(self, key: tuple[str, int], waiter: _Waiter) -> None:
-        queue = self._queues[key]
+        queue = self.waiters[key]
         queue.remove(waiter)
         if not queue:
-            del self._queues[key]
+            del self.waiters[key]
         task, _, selected = waiter
         task.on_abort = None
         selected.set_result(False)
@@ -94,7 +91,7 @@ class QueueSlots:
 
     def has_room(self, store: BackingStore | None = None) -> bool:
         """Return whether a slot is free and no task is waiting for it."""
-        return not self._queue and self._free(store) > 0
+        return not self._queue.waiters and self._free(store) > 0
 
     def try_acquire(self, task: Task, store: BackingStore | None = None) -> bool:
         """Take a slot if that requires no waiting."""
@@ -119,9 +116,10 @@ class QueueSlots:
     def release(self, task: Task, store: BackingStore | None = None) -> None:
         """Release the task's slot, if it has one, and pass free slots to waiting tasks."""
         self.taken.pop(task, None)
-        for _ in range(self._free(store) if self._queue else 0):
-            if self._queue:
-                self.taken[self._queue.next()[0]] = monotonic()
+        if self._queue.waiters:
+            for _ in range(self._free(store)):
+                if self._queue.waiters:
+                    self.taken[self._queue.next()[0]] = monotonic()
 
     def _free(self, store: BackingStore | None) -> int:
         taken = len(self.taken)

@@ -52,11 +52,20 @@ class RangeLocks:
                 raise TaskAborted
             yield
         finally:
-            del self._ranges[task]
-            if exclusive:
-                self.exclusive_count -= 1
-                self._slow_path.release(Reason.EXCLUSIVE_LOCK, task)
+            self.release(task)
+
+    def share(self, task: Task, first: int, end: int) -> None:
+        """Take a shared lock without waiting. For the fast path, where no lock is exclusive."""
+        self._ranges[task] = first, end, False
+
+    def release(self, task: Task) -> None:
+        """Release the lock of a task."""
+        _, _, exclusive = self._ranges.pop(task)
+        if self.exclusive_count:  # otherwise no task is waiting
             self._waiters.wake()
+        if exclusive:
+            self.exclusive_count -= 1
+            self._slow_path.release(Reason.EXCLUSIVE_LOCK, task)
 
     def wake(self) -> None:
         """Wake the waiting tasks, so that they notice an abort."""

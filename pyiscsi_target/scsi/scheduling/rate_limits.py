@@ -53,7 +53,7 @@ class RateLimit:
     @property
     def is_free(self) -> bool:
         """Whether a command may run now."""
-        return not self._waiting and self._free_at_s() <= time.monotonic()
+        return not self._waiting.waiters and self._free_at_s() <= time.monotonic()
 
     def _free_at_s(self) -> float:
         return max(self._commands_until_s, self._bytes_until_s) - BURST_S
@@ -90,7 +90,7 @@ class RateLimit:
         `due_s` is when the timer was due. It can fire early by the resolution of the clock.
         """
         self._timer = None
-        while self._waiting:
+        while self._waiting.waiters:
             if self._free_at_s() > max(time.monotonic(), due_s):
                 self._set_timer()
                 return

@@ -59,6 +59,8 @@ _WAITS_FOR_OLDER: dict[int, frozenset[int]] = {
     PART_OF_COPY: frozenset(),
 }
 _ORDERING = frozenset({TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE})
+# For the fast path, because looking up an enum member is slow
+_QUEUED, _RUNNING, _DONE = TaskState.QUEUED, TaskState.RUNNING, TaskState.DONE
 
 
 class TaskSet:
@@ -105,8 +107,8 @@ class TaskSet:
             self._ordering += 1
             self.slow_path.require(Reason.ORDERING, task)
         self.unfinished[task] = None
-        if task.state is not TaskState.QUEUED:
-            task.state = TaskState.RUNNING if executing else TaskState.RECEIVING
+        if task.state is not _QUEUED:
+            task.state = _RUNNING if executing else TaskState.RECEIVING
 
     def queue(self, task: Task) -> None:
         """Mark a task as QUEUED. It will not use the store before `wait_until_unblocked`."""
@@ -116,7 +118,7 @@ class TaskSet:
 
     def finish(self, task: Task) -> None:
         """Remove a task that has ended, if it is in the set."""
-        task.state = TaskState.DONE
+        task.state = _DONE
         if task not in self.unfinished:
             return
         del self.unfinished[task]

@@ -1,28 +1,30 @@
-"""Whether the host of a connection may have given it up.
+"""Path liveness: whether the initiator may have abandoned a connection.
 
-A host with several paths repeats on another one what got no answer, and then writes newer data. An
-old write that begins after that would destroy the newer data. So a command begins only if its host
-was on this path less than 5 s ago; no usual host gives a path up sooner.
+A multipath initiator retries unanswered commands on another path, and then writes newer data. An
+old write that starts after that would destroy the newer data. A write therefore starts only if its
+initiator was on this path less than 5 s ago; no common initiator abandons a path sooner.
 
-Two things make that uncertain: silence while commands wait, and data that the server has not read
-for lack of memory. The answer to a ping ends both, because it comes behind all that was sent
-before. Until then, commands are refused with BUSY: a host that is there repeats them at once, and
-nothing has to be kept for one that is not.
+Three things put a path in doubt: silence while commands are waiting, data that the server has left
+unread for lack of memory, and a pause of the server itself. The reply to a ping ends the doubt,
+because it arrives after everything that was sent before. So does a command that acknowledges a
+response sent after the ping, which covers initiators that ignore pings. Until then, commands other
+than reads get BUSY: a live initiator retries them immediately, and nothing has to be kept for a
+dead one.
 
-TCP's acknowledgement of the ping would come sooner. But it only proves that the host's kernel runs,
-and not that the host still wants what is under way.
+The TCP acknowledgement of the ping would arrive sooner, but it only proves that the host's kernel
+is running, not that the initiator still wants its commands.
 """
 
-PING_S = 1.0  # after which the server asks whether the host is there
-PATIENCE_S = 5.0  # of a host with several paths, at least
-DOUBT_S = PATIENCE_S - 1.0  # because the server checks each connection every second
+PING_S = 1.0  # of uncertainty, after which the server pings
+PATIENCE_S = 5.0  # the shortest path timeout of a multipath initiator
+DOUBT_S = PATIENCE_S - 1.0  # because the server checks each connection once a second
 
 
 class PathLiveness:
-    """What the server knows about the host of one connection.
+    """What the server knows about the initiator on one connection.
 
-    `heard_at_s` is when it was heard last, `waits` whether commands wait that it has sent.
-    `checked_at_s`: when the server last checked the connection.
+    In the methods, `heard_at_s` is when the initiator last sent anything, and `waits` is whether it
+    has outstanding commands.
     """
 
     __slots__ = ("_pinged_at_s", "_stopped_at_s", "_unread_since_s", "checked_at_s")
@@ -30,43 +32,46 @@ class PathLiveness:
     def __init__(self, now_s: float) -> None:
         self.checked_at_s = now_s
         self._pinged_at_s = self._stopped_at_s = float("-inf")
-        # What is read next may have been sent at this time. None: it was sent just now.
+        # The data that is read next may be this old. None means that it is fresh.
         self._unread_since_s: float | None = None
 
     def left_unread(self, now_s: float) -> None:
-        """The server does not read from now on."""
+        """Record that the server has stopped reading."""
         self._stopped_at_s = now_s
         if self._unread_since_s is None:
             self._unread_since_s = now_s
 
-    def notice_standstill(self, now_s: float) -> None:
-        """The server may have stood still. Then it has not read since the last check either."""
+    def checked(self, now_s: float) -> None:
+        """Record a check. A long gap since the previous one means that the server was paused.
+
+        Whichever runs first after a pause, the timer or the socket's callback, detects it here.
+        """
         if now_s - self.checked_at_s > PATIENCE_S:
-            self.left_unread(self.checked_at_s)
+            self._stopped_at_s = now_s
+            if self._unread_since_s is None or self._unread_since_s > self.checked_at_s:
+                self._unread_since_s = self.checked_at_s
+        self.checked_at_s = now_s
 
     def took_answers(self, now_s: float) -> None:
-        """A host that reads slowly has made room for more answers: it is there."""
+        """Record that the initiator has read responses, which shows that it is alive."""
         if self._unread_since_s is not None:
             self._unread_since_s = now_s
 
     def pinged(self, now_s: float) -> None:
-        """Only the answer to the last ping counts."""
+        """Record a ping. Only the reply to the last one counts."""
         self._pinged_at_s = now_s
 
     def answered(self) -> None:
-        """The host has answered the last ping. What comes now was sent after that."""
+        """Record the reply to the last ping. Everything that follows was sent after it."""
         stopped_since = self._stopped_at_s > self._pinged_at_s
         self._unread_since_s = self._pinged_at_s if stopped_since else None
 
     def is_doubtful(self, now_s: float, heard_at_s: float, *, waits: bool) -> bool:
-        """Whether the host may have given up the connection."""
+        """Return whether the initiator may have abandoned the connection."""
         return self._uncertain_s(now_s, heard_at_s, waits) > DOUBT_S
 
     def needs_ping(self, now_s: float, heard_at_s: float, *, waits: bool) -> bool:
-        """Whether only the answer to a new ping can tell that the host is there.
-
-        A slow host may take long for the answer to the last one.
-        """
+        """Return whether a new ping is needed. A slow initiator gets time to reply to the last."""
         uncertain_s = self._uncertain_s(now_s, heard_at_s, waits)
         pinged_s = now_s - self._pinged_at_s
         is_too_old = pinged_s > DOUBT_S and self._stopped_at_s > self._pinged_at_s

@@ -165,7 +165,9 @@ class Peer:
         pdu: Any = decode(header)
         length = pdu.lengths & 0xFFFFFF
         data = await self._receive_exactly(length + 3 & ~3) if length else b""
-        if not isinstance(pdu, DataIn | ReadyToTransfer) or pdu.flags & DataInFlag.STATUS:
+        is_ping = isinstance(pdu, NopIn) and pdu.itt == RESERVED_TAG
+        has_status = not isinstance(pdu, DataIn | ReadyToTransfer) or pdu.flags & DataInFlag.STATUS
+        if has_status and not is_ping:
             self.exp_stat_sn = pdu.stat_sn + 1
         self.max_cmd_sn = pdu.max_cmd_sn
         return pdu, data[:length]

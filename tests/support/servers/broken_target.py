@@ -54,7 +54,9 @@ class Breaker:
         self.patch = patch
         self.live = live
         live.allowed_error = ""  # a broken server may log any error
-        patch.setattr(fast_path, "execute", lambda *_: None)  # all commands take the slow path
+        patch.setattr(
+            fast_path.FastPath, "execute", lambda *_: None
+        )  # all commands take the slow path
 
     # Commands
 
