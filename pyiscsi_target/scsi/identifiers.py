@@ -91,6 +91,7 @@ class Identity:
     serial: str
     naa: bytes
     eui64: bytes
+    t10_id: str | None = None  # replaces the designator built from vendor, product and serial
 
     def __post_init__(self) -> None:
         check_ascii("vendor", self.vendor, VENDOR_LENGTH)
@@ -99,8 +100,8 @@ class Identity:
         check_ascii("serial", self.serial, SERIAL_MAXIMUM_LENGTH)
         if not self.serial.strip():
             raise ValueError("serial is empty")
-        if len(self.naa) not in (8, 16) or len(self.eui64) not in (0, 8):
-            raise ValueError("naa must have 8 or 16 bytes, and eui64 8 or none")
+        if len(self.naa) not in (0, 8, 16) or len(self.eui64) not in (0, 8):
+            raise ValueError("naa must have 0, 8 or 16 bytes, and eui64 0 or 8")
 
     @classmethod
     def from_seed(
@@ -112,21 +113,26 @@ class Identity:
         revision: str = DEFAULT_REVISION,
         serial: str | None = None,
         naa: bytes | None = None,
+        eui64: bytes | None = None,
+        t10_id: str | None = None,
     ) -> "Identity":
         """Derive an identity from a random 64-bit `seed`.
 
-        `naa`: the name that the disk had on another target. Then it has no EUI-64, which udev would
-        prefer to a name of type 3.
+        `naa`, `eui64` and `t10_id` are designators that the disk had on another target. If any is
+        given, no NAA or EUI-64 is generated, because initiators might prefer the generated one.
         """
         if not 0 <= seed < 1 << SEED_BITS:
             raise ValueError(f"the seed may have at most {SEED_BITS} bits")
+        if naa in (None, naa_from_seed(seed)) and eui64 is None and t10_id is None:
+            naa, eui64 = naa_from_seed(seed), eui64_from_seed(seed)
         return cls(
             vendor,
             product,
             revision,
             serial or f"{seed:016X}",
-            naa or naa_from_seed(seed),
-            eui64_from_seed(seed) if naa in (None, naa_from_seed(seed)) else b"",
+            naa or b"",
+            eui64 or b"",
+            t10_id,
         )
 
     @property
@@ -151,7 +157,9 @@ class Identity:
 
     @property
     def logical_unit_name(self) -> str:
-        """The SCSI name string of the logical unit: `naa.` and the hex digits of the NAA."""
+        """The preferred designator as text: `naa.`, `eui.` or `t10.`, followed by its value."""
+        if not self.naa:
+            return f"eui.{self.eui64.hex().upper()}" if self.eui64 else f"t10.{self.t10_id}"
         return f"naa.{self.naa.hex().upper()}"
 
 

@@ -115,3 +115,11 @@ def test_its_own_name_changes_nothing():
 def test_what_is_no_naa_name(text, why):
     with pytest.raises(ValueError, match=why):
         parse_naa(text)
+
+
+def test_designators_from_another_target_replace_the_generated_ones():
+    scst = Identity.from_seed(1, eui64=bytes.fromhex("3132333435363738"))
+    assert (scst.naa, scst.logical_unit_name) == (b"", "eui.3132333435363738")
+    freebsd = Identity.from_seed(1, t10_id="FREEBSD MYDEVID0000")
+    assert (freebsd.naa, freebsd.eui64) == (b"", b"")
+    assert freebsd.logical_unit_name == "t10.FREEBSD MYDEVID0000"

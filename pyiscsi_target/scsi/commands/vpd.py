@@ -153,15 +153,15 @@ def logical_unit_designations(lu: LogicalUnit) -> bytes:
     """The logical unit's designators, which are the same on every path and never change."""
     unit, identity = ASSOCIATION_LOGICAL_UNIT, lu.identity
     t10 = identity.vendor_field + identity.product_field + identity.serial_field
-    name = scsi_name_string(identity.logical_unit_name)
-    eui64 = identity.eui64
+    name = scsi_name_string(identity.logical_unit_name) if identity.naa else b""
+    designators = (
+        (DESIGNATOR_NAA, CODE_SET_BINARY, identity.naa),
+        (DESIGNATOR_EUI64, CODE_SET_BINARY, identity.eui64),
+        (DESIGNATOR_T10_VENDOR_ID, CODE_SET_ASCII, (identity.t10_id or "").encode() or t10),
+        (DESIGNATOR_SCSI_NAME_STRING, CODE_SET_UTF8, name),
+    )
     return b"".join(
-        (
-            _designation(unit, DESIGNATOR_NAA, CODE_SET_BINARY, identity.naa),
-            _designation(unit, DESIGNATOR_EUI64, CODE_SET_BINARY, eui64) if eui64 else b"",
-            _designation(unit, DESIGNATOR_T10_VENDOR_ID, CODE_SET_ASCII, t10),
-            _designation(unit, DESIGNATOR_SCSI_NAME_STRING, CODE_SET_UTF8, name),
-        )
+        _designation(unit, kind, code_set, value) for kind, code_set, value in designators if value
     )
 
 
