@@ -68,7 +68,7 @@ def test_a_synchronous_program_can_wait_for_the_server(tmp_path):
         ):
             asyncio.run(use(target, 1))
         assert asyncio.run(use(target, 1)) == MIB
-        with pytest.raises(ValueError, match="no disk 'disk2'"):
+        with pytest.raises(ValueError, match='no disk "disk2"'):
             target.fault(stall=True, disk="disk2")
     assert image.read_bytes().startswith(BLOCK)
     with pytest.raises(StartError, match="no such directory"), serve("/missing/disk.img"):
@@ -183,7 +183,7 @@ def test_a_server_with_a_fixed_port_keeps_its_state(tmp_path):
     [
         (["missing/disk.img"], "missing: no such directory"),
         (["missing.toml"], "missing.toml: cannot be read"),
-        (["config.toml", "disk.img"], "a config file is served alone"),
+        (["config.toml", "disk.img"], "either one config file or disk images"),
     ],
 )
 async def test_a_disk_that_cannot_be_served_is_an_error(paths, message):
@@ -222,12 +222,12 @@ def test_disks_change_while_a_program_serves_them(tmp_path):
         planned = target.do("attach", disk=str(image), size="1 MiB", dry_run=True)
         assert [one["what"] for one in planned["changes"]] == ["disk new", f"target {TARGET}"]
         assert not image.exists()
-        (line,) = target.do("attach", disk=str(image), size="1 MiB")["lines"]
-        assert "disk new is LUN 1" in line
+        line, _ = target.do("attach", disk=str(image), size="1 MiB")["lines"]
+        assert "as LUN 1" in line
         assert image.exists()
-        with pytest.raises(ValueError, match="has disk new already"):
+        with pytest.raises(ValueError, match="is already mapped"):
             target.do("attach", disk="new")
-        with pytest.raises(ValueError, match="disk: Field required"):
+        with pytest.raises(ValueError, match="disk: is required"):
             target.do("detach")
         target.do("detach", disk="new")
         image.unlink()

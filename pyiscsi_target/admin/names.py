@@ -104,7 +104,9 @@ def expand_initiator(text: str, known: Collection[str] = ()) -> str:
         return full
     if name in _NOT_HOST_NAMES:
         raise ValueError("is not an initiator; use its name or address, or '*' to allow everyone")
-    if PurePath(name).suffix in (*CONFIG_SUFFIXES, *IMAGE_SUFFIXES):
+    if name.endswith(CONFIG_SUFFIXES):
+        raise ValueError("is a config, not an initiator; specify it first, and put '*' in quotes")
+    if PurePath(name).suffix in IMAGE_SUFFIXES:
         raise ValueError("is a file name, not an initiator; to allow everyone, put '*' in quotes")
     return check_initiator(f"{WINDOWS_AUTHORITY}:{name}" if _DNS_NAME.fullmatch(name) else text)
 

@@ -3,12 +3,15 @@
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 import click
 
+from ..admin.actions.configs import full_initiator_name
 from ..admin.control import ControlError, Json, ask
 from ..admin.handlers.faults import ErrorName
+from ..admin.inventory import current_status, list_initiators
+from ..config.iscsi_names import PREFIXES
 from ..config.load import load_config
 from .config_file import config_argument
 from .output import json_option, print_table, say, say_json
@@ -38,7 +41,7 @@ def fault() -> None:
     "--error", type=click.Choice(get_args(ErrorName)), help="Fail commands with this error."
 )
 @click.option("--disk", metavar="NAME", help="Affect only this disk.")
-@click.option("--initiator", metavar="IQN", help="Affect only this initiator.")
+@click.option("--initiator", metavar="NAME", help="Affect only this initiator.")
 @click.option(
     "--command", metavar="NAME", help="Affect only this command, such as read or 'write same'."
 )
@@ -59,7 +62,7 @@ def add(config: Path, **options: object) -> None:
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="IQN", required=True, help="The initiator's name.")
+@click.option("--initiator", metavar="NAME", required=True, help="The initiator's name.")
 @_for_option
 def freeze(config: Path, **options: object) -> None:
     """Simulate a node that has lost power or its network link.
@@ -74,7 +77,17 @@ def _ask(config: Path, request: str, **arguments: object) -> Json:
     return ask(load_config(config).server.state_dir, request, **arguments)
 
 
-def _inject(config: Path, options: Mapping[str, object]) -> None:
+def _full_name(config: Path, initiator: str | None) -> str | None:
+    """Expand the short name of an initiator that is connected or named in the config."""
+    if initiator is None or initiator.lower().startswith(PREFIXES):
+        return initiator
+    loaded = load_config(config)
+    names = [one["name"] for one in list_initiators(loaded, current_status(loaded))]
+    return full_initiator_name(initiator, names, loaded)
+
+
+def _inject(config: Path, options: Mapping[str, Any]) -> None:
+    options = {**options, "initiator": _full_name(config, options["initiator"])}
     given = {name: value for name, value in options.items() if value}
     number = _ask(config, "add_fault", options=given)["fault"]
     command = shlex.join(["pyiscsi-target", "fault", "clear", str(config), str(number)])
@@ -109,22 +122,22 @@ def clear(config: Path, number: int | None) -> None:
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="IQN", help="Affect only this initiator.")
+@click.option("--initiator", metavar="NAME", help="Affect only this initiator.")
 def drop(config: Path, initiator: str | None) -> None:
     """Drop connections to simulate a network failure. Initiators can reconnect immediately."""
-    dropped = _ask(config, "drop", initiator=initiator)["dropped"]
+    dropped = _ask(config, "drop", initiator=_full_name(config, initiator))["dropped"]
     say(f"Sessions dropped: {dropped}")
 
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="IQN", help="Affect only this initiator.")
+@click.option("--initiator", metavar="NAME", help="Affect only this initiator.")
 def corrupt(config: Path, initiator: str | None) -> None:
     """Simulate network corruption by sending one bad data digest on each connection.
 
     This affects only initiators that use data digests.
     """
-    answer = _ask(config, "corrupt", initiator=initiator)
+    answer = _ask(config, "corrupt", initiator=_full_name(config, initiator))
     say(f"Connections that will receive a bad data digest: {answer['corrupted']}")
 
 

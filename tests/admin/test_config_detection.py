@@ -67,5 +67,5 @@ def test_a_config_comes_through_a_pipe(tmp_path, monkeypatch):
 def test_a_pipe_to_which_nobody_writes(tmp_path, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.config.pipe.TIMEOUT_S", 0)
     os.mkfifo(tmp_path / "lab")
-    with pytest.raises(ConfigError, match="nobody writes to this pipe"):
+    with pytest.raises(ConfigError, match="nothing was written to this pipe"):
         load_config(tmp_path / "lab")

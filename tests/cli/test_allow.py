@@ -50,7 +50,7 @@ def test_a_node_is_admitted_and_denied(config):
     done = invoke("allow", config, NODE_3.upper())
     assert (done.exit_code, done.stdout) == (
         0,
-        f"{config}: {TARGET} admits {NODE_3}; no server is running with this config\n",
+        f"Allowed {NODE_3} on target {TARGET}.\nSaved {config}; no server is running.\n",
     )
     assert config.read_text() == CONFIG.replace("old one\n", f'old one\n    "{NODE_3}",\n')
     assert not invoke("deny", config, NODE_3).exit_code
@@ -70,7 +70,7 @@ def test_names_are_taken_as_people_copy_them(config):
     assert not invoke("allow", config, f"{NODE_2},{NODE_3}").exit_code
     assert admitted(config)[-2:] == [NODE_2, NODE_3]
     swapped = CliRunner().invoke(main, ["allow", NODE_3, str(config)])
-    assert f"{NODE_3} is a name; the config comes before it" in swapped.stderr
+    assert f"{NODE_3} is an iSCSI name; specify the config before it" in swapped.stderr
 
 
 def test_deny_removes_an_entry_as_it_is_written(config):
@@ -79,7 +79,17 @@ def test_deny_removes_an_entry_as_it_is_written(config):
     assert admitted(config) == [NODE_1]
     refused = invoke("deny", config, "192.0.2.7")
     assert refused.exit_code == 2
-    assert f"does not have '192.0.2.7'; it has {NODE_1}" in refused.stderr
+    assert f"has no entry '192.0.2.7'; its entries are: {NODE_1}" in refused.stderr
+
+
+def test_entries_in_every_form_can_be_added_and_removed(config):
+    config.write_text(f'[[targets."{TARGET}".initiators]]\nname = "iqn.2026-11.example.test:*"\n')
+    assert not invoke("allow", config, "192.0.2.0/24", "sql1.lab.example", NODE_1).exit_code
+    assert admitted(config)[1:] == ["192.0.2.0/24", "iqn.1991-05.com.microsoft:sql1.lab.example"]
+    config.write_text(f'[targets."{TARGET}"]\ninitiators = ["iqn.2026* eui.*", "{NODE_1}"]\n')
+    assert "'iqn.2026*' still allows" in invoke("deny", config, "node1").stderr
+    assert not invoke("deny", config, "eui.*").exit_code
+    assert admitted(config) == ["iqn.2026*"]
 
 
 def test_one_of_several_targets_must_be_chosen(config):
@@ -108,7 +118,7 @@ async def test_the_initiator_that_was_refused_last_is_admitted(tmp_path):
     path = tmp_path / "config.toml"
     targets = {TARGET: {"initiators": [NODE_1]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
-        assert "no initiator was refused" in (await command("allow", path)).stdout
+        assert "no recent denied logins" in (await command("allow", path)).stdout
         assert (await command("allow", path, "--last")).exit_code == 1
         assert await discover(live, NODE_2) == []
         with pytest.raises(LoginRefused):
@@ -116,7 +126,7 @@ async def test_the_initiator_that_was_refused_last_is_admitted(tmp_path):
 
         asked = await command("allow", path, "--last", answer="n\n")
         assert asked.exit_code == 1
-        assert f"{NODE_3} at 127.0.0.1 was refused" in asked.stderr
+        assert f"{NODE_3} at 127.0.0.1 was denied" in asked.stderr
         assert admitted(path) == [NODE_1]
 
         for answer, options in (("y\n", ["--last"]), (None, ["--last", "--yes"])):
@@ -141,17 +151,20 @@ async def test_a_missing_password_is_named(tmp_path):
     async with serving(config_of(tmp_path, targets={TARGET: target}), tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in(initiator=NODE_1)
-        assert "this target needs a password" in (await command("allow", path)).stdout
+        assert "requires CHAP" in (await command("allow", path)).stdout
         last = await command("allow", path, "--last")
         secret.write_text("a-good-secret ")  # as `echo` of cmd.exe writes it
         await command("reload", path)
         wrong = Initiator(NODE_1, credentials=Credentials("lab", b"a-good-secret"))
         with pytest.raises(LoginRefused):
             await Session.connect(Portal(*live.address()), TARGET, wrong)
-        assert f"{secret} ends with a blank, which counts" in (await command("allow", path)).stdout
+        assert f"{secret} ends with a space" in (await command("allow", path)).stdout
     assert last.exit_code == 1
-    assert f"{NODE_1} at 127.0.0.1 was refused" in last.stderr
-    assert f"admits it already; give it the user lab and the secret in {secret}" in last.stderr
+    assert f"{NODE_1} at 127.0.0.1 was denied" in last.stderr
+    assert (
+        f'allows it; configure it with the CHAP user "lab" and the secret in {secret}'
+        in last.stderr
+    )
 
 
 async def test_deny_warns_of_a_write_that_has_not_ended(tmp_path, monkeypatch):
@@ -167,4 +180,4 @@ async def test_deny_warns_of_a_write_that_has_not_ended(tmp_path, monkeypatch):
         denied = await command("deny", tmp_path / "config.toml", INITIATOR)
         store.gate.set()
     assert denied.exit_code == 1
-    assert "may write" in denied.stderr
+    assert "may yet write" in denied.stderr

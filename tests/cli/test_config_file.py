@@ -1,40 +1,135 @@
-"""Commands for disks without --config, and commands that do not exist."""
+"""Finding the config when it is omitted, and suggestions for unknown commands."""
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
+import click
+import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.cli import main
-from pyiscsi_target.cli.group import _MEANT
+from pyiscsi_target.cli import load, main
+from pyiscsi_target.cli.group import _SUGGESTIONS
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of
+from tests.support.servers.server import TARGET
+
+NODE = "iqn.2026-11.example.test:node"
 
 
-def run(words):
-    return CliRunner().invoke(main, words.split())
-
-
-def test_a_config_in_this_folder(tmp_path, monkeypatch):
-    """It is used, unless the disk is an image file."""
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+def run(words, *more):
+    return CliRunner().invoke(main, [*words.split(), *more])
+
+
+def allowed(file="config.toml"):
+    return [str(rule) for rule in load_config(Path(file)).targets[TARGET].initiators]
+
+
+def test_disk_commands_use_config_toml_unless_the_disk_is_a_file(tmp_path):
     missing = run("disk attach more.img --size 1MiB")
-    assert (missing.exit_code, "there is no config.toml" in missing.stderr) == (2, True)
-    config_of(tmp_path, disks={"data": {"path": "disk.img", "size": MIB}})
-    attached = run("disk attach more.img --size 1MiB")
-    assert attached.exit_code == 0, attached.output
-    assert attached.stderr.startswith("uses config.toml in this folder\n")
-    assert set(load_config(tmp_path / "config.toml").disks) == {"data", "more"}
+    assert (missing.exit_code, "There is no config.toml" in missing.stderr) == (2, True)
+    config_of(tmp_path, disks={'"sql.data"': {"path": "disk.img", "size": MIB}}, targets={})
     Path("disk.img").write_bytes(bytes(MIB))
-    for disk, uses_config in (("data", True), ("disk.img", False)):
-        taken = run(f"disk snapshot of-{len(disk)} {disk}")
+    for disk, uses_config in (("sql.data", True), ("disk.img", False)):
+        taken = run(f"disk snapshot of-{disk} {disk}")
         assert taken.exit_code == 0, taken.output
-        assert ("uses config.toml" in taken.stderr) == uses_config
+        assert ("Using config.toml" in taken.stderr) == uses_config
 
 
-def test_words_of_other_programs():
-    """Each hint names a command that exists."""
-    wrong = run("disk add more.img")
-    assert (wrong.exit_code, "use: pyiscsi-target disk attach" in wrong.stderr) == (2, True)
-    for words, meant in _MEANT.items():
-        assert f"use: pyiscsi-target {meant}" in run(words).stderr
-        assert run(f"{meant} --help").exit_code == 0
+def test_a_missing_image_is_not_taken_for_a_disk_name(tmp_path):
+    config_of(tmp_path)
+    Path("data.img").write_bytes(b"x" * MIB)
+    assert run("disk snapshot monday data.img").exit_code == 0
+    Path("data.img").unlink()
+    assert "monday" in run("disk snapshots data.img").stdout
+    for command in ("resize gone.img 2M", "snapshot a gone.img", "restore a gone.img"):
+        assert run(f"disk {command}").exit_code == 1
+    assert run("disk restore monday data.img").exit_code == 0
+    assert Path("data.img").read_bytes() == b"x" * MIB
+    assert "no such disk" in run("disk snapshots dusk").stderr
+
+
+def test_the_first_argument_is_the_config_only_if_it_names_one(tmp_path):
+    config_of(tmp_path, targets={TARGET: {"initiators": []}})
+    Path("lab").write_text(Path("config.toml").read_text())
+    assert run(f"allow --target disks {NODE}1 {NODE}2").exit_code == 0
+    assert run(f"allow lab {NODE}3").exit_code == 0
+    assert run("deny node1").exit_code == 0
+    for typo in (f"allow lob.toml {NODE}4", f"deny lob {NODE}2", "check lob"):
+        result = run(typo)
+        assert (result.exit_code, result.stderr.startswith("lob")) == (2, True)
+    assert (allowed(), allowed("lab")) == ([f"{NODE}2"], [f"{NODE}3"])
+    Path("backups").mkdir()  # a directory is not a config
+    assert "Using config.toml" in run("backup backups --dry-run").stderr
+
+
+def commands_with_config(command, words=()):
+    if isinstance(command, click.Group):
+        for name, one in command.commands.items():
+            yield from commands_with_config(one if words else load(name), (*words, name))
+    elif config := [one for one in command.params if one.name == "config"]:
+        yield " ".join(words), config[0]
+
+
+def test_no_command_requires_its_config():
+    commands = dict(commands_with_config(main))
+    assert {"status", "fault clear", "target add", "disk attach"} <= commands.keys()
+    assert [words for words, config in commands.items() if config.required] == []
+    for words in commands:
+        assert run(words, "--help").exit_code == 0
+    result = run("target add sql")
+    assert (result.exit_code, "There is no config.toml" in result.stderr) == (2, True)
+
+
+def test_the_limits_of_web_forms_do_not_apply(tmp_path):
+    config_of(tmp_path)
+    nodes = [f"iqn.1991-05.com.microsoft:node{number}.cluster.lab.example" for number in range(30)]
+    assert run("disk attach new.img --size 1M --name", "").exit_code == 0
+    assert run("target add many --allow", ",".join(nodes)).exit_code == 0
+    config = load_config(Path("config.toml"))
+    assert "new" in config.disks
+    assert [len(target.initiators) for target in config.targets.values()] == [1, 30]
+    if sys.platform == "linux":
+        image = Path(os.fsdecode(b"caf\xe9.img"))
+        image.write_bytes(bytes(MIB))
+        assert run("disk resize", str(image), "2M").exit_code == 0
+        assert run("disk snapshot a", str(image)).exit_code == 0
+        assert image.stat().st_size == 2 * MIB
+
+
+def test_errors_name_the_option(tmp_path):
+    config_of(tmp_path)
+    assert "Error: --keep: must be at least 1\n" in run("backup backups --keep 0").stderr
+    assert "Error: --lun: must be at most 16383\n" in run("disk attach disk --lun 99999").stderr
+    assert "Error: NAME: must not be empty\n" in run("target add", "").stderr
+
+
+def test_a_config_that_is_mounted_as_a_single_file(tmp_path):
+    config_of(tmp_path)
+    before = Path("config.toml").read_text()
+    Path("mounted.toml").touch()
+    mount = ["mount", "--bind", "config.toml", "mounted.toml"]
+    if sys.platform != "linux" or subprocess.run(mount, capture_output=True).returncode:
+        pytest.skip("bind mounts require root on Linux")
+    try:
+        for options in ((), ("--dry-run",)):
+            result = run("target add mounted.toml sql", *options)
+            assert result.exit_code == 2
+            assert "mount the directory that contains it" in result.stderr
+    finally:
+        subprocess.run(["umount", "mounted.toml"], check=True)
+    assert Path("config.toml").read_text() == before
+    assert sorted(os.listdir()) == ["config.toml", "mounted.toml"]
+
+
+def test_each_suggestion_names_a_command_that_exists():
+    for words, suggestion in _SUGGESTIONS.items():
+        result = run(words)
+        assert (result.exit_code, f"use: pyiscsi-target {suggestion}" in result.stderr) == (2, True)
+        assert run(f"{suggestion} --help").exit_code == 0

@@ -38,7 +38,7 @@ async def test_it_names_the_disks_and_how_to_free_them(tmp_path):
         assert await write(other) == CONFLICT
         text, command = denied.stderr.splitlines()
         assert NODE in text
-        assert "disk disk" in text
+        assert 'disk "disk"' in text
         (problem,) = (await asyncio.to_thread(ask, config.server.state_dir, "status"))["problems"]
         assert (problem["kind"], problem["command"]) == ("holder_removed", command.strip())
         live.app.status.measure(0)

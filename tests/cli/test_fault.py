@@ -23,28 +23,28 @@ async def test_a_dropped_initiator_can_come_back(tmp_path):
         await peer.ended()
         await live.log_in()
         corrupted = await fault(tmp_path, "corrupt", "--initiator", INITIATOR)
-        assert corrupted.stdout == "connections with a wrong data digest: 0\n"  # it uses none
-        assert (await fault(tmp_path, "drop")).stdout == "sessions dropped: 1\n"
+        assert corrupted.stdout == "Connections that will receive a bad data digest: 0\n"
+        assert (await fault(tmp_path, "drop")).stdout == "Sessions dropped: 1\n"
 
 
 async def test_faults_begin_are_listed_and_end(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         options = ("--disk", "disk", "--latency", "200ms", "--for", "30s")
-        assert "fault 1 has begun" in (await fault(tmp_path, "add", *options)).stdout
+        assert "Injected fault 1" in (await fault(tmp_path, "add", *options)).stdout
         await fault(tmp_path, "add", "--stall", "--every", "2")
         listed = (await fault(tmp_path, "list")).stdout
         assert "1      latency=200ms disk=disk for=30s  0" in listed
         assert "2      stall every=2" in listed
         config = str(tmp_path / "config.toml")
         status = await asyncio.to_thread(CliRunner().invoke, main, ["status", config])
-        assert "Fault 1 on purpose: latency=200ms disk=disk for=30s\n" in status.stdout
+        assert "latency=200ms disk=disk for=30s\n" in status.stdout
         values = json.loads((await fault(tmp_path, "list", "--json")).stdout)
         assert values[1] == {"fault": 2, "commands": 0, "stall": True, "every": 2}
-        assert (await fault(tmp_path, "clear", "1")).stdout == "ended: 1\n"
+        assert (await fault(tmp_path, "clear", "1")).stdout == "Cleared faults: 1\n"
         missing = await fault(tmp_path, "clear", "1")
         assert (missing.exit_code, missing.stderr) == (1, "there is no fault 1\n")
-        assert (await fault(tmp_path, "clear")).stdout == "ended: 2\n"
-        assert (await fault(tmp_path, "list")).stdout == "there are no faults on purpose\n"
+        assert (await fault(tmp_path, "clear")).stdout == "Cleared faults: 2\n"
+        assert (await fault(tmp_path, "list")).stdout == "There are no injected faults.\n"
         refused = await fault(tmp_path, "add")
         assert (refused.exit_code, refused.stdout) == (1, "")
 
@@ -52,8 +52,8 @@ async def test_faults_begin_are_listed_and_end(tmp_path):
 async def test_a_frozen_initiator(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         options = ("--initiator", INITIATOR, "--for", "30s")
-        assert "fault 1 has begun" in (await fault(tmp_path, "freeze", *options)).stdout
+        assert "Injected fault 1" in (await fault(tmp_path, "freeze", *options)).stdout
         assert f"freeze initiator={INITIATOR} for=30s" in (await fault(tmp_path, "list")).stdout
         again = await fault(tmp_path, "freeze", *options)
-        assert again.stderr == "fault 1 freezes this initiator already\n"
-        assert (await fault(tmp_path, "clear")).stdout == "ended: 1\n"
+        assert again.stderr == "fault 1 already freezes this initiator\n"
+        assert (await fault(tmp_path, "clear")).stdout == "Cleared faults: 1\n"

@@ -53,10 +53,17 @@ def test_options_end_up_in_the_config(folder):
 def test_each_answer_is_checked_at_once(folder, monkeypatch):
     monkeypatch.setattr(module, "on_terminal", lambda: True)
     (folder / "notes.txt").write_text("not a disk")
-    answers = ["missing.img", "notes.txt", "'my disk.img'=10MB", "node1", "iqn.2026-11.x:a, *", "n"]
+    answers = [
+        "missing.img",
+        "notes.txt",
+        "'my disk.img'=10MB",
+        "node_1",
+        "iqn.2026-11.x:a, *",
+        "n",
+    ]
     result = init(answers="\n".join(answers) + "\n")
     assert result.exit_code == 0
-    for part in ("missing.img: no such file", "is a text file, not a disk", "'node1' is neither"):
+    for part in ("missing.img: no such file", "is a text file, not a disk", "'node_1' is"):
         assert part in result.output
     config = load_config(folder / "config.toml")
     assert [disk.path for disk in config.disks.values()] == [str(folder / "my disk.img")]
@@ -84,7 +91,7 @@ def test_the_config_may_have_any_name_but_that_of_an_image(folder):
     assert init("lab.toml", "--disk", "a.img=1MiB").exit_code == 0
     states = {load_config(folder / name).server.state_dir for name in ("lab.conf", "lab.toml")}
     assert len(states) == 2
-    assert "is the name of a disk image, not of a config; write a.toml" in init("a.img").stderr
+    assert "is a disk image name, not a config name; use a.toml" in init("a.img").stderr
 
 
 def test_it_asks_on_a_terminal(folder, monkeypatch):
@@ -105,7 +112,7 @@ def test_nothing_is_overwritten(folder, name):
     (folder / name).write_text("mine")
     result = init("--chap")
     assert result.exit_code == 2
-    assert result.stderr == f"{name}: exists already, and is not overwritten\n"
+    assert result.stderr == f"{name}: already exists; it was not overwritten\n"
     assert [path.name for path in folder.iterdir()] == [name]
     assert (folder / name).read_text() == "mine"
 

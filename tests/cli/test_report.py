@@ -83,7 +83,7 @@ def test_a_stopped_server(setup, tmp_path):
     image = json.loads(found["images.json"])["data"]
     assert image["findings"] == []
     assert image["chain"][0]["size_bytes"] == 64 << 20
-    assert found["check.txt"] == "no problem found\n"
+    assert found["check.txt"] == "no problems found\n"
     assert json.loads(found["system.json"])["packages"]["pydantic"]
 
 
@@ -118,7 +118,7 @@ def test_secrets_are_replaced_wherever_they_occur(setup, tmp_path, monkeypatch):
     """As if a message had quoted them."""
     lines = [f"login with {secret}!" for secret in (SECRET, MUTUAL, DISCOVERY)]
     monkeypatch.setattr(sources, "journal", lambda: lines)
-    assert parts(setup.write(tmp_path))["log.txt"] == "login with (left out)!\n" * 3
+    assert parts(setup.write(tmp_path))["log.txt"] == "login with (redacted)!\n" * 3
 
 
 def test_a_part_that_hangs_or_fails_costs_the_others_nothing(setup, tmp_path, monkeypatch):
@@ -133,7 +133,7 @@ def test_a_part_that_hangs_or_fails_costs_the_others_nothing(setup, tmp_path, mo
         found = parts(setup.write(tmp_path))
     finally:
         released.set()
-    assert found["log.txt"] == "no answer within 2 s\n"
+    assert found["log.txt"] == "timed out after 2 s\n"
     assert "ZeroDivisionError" in found["system.json"]
     assert 'user = "node"' in found["config.toml"]
 

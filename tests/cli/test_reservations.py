@@ -114,7 +114,7 @@ async def test_purge_one_port_while_the_server_runs(tmp_path):
         first, second = await two_sessions_of_one_initiator(live)
         result = await command(tmp_path, "--purge", PORT)
         assert result.exit_code == 0
-        assert result.stdout == f"quorum: 1 registration of {PORT} removed\n"
+        assert result.stdout == f'Removed 1 registration of {PORT} from disk "quorum".\n'
         assert (await first.command(bytes(6))).asc == (0x2A, 0x05)
         assert (await second.command(bytes(6))).asc == (0x2A, 0x04)
         assert await reserve_out(first, RESERVE, 0x11, kind=WE_RO) == CONFLICT
@@ -132,9 +132,9 @@ async def test_purge_an_initiator_without_a_server(tmp_path):
     config = config_of(tmp_path, disks=DISKS)
     async with serving(config, tmp_path) as live:
         await two_sessions_of_one_initiator(live)
-    result = await command(tmp_path, "--purge", INITIATOR)
+    result = await command(tmp_path, "--purge", INITIATOR.partition(":")[2])  # its short name
     assert result.exit_code == 0
-    assert result.stdout == f"quorum: 2 registrations of {INITIATOR} removed\n"
+    assert result.stdout == f'Removed 2 registrations of {INITIATOR} from disk "quorum".\n'
     async with serving(config, tmp_path) as live:
         peer = await live.log_in(isid=ISID)
         done = await peer.command(bytes.fromhex("5e000000000000100000"), read_bytes=4096)
@@ -231,12 +231,13 @@ async def test_clear_lost_asks_for_confirmation(tmp_path, running):
     if not running:
         result = await command(tmp_path, *clear, answer="n\n")
         assert result.exit_code == 1
-        assert "every host that may use the disk can write to it" in result.stderr
+        assert "every allowed initiator can write to the disk" in result.stderr
         assert listed(invoke(tmp_path, "--json"))["quorum"]["lost"]
         result = await command(tmp_path, *clear, answer="y\n")
         assert (result.exit_code, result.stdout) == (
             0,
-            "quorum: has no reservations now and will be served when the server starts\n",
+            'Cleared the reservations of disk "quorum". It will be available when the server'
+            " starts.\n",
         )
     async with serving(config, tmp_path) as live:
         live.allowed_error = "reservations_lost"
@@ -247,7 +248,7 @@ async def test_clear_lost_asks_for_confirmation(tmp_path, running):
             result = await command(tmp_path, *clear, "--yes")
             assert (result.exit_code, result.stdout) == (
                 0,
-                "quorum: has no reservations now and is served again\n",
+                'Cleared the reservations of disk "quorum". It is available again.\n',
             )
             assert (await peer.command(bytes(6))).asc == (0x2A, 0x05)
         assert (await peer.command(WRITE, data=bytes(512))).status == GOOD
@@ -261,7 +262,7 @@ def test_clear_lost_with_an_unknown_disk(tmp_path):
     config_of(tmp_path, disks=DISKS)
     result = invoke(tmp_path, "--clear-lost", "quorm")
     assert result.exit_code == 1
-    assert "no disk 'quorm'; the disks are: quorum, data" in result.stderr
+    assert 'no disk "quorm"; the config has: quorum, data' in result.stderr
     assert invoke(tmp_path, "--clear-lost", "quorum", "--purge", INITIATOR).exit_code == 2
 
 

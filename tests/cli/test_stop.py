@@ -11,7 +11,7 @@ DISKS = {"data": {"path": "data.img", "size": "1 MiB"}}
 def test_it_returns_when_the_server_has_ended(tmp_path):
     command = [sys.executable, "-m", "pyiscsi_target", "stop", tmp_path / "config.toml"]
     with serving(Setup(DISKS), tmp_path) as server:
-        assert run_tool(command).stdout.endswith("config.toml: the server has stopped\n")
+        assert run_tool(command).stdout == "The server has stopped.\n"
         assert server.process.wait(timeout_s=5) == 0
         assert "event=stopped" in server.process.output
     done = run_tool(command, check=False)

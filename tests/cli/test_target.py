@@ -3,11 +3,14 @@
 import asyncio
 import re
 
+import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.actions.all import action_of
 from pyiscsi_target.cli import main
-from pyiscsi_target.client import Credentials, Initiator, Portal, Session
+from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.config.load import load_config
+from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
@@ -40,7 +43,7 @@ async def test_a_secret_that_the_server_refuses_stays_as_it_was(tmp_path):
     async with serving(config_of(tmp_path, targets={TARGET: {"chap": chap}}), tmp_path):
         config_of(tmp_path, targets={TARGET: {"chap": chap}}, server={"poll_us": 7})
         refused = await asyncio.to_thread(target, "secret", config)
-    assert "server.poll_us: cannot change while the server runs" in refused.stderr
+    assert "server.poll_us: cannot change" in refused.stderr
     assert file.read_text() == "an-old-secret-16"
 
 
@@ -67,9 +70,9 @@ async def test_a_secret_is_changed_while_hosts_use_the_old_one(tmp_path):
         assert "chap: has 2 secrets; use --keep-old" in both.stderr
         assert await secret("--drop-old") == [second]
         none = await asyncio.to_thread(target, "secret", config, "--drop-old")
-        assert "has only one secret; there is no old one" in none.stderr
+        assert "has only one secret" in none.stderr
         assert (tmp_path / "config.chap-secret-2").stat().st_mode & 0o777 == 0o600
-        assert not (tmp_path / "config.chap-secret").exists()
+        assert (tmp_path / "config.chap-secret").exists()
         assert await secret("--remove") == []
         assert not (tmp_path / "config.chap-secret-2").exists()
 
@@ -87,10 +90,10 @@ async def test_who_is_locked_out_by_a_new_secret(tmp_path):
         locked_out = Initiator(credentials=Credentials("all", b"target-secret-16-b"))
         async with Session.connect(portal, TARGET, others):
             done = await asyncio.to_thread(target, "secret", file, "--dry-run")
-            assert "cannot log in" not in done.stderr
+            assert "interruption" not in done.stderr
             async with Session.connect(portal, TARGET, locked_out):
                 done = await asyncio.to_thread(target, "secret", file, "--dry-run")
-                assert f"short interruption: {locked_out.name}" in done.stderr
+                assert f"brief interruption: {locked_out.name}" in done.stderr
         assert (await asyncio.to_thread(target, "secret", file, "--remove")).exit_code == 0
     assert (tmp_path / "target").exists()
 
@@ -112,3 +115,58 @@ def test_a_secret_is_added_to_each_form_of_a_table(tmp_path):
         assert [one.user for one in load_config(config).targets[TARGET].chap] == ["a", "a-2"]
         assert target("secret", config, "--drop-old").exit_code == 0
         assert [one.user for one in load_config(config).targets[TARGET].chap] == ["a-2"]
+
+
+async def test_your_own_secret_is_read_from_standard_input(tmp_path):
+    file, secret = tmp_path / "config.toml", "chosen-by-me-16"
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        for bad, why in (("tiny", "12 to 255 bytes"), ("", "only line"), ("a\nb", "only line")):
+            assert why in await fails("target", "secret", file, "--stdin", stdin=bad, status=2)
+        for user, text in (("sql", f"{secret}\r\n".encode("utf-16")), ("new", f"{secret}\n\n")):
+            done = await succeeds("target", "secret", file, "--stdin", "--user", user, stdin=text)
+            assert secret not in done.output + file.read_text()
+            initiator = Initiator(credentials=Credentials(user, secret.encode()))
+            async with Session.connect(Portal(*live.address()), TARGET, initiator):
+                assert (await listed("target", file))[TARGET]["chap_users"] == [user]
+    assert secret not in str([vars(record) for record in live.records])
+    action = action_of({"action": "password", "secret": secret})
+    assert action.command_line(file).endswith(" --stdin")
+    assert secret not in f"{action!r} {action.command_line(file)}"
+
+
+async def test_a_terminal_is_prompted_twice_without_echo(tmp_path, monkeypatch):
+    monkeypatch.setattr("pyiscsi_target.cli.actions.on_terminal", lambda: True)
+    file, secret = tmp_path / "config.toml", "longer-than-windows-allows"
+    config_of(tmp_path)
+    done = await succeeds("target", "secret", file, "--stdin", stdin=f"{secret}\n{secret}\n")
+    assert secret not in done.output
+    assert "Windows does not accept" in done.stderr
+    assert load_config(file).targets[TARGET].chap[0].secret.reveal() == secret.encode()
+
+
+async def test_removing_a_target_keeps_a_secret_that_others_may_share(tmp_path):
+    file = tmp_path / "config.toml"
+    config_of(tmp_path)
+    await succeeds("target", "secret", file)
+    removed = await succeeds("target", "remove", file, "disks")
+    assert "config.chap-secret is no longer used" in removed.stdout
+    assert (tmp_path / "config.chap-secret").exists()
+
+
+async def test_a_disabled_target_keeps_its_settings(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, server={"drain_timeout_s": 0}), tmp_path) as live:
+        before, portal = file.read_text(), Portal(*live.address())
+        async with Session.connect(portal, TARGET, Initiator()) as session:
+            for options in ((), ("--dry-run",)):
+                error = await fails("target", "disable", file, "disks", *options, status=1)
+                assert f"is in use by {Initiator().name}" in error
+            assert file.read_text() == before
+            await succeeds("target", "disable", file, "disks", "--force")
+            await session.wait_closed()
+        with pytest.raises(LoginRefused):
+            await Session.connect(portal, TARGET, Initiator()).__aenter__()
+        assert not (await listed("target", file))[TARGET]["enabled"]
+        await succeeds("target", "enable", file, "disks")
+        async with Session.connect(portal, TARGET, Initiator()):
+            assert file.read_text() == before

@@ -107,7 +107,7 @@ def test_a_name_for_each_node_is_as_many_nodes(validator):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ((), "Missing argument 'URL'"),
+        ((), "Missing argument 'CONFIG'"),
         (("http://x/y",), "is not iscsi://HOST[:PORT]/TARGET[/LUN]"),
         (("iscsi://127.0.0.1/disk",), "'disk' is not a target name"),
         ((f"iscsi://me:secret@127.0.0.1/{TARGET}",), "a URL must not have credentials"),
@@ -118,7 +118,7 @@ def test_a_name_for_each_node_is_as_many_nodes(validator):
             (URL, "--nodes", "3", "--initiator-name", "iqn.a:x", "--initiator-name", "iqn.a:y"),
             "2 initiator names for 3 nodes",
         ),
-        ((URL, *(["--initiator-name", "iqn.a:x"] * 9)), "9 nodes; 8 is the maximum"),
+        ((URL, *(["--initiator-name", "iqn.a:x"] * 9)), "9 nodes are too many"),
         ((URL, "--chap-file", "/nowhere"), "/nowhere: No such file or directory"),
         ((URL, "--timeout", "0"), "0 is not in the range"),
     ],

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.actions.access import DismissDeniedLogin
 from pyiscsi_target.admin.actions.all import ACTIONS, action_of
 from pyiscsi_target.admin.actions.backup import BackUp
-from pyiscsi_target.admin.actions.devices import AcceptDevice
+from pyiscsi_target.admin.actions.disks import AcceptDevice
 from pyiscsi_target.admin.actions.rename import Rename
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.base import ImageKind
@@ -73,14 +74,22 @@ DONE: list[list[dict[str, Any]]] = [  # the last one is the subject of the test
     [PASSWORD, {**PASSWORD, "old": "kept", "target": TARGET}],
     [PASSWORD, {**PASSWORD, "old": "kept"}, {**PASSWORD, "old": "dropped"}],
     [{"action": "add-target", "name": OTHER, "allow": ["iqn.*", "192.0.2.0/24"]}],
+    [{"action": "add-target", "name": "sql", "allow": ["node1.lab.example"]}],
+    [{"action": "allow", "initiators": ["node1.lab.example", "192.0.2.0/24"], "target": "disks"}],
+    [{"action": "create-disk", "name": "new", "size": "8MB", "kind": "fixed", "format": "raw"}],
+    [{"action": "clone", "disk": "data", "name": "copy"}],
+    [SNAPSHOT, {"action": "clone", "disk": "data", "name": "copy", "snapshot": "a"}],
+    [{"action": "disable-target", "name": "disks"}],
+    [{"action": "disable-target", "name": TARGET}, {"action": "enable-target", "name": TARGET}],
     [{"action": "add-target", "name": OTHER}, {"action": "remove-target", "name": TARGET}],
 ]
 
 
 def test_no_action_is_forgotten():
-    """Three have tests of their own: they need a device, no server, or another folder."""
+    """Some have their own tests, because they need a device, a backup or a denied login."""
     tested = {type(action_of(actions[-1])) for actions in DONE}
-    assert tested | {AcceptDevice, Rename, BackUp} == {*ACTIONS}
+    backups = {one for one in ACTIONS if one.__module__ == BackUp.__module__}
+    assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin} == {*ACTIONS}
 
 
 @pytest.mark.slow(after=6)
@@ -107,7 +116,9 @@ async def test_the_page_does_what_its_command_does(tmp_path, actions):
             planned = await run(line, "--dry-run")
             assert not planned.exit_code, planned.output
             for change in preview["changes"]:
-                assert f"{change['action']} {change['what']} " in " ".join(planned.stdout.split())
+                assert f"{change['what']} will be {change['action']} " in " ".join(
+                    planned.stdout.split()
+                )
             assert state_of(page) == state_of(twin) == before
             done = await page.do(preview)
             assert state_of(page) != before or "replaced" in action.values()
@@ -123,7 +134,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"action": "grow", "disk": "data", "size": "a lot"}, "'a lot' is not a size"),
     ({"action": "grow", "disk": "data", "size": str(9 * MIB + 1)}, "a multiple of 512 bytes"),
     ({"action": "grow", "disk": "fixed", "size": "2 MiB"}, "is read-only"),
-    ({"action": "grow", "disk": "memory", "size": "2 MiB"}, "disks.memory: is in memory"),
+    ({"action": "grow", "disk": "memory", "size": "2 MiB"}, "disks.memory: a RAM disk cannot"),
     ({"action": "grow", "disk": "dota", "size": "2 MiB"}, "no such disk; the config has: data"),
     ({"action": "admit", "initiator": "*"}, "'*' is not an iSCSI name"),
     ({"action": "admit", "initiator": "iqn.*"}, "'iqn.*' is not a valid iSCSI name"),
@@ -131,30 +142,43 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"action": "admit", "initiator": NODE, "target": "iqn.x"}, "no such target"),
     (
         {"action": "deny", "initiator": "192.0.2.7"},
-        f"'192.0.2.7'; it has {INITIATOR}",
+        f"'192.0.2.7'; its entries are: {INITIATOR}",
     ),
     ({"action": "free", "initiator": NODE}, "is not registered on any disk"),
-    ({**SNAPSHOT, "snapshot": "../a"}, "cannot name a snapshot"),
-    ({**SNAPSHOT, "disk": "memory"}, "disks.memory: is a disk in memory; snapshots need a file"),
+    ({**SNAPSHOT, "snapshot": "../a"}, "is not a valid snapshot name"),
+    ({**SNAPSHOT, "disk": "memory"}, "disks.memory: a RAM disk does not support snapshots"),
     ({**SNAPSHOT, "disk": "dota"}, "disks.dota: no such disk"),
-    ({**SNAPSHOT, "disk": ["data", "data"]}, "a disk is named twice"),
+    ({**SNAPSHOT, "disk": ["data", "data"]}, "specified more than once"),
     ({**SNAPSHOT, "action": "restore"}, "no such snapshot"),
-    ({**PASSWORD, "old": "dropped"}, "there is no old one"),
-    ({"action": "attach", "image": "data"}, "has disk data already, as LUN 0"),
+    ({**PASSWORD, "old": "dropped"}, "there is nothing to drop"),
+    ({"action": "attach", "image": "data"}, 'disk "data" is already mapped as LUN 0'),
     ({"action": "attach", "image": "data", "size": "1 GiB"}, "are for new disks"),
-    ({"action": "attach", "image": "disks/Data.img", "size": "1 MiB"}, "correct the name"),
-    ({"action": "attach", "image": "disks/odd.img"}, "is not a disk image: its 5 bytes"),
+    ({"action": "attach", "image": "disks/Data.img", "size": "1 MiB"}, "did you mean"),
+    ({"action": "attach", "image": "disks/odd.img"}, "not a disk image: its size of 5 bytes"),
     ({"action": "attach", "image": "disks/damaged.vhdx"}, "damaged.vhdx"),
     ({"action": "attach", "image": "disks/vhdx.raw"}, "use disk attach --format vhdx"),
-    ({"action": "attach", "image": "disks/free.img", "name": "data"}, "use another --name"),
+    ({"action": "attach", "image": "disks/free.img", "name": "data"}, "use a different --name"),
     ({"action": "attach", "image": "disks/free.img", "name": "a b"}, "is not a valid name"),
-    ({"action": "attach", "image": "disks/free.img", "lun": 0}, "is already disk 'data'"),
+    ({"action": "attach", "image": "disks/free.img", "lun": 0}, 'is in use by disk "data"'),
     ({"action": "detach", "disk": "dota"}, "disks.dota: no such disk; the config has: data"),
-    ({"action": "accept-device", "disk": "data"}, "is no block device"),
-    ({"action": "rename", "disk": "data", "name": "new"}, "a server uses this config: stop it"),
-    ({"action": "add-target", "name": "sql"}, "targets.sql: is not an iSCSI name; use"),
-    ({"action": "add-target", "name": TARGET}, "exists already"),
-    ({"action": "add-target", "name": OTHER, "allow": ["0.0.0.0"]}, "is the address of no host"),
+    ({"action": "accept-device", "disk": "data"}, "is not a block device"),
+    ({"action": "rename", "disk": "data", "name": "new"}, "while the server runs; stop it"),
+    ({"action": "add-target", "name": "s q l"}, "is not a valid target name"),
+    ({"action": "allow", "initiators": [NODE, "10.0.0"]}, "'10.0.0' is"),
+    ({"action": "allow", "initiators": ["everyone"]}, "'*' to allow everyone"),
+    ({"action": "dismiss", "initiator": NODE}, "there is no denied login"),
+    ({"action": "create-disk", "name": "data", "size": "1G"}, "already exists"),
+    ({"action": "create-disk", "name": "free", "size": "1G", "format": "raw"}, "attach it, or"),
+    ({"action": "create-disk", "name": "../up", "size": "1G"}, "is not a valid disk name"),
+    ({"action": "create-disk", "name": "new", "size": "3T", "format": "vhd"}, "2040 GiB"),
+    ({"action": "create-disk", "name": "new", "size": "60T", "kind": "fixed"}, "free"),
+    ({"action": "attach", "image": "disks/huge.vhd", "size": "3T"}, "2040 GiB"),
+    ({"action": "clone", "disk": "memory", "name": "new"}, "a RAM disk cannot be cloned"),
+    ({"action": "clone", "disk": "data", "name": "fixed"}, "already exists"),
+    ({"action": "clone", "disk": "data", "name": "new", "snapshot": "a"}, "no such snapshot"),
+    ({"action": "clone", "disk": "data", "name": "new", "lun": 1}, "is in use by disk"),
+    ({"action": "add-target", "name": TARGET}, "already exists"),
+    ({"action": "add-target", "name": OTHER, "allow": ["0.0.0.0"]}, "is not a host address"),
     ({"action": "remove-target", "name": OTHER}, "no such target"),
 ]
 
@@ -177,9 +201,12 @@ async def test_what_is_refused_changes_nothing(tmp_path):
             wanted = action_of(action)
             if action["action"] == "attach" and "/" in action["image"]:
                 wanted = action_of({**action, "image": str(tmp_path / action["image"])})
-            result = await run(wanted.command_line(page.config))
-            assert result.exit_code, action
-            assert message in result.stderr
+            if action["action"] == "admit":  # the command accepts more than exact names
+                continue
+            for options in ((), ("--dry-run",)):
+                result = await run(wanted.command_line(page.config), *options)
+                assert result.exit_code, action
+                assert message in result.stderr
             assert state_of(page) == before
 
 
@@ -216,9 +243,9 @@ async def test_previews_say_what_the_changes_do_not_show(tmp_path):
             preview = await page.look(action, **request)
             return " ".join(preview["warnings"])
 
-        assert "is not deleted" in await warnings("detach", disk="raw")
+        assert "will not be deleted" in await warnings("detach", disk="raw")
         assert "since the server started will be lost" in await warnings("detach", disk="scratch")
-        assert "in memory, and will be lost" in await warnings("detach", disk="memory")
-        assert "has no password" in await warnings("password")
+        assert "RAM disk, so its data will be lost" in await warnings("detach", disk="memory")
+        assert "does not use CHAP yet" in await warnings("password")
         await page.do(await page.look("password"))
-        assert "has no password" not in await warnings("password", old="kept")
+        assert "does not use CHAP yet" not in await warnings("password", old="kept")

@@ -47,7 +47,7 @@ async def test_hosts_find_the_same_disk(tmp_path):
             assert not live.events("lun_exchanged")
             assert what_hosts_know(live, "other") == other
     again = ("attach", tmp_path / "new.img", "--size", "1M", "--name", "data", "--config", config)
-    assert done(*again).startswith(f"{config}: disk data is LUN 2")  # a new disk, without a warning
+    assert done(*again).startswith('Attached disk "data"')  # a new disk, without a warning
     assert "exists already" in refused("rename", "data", "sql", "--config", config, status=2)
 
 

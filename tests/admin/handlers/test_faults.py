@@ -188,17 +188,20 @@ async def test_a_server_with_a_stalled_disk_stops(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({}, "needs a latency, a stall or an error"),
-        ({"latency": "200"}, "latency: is not a duration; write one like '200ms'"),
-        ({"stall": True, "lba": "9-"}, "lba: is not a range of blocks; write one like '0-2047'"),
-        ({"stall": True, "disk": "dusk"}, "no disk 'dusk'; the server has: disk"),
-        ({"stall": True, "command": "inquiry"}, "'inquiry' cannot have this fault; use compare"),
-        ({"error": "full", "command": "read"}, "'read' cannot have this fault"),
+        ({}, "requires a latency, a stall or an error"),
+        ({"latency": "200"}, "latency: is not a duration"),
+        ({"stall": True, "lba": "9-"}, "lba: is not a block range"),
+        ({"stall": True, "disk": "dusk"}, 'no disk "dusk"; the server has: disk'),
+        (
+            {"stall": True, "command": "inquiry"},
+            "'inquiry' does not support this fault; use: compare",
+        ),
+        ({"error": "full", "command": "read"}, "'read' does not support this fault"),
         ({"error": "odd"}, "error: "),
         ({"stall": True, "evry": 1}, "evry: "),
-        ({"freeze": True}, "a freeze needs an initiator"),
-        ({"freeze": True, "initiator": "iqn.x", "stall": True}, "and can have a duration"),
-        ([], "dictionary"),
+        ({"freeze": True}, "a freeze requires an initiator"),
+        ({"freeze": True, "initiator": "iqn.x", "stall": True}, "accepts only a duration"),
+        ([], "options: must be an object"),
     ],
 )
 def test_faults_that_are_refused(options, message):

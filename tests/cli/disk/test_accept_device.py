@@ -8,6 +8,8 @@ from tests.support.frontends.disk_commands import done, refused
 from tests.support.servers.live import config_of, serving
 from tests.support.system.fake_devices import FakeDevices
 
+ACCEPTED = 'Accepted naa.5b as the device of disk "disk".\n'
+
 
 @pytest.mark.parametrize("runs", [False, True])
 async def test_with_and_without_a_server(tmp_path, monkeypatch, runs):
@@ -20,13 +22,13 @@ async def test_with_and_without_a_server(tmp_path, monkeypatch, runs):
     devices.plug(disk, devices.add("sdb", device__wwid="naa.5b"))
     assert "device: naa.5b" in await asyncio.to_thread(done, *command, "--dry-run")
     if not runs:
-        assert await asyncio.to_thread(done, *command) == "disk: is naa.5b from now on\n"
+        assert await asyncio.to_thread(done, *command) == ACCEPTED
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         served = live.app._disks.by_name["disk"]
         if runs:
             assert "naa.5b instead of naa.5a" in (served.why_not_ready or "")
-            assert await asyncio.to_thread(done, *command) == "disk: is naa.5b from now on\n"
+            assert await asyncio.to_thread(done, *command) == ACCEPTED
         assert served.why_not_ready is None
 
 
@@ -34,6 +36,6 @@ def test_disks_that_have_no_device(tmp_path):
     config_of(tmp_path, disks={"a": {"path": "a.img", "size": 1 << 20}, "b": {"path": "b.img"}})
     file = tmp_path / "config.toml"
     (tmp_path / "b.img").write_bytes(bytes(1 << 20))
-    assert "is no block device" in refused("accept-device", "b", "--config", file)
+    assert "is not a block device" in refused("accept-device", "b", "--config", file)
     assert "no such file" in refused("accept-device", "a", "--config", file)
     assert "no such disk" in refused("accept-device", "c", "--config", file, status=2)

@@ -19,7 +19,7 @@ def test_import_attaches_and_says_its_new_name(tmp_path):
     options = ["--config", str(config), "--name", "mine", "--lun", "7"]
     result = run(main, ["disk", "import", str(image), *options])
     assert result.exit_code == 0
-    assert "`disk import` is called `disk attach` now" in result.output
+    assert "`disk import` has been renamed to `disk attach`" in result.output
     (target,) = load_config(config).targets.values()
     assert target.luns == {7: "mine"}
     assert "import" not in run(main, ["disk", "--help"]).output

@@ -111,11 +111,11 @@ def test_each_operation_with_and_without_a_server(tmp_path, run, suffix):
         return disk.size_bytes
 
     for command, output in (
-        (("snapshot", "one", *disks), "{}: snapshot one taken\n"),
-        (("resize", "data", 9 * MIB), "data: 9 MiB\n"),
-        (("restore", "one", *disks), "{}: snapshot one restored\n"),
-        (("resize", "data", 10 * MIB), "data: 10 MiB\n"),
-        (("delete-snapshot", "one", *disks), "{}: snapshot one deleted\n"),
+        (("snapshot", "one", *disks), 'Created snapshot "one" of disk "{}".\n'),
+        (("resize", "data", 9 * MIB), 'Resized disk "data" to 9 MiB.\n'),
+        (("restore", "one", *disks), 'Restored disk "{}" from snapshot "one".\n'),
+        (("resize", "data", 10 * MIB), 'Resized disk "data" to 10 MiB.\n'),
+        (("delete-snapshot", "one", *disks), 'Deleted snapshot "one" of disk "{}".\n'),
     ):
         result = run(*command)
         expected = [output.format(name) for name in disks] if "{}" in output else [output]
@@ -150,7 +150,7 @@ def test_a_command_creates_no_disk(tmp_path, command):
     ("more", "size_bytes", "message"),
     [
         ({}, 3 * MIB + 512, "multiple of 4096"),
-        ({"read_only": True}, 3 * MIB, "'data' is read-only"),
+        ({"read_only": True}, 3 * MIB, '"data" is read-only'),
         ({"discard_on_exit": True}, 3 * MIB, "cannot be resized"),
     ],
 )
@@ -182,18 +182,18 @@ def test_a_config_with_a_byte_order_mark(tmp_path):
     assert load_config(config).disks["data"].size_bytes == 4 * MIB
 
 
-@pytest.mark.parametrize(("size", "size_after", "status"), [(3 * MIB, 2 * MIB, 2), (MIB, MIB, 1)])
-def test_a_config_that_cannot_be_written(tmp_path, size, size_after, status):
-    """A disk that would be larger than its config is not served. So it does not grow either."""
+@pytest.mark.parametrize("size", [3 * MIB, MIB])
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+def test_a_config_that_cannot_be_written(tmp_path, size, options):
+    """The disk keeps the size that its config has."""
     config_of(tmp_path, disks=SIZES)
     config = tmp_path / "config.toml"
     (tmp_path / "data.img").write_bytes(bytes(2 * MIB))
     (tmp_path / ".config.toml.tmp").mkdir()
-    result = disk("resize", "data", size, "--config", config)
-    assert result.exit_code == status
+    result = disk("resize", "data", size, "--config", config, *options)
+    assert result.exit_code == 2
     assert "cannot be changed" in result.stderr
-    assert ("set disks.data.size to" in result.stderr) == (size == size_after)
-    assert (tmp_path / "data.img").stat().st_size == size_after
+    assert (tmp_path / "data.img").stat().st_size == 2 * MIB
 
 
 def test_the_config_has_the_larger_size_before_the_disk(tmp_path, monkeypatch):
@@ -222,9 +222,7 @@ def test_the_config_has_the_larger_size_before_the_disk(tmp_path, monkeypatch):
 def test_the_name_of_a_disk_without_its_config(tmp_path):
     result = disk("resize", tmp_path / "data", "3M")
     assert result.exit_code == 1
-    assert result.stderr.endswith(
-        "data: no such file; to resize a disk of a config, add --config\n"
-    )
+    assert result.stderr.endswith("data: no such file; to resize a disk by name, add --config\n")
 
 
 # snapshots
@@ -236,7 +234,9 @@ def test_snapshots_of_files(tmp_path):
         image.write_bytes(b"first")
     result = disk("snapshot", "one", *images)
     assert result.exit_code == 0, result.output
-    assert result.stdout == "".join(f"{image}: snapshot one taken\n" for image in images)
+    assert result.stdout == "".join(
+        f'Created snapshot "one" of disk "{image}".\n' for image in images
+    )
     for image in images:
         image.write_bytes(b"later")
     assert disk("restore", "one", images[0]).exit_code == 0
@@ -286,8 +286,8 @@ def test_an_error_is_one_line(tmp_path):
 @pytest.mark.parametrize(
     ("more", "message"),
     [
-        ({"discard_on_exit": True}, "'data' cannot have snapshots: it has no file of its own"),
-        ({"format": "raw"}, "snapshots need a file name that says raw; rename the file"),
+        ({"discard_on_exit": True}, "cannot have snapshots"),
+        ({"format": "raw"}, "snapshots need a file extension that indicates raw"),
     ],
 )
 def test_disks_that_have_no_snapshots(tmp_path, refused_by, command, more, message):
@@ -304,7 +304,7 @@ def test_a_disk_is_named_once(tmp_path):
     for other in (image, link):
         refused = disk("snapshot", "one", image, other)
         assert refused.exit_code == 2
-        assert "a disk is named twice" in refused.stderr
+        assert "specified more than once" in refused.stderr
     assert sorted(tmp_path.iterdir()) == [image, link]
 
 

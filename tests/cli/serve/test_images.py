@@ -75,7 +75,7 @@ def test_a_private_network_is_admitted_by_default(tmp_path, capsys):
     config = load_config(config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB)))
     (target,) = config.targets.values()
     assert [rule.address for rule in target.initiators] == [IPv4Network("10.1.2.0/24")]
-    assert "private networks may connect: 10.1.2.0/24" in capsys.readouterr().out
+    assert "private networks (see --allow): 10.1.2.0/24" in capsys.readouterr().out
 
 
 def test_nobody_is_admitted_by_default_in_a_container(tmp_path, monkeypatch):
@@ -106,8 +106,12 @@ def test_the_address_of_the_web_page(tmp_path):
 @pytest.mark.parametrize(
     ("names", "options", "message"),
     [
-        (["a.img"], Options(), "disks: also has b; to serve all disks, run: pyiscsi-target serve"),
-        (["a.img", "b.img"], Options(allow=["iqn.*"]), r"initiators: has no entry iqn\.\*"),
+        (
+            ["a.img"],
+            Options(),
+            "disks: also includes b; to serve all of them, run: pyiscsi-target serve",
+        ),
+        (["a.img", "b.img"], Options(allow=["iqn.*"]), r"initiators: does not include iqn\.\*"),
         (["a.img", "b.img"], Options(allow=["iqn.2026-11.x:y"]), r"allow \S+ iqn\.2026-11\.x:y"),
         (["a.img", "b.img", "c.img"], Options(), "c.img: no such file; to create it, use --size"),
         (["a.img", "b.img", "x.img"], Options(), "belong to a.toml and x.toml"),
@@ -133,7 +137,7 @@ def test_a_config_with_mistakes_is_not_passed_over(tmp_path):
     ("name", "message"),
     [
         ("text.conf", "is a text file, not a disk"),
-        ("odd", "is not a disk image: its 5 bytes"),
+        ("odd", "not a disk image: its size of 5 bytes"),
         ("used.img", "in use"),
         ("image.qcow2", "looks like a qcow2 image"),
         ("nowhere/a.img", "nowhere: no such directory"),
@@ -158,7 +162,7 @@ def test_files_that_are_no_free_disk_images_are_refused(tmp_path, monkeypatch, n
 def test_a_name_that_is_nearly_right_creates_no_empty_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(512))
     for name in ("Data.img", "data.img "):
-        with pytest.raises(UsageError, match=f"{name}.*but there is .*/data.img"):
+        with pytest.raises(UsageError, match=f"{name}.*did you mean .*/data.img"):
             config_for(images(tmp_path, name), NEW)
     config_for(images(tmp_path, "data.img"), NEW)  # now it belongs to another disk
     assert config_for(images(tmp_path, "Data.img"), NEW) == tmp_path / "Data.toml"
@@ -174,7 +178,7 @@ async def test_the_config_of_a_running_server_is_left_alone(tmp_path):
     path = config_for(images(tmp_path, "a.img"), NEW)
     text = path.read_text()
     async with serving(load_config(path), tmp_path):
-        with pytest.raises(ControlError, match="is served already"):
+        with pytest.raises(ControlError, match="is already running"):
             await asyncio.to_thread(config_for, images(tmp_path, "a.img", "b.img"), NEW)
     assert path.read_text() == text
 

@@ -1,0 +1,91 @@
+"""`disk clone` and `disk add`."""
+
+import pytest
+
+from pyiscsi_target.client import Initiator, Portal, Session
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.commands import fails, listed, succeeds
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
+from tests.support.system.small_file_system import small_file_system
+
+OLD, NEW = b"o" * 8192, b"n" * 8192
+
+
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize(
+    "disk",
+    [
+        {"path": "data.vhdx", "block_size": 4096},
+        {"path": "data.img"},
+        {"path": "data.vhd", "kind": "fixed"},
+    ],
+    ids=lambda disk: disk["path"],
+)
+async def test_a_clone_has_the_data_but_its_own_identity(tmp_path, disk):
+    config = config_of(tmp_path, disks={"data": {**disk, "size": 8 * MIB, "serial": "ORIGINAL"}})
+    file, block_size = tmp_path / "config.toml", disk.get("block_size", 512)
+    last = (8 * MIB - len(OLD)) // block_size
+
+    async def read_all(live):
+        async with Session.connect(Portal(*live.address()), TARGET, Initiator()) as session:
+            luns = await session.report_luns()
+            for lun in luns:
+                await session.ready(lun)
+            return [await session.read(lun, last, len(OLD) // block_size) for lun in luns]
+
+    async with serving(config, tmp_path) as live:
+        async with Session.connect(Portal(*live.address()), TARGET, Initiator()) as session:
+            await session.ready(0)
+            await session.write(0, last, OLD)
+            await succeeds("disk", "snapshot", "monday", "data", "--config", file)
+            await session.write(0, last, NEW)  # not flushed
+            await succeeds("disk", "clone", "data", "now", "--config", file)
+            await succeeds(
+                "disk", "clone", "data", "then", "--snapshot", "monday", "--config", file
+            )
+        assert await read_all(live) == [NEW, NEW, OLD]
+    await succeeds("disk", "delete-snapshot", "monday", "data", "--config", file)
+    await succeeds("disk", "clone", "then", "offline", "--config", file)
+    async with serving(load_config(file), tmp_path) as live:
+        assert await read_all(live) == [NEW, NEW, OLD, OLD]
+    disks = (await listed("disk", file)).values()
+    assert len({one["serial"] for one in disks}) == len({one["wwn"] for one in disks}) == 4
+    assert {(one["size_bytes"], one["block_size"]) for one in disks} == {(8 * MIB, block_size)}
+
+
+async def test_a_new_disk_never_inherits_the_identity_of_a_removed_one(tmp_path):
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path), tmp_path):
+        await succeeds("disk", "add", "old", "8M", "--config", file)
+        await succeeds("disk", "detach", "old", "--config", file)
+        (tmp_path / "old.vhdx").unlink()
+        for words in (("add", "old", "8M"), ("clone", "disk", "old")):
+            assert 'such as "old-2"' in await fails("disk", *words, "--config", file, status=2)
+
+
+async def test_a_clone_leaves_space_for_the_other_disks(tmp_path):
+    with small_file_system(tmp_path) as mounted:
+        file = mounted / "config.toml"
+        (mounted / "disk.img").write_bytes(b"x" * 24 * MIB)
+        config_of(mounted, disks={"disk": {"path": "disk.img"}})
+        before = file.read_text(), sorted(mounted.iterdir())
+        error = await fails("disk", "clone", "disk", "copy", "--config", file, status=1)
+        assert "must remain free" in error
+        assert (file.read_text(), sorted(mounted.iterdir())) == before
+
+
+async def test_sizes_are_written_as_typed(tmp_path):
+    file = tmp_path / "config.toml"
+    created = await succeeds("init", file, "--disk", f"{tmp_path}/a.vhdx=50GB")
+    assert "46.6 GiB" in created.stderr
+    added = await succeeds("disk", "add", "b", "500 MB", "--config", file)
+    assert "500MiB" in added.stderr
+    assert 'size = "50GB"' in file.read_text()
+    assert 'size = "500 MB"' in file.read_text()
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        await succeeds("disk", "resize", "disk", "0.1GB", "--config", file)
+        assert 'size = "0.1GB"' in file.read_text()
+        assert (
+            live.app._units["disk"].store.size_bytes == load_config(file).disks["disk"].size_bytes
+        )
