@@ -60,7 +60,7 @@ def test_a_command_that_fails_has_changed_nothing(error, command, answer):
     assert not run(lu, ONE, TEST_UNIT_READY).status
     faults.clear()
     assert not run(lu, ONE, cdb, data).status
-    assert not lu.tasks.barriers
+    assert not lu.tasks.slow_path
 
 
 @pytest.mark.parametrize(
@@ -208,4 +208,4 @@ def test_faults_that_are_refused(options, message):
     lu = attached_disk(ONE)
     with pytest.raises(ControlError, match=message):
         faults_of(lu).add(options)
-    assert not lu.tasks.barriers
+    assert not lu.tasks.slow_path
