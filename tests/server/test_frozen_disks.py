@@ -18,8 +18,9 @@ NODES = [Initiator(f"iqn.2026-11.example.test:node{number}") for number in range
 FROZEN, FREE = 0, 1  # LUNs
 
 
+@pytest.mark.slow(after=4)
 @pytest.mark.parametrize("image", ["disk.img", "disk.vhd", "disk.vhdx"])
-async def test_other_disks_continue(tmp_path, image):
+async def test_other_disks_continue(tmp_path, image, io_engine):
     with small_file_system(tmp_path) as mounted:
         disks = {
             "frozen": {"path": str(mounted / image), "size": 16 * MIB, "space_warning": 0},
@@ -30,12 +31,12 @@ async def test_other_disks_continue(tmp_path, image):
             waiting, working = [await Session.connect(portal, TARGET, node) for node in NODES]
             await waiting.ready(FROZEN)
             await working.ready(FREE)
-            await waiting.write(FROZEN, 0, bytes(32 * BLOCK))  # the disk is known to be fast
-            written = [os.urandom(BLOCK) for _ in range(32)]
+            await waiting.write(FROZEN, 0, bytes(256 * BLOCK))  # the disk is known to be fast
+            written = [os.urandom(8 * BLOCK) for _ in range(32)]
             with frozen(mounted):
                 writes = [
-                    asyncio.create_task(waiting.write(FROZEN, lba, data))
-                    for lba, data in enumerate(written)
+                    asyncio.create_task(waiting.write(FROZEN, 8 * n, data, fua=n % 2 == 0))
+                    for n, data in enumerate(written)
                 ]
                 for lba in range(100):
                     data = os.urandom(BLOCK)
@@ -43,7 +44,7 @@ async def test_other_disks_continue(tmp_path, image):
                     assert await working.read(FREE, lba, 1) == data
                 assert not any(write.done() for write in writes)
             await asyncio.gather(*writes)
-            assert await waiting.read(FROZEN, 0, 32) == b"".join(written)
+            assert await waiting.read(FROZEN, 0, 256) == b"".join(written)
             for session in (waiting, working):
                 await session.close()
 

@@ -25,3 +25,13 @@ async def test_who_comes_during_a_call_is_in_the_next_one_and_gets_its_error():
     with pytest.raises(StorageError):
         await calls.join("bad")
     await calls.join("good")
+
+
+async def test_an_unexpected_error_reaches_every_waiter():
+    async def call(items):
+        await asyncio.sleep(0)
+        raise RuntimeError("can't start new thread")
+
+    batcher = Batcher(call)
+    joined = asyncio.gather(*(batcher.join(n) for n in range(3)), return_exceptions=True)
+    assert [type(error) for error in await asyncio.wait_for(joined, 30)] == [RuntimeError] * 3

@@ -171,3 +171,25 @@ def test_where_waits_are_not_counted_every_slow_call_waited(machine, monkeypatch
     pace.slow_call()
     assert pace.attempt(machine.takes(0.05, waiting=False))
     assert not pace.attempt(machine.takes(0.0))
+
+
+def fast_calls_until_resumed(pace):
+    calls = 0
+    while pace.is_paused:
+        pace.threaded_call(SLOW_S / 10)
+        calls += 1
+    return calls
+
+
+def test_a_disk_that_is_fast_again_leaves_its_threads(pace, machine):
+    pace.attempt(machine.takes(2.0))
+    assert fast_calls_until_resumed(pace) == module.RECOVERY_CALLS
+
+
+def test_each_relapse_needs_more_proof_until_the_debt_is_repaid(pace, machine):
+    needed = []
+    for wait_s in (0, 0, 0, LONGEST_PAUSE_S):
+        machine.now_s += wait_s
+        pace.attempt(machine.takes(0.05))
+        needed.append(fast_calls_until_resumed(pace) // module.RECOVERY_CALLS)
+    assert needed == [1, 4, 16, 1]

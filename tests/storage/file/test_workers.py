@@ -167,3 +167,26 @@ async def test_what_nobody_waits_for_any_more_is_discarded():
     assert not gate.ended
     gate.may_end.set()
     assert await asyncio.to_thread(discarded.get, timeout=10) == "done"
+
+
+def refuse_threads(monkeypatch):
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+
+
+async def test_close_returns_after_a_thread_failed_to_start(monkeypatch):
+    workers = Workers("disk")
+    refuse_threads(monkeypatch)
+    with pytest.raises(StorageError, match="disk: cannot start a thread"):
+        await workers.run(int)
+    await asyncio.wait_for(workers.close(), 30)
+
+
+async def test_existing_threads_take_over_if_no_more_can_start(monkeypatch):
+    workers = Workers("disk")
+    await workers.run(int)
+    refuse_threads(monkeypatch)
+    assert await asyncio.gather(*(workers.run(abs, -n) for n in range(4))) == [0, 1, 2, 3]
+    await workers.close()

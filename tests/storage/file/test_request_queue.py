@@ -1,0 +1,299 @@
+"""Submitted reads and writes, on real files and with each I/O engine."""
+
+import asyncio
+import errno
+import os
+import random
+import threading
+
+import pytest
+
+from pyiscsi_target.storage.base import FlushFailed, ImageKind, StorageError, StorageFault
+from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.file import aio, request_queue
+from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.images.children import create_child
+from pyiscsi_target.storage.open import open_image
+from pyiscsi_target.storage.submission import start_submitted
+from pyiscsi_target.util.event_loop import PollingEventLoop
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.submitted import submit_read, submit_write, submitted
+from tests.support.system.loop_device import loop_device
+from tests.support.system.small_file_system import fill_up, frozen, small_file_system
+
+SIZE = 4 * MIB
+PAGE = 4 * KIB
+
+
+def evict(path):
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def cold_file(directory):
+    """A file full of `a` that is not in the page cache."""
+    path = directory / "disk.img"
+    path.write_bytes(b"a" * SIZE)
+    evict(path)
+    return FileIo(os.open(path, os.O_RDWR), str(path))
+
+
+@pytest.fixture
+async def file(tmp_path, io_engine):
+    opened = cold_file(tmp_path)
+    yield opened
+    await opened.close()
+
+
+@pytest.fixture
+async def direct_file(tmp_path):
+    with small_file_system(tmp_path) as mounted:
+        opened = cold_file(mounted)
+        assert opened.direct_alignment_bytes == PAGE
+        yield opened
+        await asyncio.gather(opened.close(), return_exceptions=True)
+
+
+def run_polling(main):
+    with asyncio.Runner(loop_factory=PollingEventLoop) as runner:
+        runner.get_loop().patience_s = 250e-6
+        runner.run(main)
+
+
+async def test_requests_complete_once_and_never_reentrantly(file):
+    completions, data = [], bytearray(b"b" * PAGE)
+    assert file.submit_read(0, PAGE, completions.extend, "read")
+    assert file.submit_write(PAGE, [data], True, completions.extend, "durable")
+    assert file.submit_write(SIZE - PAGE, [data[:512], data[512:]], False, completions.extend, "")
+    data[:] = b"x" * PAGE  # the caller reuses its receive buffer
+    start_submitted()
+    assert not completions
+    await file.drain()
+    assert sorted(completions) == [("", None), ("durable", None), ("read", b"a" * PAGE)]
+    assert file.read_blocking(PAGE, PAGE) == file.read_blocking(SIZE - PAGE, PAGE) == b"b" * PAGE
+
+
+async def test_a_full_queue_declines_and_close_waits(tmp_path, io_engine):
+    descriptors = len(os.listdir("/proc/self/fd"))
+    file, completions = cold_file(tmp_path), []
+    for at in range(request_queue.QUEUE_DEPTH):
+        assert file.submit_write(at * PAGE, [b"b" * PAGE], True, completions.extend, at)
+    assert not file.submit_read(0, PAGE, completions.extend, None)
+    await file.close()
+    assert dict(completions) == dict.fromkeys(range(request_queue.QUEUE_DEPTH))
+    assert not file.submit_read(0, PAGE, completions.extend, None)
+    assert len(os.listdir("/proc/self/fd")) <= descriptors + 3  # the process's freeze probe
+
+
+async def test_a_short_read_is_an_error(file):
+    with pytest.raises(StorageError) as caught:
+        await submitted(file.submit_read, SIZE - 512, PAGE)
+    assert caught.value.fault is StorageFault.SHORT
+
+
+async def test_a_write_does_not_hide_a_truncation(tmp_path, io_engine):
+    file = cold_file(tmp_path)
+    os.truncate(file.name, MIB)
+    with pytest.raises(StorageError) as caught:
+        await submitted(file.submit_write, 2 * MIB, [bytes(PAGE)], True)
+    assert caught.value.fault is StorageFault.SHORT
+    assert file.measure_blocking() == MIB
+    await asyncio.gather(file.close(), return_exceptions=True)
+
+
+async def test_a_full_file_system_fails_only_writes_that_need_space(tmp_path, io_engine):
+    with small_file_system(tmp_path) as mounted:
+        file = cold_file(mounted)
+        await file.set_size(2 * SIZE)
+        await file.flush()
+        fill_up(mounted)
+        writes = [submitted(file.submit_write, at, [bytes(MIB)], True) for at in (0, SIZE + MIB)]
+        overwrite, allocation = await asyncio.gather(*writes, return_exceptions=True)
+        assert overwrite is None
+        assert allocation.fault is StorageFault.OUT_OF_SPACE
+        await asyncio.gather(file.close(), return_exceptions=True)
+
+
+@pytest.mark.parametrize("device", [False, True], ids=["file", "device"])
+async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, io_engine, device):
+    """The medium is a loop device whose file cannot get more space."""
+    with small_file_system(tmp_path) as outer:
+        inner = loop_device(outer) if device else small_file_system(outer)
+        with inner as where:
+            path = where if device else where / "disk.img"
+            if not device:
+                with path.open("wb") as created:
+                    os.posix_fallocate(created.fileno(), 0, SIZE)
+                    os.fsync(created.fileno())
+            file = FileIo(os.open(path, os.O_RDWR), "disk")
+            fill_up(outer)
+            with pytest.raises(StorageError):
+                await submitted(file.submit_write, MIB, [b"b" * MIB], True)
+            with pytest.raises(FlushFailed):
+                await file.close()
+
+
+async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file, monkeypatch):
+    monkeypatch.setattr(request_queue, "STALL_S", 60.0)
+    monkeypatch.setattr(direct_file, "can_write_inline", lambda: True)
+    batches, prepare = [], aio.AioContext.prepare
+
+    def recording(context, operations, opcode, fd, flags, on_complete):
+        batches.append((len(operations), fd, flags))
+        return prepare(context, operations, opcode, fd, flags, on_complete)
+
+    monkeypatch.setattr(aio.AioContext, "prepare", recording)
+    offsets = range(0, 16 * PAGE, PAGE)
+    await asyncio.gather(
+        *(submit_write(direct_file, at, bytes(PAGE), durable=True) for at in offsets)
+    )
+    assert batches[0] == (16, direct_file.direct_fd, aio.DSYNC | aio.NOWAIT)
+
+
+async def test_an_io_error_of_a_direct_write_is_never_forgotten(direct_file, monkeypatch):
+    complete = aio.AioContext._complete
+    monkeypatch.setattr(
+        aio.AioContext,
+        "_complete",
+        lambda context, results: complete(context, [(tag, -errno.EIO) for tag, _ in results]),
+    )
+    await submitted(direct_file.submit_write, 0, [b"b" * PAGE], True)  # its repetition succeeds
+    assert direct_file.read_blocking(0, PAGE) == b"b" * PAGE
+    with pytest.raises(FlushFailed):
+        await direct_file.flush()
+
+
+async def test_a_buffered_write_waits_for_a_direct_one_in_its_folio(direct_file):
+    direct = submitted(direct_file.submit_write, 0, [b"b" * PAGE], True)
+    assert not direct_file.write_now(PAGE, [b"c" * 512])
+    await direct_file.write(PAGE, [b"c" * 512])
+    assert direct.done()
+
+
+async def test_durable_writes_keep_a_cached_working_set(direct_file):
+    direct_file.read_blocking(0, SIZE)
+    into = memoryview(bytearray(PAGE))
+    for _ in range(request_queue.WRITES_PER_REVIEW):
+        assert direct_file.read_now(0, into)
+        await submit_write(direct_file, SIZE - PAGE, bytes(PAGE), durable=True)
+    await submit_write(direct_file, 0, b"b" * PAGE, durable=True)
+    assert direct_file.read_now(0, into)
+    assert into == b"b" * PAGE
+
+
+def test_misses_fill_the_page_cache(tmp_path, io_engine):
+    async def main():
+        file, offsets = cold_file(tmp_path), random.Random(1).sample(range(0, SIZE, PAGE), 64)
+        reads = (submit_read(file, at, PAGE) for at in offsets)
+        assert await asyncio.gather(*reads) == [b"a" * PAGE] * 64
+        assert all(file.read_now(at, memoryview(bytearray(PAGE))) for at in offsets)
+        await file.close()
+
+    run_polling(main())
+
+
+async def test_a_frozen_file_system_delays_no_other(tmp_path, io_engine):
+    with small_file_system(tmp_path) as mounted:
+        waiting, working = cold_file(mounted), cold_file(tmp_path)
+        with frozen(mounted):
+            writes = [submitted(waiting.submit_write, at, [bytes(PAGE)], True) for at in (0, 512)]
+            await submit_write(working, 0, b"b" * PAGE, durable=True)
+            assert await submit_read(waiting, MIB, PAGE) == b"a" * PAGE
+            assert not any(write.done() for write in writes)
+        await asyncio.gather(*writes)
+        await asyncio.gather(waiting.close(), working.close())
+
+
+async def test_an_exhausted_context_falls_back_to_threads(direct_file):
+    context = aio.AioContext.acquire()
+    context.free -= aio.CAPACITY
+    try:
+        await submit_write(direct_file, 0, b"b" * PAGE, durable=True)
+        assert await submitted(direct_file.submit_read, 0, PAGE) == b"b" * PAGE
+        await direct_file.flush()
+    finally:
+        context.free += aio.CAPACITY
+        context.release()
+
+
+async def test_requests_fail_while_no_thread_can_start(file, monkeypatch):
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    with monkeypatch.context() as exhausted:
+        exhausted.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(StorageError, match="cannot start a thread"):
+            await submitted(file.submit_read, 0, PAGE)
+    assert await submitted(file.submit_read, 0, PAGE) == b"a" * PAGE
+
+
+@pytest.mark.parametrize("name", ["disk.vhd", "disk.vhdx"])
+async def test_a_durable_write_is_submitted_only_once_its_block_is_durable(tmp_path, name):
+    create_image(tmp_path / name, NewImage(format_of(tmp_path / name), ImageKind.DYNAMIC, SIZE))
+    async with open_image(tmp_path / name, read_only=False) as disk:
+        assert not submitted(disk.submit_write, 0, [b"b" * PAGE], True)
+        await disk.write(0, [b"b" * PAGE])
+        assert not submitted(disk.submit_write, 0, [b"c" * PAGE], True)
+        await disk.flush()
+        write = submitted(disk.submit_write, 0, [b"c" * PAGE], True)
+        await disk.deallocate(0, SIZE)  # or the write could land in space that is reused
+        assert write.done()
+
+
+@pytest.mark.parametrize("name", ["child.vhd", "child.vhdx"])
+async def test_a_differencing_disk_submits_to_the_file_that_has_the_data(tmp_path, name):
+    child = tmp_path / name
+    parent = child.with_stem("parent")
+    create_image(parent, NewImage(format_of(parent), ImageKind.DYNAMIC, SIZE))
+    async with open_image(parent, read_only=False) as disk:
+        await disk.write(0, [b"p" * SIZE])
+    create_child(child, parent)
+    async with open_image(child, read_only=False) as disk:
+        await disk.write(0, [b"c" * PAGE], durable=True)
+        await disk.read(MIB, memoryview(bytearray(PAGE)))  # loads a VHD parent's bitmap
+        await submitted(disk.submit_write, PAGE, [b"d" * PAGE], True)
+        assert await submitted(disk.submit_read, 0, 2 * PAGE) == b"c" * PAGE + b"d" * PAGE
+        assert await submitted(disk.submit_read, MIB, PAGE) == b"p" * PAGE
+        assert not submitted(disk.submit_write, MIB, [b"d" * PAGE], True)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("name", ["disk.img", "disk.vhd", "disk.vhdx"])
+@pytest.mark.parametrize("kind", ["ext4", "xfs"])
+def test_cached_uncached_and_durable_io_in_shared_pages(tmp_path, io_engine, name, kind):
+    """Sixteen streams work on neighbouring sectors while the cache is filled and evicted."""
+    model, busy, source = bytearray(SIZE), set(), random.Random(name)
+
+    async def stream(disk, image):
+        for _ in range(150):
+            unit = source.choice((512, PAGE, PAGE))
+            start, length = source.randrange(SIZE // 2 // unit) * unit, source.randint(1, 8) * unit
+            sectors = set(range(start, start + length, 512))
+            if sectors & busy:
+                continue
+            busy.update(sectors)
+            choice = source.random()
+            if choice < 0.4:
+                assert await submit_read(disk, start, length) == model[start : start + length]
+            elif choice < 0.95:
+                model[start : start + length] = data = source.randbytes(length)
+                await submit_write(disk, start, data, durable=choice < 0.8)
+            elif choice < 0.98:
+                model[start : start + length] = bytes(length)
+                await disk.deallocate(start, length)
+            else:
+                await asyncio.to_thread(evict, image)
+            busy.difference_update(sectors)
+
+    async def main(image):
+        async with open_image(image, read_only=False) as disk:
+            await asyncio.gather(*(stream(disk, image) for _ in range(16)))
+            assert await submit_read(disk, 0, SIZE) == model
+        evict(image)
+        async with open_image(image, read_only=True) as disk:
+            assert await submit_read(disk, 0, SIZE) == model
+
+    with small_file_system(tmp_path, kind) as mounted:
+        create_image(mounted / name, NewImage(format_of(mounted / name), ImageKind.DYNAMIC, SIZE))
+        run_polling(main(mounted / name))

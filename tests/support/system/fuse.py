@@ -1,0 +1,128 @@
+"""A real FUSE file system that passes the files of one directory through. This needs root.
+
+It behaves like libfuse's `passthrough_ll`, and records which thread made each request.
+"""
+
+import ctypes
+import errno
+import os
+import struct
+import subprocess
+import sys
+from contextlib import contextmanager
+
+NAMES = {
+    1: "lookup", 3: "getattr", 4: "setattr", 14: "open", 15: "read", 16: "write", 17: "statfs",
+    18: "release", 20: "fsync", 25: "flush", 26: "init", 46: "lseek",
+}  # fmt: skip
+_WITHOUT_REPLY = {2, 36, 42}  # forget, interrupt, batch forget
+_WRITEBACK_CACHE, _BIG_WRITES, _DIRECT_IO, _SETS_SIZE = 1 << 16, 1 << 5, 1, 1 << 3
+_MAX_WRITE = 128 * 1024
+
+
+class Passthrough:
+    """The request handlers. A node's ID is its descriptor plus one; 1 is the root."""
+
+    def __init__(self, source, writeback):
+        self.source, self.writeback = source, writeback
+        self.files = {}
+
+    def _attributes(self, fd):
+        status = os.fstat(fd) if fd else os.stat(self.source)
+        numbers = fd + 1, status.st_size, status.st_blocks
+        return struct.pack("3Q36x2I20x", *numbers, status.st_mode, 1)
+
+    def init(self, fd, body):
+        flags = _BIG_WRITES | (_WRITEBACK_CACHE if self.writeback else 0)
+        return struct.pack("4I4xI40x", 7, 31, _MAX_WRITE, flags, _MAX_WRITE)
+
+    def lookup(self, fd, body):
+        name = os.fsdecode(body.rstrip(b"\0"))
+        if name not in self.files:
+            self.files[name] = os.open(os.path.join(self.source, name), os.O_RDWR)
+        return struct.pack("Q32x", self.files[name] + 1) + self._attributes(self.files[name])
+
+    def getattr(self, fd, body):
+        return bytes(16) + self._attributes(fd)
+
+    def setattr(self, fd, body):
+        valid, size = struct.unpack_from("I12xQ", body)
+        if valid & _SETS_SIZE:
+            os.ftruncate(fd, size)
+        return self.getattr(fd, body)
+
+    def open(self, fd, body):
+        return struct.pack("8xI4x", 0 if self.writeback else _DIRECT_IO)
+
+    def read(self, fd, body):
+        offset, length = struct.unpack_from("8xQI", body)
+        return os.pread(fd, length, offset)
+
+    def write(self, fd, body):
+        return struct.pack("I4x", os.pwrite(fd, body[40:], *struct.unpack_from("8xQ", body)))
+
+    def lseek(self, fd, body):
+        return struct.pack("Q", os.lseek(fd, *struct.unpack_from("8xQI", body)))
+
+    def statfs(self, fd, body):
+        return struct.pack("5Q3I28x", *[1 << 20] * 5, 4096, 255, 4096)
+
+    def flush(self, fd, body):
+        return b""
+
+    release = fsync = flush
+
+
+def _serve(source, mounted, log_path, writeback):
+    device = os.open("/dev/fuse", os.O_RDWR)
+    options = f"fd={device},rootmode=40000,user_id=0,group_id=0".encode()
+    if ctypes.CDLL(None).mount(b"test", os.fsencode(mounted), b"fuse", 0, options):
+        return
+    print("mounted", flush=True)
+    handlers = Passthrough(source, writeback == "True")
+    with open(log_path, "a", buffering=1) as log:
+        while True:
+            request = os.read(device, 2 * _MAX_WRITE)
+            opcode, unique, node, thread = struct.unpack_from("4xIQQ8xI", request)
+            if opcode in _WITHOUT_REPLY:
+                continue
+            print(thread, NAMES.get(opcode, opcode), file=log)
+            error, reply = errno.ENOSYS, b""
+            if opcode in NAMES:
+                try:
+                    error, reply = 0, getattr(handlers, NAMES[opcode])(node - 1, request[40:])
+                except OSError as failure:
+                    error = failure.errno or errno.EIO
+            os.write(device, struct.pack("IiQ", 16 + len(reply), -error, unique) + reply)
+
+
+@contextmanager
+def fuse_mount(source, *, writeback):
+    """Mount the directory next to itself. Yields the mount point and `requests`.
+
+    `requests(thread)` returns the names of all requests from this native thread ID so far.
+    """
+    import pytest  # not in the daemon, which starts faster without it
+
+    mounted, log = source.with_suffix(".fuse"), source.with_suffix(".log")
+    mounted.mkdir()
+    log.touch()
+
+    def requests(thread):
+        lines = (line.split() for line in log.read_text().splitlines())
+        return [name for caller, name in lines if int(caller) == thread]
+
+    command = [sys.executable, "-I", __file__, source, mounted, log, str(writeback)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
+        assert daemon.stdout is not None
+        if not daemon.stdout.readline():
+            pytest.skip("FUSE cannot be mounted here")
+        try:
+            yield mounted, requests
+        finally:
+            subprocess.run(["umount", "--lazy", mounted], check=True)
+            daemon.kill()
+
+
+if __name__ == "__main__":
+    _serve(*sys.argv[1:])
