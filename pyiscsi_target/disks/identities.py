@@ -55,6 +55,7 @@ def _require_unique_wwns(
 ) -> None:
     """Raise StateError if two disks have the same WWN, which the config alone cannot reveal."""
     generated = {identities[name].naa: name for name, disk in disks.items() if disk.naa is None}
+    generated.pop(b"", None)  # disks that are identified by `eui64` or `t10_id` have no WWN
     for name, disk in disks.items():
         other = generated.get(identities[name].naa, name)
         if other != name and disk.naa is None:  # possible after an interrupted rename
@@ -157,6 +158,8 @@ def _identity(name: str, stored: Mapping[str, str], disk: DiskConfig) -> Identit
             revision=disk.revision or DEFAULT_REVISION,
             serial=disk.serial or stored["serial"],
             naa=parse_naa(disk.naa) if disk.naa else None,
+            eui64=bytes.fromhex(disk.eui64.removeprefix("eui.")) if disk.eui64 else None,
+            t10_id=disk.t10_id,
         )
     except (KeyError, TypeError, ValueError) as error:
         raise StateError(f'{DOCUMENT}: disk "{name}" has an invalid entry: {error}') from error

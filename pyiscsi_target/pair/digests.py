@@ -29,7 +29,8 @@ from ..config.values import Endpoint, Secret
 _DIGITS = 16
 _PASSWORD_DIGITS = 4  # one change in 65,536 goes undetected
 _KEY_BYTES = 32
-_OF_DISKS = {"path", "block_size", "vendor", "product", "serial", "naa", "luns", "portals"}
+_IDENTITY = {"vendor", "product", "serial", "naa", "eui64", "t10_id"}
+_OF_DISKS = {"path", "block_size", "luns", "portals", *_IDENTITY}
 _LEFT_OUT = {"size_bytes", "kind", "data_pool"}  # `disk resize` edits only one gateway's config
 
 

@@ -77,6 +77,6 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
 
 
 def _warn_of_configured_ids(name: str, disk: DiskConfig) -> None:
-    for key in ("naa", "serial"):
+    for key in ("naa", "serial", "eui64", "t10_id"):
         if getattr(disk, key) is not None:
             say(f'Disk "{name}" keeps the {key} set in the config. Change it for a copy.', err=True)
