@@ -5,9 +5,6 @@ import click
 from .actions import add_commands
 from .group import Group
 from .lists import initiator_list
-from .login_options import chap_file_option, credentials_of, target_url, timeout_option
-
-__all__ = ["chap_file_option", "credentials_of", "initiator", "target_url", "timeout_option"]
 
 
 @click.group(cls=Group)

@@ -107,13 +107,8 @@ def test_a_name_for_each_node_is_as_many_nodes(validator):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-<<<<<<< ours
         ((), "Missing argument 'CONFIG'"),
-        (("http://x/y",), "is not iscsi://HOST[:PORT]/TARGET[/LUN]"),
-=======
-        ((), "Missing argument 'URL'"),
         (("http://x/y",), "is not of the form iscsi://HOST[:PORT]/TARGET[/LUN]"),
->>>>>>> theirs
         (("iscsi://127.0.0.1/disk",), "'disk' is not a target name"),
         ((f"iscsi://me:secret@127.0.0.1/{TARGET}",), "the URL must not contain credentials"),
         ((f"{URL}/1", "--lun", "2"), "the URL has LUN 1, but --lun is 2"),

@@ -39,7 +39,7 @@ async def test_hosts_find_the_same_disk(tmp_path):
     assert "name: data -> sql" in done("rename", "data", "sql", "--config", config, "--dry-run")
     assert config.read_text() == text
     for old, new in (("data", "sql"), ("sql", "data"), ("data", "sql")):  # also back again
-        assert f"disk {old} is called {new} now" in done("rename", old, new, "--config", config)
+        assert f'disk "{old}" to "{new}"' in done("rename", old, new, "--config", config)
         assert config.read_text().startswith(text.partition("[disks.")[0] + f"[disks.{new}]\n")
         assert load_config(config).targets[TARGET].luns == {0: new, 1: "other"}
         async with serving(load_config(config), tmp_path) as live:
@@ -48,7 +48,7 @@ async def test_hosts_find_the_same_disk(tmp_path):
             assert what_hosts_know(live, "other") == other
     again = ("attach", tmp_path / "new.img", "--size", "1M", "--name", "data", "--config", config)
     assert done(*again).startswith('Attached disk "data"')  # a new disk, without a warning
-    assert "exists already" in refused("rename", "data", "sql", "--config", config, status=2)
+    assert "already exists" in refused("rename", "data", "sql", "--config", config, status=2)
 
 
 async def test_a_full_disk(tmp_path, monkeypatch):
