@@ -31,7 +31,7 @@ jobs:
         with:
           python-version: "3.13"
       - run: pip install --editable . pytest pytest-asyncio pytest-timeout
-      - run: python -m pytest --noconftest tests/windows  # the fixtures for all tests need Linux
+      - run: python -m pytest --confcutdir tests/windows tests/windows  # the fixtures for all tests need Linux
 
   prove:
     name: ${{ matrix.system }}

@@ -19,7 +19,7 @@ from ... import log
 from ...admin.connect_commands import connect_lines
 from ...admin.overview import Overview
 from ...admin.systemd import notify_ready
-from ...admin.web_process import WebProcess
+from ...admin.web_process import ADMIN_TOKEN_FILE, WebProcess, url_with_token
 from ...app import Application, StartError
 from ...config.fields import WEB_PORT
 from ...config.load import load_config, warnings_of
@@ -203,7 +203,8 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
     rows = [
         (row.name, row.luns or "none", row.admitted, row.terms or "-") for row in overview.targets
     ]
-    print_table(("Target", "LUNs", "Initiators", "Login"), rows)
+    if rows:
+        print_table(("Target", "LUNs", "Initiators", "Login"), rows)
     portals_text = ", ".join(overview.portals)
     say(f"Portals: {portals_text}")
     if not sys.stdout.isatty():
@@ -211,6 +212,9 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
     if web is not None:
         say(f"Web UI: {web}")
     say("")
+    if not config.targets:
+        _print_first_steps(config, file, web)
+        return
     if len(config.targets) == 1:  # with several targets, the commands would be too long
         ((name, target),) = config.targets.items()
         portals = config.server.advertise or [*map(parse_endpoint, overview.portals)]
@@ -220,3 +224,16 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
     say("# On the server, in another terminal: list the connected and the denied initiators")
     for command in ("status", "allow"):
         say(shlex.join(["pyiscsi-target", command, str(file)]))
+
+
+def _print_first_steps(config: Config, file: Path, web: str | None) -> None:
+    """Explain how to set up an empty server. The admin token is shown only on a terminal."""
+    if web is None:
+        say("There are no targets yet. To create one, run:")
+        say(shlex.join(["pyiscsi-target", "target", "add", str(file), "NAME"]))
+    elif sys.stdout.isatty():
+        say("There are no targets yet. To create one, open this URL (keep it secret):")
+        say(url_with_token(web, config.server.state_dir, ADMIN_TOKEN_FILE))
+    else:
+        say("There are no targets yet. To create one, open the URL that this command prints:")
+        say(shlex.join(["pyiscsi-target", "web", str(file), "--admin"]))

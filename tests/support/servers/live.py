@@ -15,6 +15,7 @@ from typing import Any
 from pyiscsi_target.app import Application
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.model import Config
+from pyiscsi_target.scsi.scheduling.slow_path import Reason
 from pyiscsi_target.storage.base import BackingStore, Buffer
 from pyiscsi_target.storage.filters import FilterStore
 from tests.support.protocol.peer import PATIENCE_S, Address, Peer
@@ -180,7 +181,7 @@ class Live:
             assert not device._attached
         for unit in app._units.values():
             assert not unit.tasks.unfinished
-            assert not unit.tasks.barriers
+            assert {reason for reason, _ in unit.slow_path} <= {Reason.NOT_READY}
             assert not unit.ranges._ranges
             assert unit.reserved_by is None
 
