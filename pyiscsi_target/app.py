@@ -43,7 +43,7 @@ from .server.connections import Connections
 from .server.identity.clone_detection import warn_of_copy
 from .server.identity.port_numbers import portal_tags
 from .server.portal import PortalError, Portals
-from .server.reload.deferred_targets import LateTargets, serve_most
+from .server.reload.deferred_targets import DeferredTargets, serve_available
 from .server.reload.reloader import PortAndLunIds, Reloader
 from .server.running_config import RunningConfig
 from .state.owned_object import OwnedByOther, Owner, Server
@@ -170,7 +170,7 @@ class Application:
         )
         self.status.problems.portals = self._portals
         self.status.problems.backups = self._backups
-        self.status.problems.of_hosts.lost_writes = self._lost_writes
+        self.status.problems.of_initiators.lost_writes = self._lost_writes
         self._background.start(self._lost_writes.run())
         if self._failover is not None:
             self.status.problems.gateway = self._failover.gateway
@@ -222,12 +222,12 @@ class Application:
             await self._disks.open(config, state)
             self.service.config = config
 
-        return await serve_most(self.service.config, open_disks)
+        return await serve_available(self.service.config, open_disks)
 
     def _retry_deferred(self, config: Config, reason: str | None) -> None:
         """If targets were deferred, keep retrying them in the background."""
         if reason is not None:
-            self.status.problems.late = LateTargets(config, reason, self._reloader)
+            self.status.problems.late = DeferredTargets(config, reason, self._reloader)
             self._background.start(self.status.problems.late.run())
 
     def _open_state(self) -> StateRouter:

@@ -65,7 +65,7 @@ def configure(
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(_FORMATTERS[log_format]())
     handler.addFilter(lambda record: record.msg not in without)
-    handler.addFilter(Flood())
+    handler.addFilter(RateLimitFilter())
     root = logging.getLogger()
     for old in root.handlers[:]:
         if isinstance(old.formatter, _EventFormatter):
@@ -148,7 +148,7 @@ class _Window:
         self.logged = 0
         self.left_out = 0
 
-    def admit(self, source: str, message: str | None) -> bool:
+    def allow(self, source: str, message: str | None) -> bool:
         """Return whether to log another line. A `message` is logged only once per window."""
         # Reserve the second half of the budget for one line from each new source.
         source_max = LINES_MAX if self.logged < LINES_MAX_IN_ALL // 2 else 1
@@ -166,7 +166,7 @@ class _Window:
         return True
 
 
-class Flood(logging.Filter):
+class RateLimitFilter(logging.Filter):
     """Rate-limits each event. A later line reports the number of dropped ones in `left_out`."""
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class Flood(logging.Filter):
             if len(self._windows) >= _EVENTS_MAX:
                 self._windows.clear()
             window = self._windows[event] = _Window(record.created)
-        return window.admit(_source(record), _repeatable(record))
+        return window.allow(_source(record), _repeatable(record))
 
 
 def _repeatable(record: logging.LogRecord) -> str | None:

@@ -36,7 +36,9 @@ class Tokens:
     client: bytes = b""
     server: bytes = b""
 
-    async def admit(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+    async def authenticate(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> bool:
         """Authenticate a client, and reply with the server's token. Raises EOFError."""
         received = await reader.readexactly(len(self.client))
         if not secrets.compare_digest(received, self.client):

@@ -148,7 +148,7 @@ class ControlServer:
         self._waiting[writer] = None
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                if not await tokens.admit(reader, writer):
+                if not await tokens.authenticate(reader, writer):
                     writer.transport.abort()
                     return
                 line = await reader.readline()
@@ -226,10 +226,10 @@ def asking(directory: Path, request: str, **arguments: object) -> Iterator[tuple
     """Like `ask`, for a `LongAnswer`. The data that follows can be read inside the block."""
     with ExitStack() as stack:
         try:
-            _require_awake(directory)
+            _require_responsive(directory)
             connection = stack.enter_context(connect(directory, FROZEN_S))
             _send_request(connection, {"request": request, **arguments})
-            incoming = Incoming(connection, partial(_require_awake, directory))
+            incoming = Incoming(connection, partial(_require_responsive, directory))
             line = incoming.line()
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
             if is_in_use(directory):
@@ -259,7 +259,7 @@ def answer_in(line: bytes) -> Json:
     return answer
 
 
-def _require_awake(directory: Path) -> None:
+def _require_responsive(directory: Path) -> None:
     """Raise ControlError if the server does not respond to a trivial request.
 
     Any response will do, including the error that the request is unknown.

@@ -41,7 +41,7 @@ def overview_of(
         TargetRow(
             name=name,
             luns=tuple(_luns(target.luns, config.disks, sizes_bytes, not_ready)),
-            admitted=tuple(_admitted(target)),
+            admitted=tuple(_allowed(target)),
             terms=tuple(_terms(target)),
         )
         for name, target in config.targets.items()
@@ -74,7 +74,7 @@ def _luns(
         yield f"{lun}: {disk}, {size}{read_only}{volatile}{state}"
 
 
-def _admitted(target: TargetConfig) -> Iterable[str]:
+def _allowed(target: TargetConfig) -> Iterable[str]:
     rules = target.initiators
     yield from map(_rule, rules[:_MAX_RULES])
     if len(rules) > _MAX_RULES:

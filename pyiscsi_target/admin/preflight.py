@@ -19,7 +19,7 @@ from ..disks.file_checks import SimilarFile, has_no_images, require_configured_s
 from ..disks.served import ServedDisks
 from ..disks.state_router import StateRouter, state_to_read
 from ..server.identity.port_numbers import number_ports, portal_tags
-from ..server.limits.descriptors import too_few_for
+from ..server.limits.descriptors import descriptor_shortage
 from ..server.portal import PortalError, Portals, bind
 from ..server.reload.deferred_targets import without_pool
 from ..state.owned_object import OwnedByOther
@@ -68,7 +68,7 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
             disks = _make(opened, config, placed)
             if not running["disks"]:  # otherwise the running server owns them, under its own limits
                 placed.require_free()
-                if why := too_few_for(sum(disk.path is not None for disk in disks)):
+                if why := descriptor_shortage(sum(disk.path is not None for disk in disks)):
                     yield ("disks",), why
         except OwnedByOther as error:
             if not config.gateways:  # in a gateway pair, the other one may own the disks

@@ -45,7 +45,7 @@ def choose_folder(state_dir: Path) -> Path:
     entry.unlink(missing_ok=True)
     if _supports_permissions(state_dir):
         return state_dir
-    folder = _folder_at_home(state_dir)
+    folder = _home_folder(state_dir)
     if folder is None:
         log_event(
             _log,
@@ -88,7 +88,7 @@ def _is_private(folder: Path) -> bool:
     return not stat.S_IMODE(status.st_mode) & 0o077
 
 
-def _folder_at_home(state_dir: Path) -> Path | None:
+def _home_folder(state_dir: Path) -> Path | None:
     """Return a private per-user directory for this state directory, or None if there is none."""
     if in_container():
         return None

@@ -25,7 +25,7 @@ class ServerReport(TypedDict):
     """The server process."""
 
     name: str
-    """the server's host name"""
+    """the server's hostname"""
     version: str
     pid: int
     started: str

@@ -21,7 +21,7 @@ _PLAIN = InitiatorRule(name="*")
 _SUBNET_BITS = {4: 8, 6: 64}  # the low bits that are zero in most network addresses
 
 
-def advise_admission(
+def advise_acl(
     path: KeyPath, target: TargetConfig, portals: Sequence[Endpoint]
 ) -> Iterator[Message]:
     """Yield warnings about the ACL of the target at key `path`."""
@@ -37,9 +37,9 @@ def advise_admission(
             warning = _address_warning(rule.address, portals)
             if warning is not None:
                 yield where, warning
-        is_special = not _is_alike(rule, _PLAIN)
+        is_special = not _grants_same(rule, _PLAIN)
         first = next((one for one in (wide if is_special else special) if _covers(one, rule)), None)
-        if first is not None and not _is_alike(first, rule):
+        if first is not None and not _grants_same(first, rule):
             yield where, f"has no effect, because '{first}' comes before it; move it up"
         if is_pattern(rule.name or "*") and (
             rule.address is None or rule.address.num_addresses > 1
@@ -99,7 +99,7 @@ def _covers(wide: InitiatorRule, rule: InitiatorRule) -> bool:
     return network.prefixlen <= part.prefixlen and part.network_address in network
 
 
-def _is_alike(one: InitiatorRule, other: InitiatorRule) -> bool:
+def _grants_same(one: InitiatorRule, other: InitiatorRule) -> bool:
     """Return whether two rules grant the same LUNs, credentials and limits."""
     keys = InitiatorRule.model_fields.keys() - {"name", "address"}
     return all(getattr(one, key) == getattr(other, key) for key in keys)

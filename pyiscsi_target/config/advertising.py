@@ -23,7 +23,7 @@ def _is_loopback(endpoint: Endpoint) -> bool:
     return ipaddress.ip_address(endpoint.host).is_loopback
 
 
-def unheard_addresses(server: ServerConfig) -> Iterator[Message]:
+def unused_advertised_addresses(server: ServerConfig) -> Iterator[Message]:
     """Warn about addresses that only forwarded initiators can use, but that they never receive."""
     if all_on_loopback(server.portals):
         return

@@ -9,8 +9,8 @@ from typing import Any
 from ..storage.create import ImageFormat
 from ..storage.vhd.format import DYNAMIC_MAX_BYTES
 from . import iscsi_names
-from .acl_advice import advise_admission
-from .advertising import unheard_addresses
+from .acl_advice import advise_acl
+from .advertising import unused_advertised_addresses
 from .messages import KeyPath, Message
 from .model import Authentication, ChapConfig, Config, TargetConfig
 from .values import (
@@ -33,7 +33,7 @@ def advise(config: Config) -> Iterator[Message]:
     """Yield warnings with their keys. Checks the permissions of secret files and programs."""
     if not config.targets:
         yield (), "has no targets yet; create one in the web UI or with `pyiscsi-target target add`"
-    yield from unheard_addresses(config.server)
+    yield from unused_advertised_addresses(config.server)
     yield from _notification_program(config.server.on_problem)
     yield from _authentication(("server", "discovery"), config.server.discovery)
     for name, target in config.targets.items():
@@ -41,7 +41,7 @@ def advise(config: Config) -> Iterator[Message]:
         yield from _authentication(path, target)
         for index, rule in enumerate(target.initiators):
             yield from _authentication((*path, "initiators", index), rule)
-        yield from advise_admission(path, target, config.server.portals)
+        yield from advise_acl(path, target, config.server.portals)
         yield from _luns(path, target)
     yield from _unused_disks(config)
     yield from _large_vhds(config)

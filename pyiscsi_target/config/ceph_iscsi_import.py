@@ -41,20 +41,20 @@ _TCMU_RUNNER_DISK = {"vendor": "LIO-ORG", "product": "TCMU device", "revision": 
 
 
 @dataclass(slots=True)
-class TakenOver:
+class ImportResult:
     """The result of an import. The config is not valid until all `missing` files exist."""
 
     notes: list[str] = field(default_factory=list)
     missing: dict[Path, str] = field(default_factory=dict)  # secret files, with their user names
 
 
-def take_over(gateways: Gateways, path: Path, portals: Iterable[str] = ()) -> TakenOver:
+def take_over(gateways: Gateways, path: Path, portals: Iterable[str] = ()) -> ImportResult:
     """Write a config, and next to it a file for each CHAP secret that is not encrypted.
 
     Raises ConfigError or StorageError, and writes nothing, if a file exists or cannot be written,
     or if the config would be invalid.
     """
-    done = TakenOver()
+    done = ImportResult()
     secrets = _SecretFiles(path)
     targets = list(_served(gateways, done.notes))
     if not targets:

@@ -188,7 +188,7 @@ class DiskConfig(Section):
     )
 
     def parent_folders(self, allowed: Iterable[Path]) -> tuple[Path, ...]:
-        """Return the directories to search for parents: `allowed`, and that of its own parent."""
+        """Return the directories to search for parents: `allowed`, and its parent's."""
         named = () if self.differencing_of is None else folders_of(self.differencing_of)
         return (*allowed, *named)
 

@@ -29,7 +29,7 @@ from ..scsi.identifiers import parse_naa
 from ..storage import schemes
 from ..storage.base import StorageError
 from . import iscsi_names
-from .foreign_paths import check_meaning
+from .foreign_paths import reject_foreign_path
 from .values import (
     Endpoint,
     Secret,
@@ -77,7 +77,7 @@ def _read_path(value: object, info: ValidationInfo) -> Path:
     with _known_home():
         path = context_of(info).base_dir / Path(text).expanduser()
     if not os.path.lexists(path):
-        check_meaning(text)
+        reject_foreign_path(text)
     return path
 
 
@@ -102,7 +102,7 @@ def _read_disk_path(value: object, info: ValidationInfo) -> str:
     with _known_home():
         image = schemes.image_path(path, base_dir)
         if image is not None and not os.path.lexists(image):
-            check_meaning(schemes.without_filters(path))
+            reject_foreign_path(schemes.without_filters(path))
         return schemes.resolve_path(path, base_dir)
 
 

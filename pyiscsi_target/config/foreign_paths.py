@@ -14,7 +14,7 @@ _VARIABLE = re.compile(r"(?:^|(?<=[/\\]))(?:\$\{?[A-Za-z_]\w*\}?|%\w+%)")
 _DRIVE = re.compile(r"[A-Za-z]:[\\/]|\\\\")
 
 
-def check_meaning(path: str) -> None:
+def reject_foreign_path(path: str) -> None:
     """Raise ValueError if a nonexistent path is most likely not meant literally."""
     scheme, colon, rest = path.partition(":")
     if colon and scheme not in SCHEMES and scheme.strip().lower() in SCHEMES:

@@ -48,7 +48,7 @@ def as_gateway(config: Config) -> Config:
     return config.model_copy(update={"server": server})
 
 
-def wrong_gateways(config: Config) -> Iterator[Message]:
+def gateway_errors(config: Config) -> Iterator[Message]:
     """Yield the errors that prevent a gateway pair from serving this config."""
     gateways = config.gateways
     if not gateways:

@@ -24,7 +24,7 @@ from ..util.user_text import TextFileError, decode_text
 from . import iscsi_names
 from .advice import advise, advise_values
 from .fields import BACKSLASH_HINT, LoadContext, normalise_eui64, normalise_naa
-from .gateways import as_gateway, wrong_gateways
+from .gateways import as_gateway, gateway_errors
 from .messages import KeyLines, KeyPath, Message, explain, invisible_hint, shorten, spell, toml_hint
 from .model import Config
 from .pipe import folder_of, is_pipe, read_pipe
@@ -100,7 +100,7 @@ def _load(path: Path, text: str) -> Config:
     except ValidationError as error:
         messages += (explain(one, data) for one in _causes(error.errors(include_url=False)))
     else:
-        messages += wrong_gateways(config)
+        messages += gateway_errors(config)
     if messages:
         raise ConfigError(path, _locate(text, messages))
     config.source.text = text

@@ -37,11 +37,11 @@ def can_match(pattern: str) -> bool:
     try:
         check_name(pattern.replace("*", "1"))  # a shortcut for the common case
     except ValueError:
-        return any(_meets(_PART.findall(pattern), form) for form in _FORMS)
+        return any(_matches_form(_PART.findall(pattern), form) for form in _FORMS)
     return True
 
 
-def _meets(pattern: Sequence[str], form: _Form) -> bool:
+def _matches_form(pattern: Sequence[str], form: _Form) -> bool:
     """Return whether a name of this format matches, tracking all possible positions in it."""
     positions = _reach(form, [0])
     for part in pattern:

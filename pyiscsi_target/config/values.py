@@ -17,7 +17,7 @@ from ..util.os_errors import reason
 from ..util.user_text import TextFileError, nonblank_lines, read_text
 
 _ROUND_BYTES = 4096  # a multiple of every supported block size
-_FEW_BYTES = 1 << 20  # a smaller disk size probably lacks its unit
+_SMALL_DISK_BYTES = 1 << 20  # a smaller disk size probably lacks its unit
 MAX_SIZE_BYTES = (1 << 63) - 1  # the largest file offset
 _SIZE = re.compile(r"([0-9]+(?:[.,][0-9]+)?)\s*([A-Za-z]*)")
 _LETTERS = "KMGTP"
@@ -91,14 +91,14 @@ def parse_disk_size(value: object, block_bytes: int = 512) -> int:
     if _has_unit(value):
         if size_bytes % block_bytes:
             return -(-size_bytes // _ROUND_BYTES) * _ROUND_BYTES
-    elif size_bytes < _FEW_BYTES and size_bytes % 512:
+    elif size_bytes < _SMALL_DISK_BYTES and size_bytes % 512:
         raise ValueError(f"has no unit; write '{size_bytes} GiB' or '{size_bytes} MiB'")
     return size_bytes
 
 
 def doubt_disk_size(value: object) -> str | None:
     """Return a warning if a valid disk size probably lacks its unit."""
-    if _has_unit(value) or (size_bytes := parse_size(value)) >= _FEW_BYTES:
+    if _has_unit(value) or (size_bytes := parse_size(value)) >= _SMALL_DISK_BYTES:
         return None
     return (
         f"has no unit, so the disk is only {format_size(size_bytes)}; write '{size_bytes} MiB' or"

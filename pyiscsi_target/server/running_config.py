@@ -108,7 +108,7 @@ class RunningConfig:
         self, target_name: str, initiator_name: str, address: str
     ) -> dict[int, LogicalUnit] | None:
         """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
-        admitted = self.targets.admit(target_name, initiator_name, address)
-        if admitted is None:
+        luns = self.targets.admit(target_name, initiator_name, address)
+        if luns is None:
             return None
-        return {lun: self.units[disk] for lun, disk in admitted.items()}
+        return {lun: self.units[disk] for lun, disk in luns.items()}

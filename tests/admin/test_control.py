@@ -325,7 +325,9 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     with pytest.raises(ControlError, match="has not responded"):
         await asyncio.to_thread(ask_and_thaw)
     assert questions >= 4
-    await asyncio.to_thread(control._require_awake, tmp_path)  # all that came before it have left
+    await asyncio.to_thread(
+        control._require_responsive, tmp_path
+    )  # all that came before it have left
     server.close()
     await server.finished()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyiscsi_target.config.advertising import unheard_addresses
+from pyiscsi_target.config.advertising import unused_advertised_addresses
 from tests.support.servers.live import config_of
 
 
@@ -19,4 +19,4 @@ from tests.support.servers.live import config_of
 )
 def test_a_warning_where_they_have_no_effect(tmp_path, portals, advertise, warned):
     config = config_of(tmp_path, server={"portals": portals, "advertise": advertise})
-    assert bool(list(unheard_addresses(config.server))) == warned
+    assert bool(list(unused_advertised_addresses(config.server))) == warned

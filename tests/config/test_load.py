@@ -173,7 +173,7 @@ def test_all_mistakes_are_reported_at_once(tmp_path):
         "(\"2 MiB\"); use at most '1 MiB'",
         "30: targets.cluster.limits.max_outstanding_r2t: is too low (0); use at least 1",
         '32: targets."IQN.2026-11.lab.example:a": is the same name as '
-        "'iqn.2026-11.lab.example:a'; rename one of them",
+        '"iqn.2026-11.lab.example:a"; rename one of them',
     ]
 
 

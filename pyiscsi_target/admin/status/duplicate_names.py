@@ -19,7 +19,7 @@ CHANGES_KEPT = 12  # per port: enough to detect several clones
 ABSENT_KEPT = 256  # ports without a session, which may be about to reconnect
 
 
-class SharedNames:
+class DuplicateNames:
     """Tracks the recent source addresses of each initiator port."""
 
     def __init__(self) -> None:

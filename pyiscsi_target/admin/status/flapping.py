@@ -27,7 +27,7 @@ _HEADERS_LENGTH = {4: 28, 6: 48}  # of IP and ICMP
 
 
 @dataclass(slots=True)
-class UnsteadyHost:
+class FlappingPath:
     """The recent failures of one path to an initiator. Times are event loop times."""
 
     initiator: str
@@ -64,11 +64,11 @@ class _Traffic:
     heard_after: int | None = None  # the timeout count when data first arrived after that
 
 
-class UnsteadyHosts:
+class FlappingPaths:
     """Tracks connection failures by initiator name and address."""
 
     def __init__(self) -> None:
-        self._hosts: dict[tuple[str, str], UnsteadyHost] = {}
+        self._hosts: dict[tuple[str, str], FlappingPath] = {}
         self._traffic: dict[Hashable, _Traffic] = {}
         self._now_s = 0.0  # of the last update
 
@@ -120,13 +120,13 @@ class UnsteadyHosts:
             if traffic is not None:
                 host.packet_length = traffic.state.packet_length
 
-    def _host(self, session: Session, connection: Connection) -> UnsteadyHost:
+    def _host(self, session: Session, connection: Connection) -> FlappingPath:
         key = _name_and_address(session, connection)
         if key not in self._hosts and len(self._hosts) >= HOSTS_KEPT:
             del self._hosts[next(iter(self._hosts))]
-        return self._hosts.setdefault(key, UnsteadyHost(*key))
+        return self._hosts.setdefault(key, FlappingPath(*key))
 
-    def __iter__(self) -> Iterator[UnsteadyHost]:
+    def __iter__(self) -> Iterator[FlappingPath]:
         """Iterate over the initiators with an unstable network path."""
         for host in self._hosts.values():
             if host.hung_at_s is not None or len(host.lost_at_s) >= LOSSES_MIN:

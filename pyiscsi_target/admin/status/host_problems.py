@@ -9,13 +9,13 @@ from ...iscsi.constants import LoginStatus
 from ...iscsi.target.login import NEEDS_NO_PASSWORD, NEEDS_PASSWORD
 from ...log import iso_time
 from ...server.access.acl import ConfiguredTargets
-from ...server.access.denied_logins import Refusal
+from ...server.access.denied_logins import DeniedLogin
 from ...server.connection import Connection
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
 from ..command_line import command_line
-from .duplicate_names import SharedNames
-from .flapping import UnsteadyHosts
+from .duplicate_names import DuplicateNames
+from .flapping import FlappingPaths
 from .lost_writes import LostWrites
 from .problem import Problem
 
@@ -41,8 +41,8 @@ class HostProblems:
         # Takes a target, an initiator and an address. Returns the session limit that it would hit.
         self.why_full: Callable[[str, str, str], str | None] = lambda *_: None
         self._config_file = config_file
-        self.names = SharedNames()
-        self.unsteady = UnsteadyHosts()
+        self.names = DuplicateNames()
+        self.unsteady = FlappingPaths()
         self.lost_writes: LostWrites | None = None
 
     def update(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
@@ -54,8 +54,8 @@ class HostProblems:
 
     def find(self) -> Iterator[Problem]:
         yield from self._lost_writes()
-        yield from self._shared_names()
-        yield from self._unsteady_hosts()
+        yield from self._duplicate_names()
+        yield from self._flapping_paths()
         yield from self._refused()
 
     def _command(self, command: str, *words: str) -> str:
@@ -73,7 +73,7 @@ class HostProblems:
                 initiator=initiator,
             )
 
-    def _shared_names(self) -> Iterator[Problem]:
+    def _duplicate_names(self) -> Iterator[Problem]:
         for initiator, addresses in self.names.current().items():
             yield Problem(
                 "name_shared",
@@ -84,7 +84,7 @@ class HostProblems:
                 initiator=initiator,
             )
 
-    def _unsteady_hosts(self) -> Iterator[Problem]:
+    def _flapping_paths(self) -> Iterator[Problem]:
         shared = self.names.current()  # these disconnect each other, and have their own alert
         for host in self.unsteady:
             who = f"{host.initiator} at {host.address}"
@@ -117,7 +117,7 @@ class HostProblems:
         for refusal in self._service.refusals:
             if refusal.time < since:
                 continue
-            remedy, command = self._admission(refusal)
+            remedy, command = self._denial_remedy(refusal)
             if remedy is not None:
                 yield Problem(
                     "initiator_refused",
@@ -131,7 +131,7 @@ class HostProblems:
                     needs_password=refusal.reason == NEEDS_PASSWORD,
                 )
 
-    def _admission(self, refusal: Refusal) -> tuple[str | None, str | None]:
+    def _denial_remedy(self, refusal: DeniedLogin) -> tuple[str | None, str | None]:
         """Return the remedy and command for a denied login, or two Nones if it is resolved."""
         config = self._service.config
         if refusal.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
@@ -139,7 +139,7 @@ class HostProblems:
             is_full = self.why_full(target, refusal.initiator, refusal.address) is not None
             return _MORE_SESSIONS if is_full else None, None
         if refusal.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
-            return _password_remedy(refusal, self._service.targets), None
+            return _chap_remedy(refusal, self._service.targets), None
         if refusal.status == LoginStatus.NOT_FOUND.name.lower():
             if not config.targets:
                 return "This server has no targets yet. Create one first.", None
@@ -159,7 +159,7 @@ class HostProblems:
         return "To allow it:", self._command("allow", name, *_target(config, refusal))
 
 
-def _password_remedy(refusal: Refusal, targets: ConfiguredTargets) -> str | None:
+def _chap_remedy(refusal: DeniedLogin, targets: ConfiguredTargets) -> str | None:
     """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
     needed = targets.authentication(refusal.target, refusal.initiator, refusal.address)
     chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
@@ -175,7 +175,7 @@ def _password_remedy(refusal: Refusal, targets: ConfiguredTargets) -> str | None
     )
 
 
-def _target(config: Config, refusal: Refusal) -> list[str]:
+def _target(config: Config, refusal: DeniedLogin) -> list[str]:
     """Return the `--target` option, which `allow` needs if there are several targets."""
     if len(config.targets) < 2:
         return []

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from ..schema import ProblemReport
 
 NAMES_SHOWN = 5  # disks listed in one summary entry
-PASSING_S = 30.0  # delay before logging an alert that often clears by itself
+TRANSIENT_S = 30.0  # delay before logging an alert that is often transient
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,17 +38,17 @@ KINDS: dict[str, Kind] = {
     "ceph_silent":       Kind(begins=True, ends=True),  # waiting_for_ceph, ceph_answers
     "portal_missing":    Kind(begins=True, ends=True),  # and listening
     "gateways_differ":   Kind(begins=True),  # config_differs
-    "gateway_silent":    Kind(settles_s=PASSING_S),
+    "gateway_silent":    Kind(settles_s=TRANSIENT_S),
     "gateway_cut_off":   Kind(),
     "disk_full":         Kind(spreads=True),
-    "disk_nearly_full":  Kind(settles_s=PASSING_S, spreads=True),
+    "disk_nearly_full":  Kind(settles_s=TRANSIENT_S, spreads=True),
     "backup_failed":     Kind(),
     "backup_late":       Kind(),
     "notification_failed": Kind(begins=True),  # not_told
     "name_shared":       Kind(),
     "host_unsteady":     Kind(),
     "registration_left": Kind(begins=True, spreads=True),
-    "holder_gone":       Kind(settles_s=PASSING_S, spreads=True),  # the node may be rebooting
+    "holder_gone":       Kind(settles_s=TRANSIENT_S, spreads=True),  # the node may be rebooting
     "holder_removed":    Kind(spreads=True),
     "initiator_refused": Kind(begins=True, ends=True),  # login_denied or discovery_empty; login
 }

@@ -8,7 +8,7 @@ from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...pair.gateway import Gateway
 from ...server.portal import Portals
-from ...server.reload.deferred_targets import LateTargets
+from ...server.reload.deferred_targets import DeferredTargets
 from ...server.running_config import RunningConfig
 from ..command_line import command_line
 from .alerts import Notifier
@@ -29,17 +29,22 @@ class Problems:
         self._disks = disks
         self._config_file = str(config_file.absolute()) if config_file else "CONFIG"
         self._of_disks = DiskProblems(service, self._config_file)
-        self.of_hosts = HostProblems(service, self._config_file)
+        self.of_initiators = HostProblems(service, self._config_file)
         self.notifier = Notifier(lambda: service.config.server.on_problem)
         self.portals: Portals | None = None
         self.gateway: Gateway | None = None  # set if this server is one of a gateway pair
-        self.late: LateTargets | None = None  # set if Ceph did not respond at startup
+        self.late: DeferredTargets | None = None  # set if Ceph did not respond at startup
         self.backups: LastBackups | None = None  # set once the backup history is loaded
 
     def find(self) -> list[Problem]:
         """Return the current alerts, in the order of `KINDS`."""
         found = [one for disk in self._disks.by_name.values() for one in self._of_disks.of(disk)]
-        found += [*self._ceph(), *self._missing_portals(), *self._gateways(), *self.of_hosts.find()]
+        found += [
+            *self._ceph(),
+            *self._missing_portals(),
+            *self._gateways(),
+            *self.of_initiators.find(),
+        ]
         found += self.notifier.problems(self._command("notify"))
         is_standby = self.gateway is not None and not self.gateway.is_active
         if self.backups is not None and not is_standby:  # backups run on the active gateway

@@ -3,7 +3,7 @@
 import logging
 from collections import deque
 
-from ...log import Flood, fields_of
+from ...log import RateLimitFilter, fields_of
 from ..control import Json
 from ..schema import Event
 
@@ -17,7 +17,7 @@ class RecentEvents(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self.addFilter(Flood())
+        self.addFilter(RateLimitFilter())
         self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._count = 0
 

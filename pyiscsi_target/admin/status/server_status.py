@@ -72,8 +72,8 @@ class ServerStatus:
         self._events = events
         self._faults = faults
         self.problems = Problems(service, disks, config_file)
-        self.problems.of_hosts.why_full = connections.sessions.why_full
-        connections.on_lost = self.problems.of_hosts.unsteady.closed
+        self.problems.of_initiators.why_full = connections.sessions.why_full
+        connections.on_lost = self.problems.of_initiators.unsteady.closed
         self._problem_log = ProblemLog()
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
@@ -86,7 +86,9 @@ class ServerStatus:
         self._started_s = time.time()
         self._name = socket.gethostname()
         self._loop = asyncio.get_running_loop()
-        self.problems.of_hosts.update([], self._loop.time())  # a session may drop before `measure`
+        self.problems.of_initiators.update(
+            [], self._loop.time()
+        )  # a session may drop before `measure`
         self.loop_lag = Durations()
         self.samples = Samples(disks.units, self._loop.time())
         self._rates = Rates(self._counters, self._loop.time())
@@ -99,7 +101,7 @@ class ServerStatus:
         self._rates.sample(now_s)
         sessions = [*self._sessions()]
         self._learn_aliases(session for session, _ in sessions)
-        self.problems.of_hosts.update(sessions, now_s)
+        self.problems.of_initiators.update(sessions, now_s)
         begun, ended = self._problem_log.update(self.problems.find(), now_s)
         events = self._events.later_than(self._last_event)
         if events:

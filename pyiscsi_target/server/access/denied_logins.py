@@ -33,7 +33,7 @@ _Key = tuple[str, str, str]  # initiator, address, target
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class DeniedLogin:
     """A denied login, or a discovery that returned no targets."""
 
     initiator: str
@@ -48,10 +48,10 @@ class Refusals:
     """The latest denied login of each initiator at each target, newest last."""
 
     def __init__(self) -> None:
-        self._refusals: dict[_Key, Refusal] = {}
+        self._refusals: dict[_Key, DeniedLogin] = {}
         self._dismissed: dict[_Key, tuple[str, float]] = {}  # the status, and the expiry time
 
-    def __iter__(self) -> Iterator[Refusal]:
+    def __iter__(self) -> Iterator[DeniedLogin]:
         return iter(self._refusals.values())
 
     def add(
@@ -71,7 +71,7 @@ class Refusals:
         if len(self._refusals) >= REFUSALS_MAX:
             ((busiest, _),) = Counter(one.address for one in self).most_common(1)
             del self._refusals[next(key for key in self._refusals if key[1] == busiest)]
-        self._refusals[key] = Refusal(
+        self._refusals[key] = DeniedLogin(
             initiator, address, target, one_line(reason), iso_time(time.time()), name
         )
 

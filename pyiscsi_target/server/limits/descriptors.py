@@ -11,8 +11,8 @@ except ImportError:  # Windows
 
 # For state files, reopened disks, snapshots, the control socket and metrics.
 RESERVED = 128
-_OF_SERVER = 32  # the server itself, with a few initiators
-_OF_FILE = 2  # per image: its data and its lock
+_FOR_SERVER = 32  # the server itself, with a few initiators
+_PER_IMAGE = 2  # per image: its data and its lock
 CONNECTIONS_MAX = 4096
 SELECT_MAX = 512  # sockets that an event loop can watch on Windows
 _OPEN = "/dev/fd"
@@ -41,12 +41,12 @@ def room_for_connections(connections: int) -> int:
     return max(1, min(CONNECTIONS_MAX, soft - others - min(RESERVED, soft // 4)))
 
 
-def too_few_for(files: int) -> str | None:
+def descriptor_shortage(files: int) -> str | None:
     """Return why the hard limit is too low to serve this many images, or None if it suffices."""
     if resource is None:
         return None
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = _OF_SERVER + _OF_FILE * files
+    needed = _FOR_SERVER + _PER_IMAGE * files
     if limit == resource.RLIM_INFINITY or needed <= limit:
         return None
     return (

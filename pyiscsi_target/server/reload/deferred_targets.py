@@ -29,7 +29,9 @@ RETRY_S = 2.0
 _log = logging.getLogger(__name__)
 
 
-async def serve_most(config: Config, serve: Callable[[Config], Awaitable[object]]) -> str | None:
+async def serve_available(
+    config: Config, serve: Callable[[Config], Awaitable[object]]
+) -> str | None:
     """Serve as much of the config as possible. Returns why the rest is deferred, or None."""
     reason = None
     while True:
@@ -56,7 +58,7 @@ def without_pool(pool: tuple[str, ...] | None, config: Config) -> Config:
     return config.model_copy(update={"disks": disks, "targets": targets})
 
 
-class LateTargets:
+class DeferredTargets:
     """Retries until the whole config is served. `reason` is what currently prevents that."""
 
     def __init__(self, config: Config, reason: str, make_reloader: Callable[[], Reloader]) -> None:
@@ -111,7 +113,7 @@ class LateTargets:
                 await reloader.apply(config, force=True)
 
         try:
-            self.reason = await serve_most(self._config, apply)
+            self.reason = await serve_available(self._config, apply)
         except (StateError, StorageError, PortalError, HarmfulReload) as error:
             self.reason = str(error)
         if self._service.config is not self._served:

@@ -74,7 +74,7 @@ def make_plan(
             *_targets(before, after, fates),
         ),
         impossible=(*_fixed(before, after), *_smaller(before, after, disks)),
-        harmful=(*_in_use(before, after, disks), *_exchanged(fates)),
+        harmful=(*_in_use(before, after, disks), *_remapped(fates)),
     )
 
 
@@ -109,7 +109,7 @@ def fate(session: OpenSession, after: Mapping[int, str] | None) -> Fate:
 _Fates = Iterable[tuple[OpenSession, Fate]]
 
 
-def _exchanged(fates: _Fates) -> Iterator[Message]:
+def _remapped(fates: _Fates) -> Iterator[Message]:
     for session, its_fate in fates:
         if its_fate is Fate.LOGS_IN_AGAIN:
             yield (
@@ -139,7 +139,7 @@ def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Itera
         if disks[name].is_replaced:
             details = (*details, f"{disk.path} is now a different file")
         if details:
-            if _is_exchanged(before, disk, name, disks[name]):
+            if _needs_reopening(before, disk, name, disks[name]):
                 details = (*details, "requires reopening the disk")
             yield Change("changed", f"disk {name}", details, disks[name].initiators)
 
@@ -227,7 +227,7 @@ def _in_use(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iter
     for name, use in disks.items():
         disk = after.disks.get(name)
         is_ready = use.size_bytes is not None
-        if disk is not None and not (is_ready and _is_exchanged(before, disk, name, use)):
+        if disk is not None and not (is_ready and _needs_reopening(before, disk, name, use)):
             continue
         does = "would be removed" if disk is None else "would be replaced"
         if use.initiators:
@@ -237,5 +237,5 @@ def _in_use(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iter
             yield ("disks", name), f"{does}, but is reserved; release it, or use --force"
 
 
-def _is_exchanged(before: Config, after: DiskConfig, name: str, use: DiskUse) -> bool:
+def _needs_reopening(before: Config, after: DiskConfig, name: str, use: DiskUse) -> bool:
     return use.is_replaced or reopens(before.disks[name], after)

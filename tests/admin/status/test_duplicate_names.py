@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.status.duplicate_names import ABSENT_KEPT, WINDOW_S, SharedNames
+from pyiscsi_target.admin.status.duplicate_names import ABSENT_KEPT, WINDOW_S, DuplicateNames
 from tests.support.protocol.peer import INITIATOR, ISID
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
@@ -21,7 +21,7 @@ class OneSession:
 
 def seen(addresses, step_s=1.0):
     """What is noticed when the session comes from these addresses, one letter each."""
-    names = SharedNames()
+    names = DuplicateNames()
     for number, address in enumerate(addresses):
         names.update([OneSession(address)] if address != " " else [], number * step_s)
     return names.current()
@@ -45,7 +45,7 @@ def test_changes_of_a_whole_day_do_not_count():
 
 
 def test_it_ends_when_one_host_has_another_name():
-    names = SharedNames()
+    names = DuplicateNames()
     for now_s, address in enumerate("ababab"):
         names.update([OneSession(address)], now_s)
     assert names.current()
@@ -54,7 +54,7 @@ def test_it_ends_when_one_host_has_another_name():
 
 
 def test_it_remembers_a_limited_number_of_ports():
-    names = SharedNames()
+    names = DuplicateNames()
     here = OneSession("a")
     for number in range(5 * ABSENT_KEPT):
         names.update([here, OneSession("a", f"{number:012x}")], number)

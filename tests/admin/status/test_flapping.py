@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from pyiscsi_target.admin.status.flapping import WINDOW_S, UnsteadyHosts
+from pyiscsi_target.admin.status.flapping import WINDOW_S, FlappingPaths
 from pyiscsi_target.client import cdbs
 from pyiscsi_target.server.transport.tcp_info import TcpState
 from tests.support.protocol.peer import INITIATOR
@@ -19,7 +19,7 @@ class Host:
     """A host whose sessions are looked at every second."""
 
     def __init__(self, address="192.0.2.2", local_address="192.0.2.1"):
-        self.hosts = UnsteadyHosts()
+        self.hosts = FlappingPaths()
         self.now_s = 0.0
         self._session: Any = SimpleNamespace(
             tsih=1,

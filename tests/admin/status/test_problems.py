@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.status.disk_problems import FULL_BYTES
-from pyiscsi_target.admin.status.problem import KINDS, PASSING_S, Problem
+from pyiscsi_target.admin.status.problem import KINDS, TRANSIENT_S, Problem
 from pyiscsi_target.admin.status.problem_log import ProblemLog
 from pyiscsi_target.cli import main
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
@@ -286,9 +286,9 @@ def test_space_that_comes_and_goes():
     def change(log):
         for begin_s in (0, 100):
             log.update([low], begin_s)
-            log.update([low], begin_s + PASSING_S)
-            log.update([], begin_s + PASSING_S + 1)
-            log.update([low], begin_s + PASSING_S + 2)
+            log.update([low], begin_s + TRANSIENT_S)
+            log.update([], begin_s + TRANSIENT_S + 1)
+            log.update([low], begin_s + TRANSIENT_S + 2)
         log.update([], 1000)
         assert not log._seen
 
@@ -300,11 +300,11 @@ def test_a_host_that_restarts_is_not_logged():
 
     def restart(log):
         log.update([gone], 0)
-        log.update([gone], PASSING_S - 1)
-        log.update([], 2 * PASSING_S)
+        log.update([gone], TRANSIENT_S - 1)
+        log.update([], 2 * TRANSIENT_S)
 
     assert logged(restart) == []
-    assert logged(lambda log: [log.update([gone], now) for now in (0, PASSING_S)]) == [
+    assert logged(lambda log: [log.update([gone], now) for now in (0, TRANSIENT_S)]) == [
         ("problem", "holder_gone")
     ]
 
@@ -314,7 +314,7 @@ def test_events_of_their_own_are_not_repeated():
 
     def change(log):
         log.update([missing], 0)
-        log.update([], PASSING_S)
+        log.update([], TRANSIENT_S)
 
     assert logged(change) == []
 

@@ -12,8 +12,8 @@ from pyiscsi_target.server.limits import descriptors
 from pyiscsi_target.server.limits.descriptors import (
     CONNECTIONS_MAX,
     RESERVED,
+    descriptor_shortage,
     room_for_connections,
-    too_few_for,
 )
 from tests.support.servers.server import TARGET, Setup, events, serving
 from tests.support.system.process import run_tool, tool
@@ -46,7 +46,7 @@ def room(monkeypatch, soft, connections=0):
 )
 def test_images_need_open_files(monkeypatch, hard, files, is_enough):
     monkeypatch.setattr(descriptors, "resource", Limits(64, hard))
-    why = too_few_for(files)
+    why = descriptor_shortage(files)
     assert (why is None) == is_enough
     assert why is None or f"the limit is {hard};" in why
 
