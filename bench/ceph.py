@@ -72,7 +72,7 @@ def _figure(title: str, pairs: list[tuple[Sample, Sample]]) -> Figure:
         statistics.median(one.cpu_us for one in side) for side in zip(*pairs, strict=True)
     )
     return Figure(
-        f"disk in Ceph: {title}, to `rbd bench`",
+        f"Ceph disk: {title}, relative to `rbd bench`",
         f"{throughput:.2f}x, with {cpu:.1f}x the CPU ({ours_us:.0f} to {theirs_us:.0f} us)",
     )
 

@@ -28,7 +28,7 @@ def copies(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     """Copy a full disk to two empty ones, on a new file system of each kind. This needs root."""
     for kind in FILE_SYSTEMS:
         size = f"{COPIED_BYTES // GIB} GiB"
-        title = f"{kind}: copy of {size} between two disks by the server, to one by a host"
+        title = f"{kind}: offloaded copy of {size}, speedup over a copy by the initiator"
         try:
             with (
                 TemporaryDirectory(dir=subject.home) as home,

@@ -117,12 +117,12 @@ def disks(subject: Subject, options: RunOptions) -> Iterator[Figure]:
 
 
 _ROWS: tuple[tuple[str, str, Callable[[Cost], float]], ...] = (
-    ("processor time of `check`", "s", lambda cost: cost.check_s),
-    ("processor time of a first start", "s", lambda cost: cost.start_s),
-    ("processor time of `reload`", "s", lambda cost: cost.reload_s),
-    ("processor time of `status`", "s", lambda cost: cost.status_s),
-    ("processor time of an idle second", "s", lambda cost: cost.idle_s),
-    ("memory of the server", "MiB", lambda cost: cost.memory_bytes / MIB),
+    ("CPU time of `check`", "s", lambda cost: cost.check_s),
+    ("CPU time of the first start", "s", lambda cost: cost.start_s),
+    ("CPU time of `reload`", "s", lambda cost: cost.reload_s),
+    ("CPU time of `status`", "s", lambda cost: cost.status_s),
+    ("CPU time per idle second", "s", lambda cost: cost.idle_s),
+    ("server memory", "MiB", lambda cost: cost.memory_bytes / MIB),
 )
 
 DISK_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"disks": disks}

@@ -1,4 +1,4 @@
-"""Run fio in a Linux guest, whose kernel is the initiator, beside tgtd.
+"""Run fio in a Linux guest, whose kernel is the initiator, and compare with tgtd.
 
 The job file is that of docs/speed.md. Both targets serve the same image to the same guest, in turn.
 """
@@ -27,7 +27,7 @@ LOADS = {
 }
 WHERE = {
     "kvm": "fio in a Linux guest",
-    "tcg": "fio in an emulated Linux guest, which is the limit",
+    "tcg": "fio in an emulated Linux guest (guest-bound)",
 }
 
 
@@ -46,7 +46,9 @@ def figure(title: str, rounds: Sequence[tuple[float, float]]) -> Figure:
     """Compare this server's commands a second with those of tgtd."""
     ratio = statistics.median(ours / theirs for ours, theirs in rounds)
     ours, theirs = (statistics.median(side) for side in zip(*rounds, strict=True))
-    return Figure(f"{title}, to tgtd", f"{ratio:.2f}x ({ours:.0f} to {theirs:.0f} a second)")
+    return Figure(
+        f"{title}, relative to tgtd", f"{ratio:.2f}x ({ours:.0f} to {theirs:.0f} a second)"
+    )
 
 
 def fio_in_a_guest(subject: Subject, options: RunOptions) -> Iterator[Figure]:

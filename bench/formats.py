@@ -85,7 +85,7 @@ def image_formats(subject: Subject, run: RunOptions) -> Iterator[Figure]:
             for title, client, block_bytes, depth in LOADS:
                 ratios = _ratios(served, client, run.load(block_bytes, depth), run.rounds)
                 for kind, ratio in zip(FORMATS, ratios, strict=True):
-                    yield _figure(f"{kind.title}: {title}, to raw", ratio, kind.goal)
+                    yield _figure(f"{kind.title}: {title}, relative to raw", ratio, kind.goal)
 
 
 def _ratios(served: Subject, client: Client, load: Load, rounds: int) -> list[float]:
@@ -122,7 +122,7 @@ def first_writes(subject: Subject, run: RunOptions) -> Iterator[Figure]:
         for kind in new:
             ratios[kind.name].append(raw_s / _first_write_s(subject, kind.name, kind.options))
     for kind in new:
-        title = f"{kind.title}: 1 MiB write into new blocks, QD 8, to a new raw file"
+        title = f"{kind.title}: 1 MiB write into new blocks, QD 8, relative to a new raw file"
         yield _figure(title, statistics.median(ratios[kind.name]), kind.goal)
 
 
@@ -160,7 +160,7 @@ def beside_qemu(subject: Subject, run: RunOptions) -> Iterator[Figure]:
                     theirs = client(address, load).operations_per_s
                     ratios.append(measure(served, client, load).operations_per_s / theirs)
                 ratio = statistics.median(ratios)
-                yield _figure(f"VHDX, dynamic: {title}, to qemu-nbd", ratio, None)
+                yield _figure(f"VHDX, dynamic: {title}, relative to qemu-nbd", ratio, None)
 
 
 def _wait_for(socket: Path) -> None:

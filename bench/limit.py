@@ -39,7 +39,7 @@ def near_the_limit(subject: Subject, options: RunOptions) -> Iterator[Figure]:
                 for _ in range(options.rounds)
             ]
             yield Figure(
-                f"4 KiB random read, QD {depth}, to a server that only answers",
+                f"4 KiB random read, QD {depth}, relative to a C responder that does no I/O",
                 f"{statistics.median(shares):.2f}x",
             )
 

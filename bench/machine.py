@@ -74,9 +74,9 @@ def machine(images: Path) -> Iterator[tuple[str, str]]:
     if python_warning():
         python += ", built without optimizations"
     yield "date", datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC")
-    yield "this tree", _version_of_the_tree()
+    yield "commit", _version_of_the_tree()
     yield "processor", f"{os.cpu_count()} x {processor()}"
     yield "memory", f"{memory_kib / (1 << 20):.0f} GiB"
     yield "system", f"{system}, Linux {platform.release()}, {python}"
-    yield "images on", _said("stat", "--file-system", "--format=%T", str(images))
+    yield "file system", _said("findmnt", "--noheadings", "--output=FSTYPE", f"--target={images}")
     yield "programs", _packages("tgt", "libiscsi-bin", "qemu-utils")

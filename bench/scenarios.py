@@ -71,7 +71,7 @@ SCENARIOS = (
     *(
         Scenario(
             f"uncached-4k-q{depth}",
-            f"4 KiB write without a write cache, QD {depth}",
+            f"4 KiB write-through, QD {depth}",
             qemu_write,
             4 * KIB,
             depth,
@@ -142,7 +142,7 @@ def digests(subject: Subject, run: RunOptions) -> Iterator[Figure]:
         sides = zip(*pairs, strict=True)
         cpu_us = [statistics.median(s.cpu_us for s in side) for side in sides]
         yield Figure(
-            f"CPU with both digests, 64 KiB {verb}, QD 8, to without",
+            f"CPU with both digests, 64 KiB {verb}, QD 8, relative to no digests",
             f"{ratio:.2f}x ({cpu_us[1]:.0f} to {cpu_us[0]:.0f} us)",
             f"<= {MAX_DIGEST_RATIO}x",
             ratio <= MAX_DIGEST_RATIO,
@@ -177,7 +177,7 @@ def two_sessions(subject: Subject, run: RunOptions) -> Iterator[Figure]:
         ]
         ratio = statistics.median(shares)
         title = (
-            f"two sessions on two LUNs together to one alone, 4 KiB random read, QD {depth} each"
+            f"two sessions on two LUNs relative to one session, 4 KiB random read, QD {depth} each"
         )
         yield Figure(title, f"{ratio:.2f}x", ">= 1.0x", ratio >= 1.0)
 
@@ -266,7 +266,7 @@ async def _cost_of_reads(subject: Subject, duration_s: float) -> float:
 def slow_initiator(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     """Measure the CPU time of an initiator that is no use polling for."""
     cpu_us = asyncio.run(_cost_of_reads(subject, run.rounds * run.duration_s))
-    yield Figure(f"CPU of a 4 KiB read, {RATE_PER_S} a second", f"{cpu_us:.0f} us")
+    yield Figure(f"CPU of a 4 KiB read, at {RATE_PER_S} IOPS", f"{cpu_us:.0f} us")
 
 
 MIN_SHARE_BESIDE_SLOW = 0.9
@@ -296,7 +296,7 @@ def slow_neighbour(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     ]
     ratio = statistics.median(shares)
     yield Figure(
-        "4 KiB random read, QD 32, beside a LUN with 50 ms a read, to alone",
+        "4 KiB random read, QD 32, while another LUN takes 50 ms per read",
         f"{ratio:.2f}x",
         f">= {MIN_SHARE_BESIDE_SLOW}x",
         ratio >= MIN_SHARE_BESIDE_SLOW,

@@ -39,9 +39,8 @@ def shared_syncs(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     ratio = statistics.median(ours / alone for ours, alone in rounds)
     ours, alone = (statistics.median(side) for side in zip(*rounds, strict=True))
     yield Figure(
-        f"4 KiB write without a write cache, QD {DEPTH},"
-        " to a program that writes and syncs one after the other",
-        f"{ratio:.2f}x ({ours:.0f} to {alone:.0f} a second)",
+        f"4 KiB write-through, QD {DEPTH}, relative to a loop of pwrite and fdatasync",
+        f"{ratio:.2f}x ({ours:.0f} to {alone:.0f} IOPS)",
         f">= {MIN_RATIO:.0f}x",
         ratio >= MIN_RATIO,
     )

@@ -85,7 +85,7 @@ def web_page(subject: Subject, options: RunOptions) -> Iterator[Figure]:
         ]
     p99_s, highest_s = statistics.median(visited), max(alone)
     yield Figure(
-        "99th percentile of 4 KiB reads, QD 1, with ten open pages, 1,000 scrapes a minute"
+        "99th percentile of 4 KiB reads, QD 1, with ten open browsers, 1,000 scrapes a minute"
         " and hostile HTTP clients",
         f"{p99_s * 1e6:.0f} us",
         f"<= {highest_s * 1e6:.0f} us, the highest without them",
@@ -93,7 +93,7 @@ def web_page(subject: Subject, options: RunOptions) -> Iterator[Figure]:
     )
     usual_s, longer_s = (statistics.median(side) for side in zip(*stops, strict=True))
     yield Figure(
-        "stop of the server, with the same clients",
+        "server shutdown, with the same clients",
         f"{longer_s * 1e3:.0f} ms",
         f"< {(usual_s + LONGER_STOP_MAX_S) * 1e3:.0f} ms, {LONGER_STOP_MAX_S} s more than without",
         longer_s < usual_s + LONGER_STOP_MAX_S,

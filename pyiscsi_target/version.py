@@ -1,26 +1,26 @@
-"""Which version runs.
+"""Finds the version of this package.
 
 The version comes from git. A build writes it into `_version.py`. A checkout asks git itself, so an
-editable install is right after each `git pull`.
+editable install stays correct after each `git pull`.
 """
 
 import re
 import subprocess
 from pathlib import Path
 
-NEXT = "0.2.0"  # of a checkout without tags; as `fallback-version` in pyproject.toml
+NEXT = "0.2.0"  # for a checkout without tags; same as `fallback-version` in pyproject.toml
 GIT_TIMEOUT_S = 5
 
 _DESCRIBED = re.compile(r"v?(\d+)\.(\d+)\.(\d+)-(\d+)-(g\w+)")
 
 
 def find_version(root: Path = Path(__file__).parents[1]) -> str:
-    """The version of the package in the folder `root`."""
+    """Return the version of the package in the directory `root`."""
     return (_of_checkout(root) if (root / ".git").exists() else None) or _built()
 
 
 def _of_checkout(root: Path) -> str | None:
-    """As the build makes it: the next version, and the number of commits since the last one."""
+    """Compute the version as the build does, from the last tag and the commits since."""
     described = _git(root, "describe", "--tags", "--long", "--match", "*[0-9].*")
     if match := _DESCRIBED.fullmatch(described):
         major, minor, patch, distance = map(int, match.groups()[:4])
@@ -32,7 +32,7 @@ def _of_checkout(root: Path) -> str | None:
 
 
 def _git(root: Path, *arguments: str) -> str:
-    """What git prints, or nothing: it may be missing, or refuse the folder of another user."""
+    """Return git's output, or "" if git is missing or rejects another user's repository."""
     command = ["git", "-C", str(root), *arguments]
     try:
         done = subprocess.run(

@@ -7,7 +7,7 @@ from bench.fio import JOBS, LOADS, figure
 
 def test_the_row_has_the_median_of_the_rounds():
     row = figure("fio", [(900, 1000), (1200, 1000), (1100, 1000)])
-    assert row.title == "fio, to tgtd"
+    assert row.title == "fio, relative to tgtd"
     assert row.value == "1.10x (1100 to 1000 a second)"
 
 
