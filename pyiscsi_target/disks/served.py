@@ -164,8 +164,6 @@ class ServedDisks:
         await asyncio.wait({probing}, timeout=PROBE_TIMEOUT_S)
         probing.cancel()
 
-    look = probe
-
     def sizes_bytes(self) -> dict[str, int]:
         """Return the size of each open disk, by name."""
         return {

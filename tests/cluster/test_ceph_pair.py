@@ -312,7 +312,7 @@ async def test_status_shows_both_gateways(pair):
         assert report["problems"] == []
         run_tool(["env", "-C", pair.config(gateway).parent, *health_check()])
     refused = command(pair.config("b"), "reservations", status=1)
-    assert "gateway 'a' has the disks now; run this on its machine" in refused
+    assert 'gateway "a" is active; run this command there' in refused
     active.stop()
 
 

@@ -346,7 +346,7 @@ async def test_an_image_that_was_locked_by_hand_holds_up_no_other_disk(images, t
         reason, _, command = live.app.disks_not_ready()["a"].partition(
             "; if that client is no longer using it"
         )
-        assert "`rbd lock add`, as 'my backup'" in reason
+        assert '`rbd lock add`, as "my backup"' in reason
         run_tool(shlex.split(command.partition("run: ")[2]))
         await live.until(lambda: not live.app.disks_not_ready())
 

@@ -35,7 +35,7 @@ def test_there_and_back(ceph, options, tmp_path):
     assert "do not apply to Ceph images" in refused(
         "convert", source, "rbd:rbd/b", "--force", status=2
     )
-    assert "use the command rbd" in refused("check", "rbd:rbd/copy", status=2)
+    assert "use the rbd command" in refused("check", "rbd:rbd/copy", status=2)
 
 
 def test_a_failed_copy_leaves_no_image(ceph, options, tmp_path, monkeypatch):
@@ -59,7 +59,7 @@ def test_an_image_is_attached_from_any_folder(ceph, tmp_path):
     )
     done("attach", "rbd:rbd/new", "--size", "32M", "--config", config)
     twice = refused("attach", "rbd:rbd/old", "--config", config, status=2)
-    assert "has disk old already, as LUN 0" in twice
+    assert '"old" is already mapped as LUN 0' in twice
     disks = load_config(config).disks
     assert {name: (disk.path, disk.size_bytes) for name, disk in disks.items()} == {
         "old": ("rbd:rbd/old", None),
