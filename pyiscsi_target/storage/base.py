@@ -1,8 +1,8 @@
-"""What a backing store is: byte ranges, declared capabilities, extents, and errors by their kind.
+"""The backing store interface, with its capabilities, extents and errors.
 
-A store validates nothing about SCSI. The device server checks ranges before it calls the store,
-which relies on that. All offsets and lengths are bytes and multiples of the disk's block size;
-buffers are `bytes`, `bytearray` or one-dimensional views of bytes, so that `len` counts bytes.
+A store does not validate requests; it relies on the device server's range checks. Offsets and
+lengths are in bytes, and are multiples of the disk's block size. Buffers are `bytes`, `bytearray`
+or one-dimensional byte views, so that `len` counts bytes.
 """
 
 from abc import ABC, abstractmethod
@@ -23,7 +23,7 @@ class StorageFault(Enum):
     OUT_OF_SPACE = auto()  # ENOSPC, EDQUOT, a provisioning limit
     READ_ONLY = auto()  # EROFS, EPERM on a write
     SHORT = auto()  # the file is shorter than the disk: another program truncated it
-    GONE = auto()  # the file or device does not exist any more (ENODEV, ENXIO, ESTALE, EBADF)
+    GONE = auto()  # the file or device no longer exists (ENODEV, ENXIO, ESTALE, EBADF)
     BUSY = auto()  # another process uses the image (on open)
     MISSING = auto()  # no such file (on open)
     INVALID = auto()  # the image or its size is not valid (on open)
@@ -40,8 +40,8 @@ class ImageKind(Enum):
 class StorageError(ExpectedError):
     """An operation on a store failed. `OSError` never leaves `storage/`.
 
-    `fault` says what kind of error it is, `offset_bytes` where (None if unknown). The message names
-    the file.
+    `fault` is the kind of error, and `offset_bytes` its location, if known. The message includes
+    the file name.
     """
 
     is_permanent = False  # the operation keeps failing until the store is reopened
@@ -60,17 +60,17 @@ class FlushFailed(StorageError):
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """What a store is able to do, declared once at open.
+    """The features of a store, declared when it is opened.
 
     `deallocate_granularity_bytes` is 0 if `deallocate` only writes zeroes. It is a property of the
-    medium, and does not depend on `read_only`. Without `anchors` no extent is anchored.
+    medium, and does not depend on `read_only`. Without `anchors`, no extent is anchored.
     """
 
     read_only: bool = False
     volatile: bool = False  # the content is lost when the process ends (`ram:`)
     deallocate_granularity_bytes: int = 0
-    anchors: bool = False  # the medium can reserve space for ranges without data, and tell where
-    physical_block_bytes: int = 512  # what the medium prefers
+    anchors: bool = False  # the medium can reserve space without data, and report where it has
+    physical_block_bytes: int = 512  # the medium's preferred unit
     logical_block_bytes: int = 512  # the smallest unit of a block device
 
 
@@ -78,10 +78,10 @@ class Capabilities:
 
 
 class Provisioning(Enum):
-    """What backs a range (SBC-4 clause 4.7, logical block provisioning states).
+    """The logical block provisioning state of a range (SBC-4 clause 4.7).
 
-    Deallocated and anchored ranges read as zeroes. An anchored range has its space, so writing it
-    cannot fail because the medium is full.
+    Deallocated and anchored ranges read as zeroes. An anchored range has space allocated, so a
+    write to it cannot fail because the medium is full.
     """
 
     MAPPED = 0
@@ -99,12 +99,12 @@ class Extent:
 
 
 def end_of(extent: Extent) -> int:
-    """The offset after the extent."""
+    """Return the offset just past the extent."""
     return extent.offset_bytes + extent.length_bytes
 
 
 def append(found: list[Extent], extent: Extent) -> None:
-    """Add an extent that follows the last one; two in the same state become one."""
+    """Append an extent that follows the last one, merging them if they have the same state."""
     if found and found[-1].state is extent.state:
         last = found.pop()
         length = last.length_bytes + extent.length_bytes
@@ -113,11 +113,11 @@ def append(found: list[Extent], extent: Extent) -> None:
 
 
 def whole_blocks(extents: Sequence[Extent], block_bytes: int, end_bytes: int) -> list[Extent]:
-    """The extents in whole blocks of the disk, because a file system's blocks may be smaller.
+    """Round extents to whole disk blocks, because a file system's blocks may be smaller.
 
     A block with any data is mapped, and a block is anchored only if all of it is. If the last
-    extent ends within a block, that block is mapped, because its rest is unknown, unless the disk
-    ends there (`end_bytes`). The first extent begins with a block.
+    extent ends within a block, the rest is unknown and the block is mapped, unless the disk ends
+    there (`end_bytes`). The first extent must start at a block boundary.
     """
     end = end_of(extents[-1])
     rest = Extent(end, min(-end % block_bytes, end_bytes - end), Provisioning.MAPPED)
@@ -136,10 +136,9 @@ _STRENGTH = {Provisioning.ANCHORED: 0, Provisioning.DEALLOCATED: 1, Provisioning
 
 
 def _settle_shared(found: list[Extent], extent: Extent, start: int) -> int:
-    """Give the block at `start`, which is part of the last of `found` and of `extent`, to one of
-    them.
+    """Assign the block at `start` to either `extent` or the last of `found`, which share it.
 
-    Returns where `extent` begins then.
+    Returns the new start of `extent`.
     """
     last = found[-1]
     if _STRENGTH[extent.state] <= _STRENGTH[last.state]:
@@ -154,7 +153,7 @@ def _settle_shared(found: list[Extent], extent: Extent, start: int) -> int:
 
 
 class Remedy(Enum):
-    """What to do about a finding. The value is the command of `disk`."""
+    """How to resolve a finding. The value is the `disk` subcommand."""
 
     REPAIR = "repair"  # it can be repaired without guessing about data
     COMPACT = "compact"  # nothing is wrong, but the file has unused space
@@ -169,25 +168,22 @@ class Finding:
     remedy: Remedy
 
 
-WriteNow = Callable[[int, Sequence[Buffer]], bool]
-"""`BackingStore.write_now`"""
-
 Completion = tuple[Any, bytes | StorageError | None]
 """The token of a submitted request and its result: the data read, None for a write, or an error."""
 
 OnComplete = Callable[[list[Completion]], None]
 """Receives all of its requests that completed in one wake-up of the event loop. Must not raise."""
 
-THREADS_PER_STORE = 8  # so many calls that may block run at a time
-COPIED_EXTENTS = 64  # by one `copy_to`, so that the caller can stop between two
+THREADS_PER_STORE = 8  # the number of blocking calls that run concurrently
+COPIED_EXTENTS = 64  # per call of `copy_to`, so that the caller can stop between calls
 
 
 class BackingStore(ABC):
-    """A disk's bytes.
+    """The storage behind a disk.
 
-    Reading and writing exist twice: as `..._now`, which either completes without blocking or
-    returns False and changes nothing, and as a coroutine, which may use a thread. Callers try
-    `_now` first, so the common case is a plain function call.
+    Reads and writes have three forms. `..._now` completes inline or returns False, `submit_...`
+    completes through a callback or returns False, and the coroutine always works. Callers try them
+    in that order, so the common case is a plain function call.
 
     `async with` closes the store. `with` closes it without a flush, for a store that is not
     written.
@@ -196,24 +192,23 @@ class BackingStore(ABC):
     size_bytes: int
     capabilities: Capabilities
     is_ready: ClassVar[bool] = True
-    """False for the store of a disk that cannot be opened (`absent`)."""
+    """False for the placeholder of a disk that cannot be opened (`unavailable`)."""
 
     @property
     def room_for_calls(self) -> int:
-        """How many more calls may come now. None (0 or less) if the disk is slow."""
+        """How many more calls the store can accept now; 0 or less if the disk is slow."""
         return THREADS_PER_STORE
 
     @property
     def locked_fd(self) -> int | None:
-        """The descriptor whose lock keeps others from writing its file. None: there is none."""
+        """The descriptor whose lock keeps other processes from writing the file, if any."""
         return None
 
     @abstractmethod
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
         """Fill all of `into` from `offset_bytes` if that cannot block.
 
-        Returns False if it would block; the content of `into` is undefined then. Raises
-        StorageError.
+        Otherwise returns False and leaves the content of `into` undefined. Raises StorageError.
         """
 
     @abstractmethod
@@ -222,24 +217,17 @@ class BackingStore(ABC):
 
     @abstractmethod
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        """Write the buffers one after the other at `offset_bytes` if that should not block.
+        """Write the buffers consecutively at `offset_bytes` if that is not expected to block.
 
-        Returns False if it might block; nothing was written then. Raises StorageError.
-        On return the bytes are in the host's cache: they survive this process, not the host.
+        Otherwise returns False and writes nothing. Written data is in the page cache, so it
+        survives a crash of this process but not a power failure. Raises StorageError.
         """
-
-    def write_before_flush(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        """As `write_now`, for data that the caller flushes next, together with that of others.
-
-        Also returns False if a flush would take longer than to `write` only this data durably.
-        """
-        return self.write_now(offset_bytes, data)
 
     @abstractmethod
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
     ) -> None:
-        """Write the buffers; `durable`: return when they are on the medium (FUA).
+        """Write the buffers. If `durable` (FUA), wait until they are on the medium.
 
         The caller must not change `data` until this returns. Raises StorageError.
         """
@@ -275,11 +263,11 @@ class BackingStore(ABC):
 
     @abstractmethod
     async def flush(self) -> None:
-        """Return when every completed write is on the medium (fdatasync). Raises StorageError.
+        """Wait until every completed write is on the medium (fdatasync). Raises StorageError.
 
-        After a failed flush all later ones fail too, until the store is opened again: the host
-        reports a failed write-back only once, so a later success proves nothing. Reads and writes
-        go on, and a durable write that succeeds is on the medium.
+        After a failed flush, all later ones fail until the store is reopened, because the kernel
+        reports a write-back error only once and a later success proves nothing. Reads and writes
+        continue, and a durable write that succeeds is on the medium.
         """
 
     @abstractmethod
@@ -292,17 +280,17 @@ class BackingStore(ABC):
 
     @abstractmethod
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        """Make the range read as zeroes and allocate all its space. Only called with `anchors`.
+        """Make the range read as zeroes and allocate all its space. Requires `anchors`.
 
-        Raises StorageError: OUT_OF_SPACE if there is none; part of the range may be zeroes then.
+        Raises StorageError. After OUT_OF_SPACE, part of the range may already be zeroed.
         """
 
     @abstractmethod
     async def extents(self, offset_bytes: int, length_bytes: int, limit: int) -> list[Extent]:
-        """The first `limit` extents of the range, in order, without gaps, adjacent ones merged.
+        """Return the first `limit` extents of the range: ordered, contiguous and merged.
 
-        At least one, in whole blocks. They may cover less than the range, if there are more than
-        `limit` or looking further would take long.
+        There is at least one, and each consists of whole blocks. They may cover less than the range
+        if there are more than `limit`, or if searching further would be slow.
         """
 
     async def copy_to(
@@ -314,20 +302,19 @@ class BackingStore(ABC):
         *,
         thin: bool,
     ) -> int:
-        """Copy the beginning of the range to another disk, or to another place of this one, without
-        its data passing through this process.
+        """Copy the start of the range to this or another disk, within the kernel.
 
-        Returns how many bytes were copied. 0: that is not possible here, so read and write them.
-        The ranges do not overlap. As after `write`, a `flush` of the destination makes the copy
-        durable. After an error, the destination's range is undefined. Raises StorageError.
+        Returns the number of bytes copied. If that is 0, the caller must read and write them. The
+        ranges must not overlap. As with `write`, a `flush` of the destination makes the copy
+        durable. After an error, the destination range is undefined. Raises StorageError.
 
-        What holds no data is deallocated in the destination, and data may share its space with it.
-        Overwriting what is shared takes new space. So if either disk is not `thin`, nothing is
-        shared, and zeroes keep their space.
+        Unmapped ranges are deallocated in the destination, and data may share its space with the
+        source. Overwriting shared data allocates new space, so unless both disks are `thin`,
+        nothing is shared and zeroes keep their space.
         """
         block_bytes = self.capabilities.logical_block_bytes
         if destination.capabilities.logical_block_bytes > block_bytes:
-            return 0  # what the destination cannot change alone may be part data, part not
+            return 0  # a destination block could be partly mapped
         copied = 0
         for extent in await self.extents(offset_bytes, length_bytes, COPIED_EXTENTS):
             at, length = destination_offset_bytes + copied, extent.length_bytes
@@ -343,39 +330,39 @@ class BackingStore(ABC):
     async def share(
         self, offset_bytes: int, length_bytes: int, destination: "BackingStore", at_bytes: int
     ) -> int:
-        """As `copy_to`, for a range with data. A store that has it in a file calls `receive`."""
+        """Like `copy_to`, for a mapped range. A file-backed store calls `destination.receive`."""
         return 0
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
-        """Change the range to what the open file `fd` has from `from_bytes` on, like a write.
+        """Overwrite the range with the data of the open file `fd`, starting at `from_bytes`.
 
-        Called by the source of a copy. Returns how many bytes were copied: 0 if the system cannot
-        do that, and always in a store that has to see what is written. Raises StorageError.
+        The source of a copy calls this. Returns the number of bytes copied, which is 0 if the
+        system cannot do that or if the store must see all written data. Raises StorageError.
         """
         return 0
 
     async def resize(self, size_bytes: int) -> None:
-        """Make the disk larger (with zeroes), or smaller if there is no data after the new end.
+        """Expand the disk with zeroes, or shrink it if there is no data beyond the new end.
 
-        The new size is on the medium before `size_bytes` changes. Nobody may use the part that is
-        cut off. Raises StorageError: INVALID, and nothing has changed, if that size is not
-        possible.
+        The new size is on the medium before `size_bytes` changes. No request may use the part that
+        is removed. Raises StorageError; if the size is not possible, the fault is INVALID and
+        nothing has changed.
         """
         raise StorageError(StorageFault.INVALID, "this kind of disk cannot be resized")
 
     def measure(self) -> int:
-        """The size of the medium now: larger than `size_bytes` if somebody has extended it.
+        """Return the medium's current size, which exceeds `size_bytes` if it has been extended.
 
-        Blocking. `resize` makes the disk as large. Raises StorageError.
+        `resize` expands the disk to match. Blocking. Raises StorageError.
         """
         return self.size_bytes
 
     async def available_bytes(self) -> int | None:
-        """How much space the medium has for blocks that are not mapped; None if unknown."""
+        """Return the space that the medium has left for unmapped blocks, or None if unknown."""
         return None
 
     async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:  # noqa: B027
-        """Read the range into the host's cache, if the store can."""
+        """Read the range into the page cache, if the store can."""
 
     @abstractmethod
     async def close(self) -> None:

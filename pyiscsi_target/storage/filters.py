@@ -1,8 +1,8 @@
-"""Stores that wrap another store and change its behaviour: slow and failing disks, for tests.
+"""Filters: stores that wrap another store, including slow and failing disks for tests.
 
-`delay:` and `error:` in a path are not faults of the kind that `fault add` makes. Those meet a
-command before it begins, and cost no thread. These reach the store: a delay keeps a thread, as a
-slow disk does, and only that shows whether other disks suffer (`bench`, `tests.hostile`).
+`delay:` and `error:` in a path differ from the faults of `fault add`, which apply before a command
+starts and use no thread. Filters apply inside the store. A delay occupies a thread as a slow disk
+does, which shows whether other disks are affected (`bench`, `tests.hostile`).
 """
 
 import time
@@ -15,7 +15,11 @@ from .schemes import delay_s, errors_in, split
 
 
 class FilterStore(BackingStore):
-    """Passes every operation on to `inner`, the wrapped store."""
+    """Forwards operations to `inner`, the wrapped store.
+
+    Submitted requests and kernel copies are not forwarded, because they would bypass a subclass's
+    `read` and `write`. A subclass may forward them itself.
+    """
 
     def __init__(self, inner: BackingStore) -> None:
         self.inner = inner
@@ -80,7 +84,7 @@ class FilterStore(BackingStore):
 
 
 def filtered(path: str, open_inner: Callable[[str], BackingStore]) -> BackingStore:
-    """Open the disk `path` with `open_inner`, which gets it without filters, and wrap it in them.
+    """Open `path` without its filter prefixes, using `open_inner`, and then apply the filters.
 
     Raises StorageError.
     """
@@ -95,8 +99,8 @@ def filtered(path: str, open_inner: Callable[[str], BackingStore]) -> BackingSto
 class DelayStore(FilterStore):
     """A disk that blocks for `delay_s` in every read and write.
 
-    It sleeps in threads of its own, like the calls of a disk that hangs, so the number of delays at
-    the same time is limited. `name` is for messages, `sleep` for tests.
+    It sleeps in dedicated threads, like the calls to a hung disk, so the number of concurrent
+    delays is limited. `name` is for messages, and `sleep` is for tests.
     """
 
     def __init__(
@@ -139,7 +143,7 @@ class DelayStore(FilterStore):
 
 
 class Operation(Enum):
-    """Operations that an `ErrorStore` can let fail."""
+    """The operations that an `ErrorStore` can fail."""
 
     READ = auto()
     WRITE = auto()
@@ -152,7 +156,7 @@ Judge = Callable[[Operation, int, int], StorageFault | None]
 
 
 def one_in(count: int, fault: StorageFault = StorageFault.MEDIUM) -> Judge:
-    """Let every `count`th read or write fail, beginning with the `count`th."""
+    """Return a judge that fails every `count`th read or write."""
     seen = 0
 
     def judge(operation: Operation, offset_bytes: int, length_bytes: int) -> StorageFault | None:
@@ -178,7 +182,7 @@ class ErrorStore(FilterStore):
     def _check(self, operation: Operation, offset_bytes: int, length_bytes: int) -> None:
         fault = self.judge(operation, offset_bytes, length_bytes)
         if fault is not None:
-            message = f"{operation.name.lower()} at byte {offset_bytes}: {fault.name} on purpose"
+            message = f"{operation.name.lower()} at byte {offset_bytes}: {fault.name} (injected)"
             raise StorageError(fault, message, offset_bytes)
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:

@@ -1,7 +1,7 @@
-"""Opens the content of a disk: a file, an image with its parents, a block device, or memory.
+"""Opens the store of a disk: a raw file, an image with its parents, a block device, or memory.
 
-`schemes` says what a `path` in the configuration means. The configuration or the file's name
-chooses the format, never the content, because initiators write that.
+`schemes` defines the meaning of a `path` in the config. The config or the file name determines the
+format. The content never does, because initiators control it.
 """
 
 import errno
@@ -44,7 +44,7 @@ from .vhdx.disk import VhdxDisk, open_vhdx
 
 _log = logging.getLogger(__name__)
 
-PREFERRED_BLOCK_BYTES = 4096  # disks have at most this; file systems report 128 KiB and more
+PREFERRED_BLOCK_BYTES = 4096  # the maximum for disks; file systems report 128 KiB and more
 
 
 def open_store(path: str, request: DiskRequest) -> BackingStore:
@@ -73,10 +73,10 @@ def open_image(
 ) -> BackingStore:
     """Open and lock the existing image `path` with its parents. Blocking.
 
-    A `parent` that is open already is used in place of the recorded one, and then belongs to the
-    image. `accepts_parent`: the parent may have changed since the image was created, or be a copy;
-    a writable image then records it as it is now. Other arguments and errors are those of
-    `open_store`.
+    An open `parent` replaces the recorded one, and then belongs to the image. With
+    `accepts_parent`, the parent may be a copy or have changed since the image was created, and a
+    writable image records its current identity. See `open_store` for the other arguments and
+    errors.
     """
     request = DiskRequest(
         read_only=read_only,
@@ -141,7 +141,7 @@ def _open_image(image: Path, request: DiskRequest) -> BackingStore:
 
 
 def _with_overlay(image: Path, store: BackingStore) -> BackingStore:
-    """A disk whose changes go to a file without a name, in the folder of the image."""
+    """Wrap the store so that its changes go to an unnamed file in the image's directory."""
     try:
         fd = _unlinked_file(image.parent)
     except OSError as error:
@@ -154,7 +154,7 @@ def _with_overlay(image: Path, store: BackingStore) -> BackingStore:
 def _open_existing(
     chain: Chain, request: DiskRequest, parent: BackingStore | None = None
 ) -> BackingStore:
-    """Open and lock the image of the chain."""
+    """Open and lock the last image of the chain."""
     name = str(chain.path)
     with _closed_on_error(_open_locked(chain.path, request)) as fd:
         is_block_device = stat.S_ISBLK(os.fstat(fd).st_mode)
@@ -200,7 +200,7 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
         accepts_parent=False,
     )
     try:
-        if request.replays_parents:  # its child is written, and would lose data with it
+        if request.replays_parents:  # a writer of the parent would corrupt the writable child
             require_no_writer(chain.path)
         store = _open_existing(chain, request)
         if request.replays_parents and isinstance(store, VhdxDisk) and store.is_replayed_in_memory:
@@ -213,9 +213,9 @@ def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
 
 
 def _replay_in_file(chain: Chain, request: DiskRequest) -> None:
-    """Replay the image's log in its file, if that is writable and nobody else uses it.
+    """Replay the image's log in its file, if the file is writable and not in use.
 
-    The file keeps its modification time, which tells when a snapshot was taken.
+    The modification time is preserved, because it is the time at which a snapshot was taken.
     """
     with suppress(OSError, StorageError):
         status = chain.path.stat()
@@ -236,7 +236,7 @@ def _format(image: Path, request: DiskRequest) -> ImageFormat:
 def _open_locked(image: Path, request: DiskRequest) -> int:
     flags = os.O_RDONLY if request.read_only else os.O_RDWR
     if image.is_fifo():
-        # It is refused later, but opening it must not wait.
+        # A FIFO is rejected later, but opening it must not block.
         flags |= getattr(os, "O_NONBLOCK", 0)
     if image.is_block_device() and not request.read_only:
         flags |= os.O_EXCL  # Linux: fails if it is mounted, or in use under any name
@@ -246,7 +246,7 @@ def _open_locked(image: Path, request: DiskRequest) -> int:
 def _open_raw(
     fd: int, name: str, size_bytes: int, is_block_device: bool, request: DiskRequest
 ) -> BackingStore:
-    """The store for an open, locked raw image or block device."""
+    """Return the store for an open, locked raw image or block device."""
     if is_block_device:
         capabilities = _device_capabilities(fd, request)
         unit = capabilities.logical_block_bytes
@@ -265,7 +265,7 @@ def _open_raw(
 
 
 def _create(image: Path, request: DiskRequest) -> None:
-    """Create the image, complete and on the medium, or nothing."""
+    """Create the image atomically and durably."""
     name = str(image)
     if request.read_only or request.size_bytes is None:
         why = "read-only disks are not created" if request.read_only else "give a size to create it"
@@ -291,9 +291,9 @@ def _create(image: Path, request: DiskRequest) -> None:
 
 
 def require_place(image: Path, base: Path) -> None:
-    """Raise StorageError unless the image can be created, with its folder if that is below `base`.
+    """Raise StorageError unless the image can be created, along with directories below `base`.
 
-    Elsewhere, a missing folder probably means that a file system is not mounted.
+    Elsewhere, a missing directory probably means that a file system is not mounted.
     """
     if not may_create(image.parent, base):
         message = f"{image.parent}: no such directory; only directories below {base} are created"
@@ -305,7 +305,7 @@ def require_place(image: Path, base: Path) -> None:
 
 
 def may_create(directory: Path, base: Path) -> bool:
-    """Whether the directory exists, or is below `base`, so that it is created when needed."""
+    """Return whether the directory exists, or is below `base` and so is created on demand."""
     return directory.is_dir() or Path(os.path.realpath(directory)).is_relative_to(
         os.path.realpath(base)
     )
@@ -317,12 +317,12 @@ def require_writable(directory: Path) -> None:
 
 
 def _existing(directory: Path) -> Path:
-    """The directory, or the nearest one above it that exists."""
+    """Return the directory, or its nearest ancestor that exists."""
     return next(place for place in (directory, *directory.parents) if place.exists())
 
 
 def _require_length(image: Path, size_bytes: int) -> None:
-    """Raise StorageError if the file system has no files of this length, as ext4 above 16 TiB."""
+    """Raise StorageError if the file system cannot hold a file this large (ext4: 16 TiB)."""
     with _closed_on_error(_unlinked_file(_existing(image.parent))) as fd:
         try:
             set_length(fd, size_bytes)
@@ -330,8 +330,8 @@ def _require_length(image: Path, size_bytes: int) -> None:
             if error.errno not in (errno.EFBIG, errno.EINVAL):
                 raise
             message = (
-                f"{image}: its file system has no files of {size_bytes} bytes; use a .vhdx image,"
-                " which grows as it is written"
+                f"{image}: its file system does not support files of {size_bytes} bytes; use a"
+                " .vhdx image, which grows as it is written"
             )
             raise StorageError(StorageFault.INVALID, message) from error
     os.close(fd)
@@ -365,8 +365,8 @@ def _check_size(name: str, store: BackingStore, request: DiskRequest) -> None:
         raise invalid(
             name,
             f"has {store.size_bytes} bytes, but the configured size is {wanted} bytes; if the file"
-            " was truncated, restore it from a backup; else correct the size or remove it from the"
-            " config",
+            " was truncated, restore it from a backup; otherwise correct the size in the"
+            " config, or remove it",
         )
     _require_whole_blocks(name, store.size_bytes, request)
     sector = store.capabilities.logical_block_bytes

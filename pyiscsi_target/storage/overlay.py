@@ -1,8 +1,8 @@
-"""A disk whose changes are discarded at the end (`discard_on_exit`).
+"""A disk whose changes are discarded on exit (`discard_on_exit`).
 
-They go into a temporary file without a name. The image below can have any format; it is opened
-read-only, so several overlays can share it. Nothing is ever flushed, because nothing has to survive
-the process.
+Changes go to an unnamed temporary file. The underlying image can have any format, and is opened
+read-only so that several overlays can share it. Nothing is ever flushed, because nothing has to
+outlive the process.
 """
 
 from collections.abc import Sequence
@@ -16,12 +16,12 @@ from .blocks.parent import parent_is_zero, read_parent
 from .blocks.table import BlockTable
 
 BLOCK_BYTES = 64 * 1024
-ABSENT, ZEROED = -1, -2  # in the table: the block comes from the image; it is all zeroes
+ABSENT, ZEROED = -1, -2  # table values: the block comes from the image, or is all zeroes
 _ALIGNMENT_BYTES = 4096
 
 
 class OverlayStore(BlockImage):
-    """`image`, with all changes kept in `file`, which is empty at first. Owns both.
+    """Stores all changes to `image` in `file`, which starts empty. Owns both.
 
     Raises StorageError.
     """
@@ -86,7 +86,7 @@ class OverlayStore(BlockImage):
         await self.in_use.wait(there)
         async with self.changing:
             for block in there:
-                if block not in self.in_use:  # else the next write empties it
+                if block not in self.in_use:  # otherwise the next write empties it
                     await self._empty(block)
 
     def submit_write(
@@ -109,6 +109,5 @@ class OverlayStore(BlockImage):
 
 
 def _place(block: int) -> int:
-    """The file has the blocks in the order of the disk. Its first block is unused, because 0 is not
-    a valid place."""
+    """Return the block's file offset. The first block is unused, because 0 is not valid."""
     return (block + 1) * BLOCK_BYTES

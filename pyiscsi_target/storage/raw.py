@@ -1,4 +1,4 @@
-"""A disk that is one file or block device, byte for byte."""
+"""A raw disk: one file or block device, byte for byte."""
 
 from collections.abc import Sequence
 
@@ -84,7 +84,7 @@ class RawStore(BackingStore):
     async def resize(self, size_bytes: int) -> None:
         if size_bytes < self.size_bytes:
             await require_no_data(self, self.file.name, size_bytes, self.size_bytes)
-        if await run_in_thread(self.measure) != size_bytes:  # or it was extended before
+        if await run_in_thread(self.measure) != size_bytes:  # it may be extended already
             await self.file.set_size(size_bytes)
             await self.file.flush()
         self.size_bytes = size_bytes

@@ -1,4 +1,4 @@
-"""What a disk is opened for: the arguments that are the same for all kinds of content."""
+"""The options for opening a disk, which are the same for all kinds of store."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,20 +14,19 @@ class DiskRequest:
     """How to open or create a disk.
 
     - `size_bytes`: an existing disk must have this size, and a missing file is created with it
-    - `base`: the folder where relative paths begin; missing folders are created only below it
-    - `kind`: of a new image
-    - `discards`: changes are discarded at the end. The image is never written, and may be shared
-    - `limit_bytes`: the file of an image does not grow beyond this
-    - `format`: of the image, by default the one that the file's name says. The formats of parents
-      follow their names
+    - `base`: the directory for relative paths; missing directories are created only below it
+    - `kind`: the kind of a new image
+    - `discards`: changes are discarded on exit, so the image is never written and may be shared
+    - `limit_bytes`: the image file does not grow beyond this
+    - `format`: the image format, by default from the file name, as it always is for parents
     - `creates`: whether a missing file is created
-    - `parent_folders`: where its parents may be, besides its own folder
+    - `parent_folders`: directories that may hold parents, in addition to the image's own
     - `replays_parents`: replay the logs of parents in their files
-    - `dry_run`: find out whether the disk can be opened or created, and change nothing. The store
-      can only be read. For a missing file it is an AbsentStore
-    - `served_bytes`: the size that the disk had when it was served last (see `vhd.sizes`)
+    - `dry_run`: only check that the disk can be opened or created. The store is read-only, or an
+      AbsentStore if the file is missing
+    - `served_bytes`: the size with which the disk was last served (see `vhd.sizes`)
     - `accepts_parent`: see `open_image`
-    - `locks`: of images that the caller keeps locked
+    - `locks`: the images that the caller keeps locked
     """
 
     size_bytes: int | None = None

@@ -1,6 +1,6 @@
-"""The store of a disk whose image cannot be opened, until it can.
+"""The placeholder store of a disk whose image cannot be opened yet.
 
-The logical unit exists all the time: it answers INQUIRY, keeps its reservations, and is NOT READY.
+The logical unit still exists: it responds to INQUIRY, keeps its reservations, and is NOT READY.
 """
 
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from .base import BackingStore, Buffer, Capabilities, Extent, StorageError, Stor
 class AbsentStore(BackingStore):
     """Fails every operation with `reason`. `like` is the store that it replaces.
 
-    `fault` says what has to happen before the image can be opened. MISSING: it has to appear.
+    `fault` is why the image cannot be opened, such as MISSING.
     """
 
     is_ready = False

@@ -22,10 +22,10 @@ def page_aligned(length_bytes: int) -> memoryview:
 
 
 def keep_heap() -> None:
-    """Let freed memory be used again. `trim_heap` returns it to the system.
+    """Make glibc keep freed memory for reuse. `trim_heap` returns it to the system.
 
-    Otherwise glibc returns large blocks at once, and each page of the next one costs a fault. To
-    copy the data of a write of 1 MiB then takes 190 us instead of 35.
+    By default, glibc unmaps large blocks immediately, and each page of the next one costs a page
+    fault. Copying the data of a 1 MiB write then takes 190 us instead of 35.
     """
     with contextlib.suppress(AttributeError, OSError, TypeError):  # other C libraries
         library = ctypes.CDLL(None)

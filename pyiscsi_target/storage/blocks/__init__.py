@@ -1,1 +1,1 @@
-"""What image formats that divide a disk into blocks have in common."""
+"""Code shared by the image formats that divide a disk into blocks."""

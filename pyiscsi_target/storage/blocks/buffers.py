@@ -15,7 +15,7 @@ def fill_zeroes(into: memoryview) -> None:
 
 
 def all_zero(data: Sequence[Buffer]) -> bool:
-    """Whether the buffers hold only zeroes."""
+    """Return whether the buffers contain only zeroes."""
     for buffer in data:
         if buffer and (buffer[0] or buffer[-1]):
             return False
@@ -23,7 +23,7 @@ def all_zero(data: Sequence[Buffer]) -> bool:
 
 
 def first_nonzero(view: memoryview) -> int | None:
-    """The position of the first byte that is not zero, if there is one."""
+    """Return the position of the first nonzero byte, or None."""
     for start in range(0, len(view), len(_ZEROES)):
         part = bytes(view[start : start + len(_ZEROES)])
         if part != _ZEROES[: len(part)]:
@@ -32,7 +32,7 @@ def first_nonzero(view: memoryview) -> int | None:
 
 
 def same(left: memoryview, right: memoryview) -> bool:
-    """Whether two buffers of equal length hold the same bytes (`==` of views is slow)."""
+    """Return whether two buffers of equal length are equal. `==` on views is slow."""
     return all(
         bytes(left[start : start + len(_ZEROES)]) == bytes(right[start : start + len(_ZEROES)])
         for start in range(0, len(left), len(_ZEROES))
@@ -40,7 +40,7 @@ def same(left: memoryview, right: memoryview) -> bool:
 
 
 def slice_buffers(data: Sequence[Buffer], start: int, length: int) -> list[Buffer]:
-    """Slice the buffers as if they were one, without copying: `length` bytes from `start` on."""
+    """Return `length` bytes at `start` of the concatenated buffers, without copying."""
     found: list[Buffer] = []
     for buffer in data:
         if start < len(buffer):

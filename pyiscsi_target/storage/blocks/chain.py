@@ -1,8 +1,8 @@
-"""Finding the parent of a differencing image, its parent, and so on.
+"""Resolves the chain of parents of a differencing image.
 
-A child names its parent by paths, often those of another host. Whoever made the image chose them,
-and could name a file that they must not read. So parents must lie in allowed folders. Must not know
-how an image stores the paths.
+A child records paths to its parent, often those of another machine. The image's creator chose them,
+and could name a file that they must not read, so parents must be in allowed directories. This
+module does not depend on how a format stores the paths.
 """
 
 import itertools
@@ -19,14 +19,14 @@ from ..base import StorageError, StorageFault
 MAX_DEPTH = 64  # files in a chain
 
 ParentFolders = Sequence[Path] | None
-"""Folders that may hold parents, besides the image's own folder; None: any folder."""
+"""Directories that may hold parents, in addition to the image's own. None allows all."""
 
 _DRIVE = re.compile(r"(?:\\\\[?.]\\)?[A-Za-z]:[\\/]")  # C:\, \\?\C:\
 
 
 @dataclass(frozen=True, slots=True)
 class ParentPaths:
-    """The paths by which a child names its parent, the best of each kind first."""
+    """The paths that a child records for its parent, in order of preference."""
 
     relative: tuple[str, ...] = ()
     absolute: tuple[str, ...] = ()
@@ -40,8 +40,8 @@ class ParentPaths:
 class Chain:
     """The image at `path`, and the children that led to it.
 
-    Files are compared by device and inode, not by name. All parents must lie in the folder of the
-    first image or in `parent_folders`. The folders of other parents do not count.
+    Files are compared by device and inode, not by name. All parents must be in the directory of the
+    first image or in `parent_folders`; the directories of other parents are not added.
     """
 
     __slots__ = ("_folders", "_seen", "path")
@@ -56,25 +56,25 @@ class Chain:
 
     @property
     def depth(self) -> int:
-        """How many files the chain has so far."""
+        """The number of files in the chain so far."""
         return len(self._seen)
 
     def to_parent(self, paths: ParentPaths) -> "Chain":
-        """The chain, one longer by the parent that `paths` names.
+        """Return the chain extended by the parent that `paths` specifies.
 
-        These are tried, and the first allowed file that exists is the parent:
+        The parent is the first of these that exists and is allowed:
 
-        1. relative paths, from the child's folder and from that of the file that it links to;
-        2. absolute paths, if they can mean the same file on this host;
-        3. a file of the parent's name beside the child;
-        4. for each of them, a file whose name differs only in upper and lower case.
+        1. a relative path, from the child's directory or from that of its link target;
+        2. an absolute path, if it is meaningful on this system;
+        3. a file with the parent's name next to the child;
+        4. any of these with a file name that differs only in case.
 
-        Raises StorageError (MISSING, INVALID) naming child and parent.
+        Raises StorageError (MISSING, INVALID) with the names of the child and the parent.
         """
         if self.depth >= MAX_DEPTH:
             message = (
                 f"{self.path}: more than {MAX_DEPTH} files in the chain of parents; each snapshot"
-                " adds one: delete an old one (`disk delete-snapshot`), or make one whole image of"
+                " adds one: delete an old one (`disk delete-snapshot`), or flatten"
                 " the disk (`disk convert`)"
             )
             raise StorageError(StorageFault.INVALID, message)
@@ -84,7 +84,7 @@ class Chain:
             if candidate in tried:
                 continue
             tried.append(candidate)
-        others = filter(None, map(_in_other_case, tuple(tried)))  # looked for only if needed
+        others = filter(None, map(_in_other_case, tuple(tried)))  # evaluated lazily
         for candidate in itertools.chain(tried, others):
             if os.path.isfile(candidate) and _identity(candidate) != self._seen[-1]:
                 if self._allows(candidate):
@@ -97,7 +97,7 @@ class Chain:
         raise StorageError(StorageFault.MISSING, message)
 
     def _allows(self, parent: Path) -> bool:
-        """Whether the file, with links resolved, is in an allowed folder."""
+        """Return whether the file, with links resolved, is in an allowed directory."""
         if self._folders is None:
             return True
         place = parent.resolve()
@@ -106,15 +106,15 @@ class Chain:
     def _forbidden(self, parent: Path) -> StorageError:
         folder = str(parent.resolve().parent)
         message = (
-            f"{self.path}: its parent {parent} is in a folder where parents are not allowed; if the"
-            f" image may read it, add {folder!r} to parent_folders in the [server] section of the"
-            f" config, or to a disk command: --parent-folder {shlex.quote(folder)}"
+            f"{self.path}: its parent {parent} is in a directory that is not allowed for parents; if"
+            f" the image may read it, add {folder!r} to parent_folders in the [server] section of the"
+            f" config, or pass this to a disk command: --parent-folder {shlex.quote(folder)}"
         )
         return StorageError(StorageFault.INVALID, message)
 
     def _descend(self, parent: Path) -> "Chain":
         if _identity(parent) in self._seen:
-            message = f"{self.path}: its parent {parent} is a child of it"
+            message = f"{self.path}: its parent {parent} is also one of its children"
             raise StorageError(StorageFault.INVALID, message)
         chain = copy(self)
         chain.path, chain._seen = parent, (*self._seen, _identity(parent))
@@ -122,20 +122,20 @@ class Chain:
 
 
 def how_to_accept(name: str) -> str:
-    """What to do about a parent that has changed."""
+    """Return the advice for a parent that has changed."""
     command = shlex.join(["pyiscsi-target", "disk", "repair", "--accept-parent", name])
     return f"if you know that it has the right data, run: {command}"
 
 
 def folders_of(path: Path) -> tuple[Path, Path]:
-    """The image's folder, and that of the file that it links to."""
+    """Return the image's directory, and that of its link target."""
     return path.absolute().parent, path.resolve().parent
 
 
 def paths_between(child: Path, parent: Path) -> ParentPaths:
-    """The paths that a new child records for its parent, for Windows and for this host.
+    """Return the paths that a new child records for its parent, for Windows and this system.
 
-    Raises StorageError (INVALID) if the path cannot be encoded as UTF-16.
+    Raises StorageError (INVALID) if a path cannot be encoded as UTF-16.
     """
     absolute = Path(os.path.abspath(parent))
     if any("\ud800" <= letter <= "\udfff" for letter in f"{absolute}{child}"):
@@ -172,7 +172,7 @@ def _candidates(child: Path, paths: ParentPaths) -> Iterator[Path]:
 
 
 def _in_other_case(path: Path) -> Path | None:
-    """The only file whose name is that of `path` except for the case of letters, as on Windows."""
+    """Return the only file whose name matches that of `path` when case is ignored, or None."""
     wanted = path.name.casefold()
     try:
         found = [name for name in os.listdir(path.parent) if name.casefold() == wanted]
@@ -186,7 +186,10 @@ def _plain(path: Path) -> Path:
 
 
 def _host_path(text: str) -> Path:
-    """A recorded path as one of this host; of one with a drive letter only the name is of use."""
+    """Convert a recorded path for this system.
+
+    Of a Windows absolute path, only the name is kept.
+    """
     if os.name == "nt" or "\\" not in text:
         return Path(text)
     if _DRIVE.match(text) or text.startswith("\\\\"):

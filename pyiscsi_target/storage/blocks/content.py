@@ -1,4 +1,4 @@
-"""Finding and reading the data of any disk, for tools that look at all of it."""
+"""Finds and reads the data of any store, for tools that process a whole disk."""
 
 from collections.abc import AsyncIterator
 
@@ -7,13 +7,13 @@ from ..base import BackingStore, Provisioning, StorageError, StorageFault
 from .buffers import first_nonzero
 
 CHUNK_BYTES = 1 << 20
-_EXTENTS = 1024  # asked for at once
+_EXTENTS = 1024  # per query
 
 
 async def data_chunks(
     store: BackingStore, start_bytes: int, end_bytes: int
 ) -> AsyncIterator[tuple[int, int]]:
-    """(offset, length) of mapped ranges, at most `CHUNK_BYTES` each. Raises StorageError."""
+    """Yield (offset, length) of mapped ranges, at most `CHUNK_BYTES` each. Raises StorageError."""
     position = start_bytes
     while position < end_bytes:
         for extent in await store.extents(position, end_bytes - position, _EXTENTS):
@@ -30,7 +30,7 @@ async def read_into(store: BackingStore, offset_bytes: int, into: memoryview) ->
 
 
 async def first_data(store: BackingStore, start_bytes: int, end_bytes: int) -> int | None:
-    """The offset of the first byte in the range that is not zero. Raises StorageError."""
+    """Return the offset of the first nonzero byte in the range, or None. Raises StorageError."""
     buffer = page_aligned(CHUNK_BYTES)
     async for offset, length in data_chunks(store, start_bytes, end_bytes):
         into = buffer[:length]

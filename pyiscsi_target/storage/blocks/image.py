@@ -1,13 +1,12 @@
-"""A disk in blocks that have their place in a file, or none yet: the request path of images.
+"""The request path of all block-based image formats.
 
-Requests are split at blocks. What is not in the file reads as zeroes or comes from the parent, and
-the format makes room before anything is written there. All formats share this path, so each has to
-supply little: a table and a few methods. A read or write of an allocated block costs one look-up in
-the table and one call of the file. Operations on many blocks, such as UNMAP, use what is known of
-whole runs of them, and let other tasks run after every 256 blocks.
+Requests are split at block boundaries. Whatever is not in the file reads as zeroes or comes from
+the parent, and the format allocates it before the first write. A format supplies only a table and a
+few methods. A read or write of an allocated block costs one table lookup and one call on the file.
+Operations on many blocks, such as UNMAP, skip whole runs of unallocated blocks, and yield to other
+tasks after every 256 blocks.
 
-Must not know where a format keeps its metadata, nor when that is on the medium: the order of writes
-is the format's.
+The format alone decides where its metadata is stored, and in which order it reaches the medium.
 """
 
 import asyncio
@@ -34,25 +33,26 @@ from .layout import Piece, Source, extents_of
 from .parent import parent_zeroes, read_parent, read_parent_now, share_parent
 from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
 
-BLOCKS_A_TURN = 256  # until other tasks have their turn
-_PIECES_MAX = 1 << 14  # looked at for one answer
+BLOCKS_PER_SLICE = 256  # processed before other tasks may run
+_PIECES_MAX = 1 << 14  # examined per call of `extents`
 
 T = TypeVar("T")
 
 
 class BlockImage(BackingStore):
-    """A disk of `size_bytes` in blocks of `block_bytes` (a power of two) that live in `file`.
+    """A disk of `size_bytes`, stored in `file` in blocks of `block_bytes` (a power of two).
 
-    Owns `file` and `parent`, the disk below a differencing one. Formats fill `table` and implement
-    the abstract methods. They can rely on this:
+    Owns `file`, and the `parent` of a differencing disk. A format fills `table` and implements the
+    abstract methods. It can rely on the following:
 
-    - `_pieces` and `_prepare` get ranges within one block.
-    - `_begin_writing`, `_prepare` and `_discard` run to their end even if the request is cancelled.
+    - `_pieces` and `_prepare` receive ranges within one block.
+    - `_begin_writing`, `_prepare` and `_discard` run to completion even if the request is
+      cancelled.
 
-    They have to do this:
+    In return, it must follow these rules:
 
     - Change metadata only while holding `changing`. Requests read the table without it.
-    - After taking a block out of the table, await `in_use.wait` before its space is used again.
+    - After removing a block from the table, await `in_use.wait` before reusing its space.
     """
 
     def __init__(
@@ -74,38 +74,39 @@ class BlockImage(BackingStore):
         self.in_use = BlocksInUse(file.drain)
         self._shift = block_bytes.bit_length() - 1
         self._mask = block_bytes - 1
-        self._writes_now = False  # whether the format lets blocks be written in place yet
+        self._writes_now = False  # whether the format allows writes in place yet
         self._closed = False
-        # Looked up once: these are needed for every request.
+        # These are cached because every request needs them.
         self._pages = table.pages
         self._file_read_now = file.read_now
         self._file_write_now = file.write_now
 
-    # What a format supplies
+    # Methods that a format implements
 
     @abstractmethod
     def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
-        """Where the bytes [start, end) of the block come from; None: `_load` it first."""
+        """Return the sources of bytes [start, end) of the block, or None if it needs `_load`."""
 
     @abstractmethod
     async def _load(self, block: int) -> None:
-        """Bring into memory what `_pieces` needs for the block. Raises StorageError."""
+        """Load the metadata that `_pieces` needs for the block. Raises StorageError."""
 
     def _run_without_space(self, block: int) -> int:
-        """How many blocks from this one on are known not to be in the file (0: unknown)."""
+        """Return how many blocks, starting at this one, are known to be unallocated."""
         return 0
 
     @abstractmethod
     async def _prepare(
         self, block: int, start: int, end: int, *, becomes_zero: bool = False
     ) -> int:
-        """Let [start, end) of the block be written in place, and return the place of the block.
+        """Make [start, end) of the block writable in place, and return the block's file offset.
 
-        Called, without `changing`, for blocks that have no place in the table. On return the range
-        is in the file, for this process and every later one, with the content that it had before.
-        Losing any part of the caller's write does not change that. With `becomes_zero` the range
-        may be zeroes already, because the caller is about to zero it.
-        Raises StorageError; then nothing has changed, except that space may be allocated.
+        This is called, without `changing`, for blocks that have no offset in the table. On return,
+        the range is in the file with its previous content, even if this process is killed or any
+        part of the caller's write is lost. With `becomes_zero`, the range may already be zeroed,
+        because the caller is about to zero it.
+
+        Raises StorageError, after which nothing has changed except that space may be allocated.
         """
 
     @abstractmethod
@@ -113,19 +114,19 @@ class BlockImage(BackingStore):
         """Make whole blocks read as zeroes and free their space."""
 
     async def _begin_writing(self) -> None:
-        """Called before the first change of the content, until `_writes_now` is set."""
+        """Prepare for the first write. Called until it sets `_writes_now`."""
 
     def _metadata_is_durable(self) -> bool:
-        """Whether all metadata that `_prepare` changed is on the medium."""
+        """Return whether all metadata that `_prepare` changed is on the medium."""
         return True
 
     async def _finish(self) -> None:
-        """Called before the file is closed. Raises StorageError."""
+        """Finish writing before the file is closed. Raises StorageError."""
 
     # Splitting requests
 
     def _split(self, offset_bytes: int, length_bytes: int) -> Iterator[tuple[int, int, int, int]]:
-        """(block, start and end within it, start within the request) of a request's parts."""
+        """Yield (block, start in the block, end in the block, start in the request) per block."""
         position, end = offset_bytes, offset_bytes + length_bytes
         while position < end:
             block, start = position >> self._shift, position & self._mask
@@ -134,7 +135,7 @@ class BlockImage(BackingStore):
             position += stop - start
 
     async def _known_pieces(self, block: int, start: int, end: int) -> list[Piece]:
-        """As `_pieces`; loads what is not known yet. Raises StorageError."""
+        """Like `_pieces`, but loads missing metadata. Raises StorageError."""
         while (pieces := self._pieces(block, start, end)) is None:
             await self._load(block)
         return pieces
@@ -258,7 +259,7 @@ class BlockImage(BackingStore):
         return piece.at_bytes if piece is not None and piece.source is Source.FILE else 0
 
     def _is_contiguous(self, block: int, place: int, length_bytes: int) -> bool:
-        """Whether the blocks of the range from the start of `block` are contiguous in the file."""
+        """Return whether the first `length_bytes` from `block` on are contiguous in the file."""
         return all(
             self.table[block + index] == place + (index << self._shift)
             for index in range(1, -(-length_bytes >> self._shift))
@@ -293,12 +294,12 @@ class BlockImage(BackingStore):
             return durable
 
     async def _reads_zero(self, block: int, start: int, end: int) -> bool:
-        """Whether the range is known to be zeroes and takes no space."""
+        """Return whether the range is unallocated and known to read as zeroes."""
         pieces = await self._known_pieces(block, start, end)
         return all(piece.source is Source.ZEROES for piece in pieces)
 
     async def _require_writing(self) -> None:
-        """Have the format begin to write if it has not. Raises StorageError (READ_ONLY)."""
+        """Call `_begin_writing` if that is still necessary. Raises StorageError (READ_ONLY)."""
         self._require_writable()
         if not self._writes_now:
             await uninterrupted(self._begin_writing())
@@ -353,12 +354,12 @@ class BlockImage(BackingStore):
         await self._zero(offset_bytes, length_bytes, keep=True)
 
     async def _zero(self, offset_bytes: int, length_bytes: int, *, keep: bool) -> None:
-        """Make the range read as zeroes; `keep`: what has space keeps it."""
+        """Make the range read as zeroes. With `keep`, allocated space stays allocated."""
         await self._require_writing()
         position, end = offset_bytes, offset_bytes + length_bytes
         while position < end:
             whole: list[int] = []
-            for _ in range(BLOCKS_A_TURN):
+            for _ in range(BLOCKS_PER_SLICE):
                 if position < end:
                     position = await self._zero_next(position, end, whole, keep=keep)
             if whole:
@@ -382,7 +383,7 @@ class BlockImage(BackingStore):
         return position + stop - start
 
     async def _empty_until(self, position: int, end: int) -> int:
-        """The end of the blocks from `position` on that are not in the file and read as zeroes."""
+        """Return the end of the unallocated blocks at `position` that read as zeroes."""
         block = position >> self._shift
         blocks = self._run_without_space(block)
         if not blocks:
@@ -394,7 +395,7 @@ class BlockImage(BackingStore):
         return stop if zeroes_end == stop else zeroes_end & ~self._mask
 
     def _is_whole(self, block: int, start: int, end: int) -> bool:
-        """Whether [start, end) is all of the block that belongs to the disk."""
+        """Return whether [start, end) covers the whole block, as far as it is within the disk."""
         return not start and (
             end == self.block_bytes or (block << self._shift) + end >= self.size_bytes
         )
@@ -408,7 +409,7 @@ class BlockImage(BackingStore):
             await zero(place + start, end - start)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
-        if self.parent is not None:  # else its data would be copied first, then zeroed
+        if self.parent is not None:  # otherwise its data would be copied and then zeroed
             await self._zero(offset_bytes, length_bytes, keep=True)
         await self._require_writing()
         for block, start, end, _ in self._split(offset_bytes, length_bytes):
@@ -430,16 +431,16 @@ class BlockImage(BackingStore):
         return whole_blocks(found, self.capabilities.logical_block_bytes, end)[:limit]
 
     async def _pieces_of_blocks(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
-        """The pieces of the next blocks from the offset on."""
+        """Return the pieces of the next batch of blocks, starting at the offset."""
         found: list[Piece] = []
-        while offset_bytes < end_bytes and len(found) < BLOCKS_A_TURN:
+        while offset_bytes < end_bytes and len(found) < BLOCKS_PER_SLICE:
             pieces = await self._next_pieces(offset_bytes, end_bytes)
             found += pieces
             offset_bytes += sum(piece.length_bytes for piece in pieces)
         return found
 
     async def _next_pieces(self, offset_bytes: int, end_bytes: int) -> list[Piece]:
-        """The pieces of one block from the offset on, or one piece for many blocks."""
+        """Return the pieces of the block at the offset, or one piece for an unallocated run."""
         block, start = offset_bytes >> self._shift, offset_bytes & self._mask
         if (count := self._run_without_space(block)) > 1:
             length = min((block + count) << self._shift, end_bytes) - offset_bytes
@@ -450,7 +451,7 @@ class BlockImage(BackingStore):
     async def own_runs(
         self, start_bytes: int, end_bytes: int
     ) -> AsyncIterator[tuple[int, int, Source]]:
-        """(offset, length, FILE or ZEROES) of what does not come from the parent."""
+        """Yield (offset, length, FILE or ZEROES) for the runs that do not come from the parent."""
         for block, start, end, first in self._split(start_bytes, end_bytes - start_bytes):
             offset = start_bytes + first
             for piece in await self._known_pieces(block, start, end):
@@ -483,10 +484,7 @@ class BlockImage(BackingStore):
 
 
 async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
-    """Let the work run to its end, even if this task is cancelled meanwhile.
-
-    The cancellation is raised when the work has ended.
-    """
+    """Run the coroutine to completion, and only then raise a cancellation of this task."""
     task = asyncio.ensure_future(work)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
@@ -495,6 +493,6 @@ async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
         except asyncio.CancelledError as error:
             cancelled = error
     if cancelled is not None:
-        task.exception()  # nobody is left to hear of it
+        task.exception()  # retrieved, so that asyncio does not log it
         raise cancelled
     return task.result()

@@ -1,7 +1,7 @@
-"""What an image format needs of the file that it lives in.
+"""The file interface that image formats use.
 
-`FileIo` is such a file. Tests use one in memory instead, which can lose its process or its power:
-they compare every state that a crash may leave with a model of the disk.
+`FileIo` implements it. Tests substitute an in-memory file that simulates crashes and power
+failures, and compare every state that these can leave with a model of the disk.
 """
 
 from collections.abc import Sequence
@@ -11,14 +11,14 @@ from ..base import BackingStore, Buffer, Extent, OnComplete
 
 
 class ImageFile(Protocol):
-    """A file of bytes that can grow, shrink, and have holes.
+    """A file that can grow, shrink and have holes.
 
-    Every method raises StorageError. When a write returns, its data is in the host's cache and
-    survives this process. It survives the host once a later flush has returned. Where the file
-    grows, it reads as zeroes.
+    Every method raises StorageError. When a write returns, its data is in the page cache and
+    survives a crash of this process. It survives a power failure once a later flush has returned.
+    Space that is added to the file reads as zeroes.
 
     The `..._blocking` methods are for opening, creating and checking, where no event loop runs.
-    Writing, flushing and changing the size need a file that is not `read_only`.
+    Writing, flushing and resizing require a file that is not `read_only`.
     """
 
     @property
@@ -27,23 +27,23 @@ class ImageFile(Protocol):
 
     @property
     def read_only(self) -> bool:
-        """Whether nothing may be written."""
+        """Whether the file was opened read-only."""
 
     @property
     def anchors(self) -> bool:
-        """Whether `zero` and `reserve` allocate space, and `extents` tells where that is so."""
+        """Whether `zero` and `reserve` allocate space, and `extents` reports it."""
 
     @property
     def size_bytes(self) -> int:
-        """The file's length now."""
+        """The file's current length. Safe to read on the event loop."""
 
     @property
     def room_for_calls(self) -> int:
-        """As `BackingStore.room_for_calls`."""
+        """See `BackingStore.room_for_calls`."""
 
     @property
     def locked_fd(self) -> int | None:
-        """As `BackingStore.locked_fd`."""
+        """See `BackingStore.locked_fd`."""
 
     def read_now(self, offset_bytes: int, into: memoryview, /) -> bool:
         """Fill all of `into` if that cannot block; otherwise return False."""
@@ -75,13 +75,13 @@ class ImageFile(Protocol):
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
     ) -> None:
-        """Write all buffers; `durable`: return only when they are on the medium."""
+        """Write all buffers. If `durable`, wait until they are on the medium."""
 
     async def flush(self) -> None:
-        """Return when every completed write and change of size is on the medium."""
+        """Wait until every completed write and size change is on the medium."""
 
     async def set_size(self, size_bytes: int) -> None:
-        """Grow (with zeroes that take no space yet) or shrink the file."""
+        """Extend the file with a hole, or shrink it."""
 
     async def punch(self, offset_bytes: int, length_bytes: int) -> None:
         """Make the range read as zeroes, and free its space if possible."""
@@ -93,24 +93,24 @@ class ImageFile(Protocol):
         """Allocate space for all of the range and keep its content. Called only with `anchors`."""
 
     async def extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
-        """The first `limit` extents of the ranges (start, end), one range after the other.
+        """Return the first `limit` extents of the ranges (start, end), one range after the other.
 
-        There are no gaps. What is unknown, or behind the end of the file, is mapped.
+        There are no gaps. Whatever is unknown, or beyond the end of the file, is mapped.
         """
 
     async def send(
         self, offset_bytes: int, length_bytes: int, target: BackingStore, at_bytes: int
     ) -> int:
-        """Let a disk copy a range to its offset `at_bytes`, as `BackingStore.share`."""
+        """Copy a range to offset `at_bytes` of another store; see `BackingStore.share`."""
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
-        """As `BackingStore.receive`."""
+        """See `BackingStore.receive`."""
 
     async def prefetch(self, offset_bytes: int, length_bytes: int) -> None:
-        """Bring the range into the host's cache, or do nothing."""
+        """Read the range into the page cache, if possible."""
 
     async def available_bytes(self) -> int | None:
-        """How much the file can still grow, or None if unknown."""
+        """Return how much the file can still grow, or None if unknown."""
 
     async def close(self) -> None:
         """Flush and close. Idempotent."""
@@ -119,19 +119,19 @@ class ImageFile(Protocol):
         """Return the length of the file, including changes by other programs."""
 
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
-        """The bytes of the range. Raises SHORT if the file ends before it."""
+        """Return the bytes of the range. Raises SHORT if the file ends before it does."""
 
     def write_blocking(self, offset_bytes: int, data: Buffer) -> None:
         """Write the buffer."""
 
     def flush_blocking(self) -> None:
-        """As `flush`."""
+        """The blocking form of `flush`."""
 
     def set_size_blocking(self, size_bytes: int) -> None:
-        """As `set_size`."""
+        """The blocking form of `set_size`."""
 
     def zero_blocking(self, offset_bytes: int, length_bytes: int) -> None:
-        """As `zero`."""
+        """The blocking form of `zero`."""
 
     def close_blocking(self) -> None:
         """Close without a flush, after an error while opening or if nothing was written."""

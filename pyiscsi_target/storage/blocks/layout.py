@@ -1,7 +1,4 @@
-"""Where the bytes of a disk in blocks are: in its file, in its parent, or nowhere.
-
-Must not know how a format finds that out.
-"""
+"""Describes where the bytes of a block image are: in its file, in its parent, or nowhere."""
 
 from collections.abc import Sequence
 from enum import Enum, auto
@@ -21,7 +18,7 @@ class Source(Enum):
 
 
 class Piece(NamedTuple):
-    """A run of bytes from one source; `at_bytes` is its place in the file, if it is there."""
+    """A run of bytes from one source. For FILE, `at_bytes` is the offset in the file."""
 
     length_bytes: int
     source: Source
@@ -35,9 +32,9 @@ async def extents_of(
     parent: BackingStore | None,
     limit: int,
 ) -> list[Extent]:
-    """The extents of pieces that follow each other from `offset_bytes` on, or the first `limit`.
+    """Return the extents of consecutive pieces that start at `offset_bytes`.
 
-    There may be a few more. Raises StorageError.
+    The result may be truncated after about `limit` extents. Raises StorageError.
     """
     in_file = iter(await _extents_in_file(pieces, file, limit))
     found: list[Extent] = []
@@ -62,7 +59,7 @@ async def extents_of(
 
 
 async def _extents_in_file(pieces: Sequence[Piece], file: ImageFile, limit: int) -> list[Extent]:
-    """The extents of the file where the pieces are that are in it."""
+    """Return the file's extents for those pieces that are in the file."""
     ranges = [
         (piece.at_bytes, piece.at_bytes + piece.length_bytes)
         for piece in pieces

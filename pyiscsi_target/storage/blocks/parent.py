@@ -1,7 +1,7 @@
-"""What a differencing disk reads of its parent.
+"""Reads from the parent of a differencing disk.
 
-The parent may be smaller than the child: zeroes follow its end. No parent (None) is like an empty
-one. Must not know which parts of the child hide the parent.
+The parent may be smaller than the child, and reads as zeroes beyond its end. A parent of None
+behaves like an empty one. The caller decides which parts of the child hide the parent.
 """
 
 from collections.abc import AsyncIterator
@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator
 from ..base import BackingStore, Extent, Provisioning, end_of
 from .buffers import fill_zeroes
 
-_EXTENTS = 64  # asked for at once
+_EXTENTS = 64  # per query
 
 
 def read_parent_now(parent: BackingStore | None, offset_bytes: int, into: memoryview) -> bool:
-    """As `BackingStore.read_now`."""
+    """See `BackingStore.read_now`."""
     part = _part_of_parent(parent, offset_bytes, into)
     return parent is None or not part or parent.read_now(offset_bytes, part)
 
@@ -26,7 +26,7 @@ async def read_parent(parent: BackingStore | None, offset_bytes: int, into: memo
 
 
 def _part_of_parent(parent: BackingStore | None, offset_bytes: int, into: memoryview) -> memoryview:
-    """The part of the buffer that the parent has to fill; the rest is filled with zeroes."""
+    """Return the part of the buffer that the parent must fill, and zero the rest."""
     size_bytes = 0 if parent is None else parent.size_bytes
     count = max(0, min(len(into), size_bytes - offset_bytes))
     fill_zeroes(into[count:])
@@ -40,7 +40,7 @@ async def share_parent(
     destination: BackingStore,
     at_bytes: int,
 ) -> int:
-    """As `BackingStore.share`."""
+    """See `BackingStore.share`."""
     if parent is None or offset_bytes >= parent.size_bytes:
         return 0
     length_bytes = min(length_bytes, parent.size_bytes - offset_bytes)
@@ -50,9 +50,9 @@ async def share_parent(
 async def parent_extents(
     parent: BackingStore | None, offset_bytes: int, length_bytes: int
 ) -> AsyncIterator[Extent]:
-    """The range in extents that are mapped or deallocated. Raises StorageError.
+    """Yield the range as mapped and deallocated extents. Raises StorageError.
 
-    What the parent has anchored counts as deallocated: its space is of no use to the child.
+    The parent's anchored extents count as deallocated, because the child cannot use their space.
     """
     end = offset_bytes + length_bytes
     parent_end = 0 if parent is None else min(end, parent.size_bytes)
@@ -67,7 +67,7 @@ async def parent_extents(
 
 
 async def parent_zeroes(parent: BackingStore | None, offset_bytes: int, length_bytes: int) -> int:
-    """How many bytes from the offset on are known to be zeroes, without reading them."""
+    """Return how many bytes at the offset are known to be zeroes without reading them."""
     count = 0
     async for extent in parent_extents(parent, offset_bytes, length_bytes):
         if extent.state is Provisioning.MAPPED:
@@ -77,5 +77,5 @@ async def parent_zeroes(parent: BackingStore | None, offset_bytes: int, length_b
 
 
 async def parent_is_zero(parent: BackingStore | None, offset_bytes: int, length_bytes: int) -> bool:
-    """Whether the whole range is known to be zeroes, without reading it."""
+    """Return whether the whole range is known to be zeroes without reading it."""
     return await parent_zeroes(parent, offset_bytes, length_bytes) == length_bytes

@@ -1,4 +1,4 @@
-"""A number for each block of a disk, in little memory even for very large disks."""
+"""A table with one integer per block, which stays small even for very large disks."""
 
 from array import array
 
@@ -6,24 +6,24 @@ UNKNOWN = 0  # the format has not loaded it yet
 
 PAGE_SHIFT = 16  # 65536 blocks, 512 KiB of table
 PAGE_MASK = (1 << PAGE_SHIFT) - 1
-_GROUP_SHIFT = 13  # blocks for which one byte tells whether any of them was set
+_GROUP_SHIFT = 13  # one byte records whether any of this many blocks has been set
 
 
 class BlockTable:
-    """A number for each block, in pages that take memory only when something is put into them.
+    """One integer per block, in pages that are allocated when they are first written.
 
-    - Above 0: the place in the file where the block can be read and written.
-    - 0 (`UNKNOWN`): the format has to load the block first.
-    - Below 0: the format decides what it means.
+    - Positive: the file offset at which the block can be read and written.
+    - 0 (`UNKNOWN`): the format must load the block first.
+    - Negative: a meaning that the format defines.
 
-    `pages` is the same list as long as the table lives.
+    `pages` remains the same list object for the life of the table.
     """
 
     __slots__ = ("_block_count", "_shared", "_touched", "filler", "pages")
 
     def __init__(self, block_count: int, filler: int = UNKNOWN) -> None:
         self.filler = filler
-        """What blocks hold that were never set."""
+        """The value of blocks that have never been set."""
         self._block_count = 0
         self._shared = array("q")
         self._touched = bytearray()
@@ -46,7 +46,7 @@ class BlockTable:
         self._touched[block >> _GROUP_SHIFT] = 1
 
     def filler_run(self, block: int) -> int:
-        """How many blocks from `block` on are known to hold the filler (0: look at them)."""
+        """Return how many blocks, starting at `block`, are known to have the filler value."""
         if self._touched[block >> _GROUP_SHIFT]:
             return 0
         group = self._touched.find(1, block >> _GROUP_SHIFT)
@@ -54,7 +54,7 @@ class BlockTable:
         return end - block
 
     def resize(self, block_count: int) -> None:
-        """Have more or fewer blocks; new ones hold the filler."""
+        """Change the number of blocks. New blocks have the filler value."""
         old = min(self._block_count, block_count)
         values = [page if page is not self._shared else None for page in self.pages]
         page_count = -(-block_count >> PAGE_SHIFT) if block_count else 0

@@ -1,1 +1,1 @@
-"""One open file of the host."""
+"""I/O, locking and space allocation for one open file or block device. Start with `io`."""

@@ -82,7 +82,7 @@ def set_length(fd: int, size_bytes: int) -> None:
 
 
 def _load_fallocate() -> Callable[[int, int, int, int], int] | None:
-    """The C library's `fallocate` if it has one; `os.posix_fallocate` has no modes."""
+    """Return the C library's `fallocate`, or None. `os.posix_fallocate` has no modes."""
     library = c_library()
     # The 64 in the name means offsets of 64 bits on 32-bit systems too.
     function = getattr(library, "fallocate64", None) or getattr(library, "fallocate", None)
@@ -98,7 +98,7 @@ fallocate = _load_fallocate()
 
 
 def allocate_mode(fd: int, mode: int, offset_bytes: int, length_bytes: int) -> bool:
-    """`fallocate` with `mode` (`PUNCH`, `ZERO` or `RESERVE`); False if that is not supported.
+    """Call `fallocate` with `PUNCH`, `ZERO` or `RESERVE`. Returns False if it is not supported.
 
     Raises OSError for all other errors.
     """
@@ -114,9 +114,9 @@ def allocate_mode(fd: int, mode: int, offset_bytes: int, length_bytes: int) -> b
 
 
 def can_punch(fd: int, size_bytes: int) -> bool:
-    """Whether the file (not block device) takes holes: tried after its end, where that is harmless.
+    """Return whether holes can be punched in a regular file, by trying beyond its end.
 
-    Files that are open for reading only cannot be tried. Most file systems support holes.
+    A read-only file cannot be tested, and is assumed to support holes, as most file systems do.
     """
     unit = 1 << 20
     behind = -(-size_bytes // unit) * unit
@@ -186,14 +186,14 @@ def _hole_extents(fd: int, start_bytes: int, end_bytes: int, *, anchors: bool) -
         yield Extent(position, end_bytes - position, Provisioning.DEALLOCATED)
 
 
-# What the file system is able to do
+# File system capabilities
 
 
 def can_anchor(fd: int, directory: Path) -> bool:
-    """Whether the file can have space without data, and its file system tells where.
+    """Return whether the file can have space without data, and its file system reports where.
 
-    Tried on a file without a name in `directory`, which must be the file's own. If none can be
-    created, the answer is no.
+    This is tested on an unnamed file in `directory`, which must be the file's own. Returns False if
+    none can be created.
     """
     flag = getattr(os, "O_TMPFILE", None)
     try:
@@ -215,7 +215,7 @@ def _anchors_trial(fd: int) -> bool:
             return False
         return list(unwritten_runs(fd, 0, _TRIAL_BYTES)) == [(0, _TRIAL_BYTES)]
     except OSError as error:
-        return error.errno in _FULL  # it supports that, but there is no space now
+        return error.errno in _FULL  # supported, but the file system is full
 
 
 def overwrites_in_place(fd: int) -> bool:
@@ -241,18 +241,18 @@ FS_IOC_FIEMAP = 0xC020660B
 _HEADER = Struct("=QQIIII")
 # struct fiemap_extent: logical, physical, length, two reserved, flags, three reserved
 _EXTENT = Struct("=QQQ16xI12x")
-_EXTENTS_AT_ONCE = 128
+_EXTENTS_PER_CALL = 128
 
 EXTENT_LAST = 0x0001
-EXTENT_UNKNOWN = 0x0002  # no place yet
-EXTENT_DELALLOC = 0x0004  # no place yet, either
+EXTENT_UNKNOWN = 0x0002  # not allocated yet
+EXTENT_DELALLOC = 0x0004  # delayed allocation
 EXTENT_UNWRITTEN = 0x0800
-EXTENT_SHARED = 0x2000  # writing it takes new space
+EXTENT_SHARED = 0x2000  # an overwrite allocates new space
 _KIND = EXTENT_UNWRITTEN | EXTENT_UNKNOWN | EXTENT_DELALLOC | EXTENT_SHARED
 
 
 def has_fiemap(fd: int) -> bool:
-    """Whether the file system supports FIEMAP. Changes nothing."""
+    """Return whether the file system supports FIEMAP."""
     if fcntl is None:
         return False
     try:
@@ -265,9 +265,9 @@ def has_fiemap(fd: int) -> bool:
 
 
 def unwritten_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, int]]:
-    """(start, end) of the runs in the range that have their own space and were never written.
+    """Yield (start, end) of the runs in the range that have unshared space but are unwritten.
 
-    What is only in the page cache counts as never written: ask SEEK_DATA first. Raises OSError.
+    Data that is only in the page cache counts as unwritten, so use SEEK_DATA first. Raises OSError.
     """
     pending: tuple[int, int] | None = None
     for start, end in _unwritten_extents(fd, start_bytes, end_bytes):
@@ -282,11 +282,11 @@ def unwritten_runs(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[
 
 
 def _unwritten_extents(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tuple[int, int]]:
-    """As `unwritten_runs`, but one run may come in several parts."""
+    """Like `unwritten_runs`, but without merging adjacent runs."""
     position = start_bytes
     while position < end_bytes:
         before = position
-        for first, length, flags in _fiemap(fd, position, end_bytes - position, _EXTENTS_AT_ONCE):
+        for first, length, flags in _fiemap(fd, position, end_bytes - position, _EXTENTS_PER_CALL):
             start, end = max(first, position), min(first + length, end_bytes)
             if start >= end:
                 continue
@@ -298,7 +298,7 @@ def _unwritten_extents(fd: int, start_bytes: int, end_bytes: int) -> Iterator[tu
 
 
 def _fiemap(fd: int, start: int, length: int, count: int) -> list[tuple[int, int, int]]:
-    """(offset, length, flags) of the first `count` extents in the range."""
+    """Return (offset, length, flags) of the first `count` extents in the range."""
     answer = bytearray(_HEADER.size + count * _EXTENT.size)
     _HEADER.pack_into(answer, 0, start, length, 0, 0, count, 0)
     fcntl.ioctl(fd, FS_IOC_FIEMAP, answer, True)
@@ -319,12 +319,12 @@ SYSFS = Path("/sys/dev/block")
 
 
 def logical_block_bytes(fd: int) -> int:
-    """The smallest unit that the device addresses."""
+    """Return the device's logical block size."""
     return _device_number(fd, BLKSSZGET, default=512)
 
 
 def physical_block_bytes(fd: int) -> int:
-    """The unit that the medium prefers."""
+    """Return the device's physical block size."""
     return _device_number(fd, BLKPBSZGET, default=logical_block_bytes(fd))
 
 
@@ -338,15 +338,15 @@ def _device_number(fd: int, request: int, *, default: int) -> int:
 
 
 def discard_granularity_bytes(fd: int) -> int:
-    """The unit in which the device frees space; 0 if it does not, or that is unknown.
+    """Return the unit in which the device frees space, or 0 if it does not or that is unknown.
 
-    Freed space has to read as zeroes. Many SATA disks and virtual ones discard without promising
-    that. Then each zero would have to be written, and a host that trims its file system would write
-    the whole disk. Such a device counts as one that frees nothing.
+    Freed space must read as zeroes, which many SATA and virtual disks do not guarantee. The zeroes
+    would then have to be written, and a host that trims its file system would write the whole disk.
+    Such a device is treated as unable to free space.
     """
     number = os.fstat(fd).st_rdev
     disk = SYSFS / f"{os.major(number)}:{os.minor(number)}"
-    if not (disk / "queue").is_dir():  # a partition has its disk's
+    if not (disk / "queue").is_dir():  # a partition uses the queue of its disk
         disk /= ".."
     frees = all(_queue_limit(disk, it) for it in ("discard_max_bytes", "write_zeroes_max_bytes"))
     return _queue_limit(disk, "discard_granularity") if frees and _unmaps_zeroes(disk) else 0
@@ -360,6 +360,9 @@ def _queue_limit(disk: Path, name: str) -> int:
 
 
 def _unmaps_zeroes(disk: Path) -> bool:
-    """Whether a disk frees blocks that Linux tells it to zero. Some SCSI disks write them."""
+    """Return whether the disk frees blocks that Linux zeroes.
+
+    Some SCSI disks write them instead.
+    """
     modes = disk.glob("device/scsi_disk/*/zeroing_mode")
     return all("unmap" in mode.read_text() for mode in modes)

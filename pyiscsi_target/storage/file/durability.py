@@ -1,10 +1,10 @@
-"""Flushing one file: shared flushes, and failures that are never forgotten.
+"""Flushes of one file: concurrent flushes share a sync, and a failure is permanent.
 
-Linux reports a failed write-back to one fsync only. Then it calls the pages clean, and a later
-`fdatasync` succeeds although the data is lost. So once a sync of a file has failed, every later
-flush fails too, until the file is opened again. Reads and writes go on. A durable write that
-succeeds is on the medium. If it fails, later flushes fail too, because the error may have been that
-of an earlier cached write.
+Linux reports a write-back error to only one fsync. It then marks the pages clean, so a later
+`fdatasync` succeeds although the data is lost. Once a sync has failed, every later flush therefore
+fails too, until the file is reopened. Reads and writes continue, and a durable write that succeeds
+is on the medium. If one fails, later flushes fail too, because the error may have belonged to an
+earlier cached write.
 """
 
 import asyncio
@@ -23,14 +23,14 @@ except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
 
 
-# What file systems answer that do not know a way to sync. It says nothing about the data.
+# These errors mean that a kind of sync is not supported. They say nothing about the data.
 _UNSUPPORTED = frozenset(
     {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL, errno.ENOSYS}
 )
 
 
 def sync_file(fd: int, *, whole: bool = False) -> None:
-    """Put the file's data and the metadata needed to read it (`whole`: all) on the medium."""
+    """Sync the file's data and the metadata needed to read it, or all metadata if `whole`."""
     if _sync_drive(fd):
         return
     if hasattr(os, "fdatasync") and not whole:
@@ -40,9 +40,9 @@ def sync_file(fd: int, *, whole: bool = False) -> None:
 
 
 def _sync_drive(fd: int) -> bool:
-    """On macOS, sync the file and empty the drive's own cache, which `fsync` does not do.
+    """On macOS, sync the file and flush the drive's cache, which `fsync` does not do.
 
-    False if that is not possible: only Apple's file systems support it, not SMB or NTFS.
+    Returns False if that is not supported, as on SMB and NTFS.
     """
     full_sync = getattr(fcntl, "F_FULLFSYNC", None)
     if full_sync is None:
@@ -57,9 +57,9 @@ def _sync_drive(fd: int) -> bool:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make what was created, renamed and removed in the directory durable. Raises OSError.
+    """Make the directory's entries durable. Raises OSError.
 
-    Some network file systems cannot sync directories, and have no need for it. Nor has Windows,
+    Some network file systems cannot sync directories and do not need to. Neither does Windows,
     which cannot even open them.
     """
     if os.name != "posix":
@@ -80,7 +80,7 @@ class Durability:
     __slots__ = ("_failure", "_name", "_sync", "_syncs")
 
     def __init__(self, sync: Callable[[], Awaitable[None]], name: str) -> None:
-        """`sync` puts all that was written on the medium. Raises OSError."""
+        """`sync` puts all completed writes on the medium, and raises OSError."""
         self._sync = sync
         self._syncs = Batcher(self._sync_once)
         self._name = name
@@ -92,9 +92,9 @@ class Durability:
         return self._failure is not None
 
     async def flush(self) -> None:
-        """Return when everything written before this call is on the medium.
+        """Wait until everything written before this call is on the medium.
 
-        Flushes that are requested while one runs share the next one. Raises StorageError.
+        Flushes that are requested while a sync runs share the next one. Raises StorageError.
         """
         if self._failure is None:
             await self._syncs.join(None)
@@ -114,7 +114,7 @@ class Durability:
             raise
 
     def fail_from_now_on(self, error: OSError) -> StorageError:
-        """Let every flush fail from now on, because a sync has failed. Returns their error."""
+        """Record a failed sync, and return the error that every flush raises from now on."""
         failure = storage_error(error, "flush", self._name)
         self._failure = FlushFailed(
             failure.fault,

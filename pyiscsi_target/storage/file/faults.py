@@ -1,4 +1,4 @@
-"""From errno to `StorageFault`."""
+"""Maps errno values to `StorageFault`."""
 
 import errno
 
@@ -26,7 +26,7 @@ _UNREACHABLE = (
 )  # fmt: skip
 
 OPEN_FAULTS: dict[int, StorageFault] = {
-    # A network file system that does not answer now. Windows lacks some of the names.
+    # An unreachable network file system. Windows lacks some of these names.
     **{getattr(errno, it): StorageFault.MISSING for it in _UNREACHABLE if hasattr(errno, it)},
     errno.ENOENT: StorageFault.MISSING,
     errno.ENOTDIR: StorageFault.MISSING,
@@ -47,13 +47,13 @@ OPEN_FAULTS: dict[int, StorageFault] = {
 def storage_error(
     error: OSError, action: str, name: str, offset_bytes: int | None = None
 ) -> StorageError:
-    """The `StorageError` for a failed `action` ("read", "write", ...) on the open image `name`."""
+    """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
     fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
     where = "" if offset_bytes is None else f" at byte {offset_bytes}"
     return StorageError(fault, f"{name}: {action}{where}: {reason(error)}", offset_bytes)
 
 
 def open_error(error: OSError, name: str) -> StorageError:
-    """The `StorageError` for an image `name` that could not be opened or created."""
+    """Return the `StorageError` for an image that could not be opened or created."""
     fault = OPEN_FAULTS.get(error.errno or 0, StorageFault.INVALID)
     return StorageError(fault, f"{name}: {why_refused(error) or reason(error)}")

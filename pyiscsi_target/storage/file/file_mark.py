@@ -1,6 +1,6 @@
-"""A mark that tells a file from the next one at the same path.
+"""A mark that distinguishes a file from a later one at the same path.
 
-File systems give the number of a deleted file to a new one, so the time of birth belongs to it.
+File systems reuse the inode number of a deleted file, so the mark includes the creation time.
 """
 
 import ctypes
@@ -10,7 +10,7 @@ import sys
 from functools import cache
 from pathlib import Path
 
-# statx(2): the size of its answer, the question for the birth, and where the answers are.
+# statx(2): the size of struct statx, the mask for the creation time, and the fields used.
 _STATX_BYTES = 256
 _STATX_BTIME = 0x800
 _MASK, _BIRTH = struct.Struct("=I"), struct.Struct("=qI")
@@ -19,9 +19,9 @@ _AT_FDCWD = -100
 
 
 def file_mark(path: Path) -> str | None:
-    """The mark of a file or folder. It stays when the file is renamed, written or resized.
+    """Return the mark of a file or directory, which survives renames, writes and resizes.
 
-    None: there is no such file, or it is a device, whose number changes when the host starts.
+    Returns None if there is no such file, or for a device, whose inode number changes at each boot.
     Blocking.
     """
     try:
@@ -35,7 +35,7 @@ def file_mark(path: Path) -> str | None:
 
 
 def _birth_ns(path: Path) -> int | None:
-    """When the file was created. None: the system or the file system does not tell."""
+    """Return the file's creation time, or None if it is not available."""
     library = _c_library()
     if library is None:
         return None
@@ -50,7 +50,7 @@ def _birth_ns(path: Path) -> int | None:
 
 @cache
 def _c_library() -> ctypes.CDLL | None:
-    """The C library, if it has statx: Python 3.11 does not."""
+    """Return the C library if it has statx, which Python 3.11 does not expose."""
     if sys.platform != "linux":
         return None
     library = ctypes.CDLL(None)

@@ -1,8 +1,8 @@
-"""Tells when the root of a served file's file system, or a folder in the root, was opened.
+"""Detects that a file system may be about to be frozen, by watching its root with inotify.
 
-Whoever freezes a file system with `fsfreeze` opens a folder of it first, as a rule its root. Writes
-stop only some milliseconds later (5 to 50 were measured), for the kernel waits for those under way.
-The folders in `/` do not count: programs open /tmp and /etc all the time.
+`fsfreeze` must first open a directory of the file system, usually the root. Writes are blocked only
+5 to 50 ms later (as measured), because the kernel waits for those in progress. Directories directly
+in the root count too, except those in `/`, because programs open /tmp and /etc all the time.
 """
 
 import ctypes
@@ -16,28 +16,28 @@ _OPENED = 0x20  # IN_OPEN
 _OF_DIRECTORY = 0x4000_0000  # IN_ISDIR
 _EVENT = struct.Struct("=iIII")  # watch, events, cookie, length of the name that follows
 _EVENTS_BYTES = 1 << 16
-LOOK_S = 0.001  # between looks
+POLL_S = 0.001  # the interval between reads of the inotify events
 
 
 class FreezeHints:
-    """One for all files of this process: there may be few inotify descriptors."""
+    """One instance serves all files of the process, because inotify instances are limited."""
 
-    __slots__ = ("_fd", "_library", "_look_s", "_of_system", "_opened_s")
+    __slots__ = ("_fd", "_library", "_next_poll_s", "_of_system", "_opened_s")
 
     def __init__(self) -> None:
         self._fd = -1
         self._of_system = -1  # the watch of "/"
-        self._look_s = self._opened_s = -math.inf  # when to look again, and when one was opened
+        self._next_poll_s = self._opened_s = -math.inf  # the next poll, and the last hint
         if sys.platform == "linux":
             self._library = ctypes.CDLL(None)
             self._fd = self._library.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def watch(self, fd: int) -> bool:
-        """Watch the root of an open file's file system; False where it is not watched.
+        """Watch the root of an open file's file system. Returns False if it is not watched.
 
-        It cannot be in containers, which see only a part of the file system, or an overlay over it.
-        It is not where the file lies in the root itself: the kernel would look at the watch in each
-        read and write of the file, which takes 2 us.
+        The root is not visible in containers, which see only a subtree or an overlay. It is also
+        not watched if the file is in the root itself, because the kernel would then check the watch
+        on each read and write, which takes 2 us.
         """
         try:
             root = _root_of_file_system(fd)
@@ -51,20 +51,20 @@ class FreezeHints:
         return watch >= 0
 
     def elapsed_s(self, now_s: float) -> float:
-        """How long ago a root was opened."""
-        if now_s >= self._look_s:
-            self._look_s = now_s + LOOK_S
+        """Return the time since a watched root was last opened."""
+        if now_s >= self._next_poll_s:
+            self._next_poll_s = now_s + POLL_S
             try:
                 events = os.read(self._fd, _EVENTS_BYTES)
             except BlockingIOError:
                 pass
             else:
-                if self._tell_of_directory(events):
+                if self._has_hint(events):
                     self._opened_s = now_s
         return now_s - self._opened_s
 
-    def _tell_of_directory(self, events: bytes) -> bool:
-        """Whether one of the events is of a directory that may be frozen next."""
+    def _has_hint(self, events: bytes) -> bool:
+        """Return whether one of the events concerns a directory that may be frozen next."""
         at = 0
         while at < len(events):
             watch, mask, _, name_length = _EVENT.unpack_from(events, at)
@@ -75,7 +75,7 @@ class FreezeHints:
 
 
 def _root_of_file_system(fd: int) -> bytes | None:
-    """Where the file system of an open file is mounted, None where its root is not to be seen."""
+    """Return the mount point of an open file's file system, or None if its root is not visible."""
     fields = Path(f"/proc/self/fdinfo/{fd}").read_bytes().split()
     mount = fields[fields.index(b"mnt_id:") + 1]
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():

@@ -1,14 +1,13 @@
-"""The lock that keeps two servers from writing one image.
+"""The lock that keeps two servers from writing to one image.
 
-Several readers may share an image; a writer shares it with nobody. The lock belongs to the file
-itself, under any name, and ends with its last descriptor, so a killed process leaves nothing
-behind.
+Several readers may share an image, but a writer has it exclusively. The lock belongs to the file
+under any name, and is released with its last descriptor, so a killed process leaves nothing behind.
 
-Linux: open file description locks, on the bytes that QEMU locks too (`block/file-posix.c`: a
-process locks byte 100 + p if it uses permission p, and byte 200 + p if others must not use it;
-permission 1 is writing). So an image in use by a virtual machine is refused, a virtual machine
-refuses an image that is served, and `qemu-img -U` may still read it. Other systems: `flock`.
-Windows: see `windows.py`. If a file system has no locks, a warning is logged.
+Linux uses open file description locks on the same bytes as QEMU. (In `block/file-posix.c`, a
+process locks byte 100 + p if it uses permission p, and byte 200 + p if others must not; permission
+1 is writing.) The server and a virtual machine therefore reject each other's images, while
+`qemu-img -U` can still read them. For Windows, see `windows`. Other systems use `flock`. If a file
+system has no locks, a warning is logged.
 """
 
 import errno
@@ -35,9 +34,9 @@ _log = logging.getLogger(__name__)
 
 
 def lock_image(fd: int, name: str, *, shared: bool) -> None:
-    """Lock the open image, `shared` with other readers or alone. Raises StorageError (BUSY).
+    """Take a shared or an exclusive lock on the open image. Raises StorageError (BUSY).
 
-    A file that is locked alone can become `shared`; on Linux it stays locked all the time.
+    An exclusive lock can be downgraded to `shared`, which is atomic on Linux.
     """
     try:
         if not (_lock_description(fd, shared) or _lock_file(fd, shared) or _lock_byte(fd, shared)):
@@ -52,7 +51,7 @@ def lock_image(fd: int, name: str, *, shared: bool) -> None:
 
 
 def try_lock(fd: int, *, shared: bool) -> bool:
-    """Lock an open file that is no image; False if another process has. Raises OSError."""
+    """Lock a file other than an image. Returns False if it is already locked. Raises OSError."""
     try:
         if not (_lock_file(fd, shared) or _lock_byte(fd, shared)):
             raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
@@ -64,7 +63,7 @@ def try_lock(fd: int, *, shared: bool) -> bool:
 
 
 def _lock_description(fd: int, shared: bool) -> bool:
-    """Linux; False if the platform or the file system does not support it."""
+    """Take Linux's open file description locks. Returns False if they are not supported."""
     if not hasattr(fcntl, "F_OFD_SETLK"):
         return False
     try:
@@ -74,7 +73,7 @@ def _lock_description(fd: int, shared: bool) -> bool:
                 raise BlockingIOError(errno.EAGAIN, "a writer has it open")
             _set_lock(fd, fcntl.F_UNLCK, WRITES)
         else:
-            # This byte first, so that a writer that is refused does not keep readers out.
+            # This byte comes first, so that a rejected writer does not keep readers out.
             _set_lock(fd, fcntl.F_WRLCK, DOES_NOT_SHARE_WRITING)
             _set_lock(fd, fcntl.F_WRLCK, WRITES)
     except OSError as error:
@@ -94,7 +93,7 @@ def _is_locked(fd: int, byte: int) -> bool:
 
 
 def _lock_file(fd: int, shared: bool) -> bool:
-    """Other than Windows; False if the platform or the file system does not support it."""
+    """Lock the file with `flock`. Returns False if that is not supported."""
     if not hasattr(fcntl, "flock"):
         return False
     try:
@@ -107,7 +106,7 @@ def _lock_file(fd: int, shared: bool) -> bool:
 
 
 def _lock_byte(fd: int, shared: bool) -> bool:
-    """Windows; False if the file system does not support it."""
+    """Take the Windows lock. Returns False if it is not supported."""
     if sys.platform == "win32":
         from .windows import lock_byte
 

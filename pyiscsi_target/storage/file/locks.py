@@ -1,8 +1,8 @@
-"""Opening images locked, and keeping them locked while their files are closed and replaced.
+"""Opens images with a lock, and keeps them locked while their files are closed and replaced.
 
-A lock belongs to an open file and ends with it. A server that closes an image to change its files
-would let another server in before it opens the image again, and both would write. So that work has
-`Locks`, and gives them to everything that opens the image meanwhile:
+A lock is released when its open file is closed. If a server closed an image to change its files,
+another server could open it meanwhile, and both would write. Such an operation therefore creates
+`Locks`, and passes them to everything that opens the image:
 
     with Locks() as locks:
         locks.keep(path, store.locked_fd)
@@ -10,10 +10,10 @@ would let another server in before it opens the image again, and both would writ
         replace_file(new, path, locks)     the new file is locked before it gets the name
         open_image(path, locks=locks)      uses the same lock
 
-To everybody else, in this process or another, the image is in use all the time.
+To everyone else, in this process or another, the image is in use throughout.
 
-A file may also be replaced while somebody waits for its lock. So whoever has locked a file checks
-whether it still has its name.
+A file can also be replaced between opening and locking it, so after locking a file, its name is
+checked again.
 """
 
 import errno
@@ -36,17 +36,17 @@ _MAY_MEAN_OPEN = frozenset({errno.EACCES, errno.EBUSY, errno.EPERM})
 
 @dataclass(slots=True)
 class _Kept:
-    """An image, as a descriptor that is locked for writing."""
+    """A descriptor that holds an image's exclusive lock."""
 
     fd: int
-    is_shared: bool = False  # whoever opened the image last only reads it
+    is_shared: bool = False  # the image was last opened read-only
 
 
 class Locks:
-    """The images that one piece of work keeps locked until its outermost `with` block ends.
+    """The images that one operation keeps locked until its outermost `with` block ends.
 
-    Each function that takes part has such a block, whether it was called with `locks` or not:
-    `with locks or Locks() as locks`. After the block, an image is locked as long as it is open.
+    Each participating function has such a block, whether or not it was passed `locks`: `with locks
+    or Locks() as locks`. After the block, an image stays locked only while it is open.
     """
 
     def __init__(self) -> None:
@@ -72,16 +72,16 @@ class Locks:
             os.close(fd)
 
     def keep(self, path: Path, fd: int | None) -> None:
-        """Keep an image locked that is open as `fd`, also when that is closed. Blocking.
+        """Keep the image that is open as `fd` locked, even after `fd` is closed. Blocking.
 
-        Nothing happens without `fd`, or if another file has taken its place.
+        Does nothing if `fd` is None, or if another file is now at `path`.
         """
         name = path.resolve()
         if fd is not None and name not in self._kept and _has_name(fd, name):
             self._kept[name] = _Kept(os.dup(fd))
 
     def lock(self, path: Path, *, shared: bool = False) -> None:
-        """Lock a closed image: `shared` with other readers, or alone.
+        """Take a shared or an exclusive lock on an image that is not open.
 
         Raises StorageError (BUSY, MISSING, ...).
         """
@@ -97,13 +97,13 @@ class Locks:
             raise open_error(error, str(path)) from error
 
     def leave(self, fd: int | None) -> None:
-        """Keep the image that is open as `fd` no more: its new user alone has the lock now."""
+        """Hand the lock over to the store that has the image open as `fd`."""
         for name, kept in list(self._kept.items()):
             if fd is not None and os.path.sameopenfile(kept.fd, fd):
                 os.close(self._kept.pop(name).fd)
 
     def lend(self, path: Path, *, shared: bool) -> int | None:
-        """A descriptor of an image that is kept locked, perhaps by another name. None: it is not.
+        """Return a new descriptor if the image is kept locked under any name, and otherwise None.
 
         Raises OSError.
         """
@@ -127,7 +127,9 @@ class Locks:
             _rename(source, path)
             return
         if not _has_name(kept.fd, name):
-            message = f"{name}: another file took its place meanwhile, so it is not replaced"
+            message = (
+                f"{name}: another process replaced this file meanwhile, so it was left unchanged"
+            )
             raise StorageError(StorageFault.GONE, message)
         fd = open_locked(source, os.O_RDWR, shared=False)
         try:
@@ -136,7 +138,7 @@ class Locks:
             os.close(fd)
             if error.errno not in _MAY_MEAN_OPEN:
                 raise
-            # Windows and its file servers replace no open file: it is unlocked for a moment.
+            # Windows and SMB cannot replace an open file, so it is briefly unlocked.
             os.close(self._kept.pop(name).fd)
             _rename(source, name)
             fd = open_locked(name, os.O_RDWR, shared=False)
@@ -148,7 +150,7 @@ class Locks:
 
 
 def open_locked(path: Path, flags: int, *, shared: bool, locks: Locks | None = None) -> int:
-    """Open the image file or block device at `path`, locked `shared` with other readers or alone.
+    """Open an image file or block device, with a shared or an exclusive lock.
 
     Raises OSError and StorageError (BUSY, INVALID).
     """
@@ -173,8 +175,8 @@ def open_locked(path: Path, flags: int, *, shared: bool, locks: Locks | None = N
 def replace_file(source: Path, path: Path, locks: Locks | None = None) -> None:
     """Rename `source` to `path`, replacing the file there.
 
-    If `locks` keep the image at `path` locked, `source` is locked first, and stays locked. Raises
-    OSError, and StorageError (BUSY) if somebody has `source` open then.
+    If `locks` holds the image at `path`, `source` is locked first and stays locked. Raises OSError,
+    or StorageError (BUSY) if another process has `source` open.
     """
     if locks is None:
         _rename(source, path)
@@ -188,13 +190,13 @@ def _rename(source: Path, path: Path) -> None:
 
 
 def require_no_writer(path: Path) -> None:
-    """Raise StorageError (BUSY) if this machine itself writes to the image, which needs no lock."""
+    """Raise StorageError (BUSY) if the kernel writes to the image, which it does without a lock."""
     if use := local_writers(path):
         raise StorageError(StorageFault.BUSY, f"{path}: in use on this machine: {use}")
 
 
 def make_removable(path: Path) -> None:
-    """Let a read-only file be replaced or deleted. Only Windows needs that."""
+    """Make a read-only file replaceable and deletable, which only Windows requires."""
     if os.name == "nt":
         with suppress(FileNotFoundError):
             path.chmod(stat.S_IMODE(path.stat().st_mode) | stat.S_IWRITE)
@@ -208,12 +210,12 @@ def _require_image(fd: int, path: Path) -> None:
 
 
 def _descriptor(path: Path) -> int:
-    """What is at `path` now. NFS clients would answer a `stat` from their cache."""
+    """Open the file that is at `path` now. An NFS client would serve `stat` from its cache."""
     return os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0) | _FLAGS)  # it may be a FIFO
 
 
 def _has_name(fd: int, path: Path) -> bool:
-    """Whether the open file is at `path`."""
+    """Return whether the open file is the one at `path`."""
     try:
         now = _descriptor(path)
     except OSError:
@@ -225,6 +227,6 @@ def _has_name(fd: int, path: Path) -> bool:
 
 
 def _allow_readers(fd: int, path: Path) -> None:
-    """Turn the lock for writing into one that is shared with readers."""
-    with suppress(StorageError):  # flock gives up one lock before it takes the other
+    """Downgrade the exclusive lock to a shared one."""
+    with suppress(StorageError):  # flock releases one lock before it takes the other
         lock_image(fd, str(path), shared=True)

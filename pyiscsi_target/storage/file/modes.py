@@ -1,4 +1,4 @@
-"""File systems that keep no permissions: ntfs-3g, exFAT and FAT, often SMB and 9p."""
+"""Detects file systems that store no permissions: ntfs-3g, exFAT, FAT, and often SMB and 9p."""
 
 import os
 import stat
@@ -9,9 +9,9 @@ WRITABLE = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 def keeps_modes(directory: Path) -> bool:
-    """Whether a file in the directory can be made read-only. Blocking.
+    """Return whether a file in the directory can be made read-only. Blocking.
 
-    This is tried with a temporary file. True if there can be none.
+    This is tested with a temporary file. Returns True if none can be created.
     """
     try:
         with tempfile.NamedTemporaryFile(prefix=".pyiscsi-target-", dir=directory) as file:

@@ -1,7 +1,7 @@
-"""New files and copies: complete and on the medium under their name, or not there.
+"""Creates and copies files atomically: a file appears under its name complete and durable.
 
-They are written beside their place and get their name at the end. A new file is linked to its name,
-because unlike a rename a link never replaces anything. All of this may block.
+Files are written under a temporary name in the same directory. A new file is then linked to its
+name, because a link, unlike a rename, never replaces anything. All functions may block.
 """
 
 import contextlib
@@ -37,14 +37,14 @@ _COPY_BYTES = 4 << 20
 
 @contextmanager
 def new_file(path: Path, *, overwrite: bool = False) -> Iterator[Path]:
-    """An empty file beside `path`, which gets that name when the block ends without an exception.
+    """Yield an empty temporary file that is given the name `path` if the block succeeds.
 
-    Otherwise the file is deleted. Whoever fills it has to flush and close it. If `path` is a
-    symbolic link to a file, that file is meant.
+    Otherwise the file is deleted. The caller must flush and close it. A symbolic link at `path` is
+    followed.
 
-    With `overwrite` it replaces the file at `path`, which is locked for the whole block, so that
-    nobody can use it. A file that appears at `path` meanwhile is never replaced. Raises
-    StorageError (INVALID if something is there, BUSY).
+    With `overwrite`, it replaces the file at `path`, which stays locked for the whole block. A file
+    that appears at `path` meanwhile is never replaced. Raises StorageError (INVALID if `path`
+    exists, BUSY).
     """
     if overwrite and path.is_symlink():
         path = path.resolve()
@@ -82,7 +82,7 @@ def _filled(path: Path, replaced: Locks | None) -> Iterator[Path]:
 
 
 def _link(temporary: Path, path: Path) -> None:
-    """Give the file its name. Raises StorageError if another file has it."""
+    """Link the file to its name. Raises StorageError if that name exists."""
     try:
         os.link(temporary, path)
     except FileExistsError:
@@ -96,7 +96,7 @@ def _link(temporary: Path, path: Path) -> None:
 
 
 def _created_meanwhile(path: Path) -> StorageError:
-    message = f"{path}: another process has created this file meanwhile, so it is not replaced"
+    message = f"{path}: another process created this file meanwhile, so it was not replaced"
     return StorageError(StorageFault.INVALID, message)
 
 
@@ -111,12 +111,11 @@ def copy_file(
     mode: int | None = None,
     locks: Locks | None = None,
 ) -> None:
-    """Copy `source` to `target`: share its blocks if the file system can, else copy its data.
+    """Copy `source` to `target`, sharing its blocks (reflink) if the file system can.
 
     A file at `target` is replaced. The copy has the permissions `mode`, or those of `source`. If
     blocks cannot be shared and there are more than `copy_limit_bytes` of data, nothing is copied.
-    `locks`: see `replace_file`.
-    Raises StorageError.
+    See `replace_file` for `locks`. Raises StorageError.
     """
     temporary = replacement_for(target)
     try:
@@ -124,7 +123,7 @@ def copy_file(
         temporary.unlink(missing_ok=True)  # another user may have it open, or it may be a link
         with open(source, "rb") as file, open(temporary, "xb", opener=_open_private) as copy:
             temporary.chmod(stat.S_IMODE(source.stat().st_mode) if mode is None else mode)
-            # btrfs shares blocks only between files of one kind.
+            # btrfs shares blocks only between files with the same No_COW flag.
             overwrite_in_place(copy.fileno(), overwrites_in_place(file.fileno()))
             if not share_blocks(file.fileno(), copy.fileno()):
                 _check_limit(source, file.fileno(), copy_limit_bytes)
@@ -144,20 +143,20 @@ def _open_private(path: str, flags: int) -> int:
 
 
 def replacement_for(path: Path) -> Path:
-    """Where the file that is going to replace `path` is written.
+    """Return the temporary path of the file that will replace `path`.
 
-    The name is always the same, so the next replacement removes what a crash left there.
+    The name is always the same, so the next replacement removes whatever a crash left behind.
     """
     return path.with_name(f".{path.name}.tmp{path.suffix}")
 
 
 def is_replacement(path: Path) -> bool:
-    """Whether the file has such a name. Unless it is being written, a crash left it there."""
+    """Return whether this is a `replacement_for` path. Unless in use, a crash left it behind."""
     return path.name.startswith(".") and path.name.endswith(f"{path.suffix}.tmp{path.suffix}")
 
 
 def allocated_bytes(path: Path) -> int:
-    """How much of the file is data, as far as the file system knows. Raises StorageError."""
+    """Return how many bytes of the file are allocated. Raises StorageError."""
     try:
         with open(path, "rb") as file:
             return _allocated_bytes(file.fileno())
@@ -166,7 +165,10 @@ def allocated_bytes(path: Path) -> int:
 
 
 def share_blocks(source: int, target: int) -> bool:
-    """Let an empty file share all blocks of another one. False: not possible. Raises OSError."""
+    """Make an empty file share all blocks of another. Returns False if that is not supported.
+
+    Raises OSError.
+    """
     if fcntl is None:
         return False
     try:

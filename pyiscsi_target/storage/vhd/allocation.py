@@ -1,15 +1,15 @@
-"""Allocating and freeing blocks of a VHD, and the order of these writes.
+"""Allocates and frees the blocks of a VHD, in a crash-safe order.
 
-VHD 1.0, "Implementing a Differencing Hard Disk". The format has no log, so nothing on the medium
-may ever refer to something that is not there yet:
+See VHD 1.0, "Implementing a Differencing Hard Disk". The format has no log, so nothing on the
+medium may ever refer to something that is not there yet:
 
-  new block           its place holds zeroes on the medium (`space`); then bitmap, then table entry
-  sectors of a child  the parent's bytes are copied, 64 KiB at least, and flushed; then their bits
-                      are set; then the guest's write replaces them in place
-  freed block         its place is used again only after a flush that includes its table entry
+  new block           its slot is durably zeroed (`space`); then the bitmap, then the BAT entry
+  sectors of a child  at least 64 KiB of the parent's data are copied and flushed; then their bits
+                      are set; then the initiator's write replaces them in place
+  freed block         its slot is reused only after a flush that covers its BAT entry
 
-So the guest's data always overwrites sectors that exist with their old content: after a power cut
-each sector holds old or new data. Changes that wait for a flush share it.
+A write therefore always replaces sectors that exist with their old content, and after a power
+failure each sector holds old or new data. Changes that wait for a flush share it.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from ..blocks.parent import parent_is_zero, read_parent
 from .format import SECTOR
 from .tables import ABSENT, Tables, clear_runs, set_run
 
-COPIED_BYTES = 64 * 1024  # copied from the parent at least, so that small writes need few flushes
-_COPY_BYTES = 1 << 20  # at once
-_FREED_BLOCKS = 256  # at once
+COPIED_BYTES = 64 * 1024  # the minimum copied from the parent, so that few writes need a flush
+_COPY_BYTES = 1 << 20  # per read and write
+_FREED_BLOCKS = 256  # per batch
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +55,7 @@ class Allocator:
     # Allocating
 
     async def prepare(self, block: int, start: int, end: int) -> int:
-        """As `BlockImage._prepare`."""
+        """See `BlockImage._prepare`."""
         first, stop = start // SECTOR, -(-end // SECTOR)
         # Looked up again after each change: the block may have been freed before this task ran.
         while not (place := self._tables.place_if_present(block, first, stop)):
@@ -74,14 +74,14 @@ class Allocator:
         await asyncio.shield(change.done)
 
     async def _work(self) -> None:
-        """Make all changes; those that arrive meanwhile form the next batch."""
+        """Apply all changes. Those that arrive meanwhile form the next batch."""
         while self._waiting:
             changes, self._waiting = self._waiting, {}
             async with self._disk.changing:
                 await self._make(changes.values())
 
     async def wait(self) -> None:
-        """Wait until all changes are made."""
+        """Wait until all changes have been applied."""
         if self._working is not None:
             await asyncio.wait((self._working,))
 
@@ -113,10 +113,10 @@ class Allocator:
         if change.is_new:
             self._tables.space.give_back(change.place)
         change.done.set_exception(error)
-        change.done.exception()  # keeps asyncio from logging it if nobody waits any more
+        change.done.exception()  # retrieved, so that asyncio does not log it if nobody is waiting
 
     async def _find_place(self, change: _Change) -> None:
-        """Set the change's place, and the bitmap as it is now."""
+        """Set the change's file offset and its current bitmap."""
         if self._tables.blocks[change.block] == ABSENT:
             change.place = await self._tables.space.take()
             change.is_new = True
@@ -126,7 +126,7 @@ class Allocator:
             change.place = self._tables.place(change.block)
 
     async def _fill(self, change: _Change) -> bool:
-        """Write the old content of missing sectors; returns whether that has to be flushed.
+        """Write the old content of missing sectors, and return whether that must be flushed.
 
         Without a parent, or where the parent has only zeroes, the whole block is filled.
         """
@@ -139,14 +139,14 @@ class Allocator:
         if self._disk.parent is None or (change.is_new and await self.is_zero_below(change.block)):
             change.ranges = [(0, sectors)]
             if change.is_new:
-                return False  # its place holds zeroes already
+                return False  # its space is already zeroed
         missing = _missing(change, sectors)
         for first, end in missing:
             await self._copy_from_parent(change, first * SECTOR, end * SECTOR)
         return bool(missing)
 
     async def is_zero_below(self, block: int) -> bool:
-        """Whether the block would read as zeroes if it were not in the file."""
+        """Return whether the block would read as zeroes if it were not in the file."""
         length = self._tables.sectors(block) * SECTOR
         return await parent_is_zero(self._disk.parent, block * self._tables.block_bytes, length)
 
@@ -168,7 +168,7 @@ class Allocator:
             set_run(change.bitmap, first, end)
         bitmap = await self._tables.write_bitmap(change.block, change.place, change.bitmap)
         if change.is_new:
-            change.is_new = False  # even after an error the file may refer to the place now
+            change.is_new = False  # the file may refer to it, even after an error
             await self._tables.write_entry(change.block, change.place)
         self._tables.changed(change.block, bitmap)
         change.done.set_result(None)
@@ -176,7 +176,7 @@ class Allocator:
     # Freeing
 
     async def discard(self, blocks: Sequence[int]) -> None:
-        """As `BlockImage._discard`."""
+        """See `BlockImage._discard`."""
         free: list[int] = []
         zeroed: list[int] = []
         for block in blocks:
@@ -188,7 +188,7 @@ class Allocator:
             await self.free(free[start : start + _FREED_BLOCKS])
 
     async def free(self, blocks: Sequence[int]) -> None:
-        """Take the blocks out of the file. They then read as zeroes, or as the parent's data.
+        """Remove the blocks from the file, so that they read as zeroes or as the parent's data.
 
         Raises StorageError.
         """
@@ -205,9 +205,9 @@ class Allocator:
 
 
 def _missing(change: _Change, sectors: int) -> list[tuple[int, int]]:
-    """The sectors to fill: ranges of the change that are not in the file, without overlaps.
+    """Return the change's ranges that are not in the file yet, without overlaps.
 
-    The change's ranges are extended to whole `COPIED_BYTES`.
+    The ranges are first extended to multiples of `COPIED_BYTES`.
     """
     grain = COPIED_BYTES // SECTOR
     bitmap = bytearray(change.bitmap)

@@ -1,8 +1,7 @@
 """An open dynamic or differencing VHD.
 
-Requests are served by `BlockImage`, from what `tables` and `allocation` say. The time stamp in the
-footer changes before the first write after opening, so that a child that was created earlier is
-refused afterwards.
+`BlockImage` serves the requests, using `tables` and `allocation`. The footer's timestamp changes
+before the first write after opening, so that an older child is rejected afterwards.
 """
 
 from collections.abc import Sequence
@@ -29,7 +28,7 @@ class VhdDisk(BlockImage):
         )
         self._tables = tables
         self._allocator = Allocator(self, tables)
-        self._merging = False  # the disk is written, but its children must go on to fit
+        self._merging = False  # the disk is written, but its children must stay valid
 
     @property
     def footer(self) -> Footer:
@@ -40,7 +39,7 @@ class VhdDisk(BlockImage):
         """Whether the file was not closed, or not copied completely."""
         return self._tables.layout.footer_missing
 
-    # What `BlockImage` needs
+    # `BlockImage` methods
 
     def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
         return self._tables.pieces(block, start, end)
@@ -79,7 +78,7 @@ class VhdDisk(BlockImage):
     async def _cut_unused_end(self) -> None:
         await self._tables.space.close(self._tables.layout.used_end_bytes())
 
-    # What operators do
+    # Maintenance
 
     async def resize(self, size_bytes: int) -> None:
         require_size(self.file.name, size_bytes, self.block_bytes)
@@ -87,36 +86,36 @@ class VhdDisk(BlockImage):
         await resize(self, self._tables, self._allocator, size_bytes, stamps=not self._merging)
 
     async def compact(self, progress: Progress) -> None:
-        """Make the file as short as its blocks allow.
+        """Shrink the file as far as its blocks allow.
 
-        Nothing else may use the disk. Close it afterwards. Raises StorageError.
+        The disk must not be in use, and must be closed afterwards. Raises StorageError.
         """
-        await self.begin_merge()  # the content does not change, so the children go on to fit
+        await self.begin_merge()  # the content does not change, so children stay valid
         await compact(self, self._tables, self._allocator, progress)
         await self._cut_unused_end()
 
     async def findings(self) -> list[Finding]:
-        """Everything unusual that did not keep the disk from being opened. Raises StorageError."""
+        """Return the anomalies that did not prevent opening the disk. Raises StorageError."""
         return await findings(self._tables)
 
     async def begin_merge(self) -> None:
-        """Let the disk be written while its children go on to fit, until `stamp`."""
+        """Allow writes without invalidating the disk's children, until `stamp` is called."""
         self._require_writable()
         if self.footer.without_map() != self.footer:
             await self._tables.space.replace_footer(self.footer.without_map())
         self._merging = self._writes_now = True
 
     async def stamp(self) -> None:
-        """Put a new time stamp on the medium: existing children do not fit any more.
+        """Write a new timestamp durably, which invalidates existing children.
 
-        The size is put there too, for programs that would take another one from the geometry: they
-        would not show the end of what is written now. Raises StorageError.
+        The size is recorded too, because programs that derive it from the geometry would not show
+        the end of the new data. Raises StorageError.
         """
         footer = self.footer.stamped().without_map().shown_as(self._tables.disk_bytes)
         await self._tables.space.replace_footer(footer)
 
     async def adopt(self, child: BackingStore) -> None:
-        """Take the child's identity, on the medium: the child's children fit this disk.
+        """Take over the child's identity durably, so that its children accept this disk.
 
         Raises StorageError.
         """

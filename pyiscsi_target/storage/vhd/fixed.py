@@ -1,7 +1,7 @@
-"""A fixed VHD: the bytes of the disk, then the footer.
+"""A fixed VHD: the disk's data, followed by the footer.
 
-There is no copy of the footer. So the file ends with an intact footer at all times, also while the
-disk is resized.
+There is no copy of the footer, so the file must end with an intact one at all times, even during a
+resize.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ class FixedVhd(RawStore):
         self.footer = layout.footer
         self._footer_offset = layout.footer_offset
         self._is_stamped = False
-        self._merging = False  # the disk is written, but its children must go on to fit
+        self._merging = False  # the disk is written, but its children must stay valid
         self._stamping = asyncio.Lock()
 
     # Writing: the time stamp changes before the first write, as in `disk`
@@ -38,7 +38,7 @@ class FixedVhd(RawStore):
                 self._is_stamped = True
 
     def _with_one_size(self, footer: Footer) -> Footer:
-        """The footer from which every program takes this size, if the file ends where it must."""
+        """Return a footer from which all programs derive this size, unless the file is short."""
         is_whole = self.size_bytes == footer.current_size
         return footer.shown_as(self.size_bytes) if is_whole else footer
 
@@ -104,7 +104,7 @@ class FixedVhd(RawStore):
     # Resizing
 
     def measure(self) -> int:
-        return self.size_bytes  # what follows is the footer
+        return self.size_bytes  # the rest of the file is the footer
 
     async def resize(self, size_bytes: int) -> None:
         if problem := size_problem(size_bytes, FIXED_MAX_BYTES):
@@ -118,11 +118,11 @@ class FixedVhd(RawStore):
             self.size_bytes = size_bytes
 
     async def _move_footer(self, footer: Footer) -> None:
-        """Put the footer after the new end of the disk.
+        """Move the footer to the new end of the disk.
 
-        A growing disk gets its old footer there first, with the old size. The new size follows
-        when everything between is zeroes. A write after the end of the file extends it only
-        together with the data, so no other footer is needed meanwhile.
+        When expanding, the old footer is written there first, with the old size. The new size
+        follows once everything in between is zeroed. A write beyond the end extends the file only
+        together with its data, so no other footer is needed meanwhile.
         """
         old_end, new_offset = self._footer_offset + FOOTER_BYTES, footer.current_size
         if new_offset > self._footer_offset:
@@ -132,7 +132,7 @@ class FixedVhd(RawStore):
             await self.file.zero(self.size_bytes, length)
             await self.file.flush()
         shrinks = new_offset < self._footer_offset
-        if shrinks:  # the disk must end before the new footer, or it would show it as data
+        if shrinks:  # the size comes first, or the new footer would appear as data
             await self._set_size(footer)
         await self._put_footer(footer, new_offset)
         if shrinks:
@@ -140,7 +140,7 @@ class FixedVhd(RawStore):
             await self.file.flush()
 
     async def _set_size(self, footer: Footer) -> None:
-        """Write the footer with the new size to the old place, or restore the old footer."""
+        """Write the new footer at the old offset. On failure, restore the old footer."""
         before = self.footer
         try:
             await self._put_footer(footer)

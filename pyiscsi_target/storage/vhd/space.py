@@ -1,13 +1,11 @@
-"""Room for new blocks in a VHD file, and the footer, which is always behind the last of them.
+"""Space for new blocks in a VHD file, and the footer that always follows the last block.
 
-A VHD has no log, so its order of writes has to keep it consistent. A place is handed out only when
-the end of the file, the footer there and the zeroes in the place are on the medium. Then bitmap and
-table entry of the new block may reach the medium in any order. Room is made for many blocks at once
-(holes of 64 MiB at first, up to 1 GiB), so one flush serves them all, and what is left over is cut
-off at close. A new block overwrites the old footer; if the power fails before the new one is on the
-medium, the copy at the start of the file takes its place.
-
-This module must not know tables and bitmaps.
+A VHD has no log, so write ordering must keep it consistent. A slot for a block is handed out only
+when the file's length, the footer and the slot's zeroes are on the medium. The new block's bitmap
+and BAT entry may then reach the medium in any order. Slots are prepared in batches (holes of 64 MiB
+at first, up to 1 GiB) that share one flush, and unused ones are truncated on close. A new block
+overwrites the old footer; if the power fails before the new one is durable, the copy at the start
+of the file is used.
 """
 
 import asyncio
@@ -22,10 +20,10 @@ LARGEST_BATCH_BYTES = 1 << 30  # of holes
 
 
 class Space:
-    """Places for blocks in a file whose footer is at `end_bytes`.
+    """The block slots of a file whose footer is at `end_bytes`.
 
-    A place is where the data of a block begins; its bitmap is before it. `free` lists unused
-    places, which may hold anything; `missing` is how many blocks of the disk have no place yet.
+    A slot is identified by the offset of its data (`place`), which its bitmap precedes. `free`
+    lists unused slots, which may contain anything. `missing` is the number of unallocated blocks.
     """
 
     def __init__(
@@ -52,7 +50,7 @@ class Space:
         self._refilling: asyncio.Task[None] | None = None
 
     async def take(self) -> int:
-        """A place that holds zeroes, on the medium. Raises StorageError."""
+        """Return the offset of a slot that is durably zeroed. Raises StorageError."""
         while not self._ready:
             self._refill_soon()
             assert self._refilling is not None
@@ -64,30 +62,30 @@ class Space:
         return place
 
     def give_back(self, place: int) -> None:
-        """Take a place back that nothing refers to and nobody reads or writes any more."""
+        """Free a slot that is no longer referenced, read or written."""
         self._missing += 1
         self._free.append(place)
 
     def drain(self) -> list[int]:
-        """All unused places; none of them is handed out any more."""
+        """Remove and return all unused slots."""
         places = self._free + self._ready
         self._free, self._ready = [], []
         return places
 
     async def replace_footer(self, footer: Footer) -> None:
-        """Put the footer and its copy on the medium. Raises StorageError."""
+        """Write the footer and its copy durably. Raises StorageError."""
         async with self._lock:
             await self._replace(footer)
 
     async def _replace(self, footer: Footer) -> None:
-        """One after the other, so that one of them is always intact."""
+        """Write the two footers in sequence, so that one is always intact."""
         for offset in (self._end_bytes, 0):
             await self._file.write(offset, (footer.pack(),))
             await self._file.flush()
         self.footer = footer
 
     async def insert(self, structure: bytes) -> int:
-        """Put whole sectors on the medium, after the last block, and return where.
+        """Write whole sectors durably after the last block, and return their offset.
 
         Raises StorageError.
         """
@@ -102,7 +100,7 @@ class Space:
             return at
 
     async def resize(self, footer: Footer, missing: int) -> None:
-        """Replace the footers by that of the resized disk, which misses so many blocks.
+        """Write the footers of the resized disk, which has `missing` unallocated blocks.
 
         Raises StorageError.
         """
@@ -111,7 +109,7 @@ class Space:
             self._missing = missing
 
     async def close(self, used_end_bytes: int) -> None:
-        """Cut off unused room at the end of the file. Raises StorageError."""
+        """Truncate unused space at the end of the file. Raises StorageError."""
         if self._refilling is not None:
             await asyncio.wait((self._refilling,))
         async with self._lock:
@@ -128,7 +126,7 @@ class Space:
             await self._file.set_size(end + FOOTER_BYTES)
             self._end_bytes = end
 
-    # Making places ready
+    # Preparing slots
 
     def _refill_soon(self) -> None:
         if self._refilling is None or self._refilling.done():
@@ -154,7 +152,7 @@ class Space:
             raise StorageError(StorageFault.OUT_OF_SPACE, message)
 
     async def _make_ready(self, count: int) -> list[int]:
-        """Up to `count` places that hold zeroes, on the medium."""
+        """Return up to `count` slots that are durably zeroed."""
         reused = [self._free.pop() for _ in range(min(count, len(self._free)))]
         try:
             for place in reused:
@@ -168,7 +166,7 @@ class Space:
         return [*reused, *grown]
 
     async def _grow(self, count: int) -> list[int]:
-        """Up to `count` places at the end of the file, followed by the footer."""
+        """Append up to `count` slots to the file, followed by the footer."""
         places: list[int] = []
         end = self._end_bytes
         for _ in range(count):
@@ -187,6 +185,6 @@ class Space:
 
 
 def _forget_failure(task: asyncio.Task[None]) -> None:
-    """Keep asyncio from logging it: whoever waits for places gets the error."""
+    """Retrieve the error so that asyncio does not log it. Callers of `take` receive it."""
     if not task.cancelled():
         task.exception()

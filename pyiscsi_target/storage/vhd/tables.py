@@ -1,8 +1,8 @@
-"""The structures of an open dynamic or differencing VHD: BAT, sector bitmaps, and free space.
+"""The metadata of an open dynamic or differencing VHD: BAT, sector bitmaps and free space.
 
-VHD 1.0, "Block Allocation Table and Data Blocks". Bitmaps of dynamic disks are all ones from the
-start, as QEMU's are. Those of other tools are respected: a sector whose bit is clear reads as
-zeroes. Must not know parents, nor the order in which data and metadata have to reach the medium.
+See VHD 1.0, "Block Allocation Table and Data Blocks". New bitmaps of dynamic disks are all ones, as
+QEMU's are. Bitmaps written by other tools are respected: a sector whose bit is clear reads as
+zeroes. Parents and write ordering are left to `allocation`.
 """
 
 from __future__ import annotations  # `array` takes no parameters before Python 3.12
@@ -22,16 +22,16 @@ from .layout import Layout, free_places
 from .space import Space
 
 ABSENT = -1  # in `Tables.blocks`: the block is not in the file
-PARTIAL = -2  # in `Tables.blocks`: some sectors are in the file, the bitmap says which
+PARTIAL = -2  # in `Tables.blocks`: the bitmap shows which sectors are in the file
 _BITMAP_MEMORY_BYTES = 16 << 20
 
 
 class Tables:
-    """The structures of an open file.
+    """The metadata of an open file.
 
-    `blocks` has a value for each block: the place of its data if the file has all its sectors, else
-    `ABSENT`, `PARTIAL` or `UNKNOWN`. `disk_bytes` is the size of the disk. Only one task at a time
-    may call the methods for changes.
+    `blocks` has a value for each block: the file offset of its data if the file has all its
+    sectors, and otherwise `ABSENT`, `PARTIAL` or `UNKNOWN`. `disk_bytes` is the size of the disk.
+    Only one task at a time may make changes.
     """
 
     def __init__(self, file: ImageFile, layout: Layout) -> None:
@@ -43,7 +43,7 @@ class Tables:
         self.bitmap_bytes = bitmap_bytes(self.block_bytes)
         has_parent = layout.footer.disk_type == DiskType.DIFFERENCING
         self._absent = Source.PARENT if has_parent else Source.ZEROES  # of sectors not in the file
-        # Changes are counted before and after each one, and how many are on the medium.
+        # A counter that is incremented before and after each change, and its last flushed value.
         self._changes = 0
         self._durable_changes = 0
         self._entries: array[int] = layout.table
@@ -72,29 +72,29 @@ class Tables:
     def footer(self) -> Footer:
         return self.space.footer
 
-    # Where sectors are
+    # Lookups
 
     def blocks_in_file(self) -> list[int]:
-        """All blocks that have a place in the file, perhaps some after the end of the disk."""
+        """Return all allocated blocks, including any beyond the end of the disk."""
         return [block for block, entry in enumerate(self._entries) if entry != UNUSED]
 
     def block_count(self) -> int:
-        """How many blocks are in the file."""
+        """Return the number of allocated blocks."""
         return sum(entry != UNUSED for entry in self._entries)
 
     def is_in_file(self, block: int) -> bool:
         return self._entries[block] != UNUSED
 
     def place(self, block: int) -> int:
-        """Where the data of a block in the file begins."""
+        """Return the file offset of an allocated block's data."""
         return self._entries[block] * SECTOR + self.bitmap_bytes
 
     def sectors(self, block: int) -> int:
-        """How many sectors of the block belong to the disk, which may end within the last block."""
+        """Return how many of the block's sectors are within the disk."""
         return min(self.block_bytes, self.disk_bytes - block * self.block_bytes) // SECTOR
 
     def pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
-        """Where the bytes [start, end) of the block come from; None: the bitmap is not loaded."""
+        """Return the sources of bytes [start, end) of the block, or None if it needs `load`."""
         state = self.blocks[block]
         if state == ABSENT:
             return [Piece(end - start, self._absent)]
@@ -112,7 +112,7 @@ class Tables:
         return pieces
 
     def place_if_present(self, block: int, first: int, end: int) -> int:
-        """The place of a block whose sectors [first, end) are in the file; 0 if they are not."""
+        """Return the block's file offset if sectors [first, end) are in the file, or else 0."""
         if self.blocks[block] > 0:
             return self.blocks[block]
         bitmap = self._bitmaps.get(block)
@@ -121,7 +121,7 @@ class Tables:
         return self.place(block)
 
     def run_without_space(self, block: int) -> int:
-        """How many blocks from this one on are not in the file."""
+        """Return how many consecutive blocks, starting at this one, are unallocated."""
         count = self.blocks.filler_run(block)
         if not count:
             while block + count < len(self.blocks) and self.blocks[block + count] == ABSENT:
@@ -131,20 +131,20 @@ class Tables:
     # Bitmaps
 
     async def load(self, block: int, changing: asyncio.Lock) -> None:
-        """Bring the block's bitmap into memory. Raises StorageError.
+        """Load the block's bitmap. Raises StorageError.
 
-        `changing` is held by whoever changes the tables.
+        `changing` is the lock that protects changes to the tables.
         """
         changes = self._changes
         bitmap = await self.read_bitmap(block)
-        if changes != self._changes:  # perhaps of this very bitmap
+        if changes != self._changes:  # this bitmap may have changed
             async with changing:
                 await self._load_unchanged(block)
         elif self._is_unknown(block):
             self._remember(block, bitmap)
 
     async def _load_unchanged(self, block: int) -> None:
-        """As `load`, while nobody else changes the tables."""
+        """Like `load`, for a caller that excludes concurrent changes."""
         if self._is_unknown(block):
             self._remember(block, await self.read_bitmap(block))
 
@@ -153,7 +153,7 @@ class Tables:
         return state == UNKNOWN or (state == PARTIAL and block not in self._bitmaps)
 
     async def read_bitmap(self, block: int) -> bytearray:
-        """The bitmap of a block in the file. Raises StorageError."""
+        """Read the bitmap of an allocated block. Raises StorageError."""
         bitmap = bytearray(self.bitmap_bytes)
         into, offset = memoryview(bitmap), self._entries[block] * SECTOR
         if not self.file.read_now(offset, into):
@@ -173,14 +173,14 @@ class Tables:
             self.blocks[block] = self.place(block)
 
     def forget(self, block: int) -> None:
-        """Have the block's bitmap loaded again, because more of its bits count from now on."""
+        """Force a reload of the block's bitmap, because more of its bits are now within the disk."""
         if self.blocks[block] > UNKNOWN:
             self.blocks[block] = UNKNOWN
 
     # Changes
 
     async def bitmap_to_change(self, block: int) -> bytearray:
-        """A copy of the bitmap of a block in the file. Raises StorageError."""
+        """Return a copy of an allocated block's bitmap. Raises StorageError."""
         await self._load_unchanged(block)
         known = self._bitmaps.get(block)
         return bytearray(known) if known else self._all_set()
@@ -189,9 +189,9 @@ class Tables:
         return bytearray(b"\xff" * self.bitmap_bytes)
 
     async def write_bitmap(self, block: int, place: int, bitmap: bytearray) -> bytearray:
-        """Write the bitmap of a block at this place; returns it as it was written.
+        """Write the bitmap of the block at this file offset, and return it as written.
 
-        Raises StorageError. When all metadata of the block is written, call `changed`.
+        Call `changed` once all of the block's metadata is written. Raises StorageError.
         """
         if not clear_runs(bitmap, 0, self.sectors(block)):
             bitmap = self._all_set()
@@ -200,7 +200,7 @@ class Tables:
         return bitmap
 
     async def write_entry(self, block: int, place: int | None) -> None:
-        """Write the block's table entry; None: the block is not in the file any more.
+        """Write the block's BAT entry. None marks the block as unallocated.
 
         Raises StorageError.
         """
@@ -214,12 +214,12 @@ class Tables:
             await self.file.write(offset, (data,))
 
     def changed(self, block: int, bitmap: bytearray) -> None:
-        """Note that the block has this bitmap in the file now."""
+        """Record that the block now has this bitmap in the file."""
         self._changes += 1  # a flush that began meanwhile may not include the change
         self._remember(block, bitmap)
 
     async def remove(self, block: int) -> int:
-        """Take the block out of the table, and return its place, which may still be in use.
+        """Remove the block from the BAT, and return its file offset, which may still be in use.
 
         Raises StorageError.
         """
@@ -231,7 +231,7 @@ class Tables:
         return place
 
     async def move_table(self, entries: int) -> None:
-        """Write a longer table to the end of the file, then its place to the header.
+        """Write a longer BAT at the end of the file, and then its offset to the header.
 
         Raises StorageError.
         """
@@ -249,9 +249,9 @@ class Tables:
         self.blocks.resize(entries)
 
     async def put_table(self, at: int, entries: int) -> None:
-        """Write the first entries of the table to an unused place, then that place to the header.
+        """Write the first entries of the BAT to unused space, and then that offset to the header.
 
-        The others must be unused. Raises StorageError.
+        The remaining entries must be unused. Raises StorageError.
         """
         await self.file.write(at, (struct.pack(f">{entries}I", *self._entries[:entries]),))
         await self.file.flush()
@@ -281,9 +281,9 @@ class Tables:
 
 
 def runs(bitmap: bytes | bytearray, first: int, end: int) -> Iterator[tuple[bool, int, int]]:
-    """(whether the bits are set, first, end) of each run of equal bits of the sectors [first, end).
+    """Yield (is set, first, end) for each run of equal bits among sectors [first, end).
 
-    The bits become a string of binary digits, because searching that is fast.
+    The bits are converted to a string of binary digits, because searching that is fast.
     """
     low = first // 8
     part = bitmap[low : -(-end // 8)]
@@ -298,7 +298,7 @@ def runs(bitmap: bytes | bytearray, first: int, end: int) -> Iterator[tuple[bool
 
 
 def clear_runs(bitmap: bytes | bytearray, first: int, end: int) -> list[tuple[int, int]]:
-    """The runs of sectors whose bits are not set."""
+    """Return the runs of sectors whose bits are clear."""
     return [(start, stop) for is_set, start, stop in runs(bitmap, first, end) if not is_set]
 
 

@@ -1,14 +1,12 @@
-"""Giving blocks of a VHDX file their space, and freeing it.
+"""Allocates and frees the blocks of a VHDX file.
 
-A sector of a child becomes its own only after it is on the medium in the child. The parent's bytes
-around a write, at least 64 KiB, are copied and flushed. Then the sectors' bits are set through the
-log. Then the write itself replaces the bytes in place. So at every instant a sector is the parent's
-or the child's, never half of each. Writes that wait for such a flush share it.
+A sector of a differencing disk is marked present only after it is on the medium in the child. The
+parent's data around a write, at least 64 KiB, is copied and flushed. The sectors' bits are then set
+through the log, and only then does the write replace the data in place. A sector therefore always
+belongs entirely to the parent or to the child. Writes that wait for such a flush share it.
 
-Where the parent is known to be zeroes, nothing is copied. A block whose sectors are all the child's
-own, or whose parent is all zeroes there, is FULLY_PRESENT and needs no bitmap.
-
-Must not know how requests are split, nor what they write.
+Where the parent is known to be zeroes, nothing is copied. A block is FULLY_PRESENT, and needs no
+bitmap, if the child has all its sectors or the parent is all zeroes there.
 """
 
 from collections.abc import Sequence
@@ -24,14 +22,14 @@ from .bat import placed
 from .format import BITMAP_BYTES, MIB, BlockState
 from .tables import Tables, runs
 
-_COPY_BYTES = MIB  # copied from a parent at once
-_COPY_ALIGNMENT_BYTES = 64 * 1024  # copied at least, so that not every small write needs a flush
-_BLOCKS_AT_ONCE = 64  # in one entry of the log, as they are in as many sectors of the BAT at most
+_COPY_BYTES = MIB  # per read and write
+_COPY_ALIGNMENT_BYTES = 64 * 1024  # the minimum copied, so that few writes need a flush
+_BLOCKS_PER_ENTRY = 64  # per log entry; each may change a different BAT sector
 
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """A range of a block that somebody waits to write in place, or to zero."""
+    """A range of a block that a caller is waiting to write in place, or to zero."""
 
     block: int
     start: int
@@ -41,21 +39,21 @@ class _Request:
 
 @dataclass(slots=True)
 class _PartialBlock:
-    """A block of a child at its place, and which sectors are to be its own (bit 0: the first)."""
+    """A block of a child. `own` has a bit for each sector that will be present, from bit 0."""
 
     number: int
     place: int
     own: int
-    is_new: bool = False  # its space was just taken
-    is_dirty: bool = False  # bytes were put there that are not on the medium yet
+    is_new: bool = False  # its space has just been allocated
+    is_dirty: bool = False  # it has data that is not on the medium yet
 
 
 @dataclass(slots=True)
 class _Plan:
-    """What is to become of blocks, before the file says so.
+    """Changes to blocks that have not been logged yet.
 
-    `empty` has the places of blocks that read as zeroes until they are written; `punched` are those
-    of them that had their place already.
+    `empty` has the file offsets of blocks that read as zeroes until they are written. `punched` are
+    those among them that already had space.
     """
 
     empty: dict[int, int] = field(default_factory=dict)
@@ -83,9 +81,9 @@ class Allocator:
         self._sector_bytes = geometry.sector_bytes
 
     async def prepare(self, block: int, start: int, end: int, *, becomes_zero: bool = False) -> int:
-        """As `BlockImage._prepare`.
+        """See `BlockImage._prepare`.
 
-        Requests that arrive while others are carried out are batched and share one flush.
+        Requests that arrive while others are processed are batched and share one flush.
         """
         request = _Request(block, start, end, becomes_zero)
         self._waiting.append(request)
@@ -102,13 +100,13 @@ class Allocator:
             self._waiting.remove(request)
 
     async def _is_done(self, request: _Request) -> bool:
-        """Whether the range can be written in place."""
+        """Return whether the range can be written in place."""
         while (pieces := self._tables.pieces(request.block, request.start, request.end)) is None:
             await self._tables.load(request.block)
         return all(piece.source is Source.FILE for piece in pieces)
 
     async def _allocate(self, requests: Sequence[_Request]) -> None:
-        """Carry out the requests. Raises StorageError; some may be done then."""
+        """Process the requests. Raises StorageError, after which some may be complete."""
         plan = _Plan()
         try:
             for request in tuple(requests):
@@ -116,12 +114,12 @@ class Allocator:
                     await self._plan(request, plan)
             if plan.must_flush:
                 await self._tables.flush()
-            await self._carry_out(plan)
+            await self._commit(plan)
         finally:
             self._free_planned(plan)
 
     async def _plan(self, request: _Request, plan: _Plan) -> None:
-        """Take space for the block, and fill it with what the parent has around the range."""
+        """Allocate the block, and fill it with the parent's data around the range."""
         block = plan.partial.get(request.block)
         if block is None:
             place, state = placed(self._tables.blocks[request.block])
@@ -143,18 +141,18 @@ class Allocator:
         await self._copy_missing(block, first, last)
 
     async def _plan_empty(self, block: int, place: int, plan: _Plan) -> None:
-        """Space for a block that reads as zeroes; `place` is where it has some already, or 0."""
-        if place:  # with old data in it
+        """Plan a block that reads as zeroes. `place` is its existing file offset, or 0."""
+        if place:  # it contains old data
             await self._file.punch(place, self._block_bytes)
             plan.punched.add(block)
         plan.empty[block] = place or await self._space.take(self._block_bytes)
 
-    async def _carry_out(self, plan: _Plan) -> None:
-        """Log the changes, after all that the blocks are to hold is on the medium.
+    async def _commit(self, plan: _Plan) -> None:
+        """Log the changes. The blocks' content must already be on the medium.
 
-        Each change is one entry of the log, so it happens as a whole or not at all.
+        Each change is one log entry, and is therefore atomic.
         """
-        while places := dict(islice(plan.empty.items(), _BLOCKS_AT_ONCE)):
+        while places := dict(islice(plan.empty.items(), _BLOCKS_PER_ENTRY)):
             await self._tables.change(places)
             for number in places:
                 del plan.empty[number]
@@ -163,7 +161,7 @@ class Allocator:
             del plan.partial[number]
 
     def _free_planned(self, plan: _Plan) -> None:
-        """Free the space that was taken for what was not carried out."""
+        """Free the space of planned changes that were not logged."""
         for block, place in plan.empty.items():
             if block not in plan.punched:
                 self._space.give_back(place, self._block_bytes, clean=True)
@@ -177,24 +175,24 @@ class Allocator:
     # Blocks of a child
 
     async def _is_empty(self, block: int) -> bool:
-        """Whether a block that is not in the file is known to read as zeroes."""
+        """Return whether an unallocated block is known to read as zeroes."""
         length = self._sectors_on_disk(block) * self._sector_bytes
         return await parent_is_zero(self._disk.parent, block * self._block_bytes, length)
 
     def _sectors_on_disk(self, block: int) -> int:
-        """How many sectors of the block belong to the disk, which may end within the last block."""
+        """Return how many of the block's sectors are within the disk."""
         behind = self._tables.bat.geometry.disk_bytes - block * self._block_bytes
         return min(self._block_bytes, behind) // self._sector_bytes
 
     def _copied_sectors(self, request: _Request) -> tuple[int, int]:
-        """The first and last sector of a block that are copied for a write of a part of it."""
+        """Return the range of sectors [first, last) to copy for a partial write to a block."""
         unit = _COPY_ALIGNMENT_BYTES // self._sector_bytes
         first = request.start // _COPY_ALIGNMENT_BYTES * unit
         last = -(-request.end // _COPY_ALIGNMENT_BYTES) * unit
         return first, min(last, self._sectors_on_disk(request.block))
 
     async def _new_partial(self, block: int) -> _PartialBlock:
-        """Space for a block without sectors of its own, and for its chunk's bitmap."""
+        """Allocate a block with no sectors present, and its chunk's bitmap if necessary."""
         place = await self._space.take(self._block_bytes)
         partial = _PartialBlock(block, place, 0, is_new=True)
         chunk = block // self._tables.bat.geometry.chunk_ratio
@@ -207,9 +205,10 @@ class Allocator:
         return partial
 
     async def _add_bitmap(self, chunk: int) -> None:
-        """Add a sector bitmap of zeroes: no sector of the chunk is the child's own yet.
+        """Add an empty sector bitmap for the chunk.
 
-        Its space is allocated at once: changes of metadata must not fail for want of space.
+        Its space is allocated immediately, because metadata changes must not fail for lack of
+        space.
         """
         place = await self._space.take(BITMAP_BYTES)
         try:
@@ -220,14 +219,14 @@ class Allocator:
             raise
 
     async def _own_bits(self, block: int) -> int:
-        """The block's bits, which stay in memory until the caller awaits something."""
+        """Return the block's bits, which stay in memory until the caller's next `await`."""
         bitmaps, count = self._tables.bitmaps, self._block_sectors
         while not bitmaps.is_known(block, 0, count):
             await bitmaps.load(block, 0, count)
         return bitmaps.bits(block, 0, count)
 
     async def _copy_missing(self, block: _PartialBlock, first: int, last: int) -> None:
-        """Copy those of the sectors [first, last) from the parent that are not the child's own."""
+        """Copy the sectors of [first, last) that the child lacks from the parent."""
         sector = first
         for length, is_own in runs(block.own >> first, last - first):
             start, size = sector * self._sector_bytes, length * self._sector_bytes
@@ -248,7 +247,7 @@ class Allocator:
                 await self._file.write(place + at, (part,))
 
     async def _zero_missing(self, block: _PartialBlock, first: int, last: int) -> None:
-        """Make the sectors [first, last) the child's own, as zeroes."""
+        """Mark the sectors [first, last) as present, with zeroes as their content."""
         size, mask = self._sector_bytes, _mask(first, last)
         if not block.is_new and block.own & mask != mask:
             block.is_dirty = True
@@ -256,7 +255,7 @@ class Allocator:
         block.own |= mask
 
     async def _log_partial(self, block: _PartialBlock) -> None:
-        """Make the child's own sectors visible: what they hold is on the medium now."""
+        """Log the block's present sectors, whose content is now on the medium."""
         full = _mask(0, self._sectors_on_disk(block.number))
         if block.own & full == full:
             await self._tables.change({block.number: block.place})
@@ -273,24 +272,24 @@ class Allocator:
     # Freeing
 
     async def discard(self, blocks: Sequence[int]) -> None:
-        """As `BlockImage._discard`."""
+        """See `BlockImage._discard`."""
         state = BlockState.UNMAPPED if self._disk.parent is None else BlockState.ZERO
         tables, freed = self._tables, list[int]()
         try:
             async with self._disk.changing:
                 left = iter(blocks)
-                while part := tuple(islice(left, _BLOCKS_AT_ONCE)):
+                while part := tuple(islice(left, _BLOCKS_PER_ENTRY)):
                     for block in part:
                         if tables.blocks[block] == UNKNOWN:
                             await tables.load(block)
                     places = [placed(tables.blocks[block])[0] for block in part]
                     await tables.change(dict.fromkeys(part, ~int(state)))
                     freed += filter(None, places)
-        finally:  # also after an error, for those that were taken out of the table
+        finally:  # even after an error, for the blocks that were removed from the table
             await self._disk.in_use.wait(blocks)
             await self._space.release(freed, self._block_bytes)
 
 
 def _mask(first: int, last: int) -> int:
-    """The bits [first, last) are set."""
+    """Return an integer with the bits [first, last) set."""
     return (1 << (last - first)) - 1 << first

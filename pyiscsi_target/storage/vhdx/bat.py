@@ -1,10 +1,8 @@
 """The entries of the block allocation table, BAT ([MS-VHDX] section 2.5).
 
-Payload blocks hold the disk's data. Each has an entry, and after the entries of each chunk of
-blocks there is one for the chunk's sector bitmap. In memory the entry of a payload block is a value
-of a `BlockTable`: the place of a block that is fully present, otherwise `~entry`.
-
-Must not know the log, nor when anything is written.
+Payload blocks hold the disk's data. Each has an entry, and the entries of each chunk of blocks are
+followed by one for the chunk's sector bitmap. In memory, a payload block's entry is a `BlockTable`
+value: the file offset if the block is fully present, and otherwise `~entry`.
 """
 
 import sys
@@ -32,12 +30,12 @@ from .space import SpaceMap
 ENTRIES_PER_SECTOR = LOG_SECTOR_BYTES // BAT_ENTRY_BYTES
 NOT_PRESENT = ~int(BlockState.NOT_PRESENT)  # in a `BlockTable`
 _WITH_SPACE = frozenset({BlockState.FULLY_PRESENT, BlockState.PARTIALLY_PRESENT})
-_KEEPS_SPACE = frozenset({BlockState.UNDEFINED, BlockState.UNMAPPED})  # if it names a place
+_KEEPS_SPACE = frozenset({BlockState.UNDEFINED, BlockState.UNMAPPED})  # if the entry has an offset
 
 
 @dataclass(frozen=True, slots=True)
 class Geometry:
-    """What follows from a disk's size, block size and sector size (sections 2.4 and 2.5)."""
+    """The dimensions that follow from the disk, block and sector sizes (sections 2.4 and 2.5)."""
 
     disk_bytes: int
     block_bytes: int
@@ -46,42 +44,42 @@ class Geometry:
 
     @property
     def chunk_ratio(self) -> int:
-        """Payload blocks of a chunk: those that share one sector bitmap block."""
+        """The number of payload blocks in a chunk, which share one sector bitmap block."""
         return BITMAP_SECTORS * self.sector_bytes // self.block_bytes
 
     @property
     def block_count(self) -> int:
-        """Payload blocks of the disk."""
+        """The number of payload blocks."""
         return -(-self.disk_bytes // self.block_bytes)
 
     @property
     def chunk_count(self) -> int:
-        """Chunks of the disk; each can have a sector bitmap block."""
+        """The number of chunks, each of which can have a sector bitmap block."""
         return -(-self.block_count // self.chunk_ratio)
 
     @property
     def entry_count(self) -> int:
-        """Entries of the table. Only a disk with a parent has one for the last chunk's bitmap."""
+        """The number of BAT entries. Only a child has one for the last chunk's bitmap."""
         if self.has_parent:
             return self.bitmap_index(self.chunk_count - 1) + 1
         return self.index(self.block_count - 1) + 1
 
     def index(self, block: int) -> int:
-        """The entry of a payload block."""
+        """Return the index of a payload block's entry."""
         return block + block // self.chunk_ratio
 
     def bitmap_index(self, chunk: int) -> int:
-        """The entry of a chunk's sector bitmap block."""
+        """Return the index of the entry of a chunk's sector bitmap block."""
         return chunk * (self.chunk_ratio + 1) + self.chunk_ratio
 
     @property
     def block_sectors(self) -> int:
-        """Sectors of a payload block, and bits that it has in its chunk's sector bitmap."""
+        """The number of sectors in a payload block, and of its bits in the sector bitmap."""
         return self.block_bytes // self.sector_bytes
 
 
 class Bat:
-    """Where the table is, and the meaning of its entries, which are checked."""
+    """Locates, validates and decodes the entries of the BAT."""
 
     def __init__(self, name: str, region: Span, geometry: Geometry, file_bytes: int) -> None:
         self.region = region
@@ -100,18 +98,18 @@ class Bat:
             raise damaged(name, "BAT region", region.start, message)
 
     def offset(self, index: int) -> int:
-        """The place of an entry in the file."""
+        """Return the file offset of an entry."""
         return self.region.start + index * BAT_ENTRY_BYTES
 
     def damaged(self, index: int, what: str) -> StorageError:
-        """The error for a bad entry."""
+        """Return the error for an invalid entry."""
         is_bitmap = index % (self._ratio + 1) == self._ratio
         group = index // (self._ratio + 1)
         block = f"sector bitmap {group}" if is_bitmap else f"payload block {index - group}"
         return damaged(self._name, f"BAT entry {index} ({block})", self.offset(index), what)
 
     def payload(self, index: int, entry: int) -> int:
-        """The table's value for an entry of a payload block. Raises StorageError."""
+        """Return the `BlockTable` value of a payload block's entry. Raises StorageError."""
         state = entry & BAT_STATE_MASK
         place = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
         length = self._last_bytes if index == self._last else self.geometry.block_bytes
@@ -132,7 +130,7 @@ class Bat:
         return ~state
 
     def bitmap(self, index: int, entry: int) -> int:
-        """The place of a sector bitmap block, 0 where there is none. Raises StorageError."""
+        """Return the file offset of a sector bitmap block, or 0. Raises StorageError."""
         state = entry & BAT_STATE_MASK
         place = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
         if state == BlockState.NOT_PRESENT:
@@ -157,16 +155,16 @@ class Bat:
         if not self._is_place(entry, place, length):
             message = f"bytes {place} to {place + length} are in the headers or not in the file"
             if place + length > self._file_bytes:
-                message += f"; it has {self._file_bytes} bytes: was it cut short?"
+                message += f"; it has {self._file_bytes} bytes: it may have been truncated"
             raise self.damaged(index, message)
 
     def scan(
         self, entries: "array[int]", first: int, space: SpaceMap
     ) -> Iterator[tuple[int, bool, int]]:
-        """(block or chunk, whether it is a chunk, value) of the entries that are not 0, in order.
+        """Yield (block or chunk, is a chunk, value) for each nonzero entry, in order.
 
-        `first` is the index of the first entry. The space of blocks and bitmaps is claimed.
-        Raises StorageError if an entry is damaged or its space is taken already.
+        `first` is the index of the first entry. The space of blocks and bitmaps is claimed. Raises
+        StorageError if an entry is damaged or its space is already in use.
         """
         group = self._ratio + 1
         for index, entry in enumerate(entries, first):
@@ -195,7 +193,7 @@ class Bat:
             raise self.damaged(index, message)
 
     def sector(self, number: int, table: BlockTable, bitmaps: "array[int]") -> bytearray:
-        """A log sector of the table, built from the entries in memory."""
+        """Build a log sector of the BAT from the entries in memory."""
         entries = array("Q", bytes(LOG_SECTOR_BYTES))
         first = number * ENTRIES_PER_SECTOR
         last = min(first + ENTRIES_PER_SECTOR, self.geometry.entry_count)
@@ -214,18 +212,18 @@ class Bat:
 
 
 def raw_entry(value: int) -> int:
-    """The BAT entry for a value of a `BlockTable`."""
+    """Return the BAT entry for a `BlockTable` value."""
     return value | BlockState.FULLY_PRESENT if value > 0 else ~value
 
 
 def placed(value: int) -> tuple[int, int]:
-    """(place in the file or 0, state) for a value of a `BlockTable`."""
+    """Return (file offset or 0, state) for a `BlockTable` value."""
     entry = raw_entry(value)
     return entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK), entry & BAT_STATE_MASK
 
 
 def parse_entries(data: bytes | bytearray) -> "array[int]":
-    """The entries in some bytes of the table."""
+    """Decode a part of the BAT into its entries."""
     entries = array("Q", bytes(data))
     if sys.byteorder == "big":
         entries.byteswap()

@@ -1,12 +1,12 @@
 """A disk in a VHDX file ([MS-VHDX] v20240423).
 
-Its requests are served by `BlockImage`. Where blocks are is known to `tables`, and `allocation`
-makes room for them. Resizing, compacting and checking are in modules of their own.
+`BlockImage` serves the requests, `tables` locates blocks, and `allocation` allocates them.
+Resizing, compacting and checking are in separate modules.
 
-Children know a disk by its DataWriteGuid, which changes before the first write after opening. Files
-with the same DataWriteGuid hold the same data (section 2.2.2). So a parent that has the
-DataWriteGuid of its own child fits, too: the child was merged into it, and was not deleted yet.
-Such a child records its parent's new DataWriteGuid before it is changed itself.
+A child identifies its parent by the DataWriteGuid, which changes before the first write after
+opening. Files with the same DataWriteGuid hold the same data (section 2.2.2). A parent that has its
+own child's DataWriteGuid is therefore accepted too: the child was merged into it but has not been
+deleted yet. Such a child records the parent's new DataWriteGuid before it is modified.
 """
 
 import asyncio
@@ -49,12 +49,12 @@ class VhdxDisk(BlockImage):
 
     @property
     def metadata(self) -> Metadata:
-        """What kind of disk it is."""
+        """The parameters from the metadata region."""
         return self.tables.metadata
 
     @property
     def data_write_guid(self) -> UUID:
-        """Identifies the content: what children know this disk by (section 2.2.2)."""
+        """The identifier of the content, which children record (section 2.2.2)."""
         return self.tables.headers.current.data_write_guid
 
     @property
@@ -62,7 +62,7 @@ class VhdxDisk(BlockImage):
         """Whether the file was not closed cleanly, and could not be repaired."""
         return isinstance(self.file, OverlaidFile)
 
-    # What `BlockImage` needs
+    # `BlockImage` methods
 
     def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
         return self.tables.pieces(block, start, end)
@@ -96,14 +96,14 @@ class VhdxDisk(BlockImage):
             self._writes_now = True
 
     async def _end_writing(self) -> None:
-        """Have everything in its place and no log, and cut off unused space at the end."""
+        """Apply and close the log, and truncate unused space at the end of the file."""
         async with self.changing:
             await self.tables.flush()
             await self.tables.log.end()
             await self.tables.space.cut()
             self._writes_now = False
 
-    # What differs from other formats
+    # VHDX-specific behaviour
 
     async def _zero(self, offset_bytes: int, length_bytes: int, *, keep: bool) -> None:
         keep = keep or self.metadata.leave_block_allocated
@@ -132,12 +132,12 @@ class VhdxDisk(BlockImage):
         if self._writes_now:
             await self._end_writing()
 
-    # What operators do
+    # Maintenance
 
     async def compact(self, progress: Progress) -> None:
-        """Make the file as short as its blocks allow.
+        """Shrink the file as far as its blocks allow.
 
-        Nothing else may use the disk, which is to be closed afterwards. Raises StorageError.
+        The disk must not be in use, and must be closed afterwards. Raises StorageError.
         """
         if self.metadata.leave_block_allocated:
             message = f"{self.file.name}: only dynamic and differencing images can be compacted"
@@ -147,7 +147,7 @@ class VhdxDisk(BlockImage):
         await self._end_writing()
 
     async def begin_merge(self) -> None:
-        """Let the disk be written while its children go on to fit, until `stamp`."""
+        """Allow writes without invalidating the disk's children, until `stamp` is called."""
         self._require_writable()
         await self._record_parent()
         async with self.changing:
@@ -158,11 +158,11 @@ class VhdxDisk(BlockImage):
             self._writes_now = True
 
     async def stamp(self) -> None:
-        """Take a new DataWriteGuid, on the medium: existing children do not fit any more."""
+        """Write a new DataWriteGuid durably, which invalidates existing children."""
         await self._identify(uuid4())
 
     async def adopt(self, child: BackingStore) -> None:
-        """Take the child's DataWriteGuid, on the medium: the child's children fit this disk."""
+        """Take over the child's DataWriteGuid durably, so that its children accept this disk."""
         assert isinstance(child, VhdxDisk)
         await self._identify(child.data_write_guid)
 
@@ -171,7 +171,7 @@ class VhdxDisk(BlockImage):
             await self.tables.headers.update(data_write_guid=data_write_guid)
 
     async def _record_parent(self) -> None:
-        """Record the parent's DataWriteGuid if it is not the recorded one (see above)."""
+        """Record the parent's DataWriteGuid if it has changed; see the module docstring."""
         if not isinstance(self.parent, VhdxDisk):
             return
         async with self.changing:
@@ -187,11 +187,11 @@ class VhdxDisk(BlockImage):
             self.tables.metadata = replace(metadata, locator=locator)
 
     async def findings(self) -> list[Finding]:
-        """Everything unusual that did not keep the disk from being opened. Raises StorageError."""
+        """Return the anomalies that did not prevent opening the disk. Raises StorageError."""
         return findings(self.tables)
 
     async def repair(self) -> None:
-        """Repair what is damaged and has an intact copy, and record the parent as it is now.
+        """Repair damaged structures that have an intact copy, and record the current parent.
 
         Raises StorageError.
         """
@@ -224,14 +224,15 @@ def open_vhdx(
     punches: bool = True,
     accepts_parent: bool = False,
 ) -> VhdxDisk:
-    """Open the disk in an open, locked file, which it owns from now on. Blocking.
+    """Open the disk in an open, locked file, and take ownership of the file. Blocking.
 
     If the file was not closed cleanly, its log is replayed: in the file, or in memory if the file
-    is read-only. `find_parent` opens the parent of a differencing disk, read-only. `punches`: the
-    file can have holes. `accepts_parent`: the parent may have changed; `repair` records it.
+    is read-only. `find_parent` opens the parent of a differencing disk read-only. `punches` means
+    that the file supports holes. With `accepts_parent`, the parent may have changed, and `repair`
+    records it.
 
-    Raises StorageError (INVALID naming structure and offset, or what reading and the parent raise);
-    the caller has to close the file then.
+    Raises StorageError: INVALID with the structure and offset, or an error from reading or from the
+    parent. The caller must then close the file.
     """
     headers = read_headers(file)
     tables = Tables(replay(file, headers), headers, punches=punches)
@@ -260,7 +261,7 @@ def _open_parent(
 def _parent_problem(
     name: str, parent: BackingStore, metadata: Metadata, own_guid: UUID, *, accepts: bool
 ) -> str:
-    """Why this is not the child's parent, or nothing."""
+    """Return why this is not the child's parent, or an empty string if it is."""
     if not isinstance(parent, VhdxDisk):
         return "is not a VHDX file"
     if not accepts and parent.data_write_guid not in (*metadata.parent_linkages, own_guid):

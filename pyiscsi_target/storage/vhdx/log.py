@@ -1,19 +1,17 @@
-"""Writing the log of a VHDX file, through which all its metadata changes ([MS-VHDX] section 2.3).
+"""Writes the log of a VHDX file, through which all metadata changes go ([MS-VHDX] section 2.3).
 
-An entry is written before the write that needs it is acknowledged, so it survives this process. The
-next flush of the disk makes entry and data durable together. Only then is the entry applied in
-place, and after one more flush its space in the log is free. So an allocation costs two writes and
-no flush.
+An entry is written before the write that needs it is acknowledged, so it survives a crash of this
+process. The disk's next flush makes the entry and the data durable together. Only then is the entry
+applied in place, and after one more flush its log space is free. An allocation therefore costs two
+writes and no flush.
 
-Each entry records the size that the file had on the medium, so a file that was cut short is not
-replayed. After a flush that made the file longer, an empty entry records the new size.
+Each entry records the file's durable size, so that a truncated file is not replayed. After a flush
+that extended the file, an empty entry records the new size.
 
-The log is used as two halves. Entries go into the other half only when all entries of this one have
-been applied and flushed, and then they need no older entry. So an entry that a power cut leaves
-incomplete never overwrites the sequence that is replayed instead of it, no entry wraps, and the log
-always has a complete sequence: a new log begins with an empty entry, before the headers name it.
-
-Must not know what the sectors mean.
+The log is used in two halves. It switches halves only when all entries have been applied and
+flushed, so that new entries depend on no older one. A torn entry therefore never overwrites the
+sequence that would be replayed, and no entry wraps around. The log always has a complete sequence,
+because a new log starts with an empty entry before the headers refer to it.
 """
 
 import asyncio
@@ -63,11 +61,11 @@ class LogWriter:
         self._guid: UUID = NO_GUID
         self._half_bytes = headers.current.log_length // 2
         self._half = 1  # `begin` changes it
-        self._position = 0  # in the half
+        self._position = 0  # within the current half
         self._sequence_number = 0
         self._entries: deque[_Entry] = deque()
-        self._durable_bytes = file.size_bytes  # the size of the file after a loss of power
-        self._recorded_bytes = 0  # what the log says of that
+        self._durable_bytes = file.size_bytes  # the file size that survives a power failure
+        self._recorded_bytes = 0  # the durable size that the log has recorded
         self._appending = asyncio.Lock()
         self._applying = asyncio.Lock()
 
@@ -78,24 +76,24 @@ class LogWriter:
 
     @property
     def is_open(self) -> bool:
-        """Whether the log has begun."""
+        """Whether a log has been started."""
         return self._guid != NO_GUID
 
     @property
     def is_applied(self) -> bool:
-        """Whether everything appended is in its place."""
+        """Whether everything appended has been applied in place."""
         return all(entry.state in (_State.APPLIED, _State.DONE) for entry in self._entries)
 
     async def begin(self, data_write_guid: UUID | None = None) -> None:
-        """Begin a log with an empty entry, and name it in the headers. Raises StorageError."""
+        """Start a log with an empty entry, and record it in the headers. Raises StorageError."""
         header = self._headers.current
         if header.log_length < MIB:
             raise damaged(self._file.name, "log", header.log_offset, "there is no room for a log")
         guid = uuid4()
-        # If an earlier attempt failed, one header may name a log in the half that was used for it.
+        # After a failed attempt, one header may refer to a log in the half that it used.
         self._half, self._position, self._sequence_number = self._half ^ 1, 0, 0
         self._entries.clear()
-        # This makes the flush cover the size, too, which a process that died may have changed.
+        # Make the flush cover the size too, which a crashed process may have changed.
         await self._file.set_size(self._file.size_bytes)
         # The file may be shorter than when the last log ended.
         self._durable_bytes = self._file.size_bytes
@@ -113,10 +111,11 @@ class LogWriter:
                 self._guid = NO_GUID
 
     async def append(self, sectors: Mapping[int, bytes]) -> None:
-        """Change sectors of the file (by offset, LOG_SECTOR_BYTES each), all or none.
+        """Atomically change sectors of the file, given by offset, of LOG_SECTOR_BYTES each.
 
-        On return the change survives this process. Raises StorageError; then nothing has changed.
-        Sectors that do not fit into one entry are changed in several steps.
+        On return, the change survives a crash of this process. Sectors that do not fit into one
+        entry are changed in several steps. Raises StorageError, after which the failed step has had
+        no effect.
         """
         left = iter(sectors.items())
         async with self._appending:
@@ -159,7 +158,7 @@ class LogWriter:
         self._entries.append(_Entry(offset, sectors, _State.WRITTEN if sectors else _State.DONE))
 
     async def _retire(self) -> None:
-        """Apply every entry, on the medium."""
+        """Apply every entry durably."""
         await self.flush()
         await self.apply()
         await self.flush()
@@ -184,10 +183,10 @@ class LogWriter:
         )
 
     def flushed(self, mark: FlushMark) -> None:
-        """The file was flushed: what was written before the mark is on the medium."""
+        """Record that everything written before the mark is now on the medium."""
         self._durable_bytes = max(self._durable_bytes, mark.size_bytes)
         for entry in mark.written:
-            if entry.state is _State.WRITTEN:  # else another flush has ended meanwhile
+            if entry.state is _State.WRITTEN:  # unless a concurrent flush has advanced it
                 entry.state = _State.DURABLE
         for entry in mark.applied:
             entry.state = _State.DONE
@@ -195,7 +194,7 @@ class LogWriter:
             self._entries.popleft()
 
     async def apply(self) -> None:
-        """Write the sectors of durable entries to their places. Raises StorageError."""
+        """Write the sectors of durable entries in place. Raises StorageError."""
         async with self._applying:
             for entry in tuple(self._entries):
                 if entry.state is _State.WRITTEN:

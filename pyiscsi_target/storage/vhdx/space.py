@@ -1,11 +1,9 @@
-"""The free space of a VHDX file.
+"""Manages the free space of a VHDX file.
 
-New blocks get only space that reads as zeroes, also after a loss of power: after the end of the
-file, or freed, punched and flushed before. So it does not matter whether a block's data, its entry
-in the log or the growth of the file is lost. Space that belonged to nothing when the file was
-opened may hold anything, so it is punched and flushed before its first use.
-
-Must not know what the space is used for.
+New blocks get only space that reads as zeroes even after a power failure: space beyond the end of
+the file, or space that was freed, punched and flushed. It therefore does not matter whether a
+block's data, its log entry or the file's growth is lost. Space that was unused when the file was
+opened may contain anything, so it is punched and flushed before its first use.
 """
 
 import re
@@ -17,13 +15,13 @@ from ..blocks.image_file import ImageFile
 from .format import MIB
 
 GROWTH_BYTES_MAX = 256 * MIB
-_GAPS_MAX = 1024  # cleaned at once
+_GAPS_MAX = 1024  # punched per pass
 
 
 class SpaceMap:
-    """Which MiB of the file are used, by blocks or anything else; one byte for each MiB.
+    """Tracks which parts of the file are in use, with one byte for each MiB.
 
-    Free space is `clean` if it is known to read as zeroes after any loss of power.
+    Free space is `clean` if it is known to read as zeroes after any power failure.
     """
 
     _USED, _CLEAN = 1, 2
@@ -33,14 +31,14 @@ class SpaceMap:
 
     @property
     def end_bytes(self) -> int:
-        """Where the last used MiB ends."""
+        """The end of the last used MiB."""
         return (self._map.rfind(self._USED) + 1) * MIB
 
     def _reach(self, end: int) -> None:
         self._map.extend(bytes(max(0, end - len(self._map))))
 
     def claim(self, start_bytes: int, length_bytes: int) -> bool:
-        """Mark whole MiB as used; False, and nothing changes, if some of them are used already."""
+        """Mark whole MiB as used. Returns False, and changes nothing, if any is already used."""
         first, count = start_bytes // MIB, length_bytes // MIB
         self._reach(first + count)
         if self._map.find(self._USED, first, first + count) >= 0:
@@ -55,7 +53,7 @@ class SpaceMap:
         self._map[first : first + count] = bytes((self._CLEAN if clean else 0,)) * count
 
     def take_clean(self, length_bytes: int) -> int | None:
-        """Use the first clean range of this length, and return its start, or None."""
+        """Claim the first clean range of this length and return its start, or None."""
         count = length_bytes // MIB
         first = self._map.find(bytes((self._CLEAN,)) * count)
         if first < 0:
@@ -64,11 +62,11 @@ class SpaceMap:
         return first * MIB
 
     def cut(self, end_bytes: int) -> None:
-        """Forget what is behind the new end of the file."""
+        """Drop everything beyond the new end of the file."""
         del self._map[-(-end_bytes // MIB) :]
 
     def gaps(self, end_bytes: int) -> Iterator[tuple[int, int]]:
-        """(start, length) of ranges below `end_bytes` that are neither used nor clean."""
+        """Yield (start, length) of the ranges below `end_bytes` that are neither used nor clean."""
         self._reach(-(-end_bytes // MIB))
         for match in re.finditer(rb"\x00+", self._map):
             length = min(match.end() * MIB, end_bytes) - match.start() * MIB
@@ -77,14 +75,14 @@ class SpaceMap:
 
 
 class Space:
-    """The free space of an open file. Only one task at a time may take some.
+    """The free space of an open file. Only one task at a time may allocate.
 
-    The file grows by as much as it has grown before, so that not every small block changes its
-    size. What is left over is cut off at the end (`cut`).
+    Each time, the file grows by as much as it has grown before, so that small blocks rarely change
+    its size. `cut` truncates what is left over.
     """
 
     def __init__(self, file: ImageFile, used: SpaceMap, *, punches: bool) -> None:
-        """`used` has all structures and blocks; `punches`: the file can have holes."""
+        """`used` covers all structures and blocks. `punches` means that holes are supported."""
         self.punches = punches
         self._file = file
         self._map = used
@@ -93,7 +91,7 @@ class Space:
         self._grown_bytes = 0
 
     async def take(self, length_bytes: int) -> int:
-        """Take clean space, for which the file may have to grow. Raises StorageError."""
+        """Allocate clean space, extending the file if necessary. Raises StorageError."""
         if not self._looked_for_gaps:
             self._looked_for_gaps = True
             await self.clean_gaps()
@@ -101,7 +99,7 @@ class Space:
         return await self._grow(length_bytes) if place is None else place
 
     def take_clean(self, length_bytes: int) -> int | None:
-        """Take the first clean space in the file; None if there is none."""
+        """Allocate the first clean space within the file, or return None."""
         return self._map.take_clean(length_bytes)
 
     async def _grow(self, length_bytes: int) -> int:
@@ -118,13 +116,13 @@ class Space:
         return place
 
     def give_back(self, place: int, length_bytes: int, *, clean: bool) -> None:
-        """Free space that is not referred to; `clean`: nothing was written to it."""
+        """Free unreferenced space, which is `clean` if nothing was written to it."""
         self._map.free(place, length_bytes, clean=clean)
 
     async def release(self, places: Iterable[int], length_bytes: int) -> None:
-        """Punch and free space that is not referred to; it can be taken after the next flush.
+        """Punch and free unreferenced space, which can be allocated after the next flush.
 
-        Raises StorageError; space that could not be punched is not used again.
+        Raises StorageError. Space that could not be punched is not reused.
         """
         failure: StorageError | None = None
         for place in places:
@@ -139,7 +137,7 @@ class Space:
             raise failure
 
     async def clean_gaps(self) -> None:
-        """Punch free space that may hold anything; it can be taken after the next flush."""
+        """Punch free space of unknown content, so that it can be used after the next flush."""
         if not self.punches:
             return
         for start, length in list(islice(self._map.gaps(self._file.size_bytes), _GAPS_MAX)):
@@ -150,7 +148,7 @@ class Space:
             self._punched.append((start, length // MIB * MIB))
 
     async def flush(self) -> None:
-        """Flush the file; space that was punched before is clean then. Raises StorageError."""
+        """Flush the file, which makes previously punched space clean. Raises StorageError."""
         punched, self._punched = self._punched, []
         try:
             await self._file.flush()
@@ -162,14 +160,14 @@ class Space:
 
     @property
     def unused_bytes(self) -> int:
-        """How much free space there is that may hold anything."""
+        """The amount of free space whose content is unknown."""
         return sum(length for _, length in self._map.gaps(self._file.size_bytes))
 
     async def cut(self) -> None:
-        """Cut off the free space at the end of the file, on the medium.
+        """Durably truncate the free space at the end of the file.
 
-        Call this only without a log, because a log says how long the file must be ([MS-VHDX]
-        section 2.3.1.1). Raises StorageError.
+        The log must be closed, because it records the file's minimum length ([MS-VHDX] section
+        2.3.1.1). Raises StorageError.
         """
         end_bytes = self._map.end_bytes
         if end_bytes < self._file.size_bytes:

@@ -1,7 +1,7 @@
-"""What an open VHDX file says about itself: headers, regions, metadata, BAT and sector bitmaps.
+"""The structures of an open VHDX file: headers, regions, metadata, BAT and sector bitmaps.
 
-Held in memory as it will be once the log has been applied, and changed through the log alone. A BAT
-of more than 32 MiB is loaded in parts. Must not know parents, nor who reads and writes.
+They are kept in memory as they will be once the log has been applied, and are changed only through
+the log. A BAT of more than 32 MiB is loaded on demand.
 """
 
 import asyncio
@@ -28,17 +28,17 @@ from .log import LogWriter
 from .metadata import Span, read_metadata, read_regions
 from .space import Space, SpaceMap
 
-_BLOCKS_KEPT_MAX = 1 << 22  # of larger disks only those entries are in memory that are used
+_BLOCKS_KEPT_MAX = 1 << 22  # larger disks load their entries on demand
 _BITMAP_SECTORS_MAX = 4096  # 16 MiB of bitmaps in memory
-_BAT_SECTORS_MAX = 256  # kept as they are in the log
-_BLOCKS_A_TURN = 4096  # looked at until other tasks have their turn
+_BAT_SECTORS_MAX = 256  # cached as they were logged
+_BLOCKS_PER_SLICE = 4096  # examined before other tasks may run
 
 
 class SectorBitmaps:
-    """Which sectors of partially present blocks a child has itself (section 2.4).
+    """The bitmaps that show which sectors of a child's blocks are present (section 2.4).
 
-    Bits are passed as integers whose bit 0 is the first sector asked for. `places` has the place of
-    each chunk's bitmap, or 0. Only parts that were needed are in memory.
+    Bits are passed as integers in which bit 0 is the first requested sector. `places` has the file
+    offset of each chunk's bitmap, or 0. Bitmaps are loaded on demand.
     """
 
     def __init__(self, file: ImageFile, geometry: Geometry, places: "array[int]") -> None:
@@ -53,17 +53,17 @@ class SectorBitmaps:
         return self.places[chunk] + within * self._block_bytes
 
     def _range(self, block: int, first: int, last: int) -> range:
-        """Offsets in the file of the log sectors with bits [first, last) of the block."""
+        """Return the file offsets of the log sectors that hold the block's bits [first, last)."""
         place = self._place(block)
         start = (place + first // 8) // LOG_SECTOR_BYTES * LOG_SECTOR_BYTES
         return range(start, place + -(-last // 8), LOG_SECTOR_BYTES)
 
     def is_known(self, block: int, first: int, last: int) -> bool:
-        """Whether these bits are in memory."""
+        """Return whether these bits are in memory."""
         return all(offset in self._sectors for offset in self._range(block, first, last))
 
     async def load(self, block: int, first: int, last: int) -> None:
-        """Bring the bits into memory. Raises StorageError."""
+        """Load the bits. Raises StorageError."""
         for offset in self._range(block, first, last):
             if offset not in self._sectors:
                 sector = bytearray(LOG_SECTOR_BYTES)
@@ -71,7 +71,7 @@ class SectorBitmaps:
                 self._sectors.setdefault(offset, sector)
 
     def bits(self, block: int, first: int, last: int) -> int:
-        """The bits [first, last) of a block, which are in memory."""
+        """Return the block's bits [first, last), which must be in memory."""
         place, value, shift = self._place(block), 0, 0
         for at in range(first // 8, -(-last // 8)):
             sector, within = divmod(place + at, LOG_SECTOR_BYTES)
@@ -80,7 +80,7 @@ class SectorBitmaps:
         return value >> first % 8 & (1 << (last - first)) - 1
 
     def changed(self, block: int, first: int, last: int, bits: int) -> dict[int, bytes]:
-        """The log sectors with other bits [first, last), to be logged and then given to `store`."""
+        """Return the log sectors with bits [first, last) replaced. Log them, then call `store`."""
         place, start, end = self._place(block), first // 8, -(-last // 8)
         mask = (1 << (last - first)) - 1 << first % 8
         old = self.bits(block, start * 8, end * 8)
@@ -94,17 +94,17 @@ class SectorBitmaps:
         return {offset: bytes(sector) for offset, sector in sectors.items()}
 
     def store(self, sectors: Mapping[int, bytes]) -> None:
-        """These sectors are in the log now."""
+        """Update the cache with sectors that have been logged."""
         self._sectors.update((offset, bytearray(sector)) for offset, sector in sectors.items())
 
     def forget(self) -> None:
-        """Limit the memory. Call only while the log has nothing that is not in place yet."""
+        """Empty the cache if it is too large. The log must be fully applied."""
         if len(self._sectors) > _BITMAP_SECTORS_MAX:
             self._sectors.clear()
 
 
 def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
-    """(length, whether set) of the runs of equal bits among the first `count`."""
+    """Yield (length, is set) for each run of equal bits among the first `count`."""
     while count:
         is_set = bool(bits & 1)
         odd = ~bits if is_set else bits
@@ -118,14 +118,14 @@ def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
 class Tables:
     """The structures of an open file, its log and its free space.
 
-    `blocks` has a value for each payload block (see `bat`), and `region_table_offset` is the place
-    of a region table that is valid. Only one task at a time may call the methods for changes.
+    `blocks` has a value for each payload block (see `bat`), and `region_table_offset` locates a
+    valid region table. Only one task at a time may make changes.
     """
 
     def __init__(self, file: ImageFile, headers: Headers, *, punches: bool) -> None:
-        """Read and check the structures of a file whose log was replayed. Blocking.
+        """Read and validate the structures of a file whose log has been replayed. Blocking.
 
-        `punches`: the file can have holes. Raises StorageError.
+        `punches` means that the file supports holes. Raises StorageError.
         """
         regions = read_regions(file, headers.current)
         self.file = file
@@ -151,15 +151,15 @@ class Tables:
         self.log = LogWriter(file, headers)
         self._bat_sectors: dict[int, bytes] = {}
 
-    # Where blocks are
+    # Lookups
 
     @property
     def is_paged(self) -> bool:
-        """Whether the BAT is too large to be in memory as a whole."""
+        """Whether the BAT is too large to be kept in memory."""
         return self.blocks.filler == UNKNOWN
 
     def pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
-        """Where the bytes [start, end) of the block come from; None: `load` it first."""
+        """Return the sources of bytes [start, end) of the block, or None if it needs `load`."""
         value = self.blocks[block]
         if value > 0:
             return [Piece(end - start, Source.FILE, value + start)]
@@ -184,7 +184,7 @@ class Tables:
         return pieces
 
     async def load(self, block: int) -> None:
-        """Bring into memory what `pieces` needs for the block. Raises StorageError."""
+        """Load what `pieces` needs for the block. Raises StorageError."""
         if self.blocks[block] == UNKNOWN:
             await self._load_entries(block)
         if placed(self.blocks[block])[1] == BlockState.PARTIALLY_PRESENT:
@@ -200,19 +200,19 @@ class Tables:
             chunk, within = divmod(at, ratio + 1)
             number = at - chunk
             is_other = within == ratio or number >= len(self.blocks)
-            if not is_other and self.blocks[number] == UNKNOWN:  # else it was changed meanwhile
+            if not is_other and self.blocks[number] == UNKNOWN:  # it may have changed
                 self.blocks[number] = self.bat.payload(at, entry)
 
     async def blocks_with_space(self, first: int) -> AsyncIterator[int]:
-        """The blocks from the first on that have a place in the file, in order.
+        """Yield the allocated blocks in order, starting at `first`.
 
-        Empty parts of a large BAT do not stay in memory. Raises StorageError.
+        Empty parts of a large BAT are not kept in memory. Raises StorageError.
         """
         block = first
-        for turn in count(1):
+        for step in count(1):
             if block >= len(self.blocks):
                 return
-            if not turn % _BLOCKS_A_TURN:
+            if not step % _BLOCKS_PER_SLICE:
                 await asyncio.sleep(0)
             if not self.is_paged and (absent := self.blocks.filler_run(block)):
                 block += absent
@@ -226,7 +226,7 @@ class Tables:
                 block += 1
 
     async def _empty_entries(self, block: int) -> int:
-        """How many blocks from this one on have entries in a log sector of zeroes."""
+        """Return how many blocks, from this one on, have their entries in an all-zero sector."""
         index, group = self.bat.geometry.index(block), self.bat.geometry.chunk_ratio + 1
         first = index - index % ENTRIES_PER_SECTOR
         sector = bytearray(LOG_SECTOR_BYTES)
@@ -242,9 +242,9 @@ class Tables:
         bitmap_places: Mapping[int, int] | None = None,
         bitmap_sectors: Mapping[int, bytes] | None = None,
     ) -> None:
-        """Log other values for blocks, places of chunks' bitmaps, and sectors of bitmaps.
+        """Log new values for blocks, offsets of chunk bitmaps, and bitmap sectors.
 
-        Raises StorageError; then nothing has changed, unless there are thousands of blocks.
+        Raises StorageError, after which nothing has changed unless there were thousands of blocks.
         """
         await self.open_log()
         index = self.bat.geometry.index
@@ -280,7 +280,7 @@ class Tables:
                     await self._load_entries(number)
 
     def _changed_bat(self, entries: Mapping[int, int]) -> dict[int, bytes]:
-        """Log sectors of the BAT, by number, with these entries changed."""
+        """Return the BAT's log sectors, by number, with these entries changed."""
         found: dict[int, bytearray] = {}
         for index, entry in entries.items():
             number, within = divmod(index, ENTRIES_PER_SECTOR)
@@ -295,12 +295,12 @@ class Tables:
         return self.bat.sector(number, self.blocks, self.bitmaps.places)
 
     async def open_log(self) -> None:
-        """Begin a log if there is none. Raises StorageError."""
+        """Start a log unless one is open. Raises StorageError."""
         if not self.log.is_open:
             await self.log.begin()
 
     async def patched(self, patches: Mapping[int, bytes]) -> dict[int, bytes]:
-        """Log sectors of the file with other bytes at some offsets. Raises StorageError."""
+        """Return the file's log sectors with these patches applied. Raises StorageError."""
         found: dict[int, bytearray] = {}
         for offset, data in patches.items():
             for position, byte in enumerate(data, offset):
@@ -323,12 +323,12 @@ class Tables:
             await self.log.apply()
             await self.log.record_size()
         except StorageError:
-            return  # the log has the changes; whoever needs its space gets the error
+            return  # the log keeps the changes, and reports the error when it is full
         if self.log.is_applied:
             self.bitmaps.forget()
 
     async def settle(self) -> None:
-        """Have everything in the file in its place, as it is in memory. Raises StorageError."""
+        """Apply the log, so that the file matches the state in memory. Raises StorageError."""
         await self.flush()
         if not self.log.is_applied:
             message = f"{self.file.name}: its log cannot be applied"
@@ -337,8 +337,8 @@ class Tables:
     async def reserve(self, start_bytes: int, end_bytes: int) -> None:
         """Allocate the space of the log, the BAT, and the bitmaps for this range of the disk.
 
-        In files of other programs they may have holes, and then a change could fail for want of
-        space. Raises StorageError.
+        In files created by other programs they may be sparse, so that a change could fail for lack
+        of space. Raises StorageError.
         """
         header, geometry = self.headers.current, self.bat.geometry
         await self.file.reserve(header.log_offset, header.log_length)
@@ -349,10 +349,10 @@ class Tables:
             if place := self.bitmaps.places[chunk]:
                 await self.file.reserve(place, BITMAP_BYTES)
 
-    # Another size
+    # Resizing
 
     def resize(self, disk_bytes: int, region: Span) -> None:
-        """Have entries for a disk of another size, in a BAT at this place; in memory only."""
+        """Resize the in-memory tables for a new disk size, with the BAT in `region`."""
         geometry = replace(self.bat.geometry, disk_bytes=disk_bytes)
         self.blocks.resize(geometry.block_count)
         places = self.bitmaps.places
@@ -362,9 +362,9 @@ class Tables:
         self.bat = Bat(self.file.name, region, geometry, self.file.size_bytes)
 
     async def clear_entries_behind(self, entry_count: int) -> None:
-        """Clear the entries behind the disk, up to `entry_count`: other programs may leave some.
+        """Clear the entries beyond the disk, up to `entry_count`, which other programs may leave.
 
-        There are also some between the last block and the last sector bitmap. Raises StorageError.
+        This includes those between the last block and the last sector bitmap. Raises StorageError.
         """
         geometry = self.bat.geometry
         first = geometry.index(geometry.block_count) // ENTRIES_PER_SECTOR
@@ -383,7 +383,7 @@ class Tables:
 
 
 def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "array[int]"]:
-    """The values of all blocks and the places of all sector bitmaps; their space is claimed."""
+    """Return the values of all blocks and the offsets of all bitmaps, and claim their space."""
     geometry = bat.geometry
     keeps = geometry.entry_count <= _BLOCKS_KEPT_MAX
     blocks = BlockTable(geometry.block_count, NOT_PRESENT if keeps else UNKNOWN)
