@@ -106,9 +106,9 @@ class Chain:
     def _forbidden(self, parent: Path) -> StorageError:
         folder = str(parent.resolve().parent)
         message = (
-            f"{self.path}: its parent {parent} is in a directory that is not allowed for parents; if"
-            f" the image may read it, add {folder!r} to parent_folders in the [server] section of the"
-            f" config, or pass this to a disk command: --parent-folder {shlex.quote(folder)}"
+            f"{self.path}: its parent {parent} is in a directory where parents are not allowed; if"
+            f" the image may read it, add {folder!r} to parent_folders in the [server] section of"
+            f" the config, or pass this to a disk command: --parent-folder {shlex.quote(folder)}"
         )
         return StorageError(StorageFault.INVALID, message)
 

@@ -157,7 +157,7 @@ class Workers:
             del job, item  # an idle thread must not keep the job's buffers alive
             if is_awaited and self._wake_pending is not loop:
                 self._wake_pending = loop
-                with suppress(RuntimeError):  # the event loop is closed, so nobody is waiting
+                with suppress(RuntimeError):  # the event loop is closed, so there is no waiter
                     loop.call_soon_threadsafe(self._deliver)
 
     def _deliver(self) -> None:

@@ -173,7 +173,7 @@ class Tables:
             self.blocks[block] = self.place(block)
 
     def forget(self, block: int) -> None:
-        """Force a reload of the block's bitmap, because more of its bits are now within the disk."""
+        """Force a reload of the block's bitmap, because more of it is now within the disk."""
         if self.blocks[block] > UNKNOWN:
             self.blocks[block] = UNKNOWN
 

@@ -156,7 +156,7 @@ def test_a_ring_is_found_under_any_name(child):
     alias = child.parent / "alias.vhd"
     alias.hardlink_to(child)
     chain = Chain(child).to_parent(ParentPaths((parent.name,)))
-    with pytest.raises(StorageError, match="is a child of it") as caught:
+    with pytest.raises(StorageError, match="is also one of its children") as caught:
         chain.to_parent(ParentPaths((alias.name,)))
     assert caught.value.fault is StorageFault.INVALID
 

@@ -46,7 +46,7 @@ def test_space_without_data(fd, tmp_path):
 def test_more_pieces_than_one_call_tells(fd, tmp_path):
     if not can_anchor(fd, tmp_path):
         pytest.skip("the file system of the temporary directory does not tell")
-    count = 2 * allocation._EXTENTS_AT_ONCE + 3
+    count = 2 * allocation._EXTENTS_PER_CALL + 3
     for index in range(count):
         allocate_mode(fd, ZERO, index * 64 * KIB, 32 * KIB)
     found = list(unwritten_runs(fd, 0, count * 64 * KIB))

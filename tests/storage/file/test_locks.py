@@ -140,7 +140,7 @@ def test_a_file_that_came_meanwhile_is_not_replaced(image, newer):
         locks.lock(image)
         image.unlink()
         image.write_bytes(b"third")
-        with pytest.raises(StorageError, match="another file took its place meanwhile"):
+        with pytest.raises(StorageError, match="another process replaced this file"):
             replace_file(newer, image, locks)
     assert image.read_bytes() == b"third"
 

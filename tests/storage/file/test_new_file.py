@@ -51,7 +51,7 @@ def test_nothing_is_overwritten(tmp_path):
 def test_nothing_that_came_meanwhile_is_overwritten(tmp_path, overwrite):
     path = tmp_path / "disk.vhd"
     with (
-        pytest.raises(StorageError, match="another process has created this file"),
+        pytest.raises(StorageError, match="another process created this file"),
         new_file(path, overwrite=overwrite),
     ):
         path.write_bytes(b"faster")
