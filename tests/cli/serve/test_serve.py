@@ -132,7 +132,7 @@ def test_it_warns_of_a_target_without_initiators(tmp_path):
     """Also under the name that the event had at first."""
     line, former = serve(tmp_path).stderr.splitlines()
     assert "level=warning event=config_warning" in line
-    assert 'message="admits no initiators; add' in line
+    assert 'message="allows no initiators; add' in line
     assert "event=target_admits_nobody target=iqn.2026-11.lab.example:x" in former
 
 
