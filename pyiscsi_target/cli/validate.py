@@ -196,9 +196,9 @@ def _status(report: Report) -> int:
 async def _validate(options: Options) -> Report:
     task = asyncio.current_task()
     assert task is not None
-    # A second Ctrl-C must not interrupt the cleanup. Windows needs no handler for the first.
+    # A second Ctrl-C must not interrupt the cleanup.
     for number in (signal.SIGINT, signal.SIGTERM):
-        with contextlib.suppress(NotImplementedError):
+        with contextlib.suppress(RuntimeError):  # on Windows, or outside the main thread
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     with _progress() as on_progress:
         return await run_checks(options, on_progress=on_progress)

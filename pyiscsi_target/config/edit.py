@@ -438,7 +438,7 @@ _EMPTY_LINE = re.compile(r"^[ \t]*\n", re.MULTILINE)
 def _remove_table(tables: Any, name: str) -> None:
     if isinstance(tables[name], Table) and tables[name].display_name:
         _mark_removed(tables[name])
-    else:  # it has no header of its own
+    else:  # an inline or dotted table
         del tables[name]
 
 

@@ -254,7 +254,7 @@ async def test_clear_lost_asks_for_confirmation(tmp_path, running):
         assert (await peer.command(WRITE, data=bytes(512))).status == GOOD
         result = await command(tmp_path, *clear, "--yes")
         assert result.exit_code == 1
-        assert "the reservations of disk 'quorum' are not lost" in result.stderr
+        assert 'the reservations of disk "quorum" are not lost' in result.stderr
     assert not listed(invoke(tmp_path, "--json"))["quorum"]["lost"]
 
 

@@ -31,9 +31,10 @@ class ChangePassword(Action):
     Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs
     out) and cannot reconnect with it after an interruption. To rotate a secret without downtime:
 
-    \b
     1. Use --keep-old to add a second secret with its own user name.
+
     2. On each initiator in turn, enter the new credentials and log in again.
+
     3. When `status` no longer shows the old user name, use --drop-old.
     """
 

@@ -163,7 +163,8 @@ def new_image_path(config: Config, file: Path, name: str, image_format: ImageFor
         )
     if name in config.disks:
         raise config_error(file, ("disks", name), "already exists; choose a different name")
-    images = (image_path(disk.path, Path()) for disk in reversed(config.disks.values()))
+    writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
+    images = reversed([image_path(disk.path, Path()) for disk in writable])
     directories = (one.parent for one in images if one and not one.is_relative_to("/dev"))
     directory = next(directories, file.absolute().parent / "disks")
     image = directory / f"{name}{image_format.value}"

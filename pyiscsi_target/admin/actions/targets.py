@@ -38,7 +38,7 @@ class AddTarget(Action):
         tuple[Text, ...],
         Field(
             description="Allow an initiator: its iSCSI name, the DNS name of a Windows node, a"
-            " pattern, an address or a network. Can be repeated.  [default: nobody]"
+            " pattern, an address or a network. Can be repeated.  [default: none]"
         ),
         Value("initiator"),
         FormField("Allowed initiators", "node1.lab.example", choices="initiators"),

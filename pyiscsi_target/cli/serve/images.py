@@ -65,8 +65,11 @@ def default_or_empty_config(options: Options) -> Path:
         if is_in_use(load_config(path).server.state_dir):
             raise ControlError(f"{path}: its server is already running")
         with edit_config(path) as edit:
+            before = edit.document.as_string()
             _set_addresses(edit, options)
-            edit.write()
+            if edit.document.as_string() != before:
+                edit.write()
+                tell(logging.INFO, f"Saved the new addresses in {path}.")
     return path
 
 

@@ -245,7 +245,7 @@ async def test_a_disk_that_no_host_has_looked_at(config, tmp_path):
 
         peer = await live.log_in()
         for name in ("a", "b"):
-            assert f"disk {name} is LUN 1" in (await run("attach", name, "--size", "1M")).stdout
+            assert "as LUN 1" in (await run("attach", name, "--size", "1M")).stdout
             assert (await peer.command(bytes.fromhex("120000002400"), lun=1, read_bytes=36)).data
             assert (await run("detach", name)).exit_code == 0
         await run("attach", "c", "--size", "1M")
