@@ -88,7 +88,7 @@ def test_nothing_is_overwritten(source):
     shutil.copy(source, "moved.toml")
     result = init("moved.toml", "--from", source.name)
     assert result.exit_code == 2
-    assert "exists already" in result.output
+    assert "already exists" in result.output
 
 
 def test_it_creates_no_disks(source):

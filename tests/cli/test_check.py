@@ -230,7 +230,7 @@ def test_images_that_cannot_be_created(tmp_path):
     assert found.keys() == {"disks.a", "disks.b", "disks.c"}
     assert "at most 2040 GiB; use a .vhdx image" in found["disks.a"]
     assert "at most 64 TiB" in found["disks.b"]
-    assert "its file system has no files of" in found["disks.c"]
+    assert "its file system does not support files of" in found["disks.c"]
 
 
 def test_a_folder_without_permission_is_named(tmp_path, monkeypatch):
@@ -254,7 +254,7 @@ def test_a_full_disk_below_the_output_is_one_line(tmp_path):
     with open("/dev/full", "w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, cwd=tmp_path, text=True)
     assert done.returncode == 1
-    assert done.stderr.splitlines()[-1] == "the output cannot be written: No space left on device"
+    assert done.stderr.splitlines()[-1] == "cannot write the output: No space left on device"
     assert "Traceback" not in done.stderr
 
 

@@ -58,7 +58,7 @@ async def test_a_host_that_goes_on_after_a_power_failure(start):
     async with start("third") as live:  # after a normal end
         await connect(live)
         (problem,) = await problems(live)
-        assert "not reported any more" in await run(problem)
+        assert "Cleared the lost-writes alert" in await run(problem)
         assert await problems(live) == []
         live.app.status.measure(0)
 

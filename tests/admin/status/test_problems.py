@@ -137,7 +137,7 @@ async def test_a_holder_that_is_gone(live):
     await second.log_out()
     (problem,) = await problems(live)
     assert (problem["kind"], problem["initiator"]) == ("holder_gone", INITIATOR)
-    assert "disk: 1 registration of" in await run(problem)
+    assert "Removed 1 registration of" in await run(problem)
     assert await problems(live) == []
 
 

@@ -35,7 +35,9 @@ async def test_a_discovery_that_finds_nothing_is_listed(tmp_path):
         assert line["initiator"] == STRANGER
         assert str(line["peer"]).startswith("127.0.0.1:")
         assert "pyiscsi-target allow" in line["hint"]
-        assert refused(live) == [(STRANGER, "discovery", "no target admits this initiator")]
+        assert refused(live) == [
+            (STRANGER, "discovery", "the initiator is not allowed on any target")
+        ]
 
 
 async def test_the_news_of_another_gateway_is_no_refusal(tmp_path):
@@ -65,7 +67,7 @@ async def test_refused_logins_are_listed(tmp_path):
         hints = ["hint" in line and line["hint"] for line in live.events("login_denied")]
         assert [bool(hint) for hint in hints] == [True, False, False]
         stranger, typo, without_password = refused(live)
-        assert stranger == (STRANGER, TARGET, "the target does not admit this initiator")
+        assert stranger == (STRANGER, TARGET, "the initiator is not allowed on this target")
         assert (typo[1], without_password[1]) == ("iqn.2026-11.example.test:typo", OTHER)
         await live.log_in()
         assert refused(live) == [stranger, without_password]
