@@ -41,17 +41,17 @@ class CommandWindow:
     def max_cmd_sn(self) -> int:
         return (self.limit - 1) & SERIAL_MASK
 
-    def admits(self, cmd_sn: int) -> bool:
+    def accepts(self, cmd_sn: int) -> bool:
         """Return whether `cmd_sn` is inside the window and has not arrived yet."""
         inside = serial_distance(cmd_sn, self.expected) < serial_distance(self.limit, self.expected)
         return inside and cmd_sn not in self.early
 
     def receive(self, cmd_sn: int, request: object) -> Iterator[object]:
-        """Add a request, unless the window does not admit it, and yield all that are now due.
+        """Add a request, unless the window does not accept it, and yield all that are now due.
 
         ExpCmdSN advances before each one is yielded, so that its response acknowledges it.
         """
-        if self.admits(cmd_sn):
+        if self.accepts(cmd_sn):
             self.early[cmd_sn] = request
         while self.expected in self.early:
             due = self.early.pop(self.expected)

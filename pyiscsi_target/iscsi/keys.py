@@ -1,6 +1,6 @@
 """The keys of login and text requests: a table of them, and the negotiation (RFC 7143 section 13).
 
-Some keys are declared: one side states a value of its own, and gets no answer. The others are
+Some keys are declared: one side states its own value, and gets no answer. The others are
 negotiated: one side offers, the other answers with the result, and the result applies to both.
 
     initiator sends                   target answers

@@ -1,6 +1,6 @@
 """Sense data: why a command failed.
 
-Code that refuses a command raises `ScsiError`, or `StatusError` for a status without sense data.
+Code that rejects a command raises `ScsiError`, or `StatusError` for a status without sense data.
 The device server converts the exception into a Result.
 """
 
@@ -29,35 +29,35 @@ class SenseKey(IntEnum):
     COMPLETED = 0xF
 
 
-# What hosts do with a READ or WRITE that ends in these codes, by the sources of Linux 6
-# (`scsi_check_sense`, `scsi_io_completion_action`) and Windows (`ClassInterpretSenseInfo` in
-# Microsoft's driver samples). "Fails": on this path. A multipath driver tries the others, but Linux
-# does not where it says "everywhere".
+# How initiators handle a READ or WRITE that ends with these codes, according to the source of Linux
+# 6 (`scsi_check_sense`, `scsi_io_completion_action`) and Windows (`ClassInterpretSenseInfo` in
+# Microsoft's driver samples). "Fails" means on this path. A multipath driver then tries the others,
+# except on Linux where the table says "everywhere".
 #
 # key, code          | sent if                     | Linux                 | Windows
 # ------------------ | --------------------------- | --------------------- | ----------------------
 # 02h 04/00          | another server has the disk | fails                 | fails
-# 02h 04/01          | file or device is missing   | repeats for 3 minutes | repeats every 10 s
-# 02h 04/03          | a person has to act         | fails                 | fails: no medium
+# 02h 04/01          | file or device is missing   | retries for 3 minutes | retries every 10 s
+# 02h 04/03          | an operator has to act      | fails                 | fails: no medium
 # 02h 3A/00          | the medium is ejected       | fails                 | fails: no medium
-# 03h 03/00          | a write failed              | repeats 5 times       | fails
+# 03h 03/00          | a write failed              | retries 5 times       | fails
 # 03h 11/00          | a read failed               | fails everywhere      | fails: bad block
-# 04h 44/00          | the program failed          | fails everywhere      | fails
-# 05h 20, 21, 24, 26 | the request is wrong        | fails everywhere      | fails
-# 05h others         | the request is wrong        | fails                 | fails
-# 06h all            | something has changed       | repeats (see below)   | repeats (see below)
+# 04h 44/00          | internal error              | fails everywhere      | fails
+# 05h 20, 21, 24, 26 | the request is invalid      | fails everywhere      | fails
+# 05h others         | the request is invalid      | fails                 | fails
+# 06h all            | something has changed       | retries (see below)   | retries (see below)
 # 07h 27/00, 27/02   | writes are forbidden, or    | fails everywhere      | fails
 #                    | meant for replaced content  |                       |
 # 07h 27/07          | no space is left            | fails everywhere      | takes the disk offline
 # 07h 44/01          | reservations are lost       | fails everywhere      | fails
-# 0Bh all            | data came damaged           | repeats 5 times       | repeats after 1 s
+# 0Bh all            | data was damaged in transit | retries 5 times       | retries after 1 s
 # 0Eh 1D/00          | compared data differs       | fails everywhere      | fails
 #
 # Unit attentions (06h): if the disk is removable, Linux fails the command, and Windows first checks
-# whether the file system is still the same. 2A/09: both notice the new size, but only Windows uses
-# it at once. 3F/03, 3F/0E: Windows looks for disks again, Linux tells udev. 38/07: both log it.
+# whether the file system is still the same. 2A/09: both detect the new size, but only Windows uses
+# it immediately. 3F/03, 3F/0E: Windows rescans, and Linux notifies udev. 38/07: both log it.
 #
-# While Linux looks for disks, it waits 100 s for one that is not ready, except at 04/03.
+# During a scan, Linux waits 100 s for a disk that is not ready, except with 04/03.
 
 
 class Asc(Enum):
@@ -172,7 +172,7 @@ class ScsiError(Exception):
     """A command ends in CHECK CONDITION with this sense data.
 
     `information` and `command_specific` are the fields of these names, None if not valid.
-    `data_out_length` is the length that the CDB asks for, if another one came (see `Result`).
+    `data_out_length` is the length that the CDB specifies, if another was sent (see `Result`).
     """
 
     def __init__(
@@ -211,9 +211,9 @@ def invalid_parameter_field(byte: int, bit: int | None = None) -> ScsiError:
 
 
 def wrong_data_out_length(wanted: int) -> ScsiError:
-    """The data-out does not have the `wanted` length that the CDB asks for, and cannot be used.
+    """Return the error for data-out that does not have the `wanted` length and cannot be used.
 
-    If the CDB asks for no data, the CDB is reported as wrong: 256 blocks are 0 in one byte.
+    If the CDB specifies no data, it is reported as invalid, because 256 blocks wrap to 0 in a byte.
     """
     asc = Asc.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT if wanted else Asc.INVALID_FIELD_IN_CDB
     return ScsiError(SenseKey.ILLEGAL_REQUEST, asc, data_out_length=wanted)

@@ -119,7 +119,7 @@ class TargetDevice:
     def detach(self, nexus: Nexus, *, lost: bool) -> None:
         """End a session. Both a logout and a lost connection are an I_T nexus loss.
 
-        Its tasks are aborted without a response. Running ones end by themselves.
+        Its tasks are aborted without a response. Running ones end when their I/O does.
         """
         for lu in self._attached.pop(nexus, set()):
             _abort(lu, nexus)

@@ -130,7 +130,7 @@ QUERIES: dict[TaskManagementFunction, Callable[[LogicalUnit, Nexus, int], bool]]
 def abort_tasks(lu: LogicalUnit, nexus: Nexus, action: Action, tag: int) -> list[Task]:
     """Abort tasks, and notify other nexuses whose tasks get no response (SAM-6 table 44).
 
-    Returns all tasks that the action selects. Running ones end by themselves.
+    Returns all tasks that the action selects. Running ones end when their I/O does.
     """
     picked = lu.tasks.select(lambda task: action.picks(nexus, task, tag))
     unanswered = [task for task in lu.abort(picked, by=nexus) if not task.answer_aborted]

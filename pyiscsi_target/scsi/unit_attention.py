@@ -18,10 +18,10 @@ _OTHER_RANK = 5
 class UnitAttentions:
     """The pending conditions of each attached nexus.
 
-    `pending` holds only nexuses that have some. It is usually empty, which is quick to test.
+    `pending` holds only nexuses that have conditions. It is usually empty, which is quick to test.
 
-    `unseen` has those that cannot know the logical unit yet: it was added during their session, and
-    their first command that needs it would get a unit attention.
+    `unseen` holds the nexuses that cannot have discovered the logical unit yet: it was added during
+    their session, and they have not received its first unit attention.
     """
 
     __slots__ = ("nexuses", "pending", "unseen")
@@ -75,7 +75,7 @@ class UnitAttentions:
         return asc
 
     def clear(self, nexus: Nexus, asc: Asc) -> None:
-        """Remove a condition that the nexus has learned in another way."""
+        """Remove a condition that has been reported to the nexus in another way."""
         queue = self.pending.get(nexus)
         if queue and asc in queue:
             queue.remove(asc)

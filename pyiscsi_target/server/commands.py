@@ -22,9 +22,10 @@ from .limits.backlog import length_of
 from .limits.connection_memory import ConnectionMemory
 from .transport.busy_poll import Polling
 
-# The flags of a READ or WRITE that is a single PDU. Bit 0 makes UNTAGGED the same as SIMPLE.
-_SIMPLE_READ = FINAL | int(CommandFlag.READ) | 1
-_SIMPLE_WRITE = FINAL | int(CommandFlag.WRITE) | 1
+# The flags that the fast path accepts. Ignoring bit 0 makes UNTAGGED the same as SIMPLE.
+_IGNORED_FLAGS = FINAL | 1
+_SIMPLE_READ = _IGNORED_FLAGS | int(CommandFlag.READ)
+_SIMPLE_WRITE = _IGNORED_FLAGS | int(CommandFlag.WRITE)
 
 
 class CommandOwner(Protocol):
@@ -86,22 +87,27 @@ class Commands:
         """Execute a command that has all its data, and respond now or later."""
         if command.aborted:
             return  # by a task management request in the same batch of PDUs
-        flags = command.flags | 1
+        flags = command.flags | _IGNORED_FLAGS
+        transfer = command.transfer
         if flags == _SIMPLE_READ or (
-            flags == _SIMPLE_WRITE and command.data and not command.transfer
+            flags == _SIMPLE_WRITE
+            and command.data
+            and (transfer is None or transfer.received == command.expected_length)
         ):
             outcome = self._fast_path.execute(
                 command.lun, command.cdb, command.expected_length, command.data
             )
-            if type(outcome) is SubmittedTask:
+            if outcome is not None:
+                if transfer is not None:
+                    self.drop_task(command)
+                if type(outcome) is not SubmittedTask:
+                    self._engine.succeed(command, outcome)
+                    return
                 outcome.tag = command.itt
                 command.task = outcome
                 command.data.clear()  # the store has made a copy
                 self._memory.pending_length += outcome.length
                 self.submitted += 1
-                return
-            if outcome is not None:
-                self._engine.succeed(command, outcome)
                 return
         self._execute_task(command)
 
@@ -248,8 +254,8 @@ class Commands:
             self._engine.send_r2ts()
             self._owner.resume()
 
-    def drop_failed(self, command: Command) -> None:
-        """Remove the task of a command whose data transfer has failed."""
+    def drop_task(self, command: Command) -> None:
+        """Remove the task that was receiving a command's data, without executing it."""
         if (task := self._detach(command)) is not None:
             self.device.finish(task)
 

@@ -41,6 +41,7 @@ from ..scsi.task import Nexus
 from ..scsi.task_management import TaskManagementFunction as Function
 from ..scsi.task_management import TaskManagementResponse as Response
 from ..storage.submission import start_submitted
+from ..util.event_loop import has_more_to_do
 from .close_reason import CloseReason, reason_for
 from .commands import Commands
 from .connection_owner import ConnectionOwner, OpenSession
@@ -139,7 +140,7 @@ class Connection:
             self._check_liveness(now_s)
         self._process(length)
         return self._reading and not (
-            self._running or self._next_turn or self._memory.pending_length
+            self._running or self._memory.pending_length or has_more_to_do(self._loop)
         )
 
     def _process(self, length: int) -> None:
@@ -384,7 +385,7 @@ class Connection:
 
     def _on_transfer_failed(self, event: TransferFailed) -> None:
         assert self._commands is not None
-        self._commands.drop_failed(event.command)
+        self._commands.drop_task(event.command)
 
     def _on_task_management(self, event: TaskManagementRequested) -> None:
         """Handle a request ahead of the backlog, because it may abort what blocks the backlog."""

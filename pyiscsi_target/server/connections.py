@@ -1,7 +1,7 @@
 """All connections of the server: their limits, shared resources and periodic checks.
 
 When there are too many connections, a new one replaces the oldest one without a normal session, at
-the address that has the most of those. Nobody can therefore lock initiators out by holding
+the address that has the most of those. No client can therefore lock initiators out by holding
 connections open. What the old connection has sent is irrelevant, because a single byte could pass
 for the start of a login.
 """

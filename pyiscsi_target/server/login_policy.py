@@ -1,6 +1,6 @@
-"""The answers that a login needs about one peer (`iscsi.target.login.LoginPolicy`).
+"""The login policy for one peer (`iscsi.target.login.LoginPolicy`).
 
-Combines the access control of `targets` with the address of the peer and the portal that it uses.
+It combines the ACL with the peer's address and the portal that it has connected to.
 """
 
 import ipaddress
@@ -24,8 +24,8 @@ DISCOVERY_LIMITS = Limits()
 REPLACED = "iqn.2026-11.org.pyiscsi-target:replaced"  # no target: see `pair.takeover_notice`
 
 _ADVERTISE_HINT = (
-    "initiators outside of this container's network cannot reach these addresses; for them, set"
-    " advertise in [server]"
+    "initiators outside this container's network cannot reach these addresses; set advertise in"
+    " [server] to addresses that they can reach"
 )
 
 _log = logging.getLogger(__name__)
@@ -39,8 +39,8 @@ class PeerPolicy:
         self._peer = peer
 
     def discovery_terms(self, initiator_name: str) -> LoginOptions:
-        """Every initiator may log in, and sees only the targets that admit it."""
-        _refuse_other_forms(initiator_name)
+        """Return the options for discovery, which is open to every initiator."""
+        _require_normalized(initiator_name)
         return LoginOptions(
             name=None,
             limits=DISCOVERY_LIMITS,
@@ -49,18 +49,18 @@ class PeerPolicy:
         )
 
     def target_terms(self, initiator_name: str, target_name: str) -> LoginOptions:
-        """The terms of a target that admits the initiator. Raises LoginError."""
-        _refuse_other_forms(initiator_name)
+        """Return the options of a target that allows the initiator. Raises LoginError."""
+        _require_normalized(initiator_name)
         targets = self._service.targets
         target = targets.get(target_name)
         if target is None:
             if target_name == REPLACED:
                 self._service.on_news()
-            raise LoginError(LoginStatus.NOT_FOUND, "there is no such target")
+            raise LoginError(LoginStatus.NOT_FOUND, "the target does not exist")
         address = self._peer.address
         if targets.rule_for(target_name, initiator_name, address) is None:
             raise LoginError(
-                LoginStatus.AUTHORIZATION_FAILURE, "the target does not admit this initiator"
+                LoginStatus.AUTHORIZATION_FAILURE, "the initiator is not allowed on this target"
             )
         if not target.enabled:  # initiators keep retrying after this status
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "the target is disabled")
@@ -79,7 +79,7 @@ class PeerPolicy:
     def send_targets(
         self, initiator_name: str, target_name: str | None
     ) -> list[tuple[str, list[str]]]:
-        """The targets that admit the initiator, with their addresses (RFC 7143 appendix C)."""
+        """Return the initiator's allowed targets and their addresses (RFC 7143 appendix C)."""
         visible = self._service.targets.visible_targets(initiator_name, self._peer.address)
         addresses = [f"{endpoint},{tag}" for endpoint, tag in self._addresses()]
         if not visible:
@@ -89,8 +89,8 @@ class PeerPolicy:
         return [(name, addresses) for name in visible if target_name in (None, name)]
 
     def _report_empty(self, initiator_name: str) -> None:
-        """Initiators do not log in after an empty answer, so nothing else would tell why."""
-        reason = "no target admits this initiator"
+        """Log an empty discovery. No login follows it, so nothing else would show the denial."""
+        reason = "the initiator is not allowed on any target"
         log_event(
             _log,
             logging.WARNING,
@@ -103,7 +103,7 @@ class PeerPolicy:
         self._service.refusals.add(initiator_name, self._peer.address, NO_TARGET, reason)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
-        """If no login follows, the initiator may not reach these addresses."""
+        """Log a discovery. If no login follows, these addresses may be unreachable for it."""
         is_hidden = in_container() and not (
             self._service.config.server.advertise or self._local_address().is_loopback
         )
@@ -119,7 +119,7 @@ class PeerPolicy:
         )
 
     def _addresses(self) -> Iterator[tuple[Endpoint, int]]:
-        """The addresses at which this peer can reach the server, with their portal group tags."""
+        """Yield the addresses where this peer can reach the server, with portal group tags."""
         if self._is_advertised_to():
             yield from self._advertised()
             return
@@ -134,9 +134,9 @@ class PeerPolicy:
             yield twin, tag
 
     def _is_advertised_to(self) -> bool:
-        """Whether the peer gets the advertised addresses.
+        """Return whether the peer gets the advertised addresses.
 
-        Programs on this host need none (see `config.advertising`).
+        Programs on the server itself do not need them (see `config.advertising`).
         """
         return bool(self._service.config.server.advertise) and (
             not self._local_address().is_loopback
@@ -144,11 +144,11 @@ class PeerPolicy:
         )
 
     def _advertised(self) -> Iterator[tuple[Endpoint, int]]:
-        """The advertised addresses, of the peer's own IP version if there are any.
+        """Yield the advertised addresses, of the peer's own IP version if there are any.
 
-        Some are portals themselves, and only hosts that reach them now may hear of them. For the
-        others, the server does not know to which portal a NAT forwards them. It assumes the portal
-        with the same port, or else the portal that this peer has reached.
+        An address that is itself a portal is listed only while that portal is listening. For the
+        others, the server cannot know which portal a NAT forwards them to. It assumes the portal
+        with the same port, or else the one that this peer has connected to.
         """
         server, reached = self._service.config.server, self._peer.portal
         portals = *self._service.portals, reached
@@ -163,17 +163,17 @@ class PeerPolicy:
                 yield endpoint, tags.get(endpoint, by_port.get(endpoint.port, reached.group_tag))
 
     def _local_address(self) -> Address:
-        """The address of this host that the peer has reached."""
+        """Return the server address that the peer has connected to."""
         local = parse_address(self._peer.local_address)
         assert local is not None
         return local
 
     def _reachable(self, portal: Portal) -> Endpoint | None:
-        """The address at which this peer can reach the portal. None: it cannot.
+        """Return the address where this peer can reach the portal, or None if it cannot.
 
         For a wildcard this is the address that the peer has connected to. Loopback addresses are
-        only for peers on this host, and link-local ones (IPv6) only for peers on the same link. The
-        interface behind `%` is one of this host, and means nothing to others.
+        only for local peers, and IPv6 link-local ones only for peers on the same link. The zone
+        after `%` names an interface of the server, so it is left out.
         """
         host, _, interface = portal.endpoint.host.partition("%")
         local_host, _, local_interface = self._peer.local_address.partition("%")
@@ -191,9 +191,9 @@ class PeerPolicy:
         return Endpoint(host, portal.endpoint.port)
 
 
-def _refuse_other_forms(initiator_name: str) -> None:
-    """Refuse names that are not normalised (RFC 3722): they would be a second name of one host."""
+def _require_normalized(initiator_name: str) -> None:
+    """Reject a name that is not normalized (RFC 3722), which would give one host two names."""
     if iscsi_names.normalise(initiator_name) != initiator_name:
         raise LoginError(
-            LoginStatus.INITIATOR_ERROR, "InitiatorName must be normalised (in lower case)"
+            LoginStatus.INITIATOR_ERROR, "InitiatorName must be normalized to lower case"
         )

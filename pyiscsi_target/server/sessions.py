@@ -156,7 +156,7 @@ class SessionRegistry:
         port = self.service.ports.get((name, tag))
         if luns is None or port is None:  # or a reload has just removed the portal
             raise LoginError(
-                LoginStatus.AUTHORIZATION_FAILURE, "the target does not admit this initiator"
+                LoginStatus.AUTHORIZATION_FAILURE, "the initiator is not allowed on this target"
             )
         session.device = self.service.devices[name]
         session.nexus = Nexus(

@@ -1,7 +1,7 @@
-"""An event loop that polls for an event which is expected soon, because sleeping takes longer.
+"""An event loop that can busy-poll for an imminent event, because sleeping would take longer.
 
-It serves whatever comes first, so nobody else has to wait. `server.transport.busy_poll` turns this
-on.
+It handles whichever event comes first, so polling delays nothing. `server.transport.busy_poll`
+enables it.
 """
 
 import asyncio
@@ -28,9 +28,9 @@ class _PollingSelector(selectors.DefaultSelector):
 
 
 def poller_of(selector: selectors.BaseSelector) -> Callable[[], list[tuple[int, int]]]:
-    """A function that returns the first two ready descriptors with their events, without waiting.
+    """Return a function that returns up to two ready descriptors and events, without blocking.
 
-    On Linux, it asks the kernel without the objects that `select` makes for each event.
+    On Linux, it calls epoll directly, which avoids the objects that `select` creates per event.
     """
     if sys.platform == "linux" and isinstance(selector, selectors.EpollSelector):
         return partial(select.epoll.fromfd(os.dup(selector.fileno())).poll, 0, 2)
@@ -38,14 +38,14 @@ def poller_of(selector: selectors.BaseSelector) -> Callable[[], list[tuple[int, 
 
 
 def has_more_to_do(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the event loop runs something else in this round, after what runs now."""
+    """Return whether the event loop has other callbacks ready to run."""
     return isinstance(loop, PollingEventLoop) and bool(loop._ready)  # type: ignore[attr-defined]
 
 
 class PollingEventLoop(asyncio.SelectorEventLoop):
-    """An event loop whose selector `Polling` can ask. It has `add_reader` on all systems.
+    """An event loop that exposes its selector for polling, and has `add_reader` on all systems.
 
-    `patience_s`: how long it polls for an expected event; 0 is off.
+    `patience_s` is how long it polls for an expected event. 0 disables polling.
     """
 
     def __init__(self) -> None:

@@ -22,10 +22,11 @@ SERIES = 6
 ROUNDS_A_SERIES = 100
 
 
-async def play(live, seed, rounds, *, tas=False):
+async def play(live, seed, rounds, *, tas=False, submits=False):
     source = random.Random(seed)
     unit = live.app._units["disk"]
     unit.store = store = SlowStore(unit.store, source)
+    store.submits = submits
     unit.mode.task_aborted_status = tas
     series = await Rounds.begin(Portal(*live.address()), TARGET, store, source)
     try:
@@ -36,6 +37,7 @@ async def play(live, seed, rounds, *, tas=False):
         await store.idle()
         unit.store = store.inner
         await store._workers.close()
+    assert store.submitted or not submits
     return series
 
 
@@ -53,6 +55,14 @@ async def test_never_a_write_of_the_fenced_node_after_good(tmp_path, seed):
     wanted = {"acknowledged", "cut off", "conflicts", "attentions", "after good"}
     wanted |= {"task aborted"} if tas else set()
     assert {name for name, count in series.seen.items() if count} >= wanted
+
+
+@pytest.mark.slow(after=1)
+async def test_submitted_writes_of_the_fenced_node_end_before_good(tmp_path, io_engine):
+    disks = {"disk": {"path": "disk.img", "size": "64MiB", "write_cache": False}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        series = await play(live, 1, 20, submits=True)
+    assert series.seen["acknowledged"]
 
 
 # The rounds find what they are there to find: each fault on its own, within some rounds.

@@ -123,6 +123,24 @@ async def slow_disk(siege):
 
 
 @attack
+async def abandoned_fua_writes(siege):
+    """Sessions that abort or disconnect while the kernel is working on their writes."""
+
+    async def work():
+        for _ in range(4):
+            peer = await siege.attacker()
+            cdbs = [write_16(8 * siege.random.randrange(64), 8, fua=True) for _ in range(32)]
+            writes = [
+                peer.scsi(cdb, data=bytes(4096), immediate_bytes=4096, lun=BAD_LUN) for cdb in cdbs
+            ]
+            await peer.send(*[pdu for _, pdu in writes])
+            await peer.manage(TaskManagement.ABORT_TASK, lun=BAD_LUN, tag=writes[-1][0])
+            peer.reset()
+
+    await asyncio.gather(*[work() for _ in range(4)])
+
+
+@attack
 async def aborts(siege):
     """Commands to a slow disk that are aborted by their own and by other sessions."""
 

@@ -5,6 +5,7 @@
 
 import pytest
 
+from tests.hostile import commands
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.play import AREAS, play
 from tests.support.scenarios.siege import under_siege
@@ -19,4 +20,14 @@ async def test_attacks(tmp_path, areas):
         for name, attack in ATTACKS.items():
             if attack.__module__ in areas:
                 print(name)  # the last one that a failure shows is the culprit
+                await play(siege, name)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.slow
+async def test_attacks_with_commands_on_each_engine(tmp_path, io_engine):
+    async with under_siege(tmp_path, io_engine.command) as siege:
+        for name, attack in ATTACKS.items():
+            if attack.__module__ == commands.__name__:
+                print(name)
                 await play(siege, name)

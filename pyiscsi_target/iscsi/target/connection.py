@@ -144,7 +144,7 @@ class TargetConnection:
         self.refill = self._writer.refill
         self.unsent_length = self._writer.unsent_length
         self.corrupt_next_data = self._writer.corrupt_next_data
-        self.succeed = self._writer.succeed  # only for commands without a `transfer`
+        self.succeed = self._writer.succeed  # only once all data has arrived
         self.writable = self._framer.writable
         self.settle = self._framer.settle
         self.unfinished_lun = self._framer.unfinished_lun
@@ -328,7 +328,7 @@ class TargetConnection:
             if sum(not other.credit for other in session.commands.values()) >= IMMEDIATE_MAX:
                 self._reject(RejectReason.IMMEDIATE_COMMAND_REJECT, position)
                 return
-        elif not session.window.admits(command.cmd_sn):
+        elif not session.window.accepts(command.cmd_sn):
             return
         if not command.flags & _READ_OR_WRITE:
             command.expected_length = 0  # without R or W bit, there is no data
@@ -483,7 +483,7 @@ class TargetConnection:
             request.referenced_task_tag in self.session.commands
             or request.ref_cmd_sn == request.cmd_sn
             or serial_distance(request.cmd_sn, request.ref_cmd_sn) >= 1 << 31
-            or not self.session.window.admits(request.ref_cmd_sn)
+            or not self.session.window.accepts(request.ref_cmd_sn)
         ):
             return None
         # The command was lost in transit. Count it as received, so that later ones need not wait.

@@ -1,7 +1,7 @@
-"""COMPARE AND WRITE and ORWRITE: no other command uses their blocks meanwhile.
+"""COMPARE AND WRITE and ORWRITE, which lock their blocks exclusively.
 
-There is no WRITE ATOMIC(16). Linux uses it for `RWF_ATOMIC`, which means all or nothing, also after
-a loss of power. Files and most block devices cannot promise that.
+WRITE ATOMIC(16) is not supported. Linux uses it for `RWF_ATOMIC`, which means all or nothing even
+after a power failure, and files and most block devices cannot guarantee that.
 """
 
 from ...storage.blocks.buffers import slice_buffers
@@ -43,7 +43,7 @@ def _compare_and_write_extent(lu: LogicalUnit, cdb: bytes) -> tuple[int, int]:
 
 
 def compare_and_write_length(lu: LogicalUnit, cdb: bytes) -> int:
-    """How many bytes of data-out: the blocks to compare with, then the blocks to write."""
+    """Return the data-out length: the blocks to compare with, followed by the blocks to write."""
     _, blocks = _compare_and_write_extent(lu, cdb)
     return 2 * blocks * lu.block_size
 

@@ -1,4 +1,4 @@
-"""PRE-FETCH and SYNCHRONIZE CACHE. The cache of SBC-4 clause 4.15 is the host's page cache."""
+"""PRE-FETCH and SYNCHRONIZE CACHE. The cache of SBC-4 clause 4.15 is the server's page cache."""
 
 from ..logical_unit import LogicalUnit
 from ..task import Outcome, Result, Task
@@ -6,8 +6,7 @@ from .read_write import decode_extent, flush, lba_out_of_range
 
 
 def _checked_extent(lu: LogicalUnit, task: Task) -> tuple[int, int]:
-    """Return LBA and number of blocks; zero blocks mean all to the end (SBC-4 clauses 5.14,
-    5.37)."""
+    """Return the LBA and number of blocks. Zero means up to the end (SBC-4 clauses 5.14, 5.37)."""
     lba, blocks = decode_extent(task.cdb)
     if lba + blocks > lu.block_count:
         raise lba_out_of_range()
@@ -30,10 +29,10 @@ async def _prefetch(lu: LogicalUnit, lba: int, blocks: int) -> Result:
 
 
 def synchronize_cache(lu: LogicalUnit, task: Task) -> Outcome:
-    """SYNCHRONIZE CACHE(10) and (16): flush all writes that have been answered.
+    """SYNCHRONIZE CACHE(10) and (16): flush all acknowledged writes.
 
-    The whole disk is flushed, not only the blocks of the CDB, and also with IMMED=1 the status
-    comes after the flush. SBC-4 clause 5.37 allows both.
+    This flushes the whole disk, not only the blocks in the CDB, and the status is sent after the
+    flush even if IMMED=1. SBC-4 clause 5.37 allows both.
     """
     _checked_extent(lu, task)
     return _synchronize(lu)

@@ -209,7 +209,7 @@ def _check_cdb(cdb: bytes, parameter_list_length: int) -> None:
 
 
 def _joined(data_out: Sequence[bytes | bytearray | memoryview], length: int) -> bytes:
-    """Return the parameter list. Raises ScsiError if less than `length` bytes came."""
+    """Return the parameter list. Raises ScsiError if fewer than `length` bytes arrived."""
     parameters = b"".join(data_out)[:length]
     if len(parameters) < length:
         raise parameter_list_length_error()
@@ -226,7 +226,7 @@ async def _flush_cache(lu: LogicalUnit, length: int) -> Result:
 
 
 def _mode_select(lu: LogicalUnit, task: Task, length: int, form: _ListFormat) -> Outcome:
-    """Check the parameter list, apply it, and tell the other nexuses about a change."""
+    """Check the parameter list, apply it, and notify the other nexuses of a change."""
     _check_cdb(task.cdb, length)
     if not length:
         return Result(data_out_length=0)

@@ -1,6 +1,6 @@
 """TEST UNIT READY, REQUEST SENSE, START STOP UNIT and PREVENT ALLOW MEDIUM REMOVAL (SPC-5, SBC-4).
 
-START STOP UNIT with START=0 flushes the cache and answers GOOD, but the disk stays ready. It has no
+START STOP UNIT with START=0 flushes the cache and returns GOOD, but the disk stays ready. It has no
 motor to stop, and a cluster node that shuts down must not take a shared disk from the others.
 """
 
@@ -89,7 +89,7 @@ async def _eject_after_flush(lu: LogicalUnit) -> Result:
 
 
 def _load(lu: LogicalUnit, task: Task) -> Result:
-    """Load the medium, and tell the other nexuses that it may have changed."""
+    """Load the medium, and notify the other nexuses that it may have changed."""
     if lu.ejected:
         asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
         lu.attentions.establish_for_others(asc, but=task.nexus)

@@ -1,4 +1,4 @@
-"""What a row of the command table says about a SCSI command."""
+"""A row of the command table, which describes one SCSI command."""
 
 import sys
 from collections.abc import Callable
@@ -20,12 +20,12 @@ OLD_LUN_BITS = 0xE0
 WITH_PROTECTION_FIELD = frozenset(bytes.fromhex("28 2A 2E 2F 41 88 89 8A 8B 8E 8F 93 A8 AA AE AF"))
 
 # Flags of a row
-BEFORE_ATTENTION = 0x01  # it runs although a unit attention is pending
-WHILE_LOST = 0x02  # it runs although persistent reservation information is lost
-WITHOUT_MEDIUM = 0x04  # it runs although the medium is ejected or cannot be used
+BEFORE_ATTENTION = 0x01  # it runs even if a unit attention is pending
+WHILE_LOST = 0x02  # it runs even if persistent reservation information is lost
+WITHOUT_MEDIUM = 0x04  # it runs even if the medium is ejected or unavailable
 ANY_TIME = BEFORE_ATTENTION | WHILE_LOST | WITHOUT_MEDIUM
-EXACT_DATA_OUT = 0x08  # it is refused if the initiator announces another length than the CDB's
-IN_PARTS = 0x20  # it can take long, so it works part by part, alone among such commands
+EXACT_DATA_OUT = 0x08  # it is rejected unless the initiator announces exactly the CDB's length
+IN_PARTS = 0x20  # it is a long command, which runs in parts (`TaskSet.part`)
 THIN_ONLY = 0x10  # only disks with logical block provisioning management (LBPME=1) have it
 COPY_ONLY = 0x40  # only disks with copy offload have it
 
@@ -43,7 +43,7 @@ class CommandRow:
       each bit that the handler evaluates. A SERVICE ACTION field holds its value.
     - `access`: what the command does to the disk, and so which reservations forbid it
     - `never_conflicts`: whether a CDB is allowed under any reservation, whatever `access` says
-    - `data_out`: how many bytes of data-out a CDB asks for; raises ScsiError if the CDB is wrong
+    - `data_out`: returns the data-out length of a CDB; raises ScsiError if the CDB is invalid
     - `timeout_s`: the recommended timeout
     - `thin_bits`, `anchor_bits`: the bits of byte 1 that need LBPME=1 or ANC_SUP=1
     """
@@ -65,7 +65,7 @@ class CommandRow:
     service_action: int | None = field(init=False)
     writes: bool = field(init=False)
     operation: str = field(init=False)  # "read", "write" or "other", for statistics
-    is_limited: bool = field(init=False)  # whether rate limits count it: it uses blocks
+    is_limited: bool = field(init=False)  # whether it accesses blocks, so that rate limits apply
     forbidden: int = field(init=False)  # the bits that must be zero, as a big-endian integer
 
     def __post_init__(self) -> None:
@@ -97,13 +97,13 @@ class CommandRow:
 
     @property
     def depends_on_disk(self) -> bool:
-        """Whether some disks do not have the command, or evaluate fewer bits of it."""
+        """Whether some disks lack the command, or support fewer of its bits."""
         return bool(self.flags & THIN_ONLY or self.thin_bits or self.anchor_bits)
 
     def blocks(self, cdb: bytes) -> tuple[int, int]:
-        """The first block that a command may use, and the one after the last.
+        """Return the first block that a command may access, and the block after the last.
 
-        All blocks, if it works in parts: it may name several ranges, or none for the whole disk.
+        A long command counts as the whole disk, because it may specify several ranges or none.
         """
         if self.flags & IN_PARTS:
             return 0, sys.maxsize

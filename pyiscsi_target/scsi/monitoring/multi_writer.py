@@ -1,13 +1,13 @@
-"""Notices when two hosts write a disk without a reservation: that destroys most file systems."""
+"""Detects two hosts writing to a disk without a reservation, which corrupts most file systems."""
 
-PAIRS_MAX = 100  # reported and remembered; initiators choose their names, so there may be many
+PAIRS_MAX = 100  # to report and remember; initiators choose their names, so there can be many
 
 
 class WritingHosts:
-    """The hosts that write one disk without a reservation. A host is an initiator name.
+    """The hosts, by initiator name, that write to one disk without a reservation.
 
-    A host counts from its first write until its last session ends. So a disk may move from one host
-    to another. `last` is the host that wrote last: the caller reports only writes of other hosts.
+    A host counts from its first write until its last session ends, so a disk may move from one host
+    to another. `last` is the most recent writer, and the caller reports only writes by other hosts.
     `pairs` are the hosts that wrote while both were logged in.
     """
 
@@ -20,13 +20,13 @@ class WritingHosts:
 
     @property
     def together(self) -> list[str]:
-        """Those that have written and are still logged in, if there are several."""
+        """The hosts that have written and are still logged in, if there are several."""
         return self._hosts if len(self._hosts) > 1 else []
 
     def wrote(self, host: str, *, agreed: bool) -> list[str]:
-        """Note that another host than `last` writes, and return the hosts that make a new pair.
+        """Record a write by a host other than `last`. Return the hosts that it newly pairs with.
 
-        `agreed`: a reservation says who may write, or the disk is made for several writers.
+        `agreed` means that a reservation controls writing, or that the disk is multi-writer.
         """
         self.last = host
         if agreed:
@@ -41,7 +41,7 @@ class WritingHosts:
         return new
 
     def left(self, host: str) -> None:
-        """Note that the last session of a host has ended."""
+        """Record that the last session of a host has ended."""
         if host in self._hosts:
             self._hosts.remove(host)
         if self.last == host:

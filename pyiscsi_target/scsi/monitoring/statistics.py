@@ -1,4 +1,4 @@
-"""What a disk counts, for LOG SENSE, the metrics and the status."""
+"""The counters of a disk, for LOG SENSE, the metrics and the status."""
 
 from bisect import bisect_left
 from dataclasses import dataclass, field
@@ -26,10 +26,10 @@ def _by_operation() -> dict[str, Durations]:
 
 @dataclass(slots=True)
 class Statistics:
-    """Counters since the start.
+    """Counters since the server started.
 
-    `waits` has the times of commands that could not finish at once, by `CommandRow.operation`. The
-    others take some microseconds. To measure that would make them slower.
+    `waits` has the latencies of commands that had to wait, by `CommandRow.operation`. The others
+    take a few microseconds, and measuring them would slow them down.
     """
 
     commands: int = 0
@@ -50,6 +50,6 @@ class Statistics:
 
     @property
     def waited_s(self) -> float:
-        """How long all commands together took that could not finish at once."""
-        read, write, other = self.waits.values()  # asked for each disk, every second
+        """The total latency of all commands that had to wait."""
+        read, write, other = self.waits.values()  # this runs every second for each disk
         return read.total_s + write.total_s + other.total_s

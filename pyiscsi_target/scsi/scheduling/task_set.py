@@ -23,7 +23,7 @@ from .queue_slots import QueueSlots, stop_waiting
 from .slow_path import Reason, SlowPath
 
 HOLD_TIMEOUT_S = 15.0  # initiators time out a command after 30 s (Linux) or 60 s (Windows)
-STILL_WORKS = "still works on commands of hosts; try again when its storage answers"
+STILL_WORKS = "still has I/O in progress; try again when its storage responds"
 
 
 class Waiters:
@@ -134,7 +134,7 @@ class TaskSet:
     def abort(self, tasks: Iterable[Task]) -> None:
         """Mark tasks as aborted, and interrupt their waits.
 
-        A RECEIVING task ends here, and the others end by themselves. Running writes become stale.
+        A RECEIVING task ends here, and the others end later. Running writes become stale.
         """
         for task in tasks:
             task.aborted = True

@@ -1,9 +1,9 @@
-"""The memory of one connection: buffers for data-in, and an account of everything else.
+"""The memory of one connection: buffers for data-in, and accounting for everything else.
 
-Data-in memory is one buffer (an arena) for each turn of the connection, or several for large reads.
-Reads take slices of it. When all answers are sent, the arena is used again, so there is no
-bookkeeping for single buffers. A command that runs as a task has memory of its own, because it may
-take longer than the turn. If that is large, it is an arena of its own.
+Reads that complete immediately take slices of an arena, of which a connection usually needs one per
+wake-up. The arena is reused once all responses have been sent, so individual buffers need no
+bookkeeping. A command that has to wait may outlive the arena, and therefore has its own memory. If
+that is large, it is a whole arena.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from ...util.memory import page_aligned
 from .memory_budget import OWN_LENGTH, MemoryBudget, Share
 
 ARENA_LENGTH = 2 * 1024 * 1024  # bytes for the data-in of one wake-up
-UNSENT_LENGTH_MAX = 8 * 1024 * 1024  # unsent bytes above which no more commands begin
+UNSENT_LENGTH_MAX = 8 * 1024 * 1024  # unsent bytes above which no more commands start
 
 
 def _no_disk() -> None:
@@ -21,10 +21,11 @@ def _no_disk() -> None:
 
 
 class ConnectionMemory:
-    """Buffers for data-in, and the share of the connection in the memory budget.
+    """The data-in buffers of a connection, and its share of the memory budget.
 
-    `unsent_length`: bytes that wait to be sent. `pending_length`: bytes of running commands and of
-    commands whose data is arriving. `received_length`: received bytes that are not handled yet.
+    - `unsent_length`: bytes that are waiting to be sent
+    - `pending_length`: bytes of commands that are running or receiving their data
+    - `received_length`: received bytes that have not been handled yet
     """
 
     __slots__ = (
@@ -47,24 +48,24 @@ class ConnectionMemory:
         retry: Callable[[], None],
         disk_in_use: Callable[[], object],
     ) -> None:
-        """`retry` is called when memory that was refused may be available.
+        """`retry` is called when memory that was denied may have become available.
 
-        `disk_in_use` gives the disk to which the data in memory belongs.
+        `disk_in_use` returns the disk that the data in memory belongs to.
         """
         self.buffers = pool
         self._arena: memoryview | None = None
         self._used = 0
-        self._full_arenas: list[memoryview] = []  # used again when everything is sent
+        self._full_arenas: list[memoryview] = []  # reused once everything has been sent
         self.budget = budget
         self.share = Share(budget, retry)
         self._disk_in_use = disk_in_use
         self.unsent_length = self.pending_length = self.received_length = 0
 
     def allocate(self, length: int) -> memoryview:
-        """An uninitialised buffer, valid until it is sent.
+        """Return an uninitialized buffer that is valid until it has been sent.
 
-        A full arena is kept if the share of the connection allows it. Otherwise it is freed with
-        the last of its slices.
+        A full arena is kept for reuse if the connection's share allows it. Otherwise it is freed
+        with the last of its slices.
         """
         self.unsent_length += length
         start = self._used
@@ -80,19 +81,19 @@ class ConnectionMemory:
         return self._arena[start : start + length]
 
     def take_back(self, length: int) -> None:
-        """The last buffer, which had this length, is not needed."""
+        """Free the buffer that was allocated last, which has this length."""
         self.unsent_length -= length
         if length <= ARENA_LENGTH:
             self._used -= length
 
     def hold_until_sent(self, length: int, arena: memoryview | None) -> None:
-        """A command that ran as a task is answered with so much data, perhaps in an arena."""
+        """Account for the data-in of a command that had to wait, and for its arena if any."""
         self.unsent_length += length
         if arena is not None:
             self._full_arenas.append(arena)
 
     def all_sent(self) -> None:
-        """All answers are sent."""
+        """Release the buffers, because all responses have been sent."""
         self.unsent_length = 0
         if self._arena is not None:
             self.buffers.give(self._arena)
@@ -102,20 +103,20 @@ class ConnectionMemory:
             self.buffers.give(self._full_arenas.pop())
 
     def some_unsent(self, length: int) -> None:
-        """`length` bytes are not sent yet. The arena stays until all are."""
+        """Record that `length` bytes are still unsent. The arena stays in use until none are."""
         self.unsent_length = max(length, self._used)
 
     def may_begin(self, length: int, disk: object) -> bool:
-        """Whether there is memory for a command of `disk` with `length` bytes of data."""
+        """Return whether there is memory for a command on `disk` with `length` bytes of data."""
         held = self.unsent_length + self.pending_length
         if held and self.share in self.budget.exceeding:
-            return False  # others wait: it must first finish what it has begun
+            return False  # others are waiting, so it must first finish what it has started
         return self.unsent_length <= UNSENT_LENGTH_MAX and self.share.ask(
             held + length, stuck=not held, disk=disk
         )
 
     def may_read(self, waiting_length: int, commands_wait: bool) -> bool:
-        """Whether there is memory to read more. `waiting_length`: data in the backlog."""
+        """Return whether there is memory to read more. `waiting_length` is the backlog's data."""
         active_length = self.unsent_length + self.pending_length
         held = active_length + self.received_length + waiting_length
         if self.budget.short:
@@ -134,12 +135,12 @@ class ConnectionMemory:
             self._full_arenas.clear()
 
     def close(self) -> None:
-        """The connection is closed. The memory of its running commands counts until `end`."""
+        """Release what a closed connection no longer needs. Running commands count until `end`."""
         self._arena = None
         self._full_arenas.clear()
         self._disk_in_use = _no_disk  # breaks a reference cycle
         self.share.keep(self.pending_length)
 
     def end(self) -> None:
-        """No command of the connection runs any more."""
+        """Return the whole share, because the last command has ended."""
         self.share.close()

@@ -1,4 +1,4 @@
-"""What this process may use: the memory and processors of the host, or of its control group."""
+"""The memory and processors available to this process, taking control groups into account."""
 
 import os
 from collections.abc import Iterator
@@ -6,11 +6,11 @@ from pathlib import Path
 
 CGROUPS = Path("/sys/fs/cgroup")
 OWN_CGROUP = Path("/proc/self/cgroup")
-_UNKNOWN_BYTES = 1 << 30  # assumed if the system has no answer
+_UNKNOWN_BYTES = 1 << 30  # assumed if the system does not report its memory
 
 
 def available_bytes() -> int:
-    """The memory of the host, or the lowest limit of a control group of this process."""
+    """Return the physical memory, or the lowest memory limit of this process's control groups."""
     try:
         host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     except (AttributeError, OSError, ValueError):  # Windows has no sysconf
@@ -23,7 +23,7 @@ def available_bytes() -> int:
 
 
 def available_processors() -> float:
-    """The processors on which this process may run, or the lowest quota of its control groups."""
+    """Return the number of usable processors, or the lowest CPU quota of the control groups."""
     if hasattr(os, "sched_getaffinity"):
         count = len(os.sched_getaffinity(0))
     else:
@@ -38,7 +38,7 @@ def available_processors() -> float:
 
 
 def _cgroups(controller: str) -> Iterator[tuple[Path, bool]]:
-    """The control groups that limit this process, and whether they are of version 1 (cgroups(7))"""
+    """Yield the control groups that limit this process, and whether each is v1 (cgroups(7))."""
     try:
         lines = OWN_CGROUP.read_text().splitlines()
     except OSError:
@@ -55,7 +55,7 @@ def _cgroups(controller: str) -> Iterator[tuple[Path, bool]]:
 
 
 def _numbers(file: Path) -> list[int]:
-    """The numbers in the file. Empty if there is no limit ("max" or -1) or no such file."""
+    """Return the numbers in a file, or none if it is missing or means no limit ("max" or -1)."""
     try:
         numbers = [int(word) for word in file.read_text().split()]
     except (OSError, ValueError):

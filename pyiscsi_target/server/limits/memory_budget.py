@@ -1,16 +1,16 @@
 """The memory budget: how much data all connections together may hold in memory.
 
-Each connection has a `Share` of the budget. 128 KiB are always its own, so small commands never
-wait. More is allocated in pieces of 1 MiB, which a connection keeps while it is busy, and a
-connection gets no more than it leaves for others. A write gets memory for all its data before its
-first R2T, so it can always finish.
+Each connection has a `Share` of the budget. 128 KiB are reserved for it, so small commands never
+wait. More is granted in pieces of 1 MiB, which a connection keeps while it is busy, and a
+connection gets no more than it leaves for others. A write reserves memory for all its data before
+its first R2T, so it can always finish.
 
-When the budget is used up, connections wait in a queue. Two connections at a time may exceed the
-budget, each with data for another disk. Without that, connections that each have half of what they
-need would wait for each other for ever. One disk gets at most half of the budget, because a disk
-that does not answer keeps the memory of its commands.
+When the budget is exhausted, connections wait in a queue. Two at a time may exceed the budget, each
+for a different disk. Without that, connections that each have half of what they need would
+deadlock. One disk gets at most half of the budget, because a disk that hangs keeps the memory of
+its commands.
 
-This module only counts; it allocates nothing.
+This module only does the accounting. It allocates nothing.
 """
 
 from collections import Counter
@@ -22,13 +22,13 @@ MIB = 1 << 20
 OWN_LENGTH = 128 * 1024  # bytes that every connection always has
 PIECE_LENGTH = MIB
 EXCEEDING_MAX = 2  # connections that may exceed the budget at the same time
-RESERVE_LENGTH = EXCEEDING_MAX * 20 * MIB  # for these: a longest command and the data behind it
+RESERVE_LENGTH = EXCEEDING_MAX * 20 * MIB  # for those: the longest command, and the data behind it
 _LARGEST_DEFAULT_BYTES = 1024 * MIB
 _MUCH_LENGTH = 16 * MIB
 
 
 def default_limit_bytes(host_bytes: int) -> int:
-    """Half of the memory that the process may use, but no more than transfers need."""
+    """Return half of the memory that the process may use, but no more than transfers need."""
     return max(MIN_MEMORY_LIMIT_BYTES, min(host_bytes // 2, _LARGEST_DEFAULT_BYTES))
 
 
@@ -37,7 +37,7 @@ def _nothing() -> None:
 
 
 class MemoryBudget:
-    """The budget of a server. `short`: a connection waits for memory, or exceeds the budget."""
+    """The budget of a server. It is `short` while a connection waits for memory or exceeds it."""
 
     __slots__ = (
         "_least_free_length",
@@ -65,24 +65,24 @@ class MemoryBudget:
         return self.length - self.free_length
 
     def is_past_peak(self) -> bool:
-        """Whether much less memory is in use than before: freed memory can go back to the host."""
+        """Return whether usage has fallen far enough below its peak to trim the heap."""
         past = self.free_length - self._least_free_length > _MUCH_LENGTH
         if past or self.free_length < self._least_free_length:
             self._least_free_length = self.free_length
         return past
 
     def left_for(self, disk: object) -> int:
-        """How many more bytes may be taken for a disk. None: for data that belongs to no disk."""
+        """Return how many more bytes may be taken for a disk, or for no disk if it is None."""
         if disk is None:
             return self.free_length
         return min(self.free_length, self._length_for_one - self.taken[disk])
 
     def may_exceed(self, disk: object) -> bool:
-        """Whether a connection may exceed the budget with data for this disk."""
+        """Return whether a connection may exceed the budget with data for this disk."""
         return len(self.exceeding) < EXCEEDING_MAX and disk not in self.exceeding.values()
 
     def is_next(self, share: "Share", disk: object) -> bool:
-        """Whether no other share comes first, for the same disk or for one that may exceed."""
+        """Return whether no share is queued ahead, for this disk or for one that may exceed."""
         for first, wanted in self.waiting.items():
             if first is share:
                 break
@@ -91,7 +91,7 @@ class MemoryBudget:
         return True
 
     def changed(self) -> None:
-        """Memory is free, or the queue has changed: let the next shares try again."""
+        """Let the next waiting shares retry, because memory was freed or the queue has changed."""
         self.short = bool(self.waiting or self.exceeding)
         notified = set()
         for share, disk in self.waiting.items():
@@ -103,23 +103,23 @@ class MemoryBudget:
 
 
 class Share:
-    """The part of one connection. `room`: how many bytes it may hold now."""
+    """One connection's share of the budget. `room` is how many bytes it may hold now."""
 
     __slots__ = ("_budget", "_disk", "retry", "room")
 
     def __init__(self, budget: MemoryBudget, retry: Callable[[], None]) -> None:
-        """`retry` is called when `ask` may succeed after it has failed."""
+        """`retry` is called when a failed `ask` may succeed."""
         self._budget = budget
-        self._disk: object = None  # the disk for which it has taken more than its own
+        self._disk: object = None  # the disk that memory beyond OWN_LENGTH is charged to
         self.retry = retry
         self.room = OWN_LENGTH
         budget.free_length -= OWN_LENGTH
 
     def ask(self, length: int, *, stuck: bool, disk: object = None) -> bool:
-        """Whether the connection may hold `length` bytes in total, with data for `disk`.
+        """Try to grow the share to `length` bytes in total, for data of `disk`.
 
-        `stuck`: no running command of the connection will free memory. Then it waits in the queue
-        if there is not enough.
+        `stuck` means that no running command of the connection will free memory. In that case, the
+        share joins the queue if there is not enough.
         """
         if length <= self.room:
             return True
@@ -132,7 +132,7 @@ class Share:
         more = -(-(length - self.room) // PIECE_LENGTH) * PIECE_LENGTH
         left = budget.left_for(disk)
         if not stuck:
-            # It must leave as much as it takes, so that others find some.
+            # Leave as much as it takes, so that others can still get some.
             taken = self.room - OWN_LENGTH
             if budget.short or taken + more > left - more:
                 return False
@@ -152,7 +152,7 @@ class Share:
         return True
 
     def _take(self, more: int, disk: object) -> None:
-        """Take `more` bytes, or return some if negative. From now on all count for `disk`."""
+        """Take `more` bytes, or return some if negative, and charge the whole share to `disk`."""
         budget = self._budget
         taken = self.room - OWN_LENGTH
         budget.taken[self._disk] -= taken
@@ -200,7 +200,7 @@ class Share:
         self._leave()
 
     def keep(self, held: int) -> None:
-        """The connection is closed, but its running commands hold `held` bytes until `close`."""
+        """Shrink the share of a closed connection to the `held` bytes of its running commands."""
         self._take(max(held, OWN_LENGTH) - self.room, self._disk)
         self._leave()
 

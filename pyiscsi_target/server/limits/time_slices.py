@@ -1,7 +1,7 @@
-"""How connections share the event loop, so that many of them cannot delay a command for long.
+"""Time slices, which keep many busy connections from delaying a command for long.
 
-When the long turns of one round have taken 20 ms, the other turns of this round end after 0.4 ms.
-Of the connections without a session, eight are served in each round.
+Once the connections have used 20 ms in one iteration of the event loop, the remaining ones in that
+iteration get only 0.4 ms each. Eight connections without a session are served per iteration.
 """
 
 import asyncio
@@ -9,13 +9,13 @@ import socket
 from collections import deque
 from collections.abc import Callable
 
-ROUND_S = 0.02  # after which turns are short
+ROUND_S = 0.02  # after which time slices are short
 SHORT_TURN_S = 0.0004
 LOGINS_PER_ROUND = 8  # each takes 0.3 to 0.5 ms
 
 
 class TimeSlices:
-    """The turns of all connections of a server."""
+    """Shares the event loop among all connections of a server."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -23,9 +23,9 @@ class TimeSlices:
         self._waiting: deque[tuple[socket.socket, Callable[[], object]]] = deque()
 
     def are_short(self, took_s: float) -> bool:
-        """Whether a turn that has taken `took_s` must end because this round takes too long."""
+        """Return whether a time slice must end after `took_s`, because this iteration is long."""
         if took_s < SHORT_TURN_S:
-            return False  # the usual case, without a callback at the end of the round
+            return False  # the common case, which needs no callback at the end of the iteration
         now_s = self._loop.time()
         if self._round_began_s is None:
             self._round_began_s = now_s
@@ -36,7 +36,7 @@ class TimeSlices:
         self._round_began_s = None
 
     def wait(self, connection: socket.socket, read: Callable[[], object]) -> None:
-        """Call `read` of a connection without a session when it is its turn."""
+        """Queue a call of `read` for a connection without a session."""
         if not self._waiting:
             self._loop.call_soon(self._serve_waiting)
         self._waiting.append((connection, read))

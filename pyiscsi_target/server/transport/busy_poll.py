@@ -1,19 +1,19 @@
-"""Look for the next command for a moment before the event loop sleeps.
+"""Busy polling: wait briefly for the next command before the event loop sleeps.
 
-An initiator with few commands in flight, such as a database that commits, sends the next one as
-soon as it has an answer. To sleep and to be woken takes longer than to execute it. So a connection
-that has worked looks for more until a time window has passed. That gives twice as many 4 KiB reads
-with one or four in flight, for no more CPU time each. A selector that polls by itself would be
-simpler, but gains less: the event loop needs 10 us around each command.
+An initiator with a low queue depth, such as a database that commits, sends the next command as soon
+as it has a response. Sleeping and waking up takes longer than executing that command, so a
+connection that has just worked polls for more during a short window. This doubles the rate of 4 KiB
+reads at queue depths 1 and 4, with no more CPU time per read. Polling in the selector alone would
+be simpler, but gains less, because the event loop adds 10 us to each command.
 
-A commit sleeps twice: for the disk, and for the next command. While commits follow each other, the
-selector does poll by itself, and for longer, because the initiator has slept, too.
+A commit sleeps twice: for the disk, and for the next command. While commits follow each other
+closely, the selector polls as well, and for longer, because the initiator has also slept.
 
-After a command that has come late, nobody looks for the next one. So an idle or slowly used server
-does not poll. A window that grows step by step, as with KVM's `halt_poll_ns`, gives a fifth less:
-each step begins with a sleep, which makes the next command late.
+After a command that arrived late, there is no polling, so an idle or lightly used server does not
+poll. A window that grows gradually, like KVM's `halt_poll_ns`, gives a fifth less throughput: each
+step starts with a sleep, which makes the next command late.
 
-Nothing else has to wait: polling ends as soon as the event loop has something else to do.
+Polling delays nothing else, because it ends as soon as the event loop has other work.
 """
 
 import asyncio
@@ -24,14 +24,14 @@ from time import monotonic
 from ...util.event_loop import PollingEventLoop, poller_of
 from ..limits.host import available_processors
 
-LATE = 2  # times the window: with the time to wake up, which is about as long as the window
-PATIENCE = 5  # times the window: how long commits are polled for
-COMMITS_S = 0.002  # commits follow each other if the time between their answers is shorter
-TURN_S = 0.001  # after which the event loop runs its callbacks and timers
+LATE = 2  # windows; this includes the wake-up time, which is about one window
+PATIENCE = 5  # windows; how long the selector polls between commits
+COMMITS_S = 0.002  # the longest gap between the responses to consecutive commits
+TURN_S = 0.001  # after which the event loop gets to run its timers
 
 
 class Polling:
-    """The window of one event loop, for all of its connections."""
+    """The polling state of one event loop, shared by all its connections."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Polling:
         self._commits = False
 
     def answered(self) -> None:
-        """A command that had to wait for the disk was answered."""
+        """Record a response to a command that had to wait for the disk."""
         now_s = self._clock()
         self._commits = now_s - self._answered_at_s < COMMITS_S
         self._answered_at_s = self._worked_at_s = now_s
@@ -57,9 +57,9 @@ class Polling:
             self._expect_soon()
 
     def continue_reading(self, fd: int, woken_at_s: float, read: Callable[[], bool]) -> None:
-        """Call `read` each time that `fd` is readable, until nothing has come for a whole window.
+        """Call `read` whenever `fd` is readable, until a whole window passes without data.
 
-        `woken_at_s`: when the event loop woke the connection. `read` returns whether to continue.
+        `woken_at_s` is when the event loop woke the connection. `read` returns whether to continue.
         """
         if self._commits and woken_at_s - self._answered_at_s < COMMITS_S:
             self._expect_soon()
@@ -80,11 +80,11 @@ class Polling:
             else:
                 now_s = self._clock()
         if now_s >= turn_ends_s:
-            self._expect_soon()  # the event loop has its turn, but need not sleep
+            self._expect_soon()  # yield to the event loop, but keep it from sleeping
 
 
 def polling_for(window_s: float) -> Polling | None:
-    """The polling of the running event loop. None: it is off, or there is only one processor."""
+    """Return polling for the running loop, or None if it is off or there is only one processor."""
     loop = asyncio.get_running_loop()
     if window_s and isinstance(loop, PollingEventLoop) and available_processors() >= 2:
         loop.patience_s = PATIENCE * window_s

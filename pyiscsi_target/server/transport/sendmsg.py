@@ -9,7 +9,7 @@ from ...iscsi.target.responses import Buffer
 
 IOV_MAX = 1024  # buffers per sendmsg (the same on Linux, macOS and the BSDs)
 PLAIN_SEND_LENGTH = 64 * 1024  # bytes joined for one send on systems without sendmsg
-SENT_AT_ONCE = 4 * 1024 * 1024  # bytes after which others have their turn
+SENT_AT_ONCE = 4 * 1024 * 1024  # bytes after which the connection yields to others
 
 _MOVED = struct.Struct("=120xQQ")  # bytes_acked and bytes_received in Linux' struct tcp_info
 
@@ -17,7 +17,7 @@ Send = Callable[[list[Buffer]], int]
 
 
 def sender_of(connection: socket.socket) -> Send:
-    """A function that sends buffers and returns how many bytes were sent."""
+    """Return a function that sends buffers and returns how many bytes were sent."""
     if hasattr(connection, "sendmsg"):
         return connection.sendmsg
 
@@ -33,14 +33,14 @@ def sender_of(connection: socket.socket) -> Send:
 
 
 def send_nothing(buffers: list[Buffer]) -> int:
-    """The sender of a socket that is always full."""
+    """Behave like the sender of a socket that is always full."""
     raise BlockingIOError
 
 
 def send_all_now(send: Send, buffers: list[Buffer]) -> bool:
-    """Send `buffers` and remove from the list what was sent. Raises OSError.
+    """Send `buffers`, and remove what was sent from the list. Raises OSError.
 
-    False if some are left: the socket is full, or others should have their turn.
+    Returns False if some remain, because the socket is full or the connection should yield.
     """
     left = SENT_AT_ONCE
     while buffers:
@@ -70,7 +70,7 @@ def _remove(buffers: list[Buffer], sent: int) -> None:
 
 
 def bytes_moved(connection: socket.socket) -> dict[str, int]:
-    """How much a TCP connection has received and sent. Linux counts that; elsewhere it is empty."""
+    """Return the bytes that a TCP connection has received and sent. Empty except on Linux."""
     with contextlib.suppress(AttributeError, OSError, struct.error):
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MOVED.size)
         sent, received = _MOVED.unpack(info)

@@ -1,4 +1,4 @@
-"""What the kernel knows of a TCP connection. Only Linux tells it."""
+"""The kernel's statistics for a TCP connection (TCP_INFO). Only Linux is supported."""
 
 import contextlib
 import socket
@@ -13,22 +13,18 @@ _INFO = struct.Struct("=4xBB10xI4xII88xQQ")
 
 
 class TcpState(NamedTuple):
-    """`timeouts`: how often in a row the peer has not acknowledged what was sent.
+    """A snapshot of a TCP connection."""
 
-    `packet_length`: the length of a full packet, with its IP header. `unacknowledged`: packets. Of
-    these, `overtaken` have arrived before others that were sent earlier.
-    """
-
-    timeouts: int
-    packet_length: int
-    unacknowledged: int
-    overtaken: int
+    timeouts: int  # consecutive retransmission timeouts
+    packet_length: int  # of a full packet, including its IP header
+    unacknowledged: int  # packets
+    overtaken: int  # unacknowledged packets that arrived ahead of earlier ones (SACK)
     acknowledged_bytes: int
     received_bytes: int
 
 
 def tcp_state(connection: socket.socket) -> TcpState | None:
-    """The state of a connection. None: this system does not tell it."""
+    """Return the state of a connection, or None if this system does not report it."""
     with contextlib.suppress(AttributeError, OSError, struct.error):
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO.size)
         timeouts, options, segment_length, *counters = _INFO.unpack(info)

@@ -58,13 +58,32 @@ class SlowStore(FilterStore):
     def __init__(self, inner: BackingStore, source: random.Random) -> None:
         super().__init__(inner)
         self.slow_share = 0.0
-        self.under_way = 0
+        self.under_way = self.submitted = 0
+        self.submits = False
         self._source = source
         self._workers = Workers("slow")
         self._idle = asyncio.Event()
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         return self._source.random() >= self.slow_share and super().write_now(offset_bytes, data)
+
+    def submit_write(self, offset_bytes, data, durable, on_complete, token):
+        """Pass half of the writes to the real I/O engine, if `submits`."""
+
+        def completed(completions):
+            self.under_way -= 1
+            if not self.under_way:
+                self._idle.set()
+            on_complete(completions)
+
+        if not self.submits or self._source.random() < 0.5:
+            return False
+        if not self.inner.submit_write(offset_bytes, data, durable, completed, token):
+            return False
+        self.submitted += 1
+        self.under_way += 1
+        self._idle.clear()
+        return True
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False

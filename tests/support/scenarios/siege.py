@@ -2,7 +2,7 @@
 
 import contextlib
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -115,9 +115,11 @@ class Outcome:
 
 
 @contextlib.asynccontextmanager
-async def besieged(directory: Path) -> AsyncIterator[tuple[AttackTarget, Outcome]]:
+async def besieged(
+    directory: Path, command: Sequence[str] = ()
+) -> AsyncIterator[tuple[AttackTarget, Outcome]]:
     """Run a server to attack. At the end, check the client, the log and the memory."""
-    with serving(SETUP, directory, source=ROOT) as process:
+    with serving(SETUP, directory, command=command, source=ROOT) as process:
         pid = process.process.pid
         async with good_client(process.address) as good:
             await good.goes_on(20)
@@ -136,9 +138,9 @@ async def besieged(directory: Path) -> AsyncIterator[tuple[AttackTarget, Outcome
 
 
 @contextlib.asynccontextmanager
-async def under_siege(directory: Path) -> AsyncIterator[Siege]:
+async def under_siege(directory: Path, command: Sequence[str] = ()) -> AsyncIterator[Siege]:
     """Run a server, and attack it in the event loop of the correct client."""
-    async with besieged(directory) as (place, _):
+    async with besieged(directory, command) as (place, _):
         siege = Siege(place, seed=1)
         try:
             yield siege

@@ -1,0 +1,57 @@
+"""A server that is killed with FUA writes in flight has stored all that it acknowledged."""
+
+import asyncio
+
+import pytest
+
+from pyiscsi_target.client.cdbs import read_16, write_16
+from tests.support.protocol.peer import Peer
+from tests.support.servers.server import Setup, serving
+
+BLOCKS = 8
+LENGTH = BLOCKS * 512
+DEPTH = 16
+ACKNOWLEDGED = 100  # writes before the kill
+
+
+def data_of(number):
+    return (number + 1).to_bytes(8) * (LENGTH // 8)
+
+
+async def write_until_killed(server):
+    """Return the numbers of the writes that were acknowledged."""
+    with await Peer.connect(server.address) as peer:
+        await (await peer.log_in()).ready()
+        numbers = {}
+        before = len(peer.finished)
+        for number in range(ACKNOWLEDGED + DEPTH):
+            if number >= DEPTH:
+                await peer.take_one()
+            cdb = write_16(number * BLOCKS, BLOCKS, fua=True)
+            tag, pdu = peer.scsi(cdb, data=data_of(number), immediate_bytes=LENGTH)
+            numbers[tag] = number
+            await peer.send(pdu)
+        server.process.kill()
+        await peer.take_all()
+        tags = peer.finished[before:]
+        assert {(await peer.finish(tag)).status for tag in tags} == {0}
+        return [numbers[tag] for tag in tags]
+
+
+async def read_back(server, numbers):
+    with await Peer.connect(server.address) as peer:
+        await (await peer.log_in()).ready()
+        for number in numbers:
+            done = await peer.command(read_16(number * BLOCKS, BLOCKS), read_bytes=LENGTH)
+            assert done.data == data_of(number)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["disk.img", "disk.vhdx"])
+def test_acknowledged_writes_survive(tmp_path, io_engine, name):
+    setup = Setup({"disk": {"path": name, "size": "16MiB"}})
+    with serving(setup, tmp_path, command=io_engine.command or None) as server:
+        numbers = asyncio.run(write_until_killed(server))
+    assert len(numbers) >= ACKNOWLEDGED // 2
+    with serving(setup, tmp_path) as server:
+        asyncio.run(read_back(server, numbers))
