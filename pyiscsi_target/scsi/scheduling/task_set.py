@@ -94,11 +94,6 @@ class TaskSet:
         # The blocks that each stale write may change, and the status for the rest of a long one
         self._stale: dict[Task, tuple[int, int, Status]] = {}
 
-    @property
-    def barriers(self) -> int:
-        """The number of reasons for the slow path that can make a task wait."""
-        return sum(reason is not Reason.NOT_READY for reason, _ in self.slow_path)
-
     # The life of a task
 
     def enter(self, task: Task, *, executing: bool) -> None:
