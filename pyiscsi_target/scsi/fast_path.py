@@ -25,7 +25,7 @@ from .task import Nexus, Result, Task
 
 _READ_10, _READ_16, _WRITE_10, _WRITE_16 = 0x28, 0x88, 0x2A, 0x8A
 _ROWS = {row.opcode: row for row in COMMANDS if row.service_action is None}
-_PERIPHERAL_LUNS = 0x00FF << 48  # peripheral device addressing
+_NOT_PERIPHERAL = 0xFF00_FFFF_FFFF_FFFF  # LUN bits that are zero in peripheral device addressing
 
 # CDBs: operation code, flags (FUA and others), LBA, blocks, group number and control
 _decode_10 = Struct(">BBIBHB").unpack_from
@@ -94,7 +94,7 @@ class FastPath:
         if (
             lu is None
             or lu.slow_path
-            or lun & ~_PERIPHERAL_LUNS
+            or lun & _NOT_PERIPHERAL
             or (flags and not (data and flags == FUA))
             or group
             or control

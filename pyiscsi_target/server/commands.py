@@ -100,14 +100,16 @@ class Commands:
             if outcome is not None:
                 if transfer is not None:
                     self.drop_task(command)
-                if type(outcome) is not SubmittedTask:
+                if type(outcome) is SubmittedTask:
+                    outcome.tag = command.itt
+                    command.task = outcome
+                    command.data.clear()  # the store has made a copy
+                    self._memory.pending_length += outcome.length
+                    self.submitted += 1
+                elif transfer is None:
                     self._engine.succeed(command, outcome)
-                    return
-                outcome.tag = command.itt
-                command.task = outcome
-                command.data.clear()  # the store has made a copy
-                self._memory.pending_length += outcome.length
-                self.submitted += 1
+                else:
+                    self._engine.respond(command, Status.GOOD)
                 return
         self._execute_task(command)
 
@@ -132,6 +134,8 @@ class Commands:
                 self._end_aborted(command, task)
             elif failed is not None:
                 self._respond(command, failed)
+            elif command.transfer is not None:
+                engine.respond(command, Status.GOOD)
             elif result is None:
                 engine.succeed(command)
             else:

@@ -140,7 +140,10 @@ class Connection:
             self._check_liveness(now_s)
         self._process(length)
         return self._reading and not (
-            self._running or self._memory.pending_length or has_more_to_do(self._loop)
+            self._running
+            or self._next_turn
+            or self._memory.pending_length
+            or has_more_to_do(self._loop)
         )
 
     def _process(self, length: int) -> None:

@@ -144,7 +144,7 @@ class TargetConnection:
         self.refill = self._writer.refill
         self.unsent_length = self._writer.unsent_length
         self.corrupt_next_data = self._writer.corrupt_next_data
-        self.succeed = self._writer.succeed  # only once all data has arrived
+        self.succeed = self._writer.succeed  # only for commands without a `transfer`
         self.writable = self._framer.writable
         self.settle = self._framer.settle
         self.unfinished_lun = self._framer.unfinished_lun
