@@ -25,6 +25,10 @@ const dialog = document.createElement("dialog");
 dialog.setAttribute("aria-labelledby", "act");
 dialog.className = "card act";
 document.body.append(dialog);
+// The browser returns the focus to the button that opened the dialog, unless the action removed it.
+dialog.onclose = () => {
+  if (document.activeElement === document.body || dialog.contains(document.activeElement)) document.querySelector("h1").focus();
+};
 
 let current = null; // the state of the open dialog
 let model = null;
@@ -43,7 +47,7 @@ export function openDialog(form, subject, about) {
     form,
     subject,
     about,
-    title: form.fixedTitle ?? filled(form.title, names),
+    title: form.fixedTitle ?? filled(form.title.replace(/(?<!")\{(target|name)\}/g, '"$&"'), names),
     request: { action: form.action, ...about },
     fields: [],
     step: null,
@@ -173,7 +177,7 @@ const STEPS = {
       changes.length > FEW && h("details",
         h("summary", `${changes.length - FEW} more`),
         h("ul.changes", changes.slice(FEW).map(drawChange))),
-      changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be interrupted."),
+      changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be affected."),
       warnings.map((text) => h("p", sentence(text))),
       harmful.map((text) => h("p.complaint", shorten(forForm(text)))),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
@@ -191,7 +195,7 @@ const STEPS = {
       errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
       h("div", text.split("\n").map((line) => h("p", sentence(line.replace(file, ""))))),
       drawError(errors.join("\n")),
-      password && drawSecret(password, request.target),
+      password && drawSecret(password, request),
       rescan(request),
       h("div.equivalent", h("h3", "Equivalent command"), lines(command)),
       buttons(h("button.main", { onclick: close }, "Close")),
@@ -231,7 +235,9 @@ function drawChange({ action, what, details, sessions }) {
     sessions.map((text) => h("div", h("span.soft", "Affected session: "), shorten(text))));
 }
 
-function drawSecret({ user, secret, file }, target) {
+// Show the new secret, and the connection commands that include it.
+function drawSecret({ user, secret, file }, { target, secret: typed }) {
+  if (typed) return connectCommands(model.status, target, { secret: typed });
   return [
     h("dl.secret",
       h("dt", "CHAP user"), h("dd", h("code", user)),

@@ -4,6 +4,10 @@ import { h } from "../dom.js";
 import { bytes, clock, dateTime, day } from "../format.js";
 import { nameOf } from "../names.js";
 
+const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
+const REMOTE_SECRET = " A generated secret is not shown to remote browsers, so you would have to read it on the server."
+  + (location.protocol === "http:" ? " A secret that you enter is sent unencrypted." : "");
+
 // One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
 // action is about and the response of GET /api/actions. It returns more properties for the field, or
 // false to omit the field.
@@ -40,7 +44,7 @@ const CHOICES = {
     type: "password",
     autocomplete: "new-password",
     placeholder: null,
-    hint: "Windows requires 12 to 16 characters.",
+    hint: `Windows requires 12 to 16 characters.${IS_LOCAL ? "" : REMOTE_SECRET}`,
   }),
 
   "passwords": ({ target }, { targets }) => {

@@ -1,7 +1,7 @@
 // Describes log events as sentences.
 
 import { describeDetail, quoteNames } from "../actions/change_text.js";
-import { bytes, count, list, wait } from "../format.js";
+import { bytes, count, list, sentence, wait } from "../format.js";
 import { initiatorOf, nameOf, shorten } from "../names.js";
 
 // One row for each log event. `describe` appends the event's reason.
@@ -14,7 +14,8 @@ const SENTENCES = {
   ceph_does_not_answer: () => "The Ceph cluster is not responding",
   ceph_not_checked: () => "The server could not check for other clients of its Ceph images",
   config_changed: ({ what, details }) =>
-    [`Configuration changed: ${quoteNames(what)}`, ...(details?.split("; ") ?? []).flatMap((one) => describeDetail(one, "was"))].map(shorten).join(". "),
+    [sentence(quoteNames(what).replace(/ (added|changed|removed)$/, " was $1")).slice(0, -1),
+      ...(details?.split("; ") ?? []).flatMap((one) => describeDetail(one, "was"))].map(shorten).join(". "),
   config_differs: ({ key, other }) => `The configuration of gateway "${other}" differs in ${key}`,
   config_warning: ({ key, message }) => `Configuration warning for ${key}: ${message}`,
   connection_dropped: ({ peer }) => `The server closed the connection from ${peer}`,

@@ -3,17 +3,19 @@
 import { actionButton, canChange } from "../actions/buttons.js";
 import { h, redraw } from "../dom.js";
 import { count } from "../format.js";
+import { nameOf } from "../names.js";
 import { icon, link, links, panel } from "../widgets.js";
 import { connectCommands } from "./connect.js";
 import { addInitiatorButton } from "./lists.js";
 
-let isOpen = null; // null until the server has been seen unconfigured; then open until the user closes it
+// "open" from when the server is first seen unconfigured, until the user closes the checklist.
+const STATE = "pyiscsi-target setup";
 
 export function drawSetup({ status, targets, disks, initiators }) {
   const [target] = targets.values();
   const isUnconfigured = !target || (targets.size === 1 && (!target.luns.length || target.initiators?.length === 0));
-  if (isUnconfigured) isOpen ??= true;
-  if (!canChange() || !(isOpen || !target)) return null;
+  if (!target || (isUnconfigured && !sessionStorage.getItem(STATE))) sessionStorage.setItem(STATE, "open");
+  if (!canChange() || sessionStorage.getItem(STATE) !== "open") return null;
   const about = { target: target?.name };
   const rules = target?.initiators ?? [];
   const connected = [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
@@ -41,7 +43,8 @@ export function drawSetup({ status, targets, disks, initiators }) {
       title: "Enable CHAP (recommended)",
       isDone: hasChap,
       text: hasChap ? "Nodes must authenticate with the CHAP secret." : "Without CHAP, any host on the network can claim an allowed name.",
-      button: (isNext) => target && !hasChap && actionButton("password", about, { label: "Enable CHAP", isMain: isNext }),
+      button: (isNext) => target && !hasChap && actionButton("password", about,
+        { label: "Enable CHAP", title: `Enable CHAP on target "${nameOf(target.name)}"`, isMain: isNext }),
     },
     {
       title: "Connect the nodes",
@@ -51,7 +54,7 @@ export function drawSetup({ status, targets, disks, initiators }) {
     },
   ];
   const next = steps.find(({ isDone }) => !isDone);
-  const close = () => { isOpen = false; redraw(); };
+  const close = () => { sessionStorage.setItem(STATE, "closed"); redraw(); };
   return panel("Set up shared storage",
     target && h("button", { onclick: close, class: steps.at(-1).isDone && "main" }, steps.at(-1).isDone ? "Finish setup" : "Hide"),
     h("ol.setup", steps.map((step, index) => h("li", { class: step.isDone ? "done" : step === next && "next" },
