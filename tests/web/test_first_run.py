@@ -1,6 +1,11 @@
 """From an empty directory to a running two-node cluster, using only the web UI."""
 
+import contextlib
+import os
+import pty
 import re
+import subprocess
+import sys
 
 import pytest
 from playwright.async_api import expect
@@ -15,12 +20,28 @@ from pyiscsi_target.client import (
     Session,
 )
 from tests.support.frontends.browser import confirm, go_to, press, showing
-from tests.support.system.process import child
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 NODES = ["node1.example.com", "node2.example.com"]
 SERVE = ["serve", "--portal", "127.0.0.1:0", "--web", "127.0.0.1:0"]
+
+
+@contextlib.contextmanager
+def serving_in_a_terminal(directory):
+    """Yield the admin URL, which the server prints only to a terminal."""
+    controller, terminal = pty.openpty()
+    command = [sys.executable, "-m", "pyiscsi_target", *SERVE]
+    with (
+        open(controller, encoding="utf-8") as screen,
+        subprocess.Popen(command, cwd=directory, stdout=terminal, stderr=subprocess.DEVNULL) as it,
+    ):
+        os.close(terminal)
+        try:
+            urls = (re.search(r"http://\S+#token=[\w-]+", line) for line in screen)
+            yield next(filter(None, urls))[0]
+        finally:
+            it.kill()
 
 
 async def connect(powershell, node, *, has_secret=True):
@@ -33,8 +54,7 @@ async def connect(powershell, node, *, has_secret=True):
 
 
 async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
-    with child(SERVE, cwd=tmp_path, is_forked=True) as process:
-        url = process.wait_for_line(r"http://\S+#token=\S+")[0]
+    with serving_in_a_terminal(tmp_path) as url:
         async with showing(browser, url, permissions=["clipboard-read"]) as page:
             await press(page, "Create target")
             await confirm(page, {"Name": "sql"})

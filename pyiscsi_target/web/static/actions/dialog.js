@@ -57,6 +57,7 @@ export function openDialog(form, subject, about) {
     error: null,
     isForced: false,
     isBusy: false,
+    isApplying: false, // a change cannot be canceled once it was sent
   };
   show("wait");
   dialog.showModal();
@@ -75,7 +76,8 @@ function show(step = current.step) {
 async function call(method, path, body, onResponse, onError) {
   const caller = current;
   const retry = () => call(method, path, body, onResponse, onError);
-  current.isBusy = true;
+  const isChange = path.startsWith(`${PATH}/`);
+  Object.assign(current, { isBusy: true, isApplying: isChange });
   show();
   let next;
   try {
@@ -95,9 +97,11 @@ async function call(method, path, body, onResponse, onError) {
       }
     };
   }
-  caller.isBusy = false;
-  if (path.startsWith(`${PATH}/`)) invalidate();
-  if (current === caller && dialog.open) next(); // unless the user has closed the dialog
+  Object.assign(caller, { isBusy: false, isApplying: false });
+  if (isChange) invalidate();
+  if (current !== caller) return;
+  if (isChange && !dialog.open) dialog.showModal(); // the result must not be missed
+  if (dialog.open) next();
 }
 
 function loadChoices() {
@@ -261,7 +265,7 @@ function buttons(...all) {
   return h("div.tools", { key: "buttons" }, current.isBusy && h("p.busy.soft", { key: "busy", role: "status" }, "Working…"), all);
 }
 
-function cancel(text = "Cancel") {
+function cancel(text = current.isApplying ? "Hide" : "Cancel") {
   return h("button", { type: "button", onclick: close }, text);
 }
 
