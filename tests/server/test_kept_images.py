@@ -59,7 +59,7 @@ def test_a_parent_in_another_folder(tmp_path, suffix, scheme):
     assert f"--parent-folder {golden}" in refused("info", image)
     done("info", image, "--parent-folder", golden)
     done("create", image, "--parent", other / f"b{suffix}", "--force")  # by a stranger
-    assert "a folder where parents are not allowed" in str(serve(tmp_path, disk)[0])
+    assert "a directory where parents are not allowed" in str(serve(tmp_path, disk)[0])
 
 
 @pytest.mark.parametrize("was_detached", [False, True])
