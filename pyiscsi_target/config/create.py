@@ -16,6 +16,7 @@ from tomlkit import TOMLDocument
 from ..storage.file.new_file import new_file
 from ..storage.text_file import IMAGE_SUFFIXES
 from .edit import add_disk, set_web
+from .iscsi_names import PLACEHOLDERS
 from .load import ConfigError, config_error, load_config
 from .model import ServerConfig
 from .values import MAX_WINDOWS_SECRET_BYTES
@@ -86,7 +87,7 @@ def create_config(
     text = _TARGET.format(
         name=toml(target),
         luns=", ".join(f"{lun} = {toml(name)}" for lun, name in enumerate(disks)),
-        initiators="".join(f"    {toml(initiator)},\n" for initiator in initiators),
+        initiators="".join(map(_initiator_line, initiators)),
     )
     if chap:
         text += _CHAP.format(*(toml(name_in(path, file)) for file in secret_files))
@@ -94,6 +95,11 @@ def create_config(
 
     secrets = {file: random_secret() for file in secret_files} if chap else {}
     write_config(path, tomlkit.dumps(document), secrets)
+
+
+def _initiator_line(initiator: str) -> str:
+    comment = "  # replace with your node's IQN" if initiator in PLACEHOLDERS else ""
+    return f"    {toml(initiator)},{comment}\n"
 
 
 def create_empty_config(

@@ -1,5 +1,6 @@
 """`init`: its config is valid, and nothing is overwritten."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,9 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import identities_of
 from pyiscsi_target.state.store import StateStore
-from tests.support.servers.live import MIB
+from tests.support.frontends.commands import succeeds
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, serving
 
 
 def init(*arguments, answers=""):
@@ -132,3 +135,12 @@ def test_a_new_image_is_not_an_old_disk(folder):
     result = init("--disk", "b/a.img=1MiB")
     assert list(load_config(folder / "config.toml").disks) == ["a-2"]
     assert "rename it to a in config.toml" in result.stderr
+
+
+async def test_placeholders_are_not_reported_missing_next_to_real_nodes(tmp_path):
+    file = tmp_path / "config.toml"
+    await succeeds("init", file, "--disk", "ram:=1M", "--portal", "127.0.0.1:0")
+    await succeeds("allow", file, INITIATOR)
+    async with serving(load_config(file), tmp_path) as live:
+        await live.log_in(module.TARGET)
+        assert json.loads((await succeeds("status", file, "--json")).stdout)["missing"] == []

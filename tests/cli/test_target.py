@@ -42,8 +42,9 @@ async def test_a_secret_that_the_server_refuses_stays_as_it_was(tmp_path):
     chap = {"user": "node", "secret_file": "secret"}
     async with serving(config_of(tmp_path, targets={TARGET: {"chap": chap}}), tmp_path):
         config_of(tmp_path, targets={TARGET: {"chap": chap}}, server={"poll_us": 7})
-        refused = await asyncio.to_thread(target, "secret", config)
-    assert "server.poll_us: cannot change" in refused.stderr
+        for options in ((), ("--dry-run",)):
+            refused = await asyncio.to_thread(target, "secret", config, *options)
+            assert "server.poll_us: cannot change" in refused.stderr
     assert file.read_text() == "an-old-secret-16"
 
 

@@ -155,10 +155,10 @@ def _overwrite_secret(
     file = chap.secret.path
     try:
         with new_content(file, secret.encode(), dry_run=context.dry_run):
-            if context.dry_run:
-                changes = (change("changed", f"target {target}", ["chap"]),)
-                return Outcome(changes=changes, based_on=str(file.stat().st_mtime_ns))
             errors = context.reload(load_config(context.file))
+        if context.dry_run:
+            changes = (change("changed", f"target {target}", ["chap"]),)
+            return Outcome(changes=changes, based_on=str(file.stat().st_mtime_ns))
     except OSError as error:
         message = f"{file}: cannot be changed: {reason(error)}"
         raise config_error(context.file, ("targets", target, "chap"), message) from error

@@ -117,16 +117,20 @@ class ActionContext:
         return Outcome(tuple(lines), tuple(errors or ()), config=config)
 
     def reload(self, config: Config, *, force: bool = False) -> list[str] | None:
-        """Reload the running server and return its errors, or None if no server is running."""
+        """Reload the running server and return its errors, or None if no server is running.
+
+        A dry run only checks that the server would accept the config.
+        """
         try:
-            response = self._request_reload(config, force=force)
+            response = self._request_reload(config, force=force, dry_run=self.dry_run)
         except NotRunning:
             return None
         except ControlError as error:
             message = f"{self.file}: not changed, because the server could not apply it: {error}"
             raise ControlError(message) from error
-        if not response["applied"]:
-            raise self._rejected([*response["problems"], *response["harmful"]])
+        problems = [*response["problems"], *response["harmful"]]
+        if not response["applied"] and (problems or not self.dry_run):
+            raise self._rejected(problems)
         errors: list[str] = response["errors"]
         return errors
 
