@@ -1,4 +1,4 @@
-"""Batched submission: the requests of one wake-up are started together, in one system call."""
+"""Batched submission: stores queue the requests of one wake-up, and start them together."""
 
 import asyncio
 from collections.abc import Callable

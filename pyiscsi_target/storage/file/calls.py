@@ -142,9 +142,9 @@ def takes_nowait(fd: int) -> bool:
     return True
 
 
-def reopen_for_writing(fd: int, *, direct: bool = False) -> int:
-    """Open the same file again, with O_DIRECT if `direct`. Returns -1 if that is not possible."""
+def reopen(fd: int, *, direct: bool = False) -> int:
+    """Open a writable file again, with O_DIRECT if `direct`. Returns -1 if that fails."""
     try:
-        return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | (os.O_DIRECT if direct else 0))
+        return os.open(f"/proc/self/fd/{fd}", os.O_RDWR | (os.O_DIRECT if direct else 0))
     except OSError:  # no /proc, fewer permissions than before, or no support for O_DIRECT
         return -1

@@ -36,13 +36,13 @@ from .allocation import PUNCH, RESERVE, ZERO
 from .batcher import Batcher
 from .blocking import BlockingFile, remaining
 from .blocking_budget import SLOW_S, BlockingBudget
-from .calls import reopen_for_writing, takes_nowait
+from .calls import reopen, takes_nowait
 from .copy_range import copy_range
 from .durability import Durability
 from .faults import storage_error
 from .file_system import is_remote
 from .freeze import FreezeProbe, always, freeze_probe, never
-from .page_cache import WriteExclusion, direct_write_alignment, shares_folio
+from .page_cache import CachePolicy, WriteExclusion, cache_probe, direct_alignment, shares_folio
 from .request_queue import SLOW_DISK_S, RequestQueue
 from .workers import Workers
 
@@ -89,9 +89,9 @@ class FileIo(BlockingFile):
         self.uses_aio = False
         self.reads_nowait = False  # whether reads support RWF_NOWAIT
         self.direct_fd = -1  # the same file, opened with O_DIRECT
-        self.direct_alignment_bytes = 0  # 0 if there are no direct writes
+        self.direct_alignment_bytes = 0  # 0 if there are no direct I/O
         self.latency_s = 0.0  # of recent calls; a peak decays by half with each call
-        self.cache_hits = 0  # the request queue resets it
+        self.cache = CachePolicy()
         self.dirty_bytes = 0  # written since the last sync, except by durable writes
         self._dirty_seen_bytes, self._dirty_since_s = 0, 0.0  # see `can_share_sync`
         self._memory = memory
@@ -124,9 +124,10 @@ class FileIo(BlockingFile):
             self.reads_nowait, self.read_now = True, self._read_cached
         if self.length.is_file and not self.read_only:
             self.write_now = self._write_to_file
-            if alignment_bytes := direct_write_alignment(self.fd):
-                self.direct_fd = reopen_for_writing(self.fd, direct=True)
+            if alignment_bytes := direct_alignment(self.fd):
+                self.direct_fd = reopen(self.fd, direct=True)
                 self.direct_alignment_bytes = alignment_bytes if self.direct_fd >= 0 else 0
+                self.cache.is_cached = cache_probe(self.fd)
             self._freeze_probe = freeze_probe(self.fd, self.direct_fd)
             if self._freeze_probe is not None:
                 self._may_write = self._freeze_probe.may_write
@@ -184,10 +185,15 @@ class FileIo(BlockingFile):
     # Reads
 
     def _read_cached(self, offset_bytes: int, into: memoryview) -> bool:
-        """Read from the page cache. On a miss, the kernel starts loading the range."""
+        """Read from the page cache. A miss starts loading the range, unless reads go direct."""
+        cache = self.cache
+        if cache.hits < cache.bypass_until_hits:
+            assert cache.is_cached is not None
+            if not cache.is_cached(offset_bytes, len(into)):
+                return False
         try:
             if os.preadv(self._inline_fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
-                self.cache_hits += 1
+                cache.hits += 1
                 return True
         except OSError:  # usually EAGAIN; the read that follows reports other errors
             pass
@@ -324,7 +330,7 @@ class FileIo(BlockingFile):
         """Open the file a second time, for range syncs. Returns False if that is not possible."""
         async with self._opening_range_sync_fd:
             if self._range_sync_fd is None:
-                self._range_sync_fd = await self.workers.run(reopen_for_writing, self.fd)
+                self._range_sync_fd = await self.workers.run(reopen, self.fd)
         return self._range_sync_fd >= 0
 
     async def _write_and_sync_all(self, writes: list[_Write]) -> None:

@@ -3,14 +3,13 @@
   request                     route
   cache miss                  `read_now` has started readahead, so the page cache is polled; if the
                               data is late, a thread waits for it, with one AIO call per batch
-  durable write               an O_DIRECT AIO write with RWF_DSYNC, submitted on the event loop, or
-                              by a thread if the kernel would block
+  cache miss, direct          an O_DIRECT AIO read
+  durable write, direct       an O_DIRECT AIO write with RWF_DSYNC
   durable write, otherwise    group commit: a buffered write, then a sync shared with other writes
   anything else               one blocking call in a thread
 
-Reads are buffered so that a working set that fits in RAM ends up cached. A direct write evicts its
-range from the cache, so group commit is used instead while most reads are cache hits. It is also
-used for unaligned writes, and where `page_cache` considers direct writes unsafe.
+`page_cache` decides which requests go direct. They are submitted on the event loop with RWF_NOWAIT,
+in one system call per batch, or by a thread if the kernel would block.
 
 A request that fails or completes short is repeated with the file's coroutines, which determine the
 error to report. It stays in flight meanwhile, so that the caller keeps its range locked.
@@ -34,15 +33,15 @@ from .aio import DATA_SYNC, DSYNC, NOWAIT, READ, WRITE, AioContext, Operation
 from .blocking_budget import BlockingBudget
 from .durability import Durability
 from .length import FileLength
-from .page_cache import WriteExclusion, shares_folio
+from .page_cache import CachePolicy, WriteExclusion, shares_folio
 from .workers import Job, Workers
 
 QUEUE_DEPTH = 128
 SLOW_DISK_S = 0.1  # above this latency, a disk gets only as many requests as it has threads
 STALL_S = 0.02  # above this latency, the device's queue may be full, so submitting may block
+MAX_BATCH = 4  # with larger batches, the device idles while the rest of the commands are parsed
 MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling for reads has timed out
 SCRATCH_BYTES = 256 * 1024  # larger reads are not polled
-WRITES_PER_REVIEW = 64  # how often the choice between direct writes and group commit is reviewed
 
 _NO_BUFFER = memoryview(b""), 0
 _Result = bytes | StorageError | None
@@ -67,7 +66,7 @@ class QueuedFile(Protocol):
     direct_alignment_bytes: int
     uses_aio: bool
     reads_nowait: bool
-    cache_hits: int
+    cache: CachePolicy
     latency_s: float
     length: FileLength
     durability: Durability
@@ -117,7 +116,8 @@ class RequestQueue:
         self._in_flight: dict[_Request, None] = {}  # oldest first
         self._depth = QUEUE_DEPTH
         self._is_scheduled = False
-        self._reads: list[_Request] = []  # these three lists wait for `_start`
+        self._reads: list[_Request] = []  # these four lists wait for `_start`
+        self._direct_reads: list[_Request] = []
         self._direct_writes: list[_Request] = []
         self._buffered_writes: list[_Request] = []
         self._polled: deque[_Request] = deque()  # reads, oldest first
@@ -128,8 +128,6 @@ class RequestQueue:
         self._syncs: set[asyncio.Event] = set()  # one for each AIO sync in flight
         self._tasks: set[asyncio.Task[None]] = set()
         self._progress: asyncio.Event | None = None
-        self._keeps_cache = False
-        self._misses = self._writes = 0  # since the last review
 
     def submit_read(
         self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
@@ -137,8 +135,11 @@ class RequestQueue:
         """See `BackingStore.submit_read`."""
         if len(self._in_flight) >= self._depth:
             return False
-        self._misses += 1
-        self._enqueue(self._reads, _Request(offset_bytes, length_bytes, on_complete, token))
+        alignment = self._file.direct_alignment_bytes
+        is_aligned = alignment > 0 and not (offset_bytes | length_bytes) % alignment
+        is_direct = self._file.cache.count_miss(len(self._in_flight), is_aligned)
+        request = _Request(offset_bytes, length_bytes, on_complete, token)
+        self._enqueue(self._direct_reads if is_direct else self._reads, request)
         return True
 
     def submit_write(
@@ -172,17 +173,14 @@ class RequestQueue:
     def _goes_direct(self, offset_bytes: int, length_bytes: int) -> bool:
         """Return whether a durable write should bypass the page cache."""
         file = self._file
-        self._writes += 1
-        if self._writes == WRITES_PER_REVIEW:
-            self._keeps_cache = file.cache_hits > max(self._misses, WRITES_PER_REVIEW // 4)
-            file.cache_hits = self._misses = self._writes = 0
+        keeps_cache = file.cache.count_durable_write()
         alignment, buffered = file.direct_alignment_bytes, file.exclusion.buffered
         return not (
             not alignment
             or (offset_bytes | length_bytes) % alignment
             or offset_bytes + length_bytes > file.length.least_bytes
             or (buffered and shares_folio(buffered, offset_bytes, length_bytes))
-            or (self._keeps_cache and file.can_share_sync(len(self._in_flight)))
+            or (keeps_cache and file.can_share_sync(len(self._in_flight)))
         )
 
     def _enqueue(self, waiting: list[_Request], request: _Request) -> None:
@@ -191,12 +189,20 @@ class RequestQueue:
         if not self._is_scheduled:
             self._is_scheduled = True
             start_later(self._loop, self._start)
+        elif len(waiting) == MAX_BATCH:
+            self._start_waiting()
 
     def _start(self) -> None:
         self._is_scheduled = False
+        self._start_waiting()
+
+    def _start_waiting(self) -> None:
         if writes := self._direct_writes:
             self._direct_writes = []
             self._start_direct_writes(writes)
+        if reads := self._direct_reads:
+            self._direct_reads = []
+            self._start_direct_reads(reads)
         if writes := self._buffered_writes:
             self._buffered_writes = []
             self._start_buffered_writes(writes)
@@ -209,6 +215,11 @@ class RequestQueue:
         loop = self._loop
         if isinstance(loop, PollingEventLoop) and self._file.latency_s < 2 * loop.patience_s:
             loop.expect_soon()
+
+    def _is_responsive(self) -> bool:
+        """Return whether the device's queue is unlikely to be full, which would block a submit."""
+        waited_s = monotonic() - next(iter(self._in_flight)).started_s
+        return waited_s < STALL_S and self._file.latency_s < STALL_S
 
     def _has_thread(self) -> bool:
         try:
@@ -262,6 +273,25 @@ class RequestQueue:
             self._loop.call_soon(self._poll_reads, patience_s)
         self._complete(results)
 
+    def _start_direct_reads(self, reads: list[_Request]) -> None:
+        file, aio = self._file, self._aio
+        if aio is None or aio.free < len(reads):
+            self._read_in_threads(reads)
+            return
+        is_inline = self._is_responsive() and not file.read_budget.is_paused
+        if not (is_inline or self._has_thread()):
+            self._repeat(reads)
+            return
+        for read in reads:
+            read.buffer = aio.take_buffer(read.length_bytes)
+        flags = NOWAIT if is_inline else 0
+        submit = aio.prepare(reads, READ, file.direct_fd, flags, self._aio_reads_ended)
+        if is_inline:
+            file.read_budget.charge(submit)
+            self._poll_if_fast()
+        else:
+            file.workers.start(Job(partial(submit, blocking=True)))
+
     def _read_in_threads(self, reads: list[_Request]) -> None:
         file, aio = self._file, self._aio
         if not self._has_thread():
@@ -306,9 +336,7 @@ class RequestQueue:
     def _start_direct_writes(self, writes: list[_Request]) -> None:
         file, aio = self._file, self._aio
         assert aio is not None
-        waited_s = monotonic() - next(iter(self._in_flight)).started_s
-        is_responsive = max(waited_s, file.latency_s) < STALL_S
-        if is_responsive and aio.free >= len(writes) and file.can_write_inline():
+        if self._is_responsive() and aio.free >= len(writes) and file.can_write_inline():
             ended = self._inline_writes_ended
             file.write_budget.charge(
                 aio.prepare(writes, WRITE, file.direct_fd, DSYNC | NOWAIT, ended)

@@ -10,7 +10,7 @@ import pytest
 
 from pyiscsi_target.storage.base import FlushFailed, ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.file import aio, request_queue
+from pyiscsi_target.storage.file import aio, page_cache, request_queue
 from pyiscsi_target.storage.file.io import FileIo
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
@@ -148,7 +148,7 @@ async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file
     await asyncio.gather(
         *(submit_write(direct_file, at, bytes(PAGE), durable=True) for at in offsets)
     )
-    assert batches[0] == (16, direct_file.direct_fd, aio.DSYNC | aio.NOWAIT)
+    assert batches[0] == (request_queue.MAX_BATCH, direct_file.direct_fd, aio.DSYNC | aio.NOWAIT)
 
 
 async def test_an_io_error_of_a_direct_write_is_never_forgotten(direct_file, monkeypatch):
@@ -174,7 +174,7 @@ async def test_a_buffered_write_waits_for_a_direct_one_in_its_folio(direct_file)
 async def test_durable_writes_keep_a_cached_working_set(direct_file):
     direct_file.read_blocking(0, SIZE)
     into = memoryview(bytearray(PAGE))
-    for _ in range(request_queue.WRITES_PER_REVIEW):
+    for _ in range(page_cache.WRITES_PER_REVIEW):
         assert direct_file.read_now(0, into)
         await submit_write(direct_file, SIZE - PAGE, bytes(PAGE), durable=True)
     await submit_write(direct_file, 0, b"b" * PAGE, durable=True)
@@ -191,6 +191,17 @@ def test_misses_fill_the_page_cache(tmp_path, io_engine):
         await file.close()
 
     run_polling(main())
+
+
+async def test_a_direct_read_bypasses_the_cache_but_sees_dirty_data(direct_file):
+    cache = direct_file.cache
+    if cache.is_cached is None:
+        pytest.skip("this kernel has no cachestat")
+    cache.bypass_until_hits = 1
+    assert await submit_read(direct_file, MIB, PAGE) == b"a" * PAGE
+    assert not cache.is_cached(MIB, PAGE)
+    direct_file.write_blocking(MIB, b"b" * PAGE)
+    assert await submit_read(direct_file, MIB, 2 * PAGE) == b"b" * PAGE + b"a" * PAGE
 
 
 async def test_a_frozen_file_system_delays_no_other(tmp_path, io_engine):
@@ -261,8 +272,11 @@ async def test_a_differencing_disk_submits_to_the_file_that_has_the_data(tmp_pat
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", ["disk.img", "disk.vhd", "disk.vhdx"])
 @pytest.mark.parametrize("kind", ["ext4", "xfs"])
-def test_cached_uncached_and_durable_io_in_shared_pages(tmp_path, io_engine, name, kind):
+def test_cached_uncached_and_durable_io_in_shared_pages(
+    tmp_path, monkeypatch, io_engine, name, kind
+):
     """Sixteen streams work on neighbouring sectors while the cache is filled and evicted."""
+    monkeypatch.setattr(page_cache, "MISSES_PER_REVIEW", 2)  # so that some reads go direct
     model, busy, source = bytearray(SIZE), set(), random.Random(name)
 
     async def stream(disk, image):
