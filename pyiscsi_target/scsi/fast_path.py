@@ -19,6 +19,7 @@ from ..storage.base import Buffer, OnComplete, StorageError
 from .commands.read_write import FUA
 from .commands.table import COMMANDS
 from .device_server import failure, finish
+from .limits import READ_AT_ONCE_BYTES
 from .logical_unit import LogicalUnit
 from .reservations import Access
 from .task import Nexus, Result, Task
@@ -99,23 +100,24 @@ class FastPath:
             or group
             or control
             or blocks * lu.block_size != length
-            or not 0 < blocks <= lu.read_at_once_blocks
+            or not length
+            or length > READ_AT_ONCE_BYTES
             or lba + blocks > lu.block_count
             or nexus.in_doubt
-            or ((pending := lu.attentions.pending) and nexus in pending)
+            or nexus in lu.attentions.pending
             or (
-                (allowed := lu.unrestricted) is not None
-                and nexus.key not in allowed
+                lu.unrestricted is not None
+                and nexus.key not in lu.unrestricted
                 and _is_forbidden(lu, nexus, Access.WRITES if data else Access.READS)
             )
         ):
             return None
-        statistics, store, offset = lu.statistics, lu.store, lba * lu.block_size
-        outcome: Buffer | SubmittedTask | None = b""
+        statistics = lu.statistics
+        outcome: Buffer | SubmittedTask | None
         try:
             if not data:
                 outcome = into = self._memory.allocate(length)
-                if not store.read_now(offset, into):
+                if not lu.store.read_now(lba * lu.block_size, into):
                     self._memory.take_back(length)
                     if (outcome := self._submit(lu, lun, cdb, lba, blocks, data)) is None:
                         return None
@@ -127,7 +129,8 @@ class FastPath:
                 if nexus.initiator_name is not lu.writing_hosts.last:
                     lu.notice_writer(nexus.initiator_name)
                 lu.failover_watch.last_write_s = time()
-                durable = bool(flags) or not lu.mode.write_cache_enabled
+                durable = flags == FUA or not lu.mode.write_cache_enabled
+                store, offset, outcome = lu.store, lba * lu.block_size, b""
                 if (durable and not store.capabilities.volatile) or not store.write_now(
                     offset, data
                 ):

@@ -87,10 +87,9 @@ class Commands:
         """Execute a command that has all its data, and respond now or later."""
         if command.aborted:
             return  # by a task management request in the same batch of PDUs
-        flags = command.flags | _IGNORED_FLAGS
         transfer = command.transfer
-        if flags == _SIMPLE_READ or (
-            flags == _SIMPLE_WRITE
+        if command.flags | _IGNORED_FLAGS == _SIMPLE_READ or (
+            command.flags | _IGNORED_FLAGS == _SIMPLE_WRITE
             and command.data
             and (transfer is None or transfer.received == command.expected_length)
         ):

@@ -197,28 +197,27 @@ class Connection:
 
     def _handle(self, events: Iterable[Event]) -> None:
         """Handle events in order. Those for which there is no memory or time go to the backlog."""
-        backlog = self._backlog
-        memory = self._memory
-        share = memory.share
+        backlog, memory = self._backlog, self._memory
+        room = -1 if backlog or self.closed else memory.share.room
         is_over = False
         for event in events:
-            unsent_length = memory.unsent_length
-            if unsent_length > FLUSH_LENGTH:
+            if (  # the common case: a command that can start immediately
+                event.__class__ is Command
+                and (unsent_length := memory.unsent_length) <= FLUSH_LENGTH
+                and unsent_length + memory.pending_length + event.expected_length <= room
+            ):
+                self._execute(event)
+                continue
+            if memory.unsent_length > FLUSH_LENGTH:
                 self._flush()
-                unsent_length = memory.unsent_length
                 is_over = self._turn_is_over()
             if self.closed:
                 return
-            if (  # the common case: a command that can start immediately
-                event.__class__ is Command
-                and unsent_length + memory.pending_length + event.expected_length <= share.room
-                and not (backlog or is_over)
-            ):
-                self._execute(event)
-            elif can_wait(event) and (backlog or is_over or not self._has_memory_for(event)):
+            if can_wait(event) and (backlog or is_over or not self._has_memory_for(event)):
                 backlog.postpone(event)
             else:
                 self._dispatch(event)
+            room = -1 if backlog or is_over or self.closed else memory.share.room
 
     def _has_memory_for(self, event: Event) -> bool:
         """Return whether the event's command fits the budget, sending responses to make room."""

@@ -161,20 +161,51 @@ class TargetConnection:
         framer = self._framer
         framer.received(length)
         frames = framer.frames(self._frame_limit)
-        memory = framer.memory
+        memory, window, commands = framer.memory, self.session.window, self.session.commands
+        inlined = self._inlined_opcode()
         for position, data, ahs in frames:
-            reader = self._readers[memory[position] & OPCODE_MASK]
+            # The common case of `_read_command` is inlined: an in-order READ, or a WRITE with all
+            # its data. If there is an AHS, `lengths` exceeds any data length.
+            opcode, flags, lengths, lun, itt, expected, cmd_sn, _, cdb = _unpack_command(
+                memory, position
+            )
+            if (
+                opcode == inlined
+                and cmd_sn == window.expected != window.limit
+                and itt != RESERVED_TAG
+                and itt not in commands
+                and (
+                    flags & _DIRECTION_AND_FINAL == _WRITE_AND_FINAL
+                    and lengths == expected <= self._immediate_length
+                    and data is not BAD_DIGEST
+                    if lengths
+                    else flags & _READ_OR_WRITE == _READ
+                )
+            ):
+                commands[itt] = command = Command(itt, lun, cdb, flags, expected, cmd_sn)
+                if data is not None:
+                    command.data.append(data)
+                window.expected = (cmd_sn + 1) & SERIAL_MASK
+                events.append(command)
+                continue
+            reader = self._readers[opcode & OPCODE_MASK]
             try:
                 reader(self, position, data, ahs)
             except ProtocolError as error:
                 self._fail(error, position)
             if self._stopped:
                 return events
+            inlined = self._inlined_opcode()
         if framer.broken is not None:
             self._fail(framer.broken, None)
         else:
             self.unread = len(frames) == self._frame_limit
         return events
+
+    def _inlined_opcode(self) -> int | None:
+        """Return the opcode of SCSI Command, or None if all commands need `_read_command` now."""
+        is_special = self.session.window.early or self._ping_ttt != RESERVED_TAG
+        return None if is_special or self._readers is not _NORMAL_READERS else _SCSI_COMMAND
 
     def _fail(self, error: ProtocolError, position: int | None) -> None:
         """Report a protocol violation to the initiator, and stop the connection."""
@@ -276,50 +307,12 @@ class TargetConnection:
     # SCSI commands and their data
 
     def _read_command(self, position: int, data: memoryview | None, ahs: bytes) -> None:
-        """Read a SCSI Command. The common case, in order and with all its data, is inlined."""
-        opcode, flags, lengths, lun, itt, expected_length, cmd_sn, exp_stat_sn, cdb = (
-            _unpack_command(self._framer.memory, position)
+        opcode, flags, _, lun, itt, expected_length, cmd_sn, exp_stat_sn, cdb = _unpack_command(
+            self._framer.memory, position
         )
         if self._ping_ttt != RESERVED_TAG and self._acknowledges_ping(exp_stat_sn):
             self._ping_answered()
         command = Command(itt, lun, cdb, flags, expected_length, cmd_sn)
-        session = self.session
-        window = session.window
-        if (
-            opcode == _SCSI_COMMAND
-            and cmd_sn == window.expected
-            and cmd_sn != window.limit
-            and not window.early
-            and itt not in session.commands
-            and itt != RESERVED_TAG
-        ):
-            direction = flags & _DIRECTION_AND_FINAL
-            if lengths:  # it exceeds any data length if there is an AHS
-                is_complete = (
-                    direction == _WRITE_AND_FINAL
-                    and lengths == expected_length <= self._immediate_length
-                    and data is not BAD_DIGEST
-                )
-            else:
-                is_complete = not direction & _WRITE and (direction & _READ or not expected_length)
-            if is_complete:
-                if data is not None:
-                    command.data.append(data)
-                window.expected = (cmd_sn + 1) & SERIAL_MASK
-                session.commands[itt] = command
-                self._events.append(command)
-                return
-        self._read_other_command(command, opcode, position, data, ahs)
-
-    def _read_other_command(
-        self,
-        command: Command,
-        opcode: int,
-        position: int,
-        data: memoryview | None,
-        ahs: bytes,
-    ) -> None:
-        """Read a command that is immediate, early or invalid, or that has an AHS or needs data."""
         session = self.session
         if not self._intact(data, position):
             return

@@ -195,10 +195,10 @@ class ResponseWriter:
         )
         if self.header_digest or self.data_digest is not None or length & 3:
             self._append(header, data)
+        elif length:
+            self._tail.extend((header, data))
         else:
             self._tail.append(header)
-            if length:
-                self._tail.append(data)
 
     def _send_response(
         self,

@@ -68,17 +68,17 @@ class ConnectionMemory:
         with the last of its slices.
         """
         self.unsent_length += length
-        start = self._used
-        if self._arena is None or start + length > ARENA_LENGTH:
+        arena, start = self._arena, self._used
+        end = start + length
+        if arena is None or end > ARENA_LENGTH:
             if length > ARENA_LENGTH:
                 return page_aligned(length)
-            kept_length = (len(self._full_arenas) + 1) * ARENA_LENGTH
-            if self._arena is not None and kept_length <= self.share.room:
-                self._full_arenas.append(self._arena)
-            self._arena = self.buffers.take()
-            start = 0
-        self._used = start + length
-        return self._arena[start : start + length]
+            if arena is not None and (len(self._full_arenas) + 1) * ARENA_LENGTH <= self.share.room:
+                self._full_arenas.append(arena)
+            arena = self._arena = self.buffers.take()
+            start, end = 0, length
+        self._used = end
+        return arena[start:end]
 
     def take_back(self, length: int) -> None:
         """Free the buffer that was allocated last, which has this length."""

@@ -50,7 +50,10 @@ def send_all_now(send: Send, buffers: list[Buffer]) -> bool:
         except (BlockingIOError, InterruptedError):
             return False
         if sent == sum(map(len, window)):
-            del buffers[: len(window)]
+            if window is buffers:
+                buffers.clear()
+                break
+            del buffers[:IOV_MAX]
         else:
             _remove(buffers, sent)
             left -= sent
