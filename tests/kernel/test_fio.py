@@ -1,4 +1,4 @@
-"""The fio command of docs/speed.md measures a disk through the initiator of Linux."""
+"""The fio command of docs/performance.md measures a disk through the initiator of Linux."""
 
 import re
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
 
 
 def test_the_job_file_measures_its_four_loads(linux, tmp_path):
-    page = (ROOT / "docs" / "speed.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "performance.md").read_text(encoding="utf-8")
     command = re.search(r"^fio .*/dev/sdX.*$", page, re.MULTILINE)
     assert command
     jobs = (ROOT / "examples" / "disk.fio").read_text(encoding="utf-8")
