@@ -1,1 +1,1 @@
-"""Backups: folders with the disks of one instant, from which another server can go on."""
+"""Backups: writing, verifying, pruning and restoring them."""

@@ -1,205 +1,284 @@
-"""Raw images of disks: whole, with holes, and compared with what the disks really contain.
+"""Writes the image of one disk, with its checksum file.
 
-If the file system lets files share their blocks, an image begins as that of the last backup, and
-only what differs is written. So unchanged data takes no space again, and damage in the last backup
-does not come along.
+An image is either full, or based on the disk's image in an earlier backup. Then only the chunks
+whose digests differ are written: a raw image starts as a reflink of its base, and a VHDX image is a
+differencing child of it. Images are written once, from front to back, and have no readers until
+they are complete. So the VHDX writer needs no log and none of the flushes of `storage.vhdx`.
 """
 
 import os
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from hashlib import sha256
-from io import FileIO
-from itertools import groupby
+import struct
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from ..storage.base import StorageError, StorageFault
-from ..storage.blocks.buffers import all_zero
-from ..storage.file.allocation import PUNCH, allocate_mode, data_runs
-from ..storage.file.durability import sync_file
-from ..storage.file.faults import open_error
+from ..storage.base import ImageKind, StorageError, StorageFault
+from ..storage.blocks.chain import ParentPaths, paths_between
+from ..storage.copy_before_write import Piece
+from ..storage.create import ImageFormat, format_of
+from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, chunks, runs
+from ..storage.file.allocation import PUNCH, allocate_mode, make_sparse
+from ..storage.file.io import FileIo
 from ..storage.file.new_file import share_blocks
-from .point_in_time import PIECE_BYTES, Piece
+from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
+from ..storage.vhdx.disk import VhdxDisk
+from ..storage.vhdx.format import BAT_ENTRY_BYTES, BITMAP_BYTES, MIB, BlockState
+from .checksums import (
+    DIGEST_BYTES,
+    NO_DATA,
+    ZERO,
+    Records,
+    checksum_file,
+    differing,
+    digest_of,
+    pack_record,
+    read_records,
+)
+from .destination import Image
+from .manifest import MAX_RANGES, Ranges, add_range
+from .output_file import FileSystem, OutputFile
+from .point_in_time import DiskLost, PointInTimeDisk
+from .reading import open_backup_image
 
-if TYPE_CHECKING:
-    from hashlib import _Hash as Hash
-
-_HOLE_BYTES = 64 << 10  # zeroes that become a hole in a new image
-_ZEROES = bytes(PIECE_BYTES)
-_CHANGE_BYTES = 4 << 10  # the least that is written again if blocks are shared
+# struct fsxattr and its ioctls, from linux/fs.h
+_FSXATTR = struct.Struct("=5I8x")
+_FS_IOC_FSGETXATTR, _FS_IOC_FSSETXATTR, _FS_XFLAG_COWEXTSIZE = 0x801C581F, 0x401C5820, 0x10000
+_MAX_UNREADABLE_BYTES = MAX_RANGES * CHUNK_BYTES
 
 
-class Progress:
-    """Tells how much of all files is done. Each is written, and read again."""
+@dataclass(slots=True)
+class Written:
+    """What was written for one disk."""
 
-    def __init__(self, all_bytes: int, tell: Callable[[int, int], None]) -> None:
-        self._all_bytes, self._tell = all_bytes, tell
-        self._before = 0
-
-    def __call__(self, done: int) -> None:
-        self._tell(self._before + done, self._all_bytes)
-
-    def next(self, size_bytes: int) -> None:
-        self._before += size_bytes
+    records: int = 0
+    data_bytes: int = 0
+    unreadable: Ranges = field(default_factory=list)
 
 
-@dataclass(frozen=True, slots=True)
-class Image:
-    """`digest`: see `digest_of`. `shares`: whether it has all but `written_bytes` from the last."""
+@dataclass(slots=True)
+class _Update:
+    """How one block differs from the base, or from zeroes if there is none."""
 
-    digest: str
-    written_bytes: int
-    shares: bool
+    block: int
+    changed: int = 0  # mask
+    zeroed: int = 0  # the changed chunks that are now zero
+    is_empty: bool = False  # the whole block is now zero
+    data: list[tuple[int, memoryview]] = field(default_factory=list)  # by offset in the block
 
 
 def write_image(
-    path: Path, size_bytes: int, pieces: Iterable[Piece], last: Path | None, progress: Progress
-) -> Image:
-    """Write the new image `path`, and put it on the medium. Raises StorageError.
+    path: Path,
+    disk: PointInTimeDisk,
+    pieces: Iterable[Piece],
+    base: Image | None,
+    file_system: FileSystem,
+    reserve_bytes: int,
+    progress: Callable[[int], None],
+) -> Written:
+    """Write a durable image in the format that its name implies.
 
-    `last`: that of the last backup, if there is one.
+    `pieces` must cover at least what has changed since `base`. `progress` receives the position.
+    Raises StorageError, OSError, and whatever `pieces` raises.
     """
-    with _file(path, "x+b") as file:
-        shares = last is not None and _begin_as(last, file)
-        file.truncate(size_bytes)
-        digest, end, written_bytes = sha256(), 0, 0
-        for offset, data in _chunks(pieces, size_bytes):
-            _free(file, end, offset)
-            written_bytes += _write_changes(file, offset, data, shares=shares)
-            _add(digest, offset, data)
-            end = offset + len(data)
-            progress(end)
-        _free(file, end, size_bytes)
-        sync_file(file.fileno(), whole=True)
-    return Image(digest.hexdigest(), written_bytes, shares)
+    written = Written()
+    old = Records(iter(()) if base is None else read_records(base.path, disk.size_bytes))
+    with (
+        OutputFile(path, reserve_bytes) as file,
+        OutputFile(checksum_file(path), reserve_bytes) as sums,
+    ):
+        writer = (
+            _VhdxWriter(file, disk, base, is_sparse=file_system.has_holes and os.name != "nt")
+            if format_of(path) is ImageFormat.VHDX
+            else _RawWriter(file, disk, base)
+        )
+        records = bytearray()
+
+        def record(block: int, digests: bytes | bytearray) -> None:
+            if digests != NO_DATA:
+                records.extend(pack_record(block, digests))
+                written.records += 1
+            if len(records) >= MIB:
+                sums.write(sums.written_bytes, records)
+                records.clear()
+
+        for piece in pieces:
+            block, end_bytes = (
+                piece.offset_bytes // BLOCK_BYTES,
+                piece.offset_bytes + piece.length_bytes,
+            )
+            for unchanged in old.before(block):
+                record(*unchanged)
+            _note_unreadable(piece, written.unreadable)
+            if piece.data is None and piece.mask == ALL_CHUNKS:
+                for number, before in old.before(-(-end_bytes // BLOCK_BYTES)):
+                    mask = differing(before, NO_DATA)
+                    writer.update(_Update(number, mask, mask, is_empty=True))
+            else:
+                digests = bytearray(old.take(block))
+                update = _compare(piece, digests)
+                if update.changed:
+                    writer.update(update)
+                    written.data_bytes += sum(len(data) for _, data in update.data)
+                record(block, digests)
+            progress(end_bytes)
+        for unchanged in old.before(disk.size_bytes):
+            record(*unchanged)
+        if base is not None and old.count != base.entry.records:
+            raise DiskLost(f"{checksum_file(base.path)} is damaged")
+        sums.write(sums.written_bytes, records)
+        writer.finish()
+        file.finish()
+        sums.finish()
+    return written
 
 
-def copy_image(source: Path, path: Path, progress: Progress) -> str:
-    """Copy any file, as `write_image` does. Returns the digest of `source`. Raises StorageError."""
-    with _file(source, "rb") as file:
-        size_bytes = file.seek(0, os.SEEK_END)
-        return write_image(path, size_bytes, _pieces_of(file, size_bytes), source, progress).digest
+def _compare(piece: Piece, digests: bytearray) -> _Update:
+    """Update the digests of a block from a piece, and return what has changed."""
+    update = _Update(piece.offset_bytes // BLOCK_BYTES)
+    data = memoryview(piece.data or b"")
+    for index, chunk in enumerate(chunks(piece.mask)):
+        digest = digest_of(data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES])
+        at = chunk * DIGEST_BYTES
+        if digest != digests[at : at + DIGEST_BYTES]:
+            digests[at : at + DIGEST_BYTES] = digest
+            update.changed |= 1 << chunk
+            update.zeroed |= (digest == ZERO) << chunk
+    for start, end in runs(update.changed & ~update.zeroed, piece.length_bytes):
+        at = (piece.mask & ((1 << start // CHUNK_BYTES) - 1)).bit_count() * CHUNK_BYTES
+        update.data.append((start, data[at : at + end - start]))
+    update.is_empty = digests == NO_DATA
+    return update
 
 
-def digest_of(path: Path, progress: Progress) -> str:
-    """The digest of what a file contains: read from the medium, if the system can do that.
+def _note_unreadable(piece: Piece, ranges: Ranges) -> None:
+    if piece.unreadable:
+        for start, end in runs(piece.unreadable, piece.length_bytes):
+            add_range(ranges, piece.offset_bytes + start, piece.offset_bytes + end)
+        if sum(end - start for start, end in ranges) >= _MAX_UNREADABLE_BYTES:
+            raise DiskLost(f"too many of its blocks cannot be read, from byte {ranges[0][0]} on")
 
-    It covers each chunk that is not all zero, and its offset. So holes take no time, and a copy
-    without holes has the same digest. Raises StorageError.
+
+class _RawWriter:
+    """Writes a sparse raw image."""
+
+    def __init__(self, file: OutputFile, disk: PointInTimeDisk, base: Image | None) -> None:
+        self._file, self._size_bytes = file, disk.size_bytes
+        if base is None:
+            make_sparse(file.fd)
+            file.extend(disk.size_bytes)
+            return
+        _limit_copy_on_write(file.fd)
+        with open(base.path, "rb") as source:
+            if not share_blocks(source.fileno(), file.fd):
+                message = f"{base.path}: cannot be reflinked; run the backup with --full"
+                raise StorageError(StorageFault.INVALID, message)
+
+    def update(self, update: _Update) -> None:
+        offset = update.block * BLOCK_BYTES
+        for start, data in update.data:
+            self._file.write(offset + start, data)
+        if update.zeroed:
+            for start, end in runs(update.zeroed, self._size_bytes - offset):
+                if not allocate_mode(self._file.fd, PUNCH, offset + start, end - start):
+                    self._file.write(offset + start, bytes(end - start))
+
+    def finish(self) -> None:
+        pass
+
+
+def _limit_copy_on_write(fd: int) -> None:
+    """Make XFS allocate one chunk for a write to a shared range, instead of 128 KiB."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):
+            raw = fcntl.ioctl(fd, _FS_IOC_FSGETXATTR, bytes(_FSXATTR.size))
+            flags, *others, _ = _FSXATTR.unpack(raw)
+            changed = _FSXATTR.pack(flags | _FS_XFLAG_COWEXTSIZE, *others, CHUNK_BYTES)
+            fcntl.ioctl(fd, _FS_IOC_FSSETXATTR, changed)
+
+
+class _VhdxWriter:
+    """Writes a dynamic or differencing VHDX with 1 MiB blocks ([MS-VHDX] sections 2.4 and 2.5).
+
+    The file is not made sparse on Windows, which refuses to mount such files. The BAT entries and
+    the sector bitmap are buffered for one group of blocks (a "chunk" in the specification).
     """
-    digest = sha256()
-    with _file(path, "rb") as file:
-        if hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        size_bytes = file.seek(0, os.SEEK_END)
-        for offset, data in _chunks(_pieces_of(file, size_bytes), size_bytes):
-            _add(digest, offset, data)
-            progress(offset + len(data))
-    return digest.hexdigest()
 
+    def __init__(
+        self, file: OutputFile, disk: PointInTimeDisk, base: Image | None, *, is_sparse: bool
+    ) -> None:
+        self._is_sparse = is_sparse
+        link = disk_id = None
+        if base is not None:
+            with open_backup_image(base) as parent:
+                assert isinstance(parent, VhdxDisk)
+                # Without an absolute path, a copied destination cannot refer to the original.
+                paths = ParentPaths(paths_between(file.path, base.path).relative)
+                link, disk_id = ParentLink(parent.data_write_guid, paths), parent.metadata.disk_id
+        new = NewDisk(
+            disk.size_bytes,
+            ImageKind.DYNAMIC if base is None else ImageKind.DIFFERENCING,
+            BLOCK_BYTES,
+            disk.block_size,
+            min(max(disk.physical_block_size // 4096 * 4096, disk.block_size), 4096),
+            link,
+            disk_id,
+            log_bytes=MIB,
+        )
+        header = FileIo(os.dup(file.fd), str(file.path))
+        try:
+            create_vhdx(header, new)
+        finally:
+            header.close_blocking()
+        self._file, self._geometry, self._bat_start = file, new.geometry, new.bat_start
+        self._end = os.fstat(file.fd).st_size
+        self._group = 0
+        self._entries: dict[int, int] = {}  # by index in the BAT
+        self._bitmap: bytearray | None = None
 
-def _add(digest: "Hash", offset: int, data: bytearray) -> None:
-    digest.update(offset.to_bytes(8, "big"))
-    digest.update(data)
+    def update(self, update: _Update) -> None:
+        geometry = self._geometry
+        group, position = divmod(update.block, geometry.chunk_ratio)
+        if group != self._group:
+            self._write_tables()
+            self._group = group
+        index = geometry.index(update.block)
+        # libvhdi reads a ZERO block from the parent, so use a hole wherever that costs nothing.
+        if update.is_empty and not self._is_sparse:
+            self._entries[index] = BlockState.ZERO
+            return
+        offset = self._allocate(BLOCK_BYTES)
+        for start, data in update.data:
+            self._file.write(offset + start, data)
+        if not geometry.has_parent or update.changed == ALL_CHUNKS:
+            self._entries[index] = offset | BlockState.FULLY_PRESENT
+            return
+        self._entries[index] = offset | BlockState.PARTIALLY_PRESENT
+        sector, width = geometry.sector_bytes, geometry.block_sectors // 8
+        changed = runs(update.changed, geometry.disk_bytes - update.block * BLOCK_BYTES)
+        bits = sum((1 << end // sector) - (1 << start // sector) for start, end in changed)
+        self._bitmap = self._bitmap or bytearray(BITMAP_BYTES)
+        self._bitmap[position * width : (position + 1) * width] = bits.to_bytes(width, "little")
 
+    def finish(self) -> None:
+        self._write_tables()
+        self._file.extend(self._end)
 
-def unreliable(folder: Path) -> StorageError:
-    """The error if a file that was just written has another digest."""
-    message = f"{folder}: does not return what was written to it; use another disk"
-    return StorageError(StorageFault.INVALID, message)
+    def _allocate(self, length_bytes: int) -> int:
+        self._end += length_bytes
+        return self._end - length_bytes
 
-
-def private(path: str, flags: int) -> int:
-    """An opener for files that no other user can read."""
-    return os.open(path, flags, 0o600)
-
-
-@contextmanager
-def _file(path: Path, mode: str) -> Iterator[FileIO]:
-    """Without a buffer: looking for holes moves the position."""
-    try:
-        with FileIO(path, mode, opener=private) as file:
-            yield file
-    except OSError as error:
-        raise open_error(error, str(path)) from error
-
-
-def _pieces_of(file: FileIO, size_bytes: int) -> Iterator[Piece]:
-    for start, end in data_runs(file.fileno(), 0, size_bytes):
-        for offset in range(start, end, PIECE_BYTES):
-            file.seek(offset)
-            data = file.read(min(PIECE_BYTES, end - offset))
-            yield Piece(offset, len(data), data)
-
-
-def _chunks(pieces: Iterable[Piece], size_bytes: int) -> Iterator[tuple[int, bytearray]]:
-    """The disk in chunks of `PIECE_BYTES`, without those that are all zero, whatever the pieces."""
-    for index, parts in groupby(_parts(pieces), lambda part: part[0] // PIECE_BYTES):
-        start = index * PIECE_BYTES
-        chunk = bytearray(min(PIECE_BYTES, size_bytes - start))
-        for offset, data in parts:
-            chunk[offset - start : offset - start + len(data)] = data
-        if not all_zero((chunk,)):
-            yield start, chunk
-
-
-def _parts(pieces: Iterable[Piece]) -> Iterator[tuple[int, memoryview]]:
-    """The data, cut where a chunk ends."""
-    for piece in pieces:
-        offset, data = piece.offset_bytes, memoryview(piece.data or b"")
-        while data:
-            length = PIECE_BYTES - offset % PIECE_BYTES
-            yield offset, data[:length]
-            offset, data = offset + length, data[length:]
-
-
-# Sharing blocks with the last image
-
-
-def _begin_as(last: Path, file: FileIO) -> bool:
-    """Let the empty file share all blocks of `last`, if the file system can do that."""
-    with suppress(OSError), open(last, "rb") as source:
-        return share_blocks(source.fileno(), file.fileno())
-    return False
-
-
-def _free(file: FileIO, start: int, end: int) -> None:
-    """Make a hole where the last image may have data. In a new file there is none."""
-    for data_start, data_end in data_runs(file.fileno(), start, end):
-        allocate_mode(file.fileno(), PUNCH, data_start, data_end - data_start)
-
-
-def _write_changes(file: FileIO, offset: int, data: bytearray, *, shares: bool) -> int:
-    """Write what the file does not have yet. Returns how much that was."""
-    old, unit = _ZEROES[: len(data)], _HOLE_BYTES
-    if shares:
-        old, unit = _content(file, offset, len(data)), _CHANGE_BYTES
-    if old == data:
-        return 0
-
-    def change(at: int) -> str:
-        part = data[at : at + unit]
-        return "" if part == old[at : at + unit] else "hole" if all_zero((part,)) else "data"
-
-    written_bytes = 0
-    for kind, run in groupby(range(0, len(data), unit), change):
-        places = [*run]
-        start, end = places[0], min(places[-1] + unit, len(data))
-        if kind == "hole":
-            _free(file, offset + start, offset + end)
-        elif kind == "data":
-            file.seek(offset + start)
-            while start < end:
-                start += file.write(memoryview(data)[start:end])
-            written_bytes += end - places[0]
-    return written_bytes
-
-
-def _content(file: FileIO, offset: int, length: int) -> bytes:
-    """What the last backup has there. Empty if that cannot be read: then all is written again."""
-    with suppress(OSError):
-        file.seek(offset)
-        return file.read(length)
-    return b""
+    def _write_tables(self) -> None:
+        if self._bitmap is not None:
+            offset = self._allocate(BITMAP_BYTES)
+            self._file.write(offset, self._bitmap)
+            index = self._geometry.bitmap_index(self._group)
+            self._entries[index] = offset | BlockState.FULLY_PRESENT
+        if self._entries:
+            indexes = range(min(self._entries), max(self._entries) + 1)
+            table = struct.pack(f"<{len(indexes)}Q", *(self._entries.get(i, 0) for i in indexes))
+            self._file.write(self._bat_start + indexes[0] * BAT_ENTRY_BYTES, table)
+        self._entries, self._bitmap = {}, None

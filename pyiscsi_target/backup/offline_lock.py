@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from ..state.state_file import give_to_owner_of
+from ..state.store import is_in_use
 from ..storage.file.lock import try_lock
 
 HANDOVER_TIMEOUT_S = 30.0
@@ -23,25 +24,27 @@ _BACKUP_LOCK, _SERVER_LOCK = "backup.lock", "starting.lock"
 
 @contextmanager
 def offline_backup(state_dir: Path) -> Iterator[None]:
-    """Announce that a backup may lock the state directory, after any waiting server has it."""
-    end_s = time.monotonic() + HANDOVER_TIMEOUT_S
-    while is_server_waiting(state_dir) and time.monotonic() < end_s:
-        time.sleep(_POLL_S)
-    with _holding(state_dir / _BACKUP_LOCK):
+    """Announce that a backup may lock the state directory."""
+    with holding(state_dir / _BACKUP_LOCK):
         yield
 
 
 @asynccontextmanager
 async def preempting_offline_backup(state_dir: Path) -> AsyncIterator[None]:
     """Make an offline backup release the state directory, which the block then locks."""
-    if not is_locked(state_dir / _BACKUP_LOCK):
+    if not is_offline_backup(state_dir):
         yield
         return
-    with _holding(state_dir / _SERVER_LOCK):
+    with holding(state_dir / _SERVER_LOCK):
         end_s = time.monotonic() + HANDOVER_TIMEOUT_S
-        while is_locked(state_dir / _BACKUP_LOCK) and time.monotonic() < end_s:  # noqa: ASYNC110
+        while is_in_use(state_dir) and time.monotonic() < end_s:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         yield
+
+
+def is_offline_backup(state_dir: Path) -> bool:
+    """Return whether a backup is running without a server."""
+    return is_locked(state_dir / _BACKUP_LOCK)
 
 
 def is_server_waiting(state_dir: Path) -> bool:
@@ -59,8 +62,8 @@ def is_locked(path: Path) -> bool:
 
 
 @contextmanager
-def _holding(path: Path) -> Iterator[None]:
-    """Hold the lock if possible. Without it, the server reports that the directory is in use."""
+def holding(path: Path) -> Iterator[None]:
+    """Hold the exclusive lock on a file that only signals a state, if that is possible."""
     with ExitStack() as stack:
         with suppress(OSError):
             file = stack.enter_context(open(path, "ab", opener=partial(os.open, mode=0o600)))

@@ -1,68 +1,54 @@
-"""What the disks of a server are at one instant, for whoever copies them.
+"""The disks and the state of a server at one point in time, as a backup reads them.
 
-The content is read afterwards, while hosts go on writing: the server keeps what they change.
-`admin.backup_client` gives an `PointInTime` of a running server, or of disks that no server uses.
+`admin.backup_client` provides one, from a running server or from disks that no server uses.
 """
 
-from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from ..state.store import Document
-from ..storage.base import Buffer
+from ..storage.copy_before_write import Piece
 from ..util.errors import ExpectedError
 
-PIECE_BYTES = 1 << 20  # the most that a piece has
+__all__ = ["DiskLost", "Piece", "PointInTime", "PointInTimeDisk", "PointInTimeLost"]
 
 
 class PointInTimeLost(ExpectedError):
-    """The rest of the content cannot be read any more. The message says why."""
+    """The rest of the content can no longer be read. The message says why."""
+
+
+class DiskLost(PointInTimeLost):
+    """One disk can no longer be read, but the following ones can."""
 
 
 @dataclass(frozen=True, slots=True)
 class PointInTimeDisk:
-    """One disk as hosts saw it. Its config may leave some of these sizes to its image.
-
-    `data_bytes`: about how much of it is no hole, for the progress. None: unknown.
-    """
+    """One disk as hosts saw it."""
 
     name: str
+    path: str  # as in the config
     size_bytes: int
-    block_size: int
+    block_size: Literal[512, 4096]
     physical_block_size: int
-    data_bytes: int | None = None
+    format: Literal["raw", "vhd", "vhdx"]
+    fixed: bool  # all of its space is allocated
+    thin: bool  # hosts can unmap its blocks
+    only_changes: bool = False  # its pieces cover only the changes since the requested backup
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
-    """The next `length_bytes` of a disk. `data`: None if they are a hole, which has any length.
-
-    The data is valid until the next piece is read. It begins at a multiple of 64 KiB.
-    """
-
-    offset_bytes: int
-    length_bytes: int
-    data: Buffer | None
-
-
-class PointInTime(ABC):
-    """The disks and the state of a server at one instant.
-
-    It ends when all disks are read, or at the end of a `with` block. What is left then is given up.
-
-    `time_s`: when it was, as `time.time` counts. `not_ready`: the disks without content, with the
-    reason of each. `state`: all documents of the state directory by name, as `StateStore.save`
-    takes them. Those of disks in Ceph are among them.
-    """
+class PointInTime:
+    """What a server was serving at `time_s`. Hosts keep writing while it is read."""
 
     time_s: float
     disks: Sequence[PointInTimeDisk]
-    not_ready: Mapping[str, str]
-    state: Mapping[str, Document]
+    not_ready: Mapping[str, str]  # the disks without content, with the reasons
+    state: Mapping[str, Document]  # all state documents, including those in Ceph
+    config_text: str  # of the config that is being served; the file may have changed since
+    reserves: Mapping[int, int]  # the bytes to leave free, by `st_dev`
+    read: Callable[[], Iterator[tuple[PointInTimeDisk, Iterator[Piece]]]]
+    """Yields each disk with its pieces, in ascending order. Blocking, and can be called only once.
 
-    @abstractmethod
-    def read(self) -> Iterator[tuple[PointInTimeDisk, Iterator[Piece]]]:
-        """Each disk in the order of `disks`, with its whole content from front to back. Only once.
-
-        Blocking. Both raise InstantLost. Then nothing of this instant counts, whatever was read.
-        """
+    A piece is valid until the next one is read. Raises PointInTimeLost.
+    """

@@ -1,9 +1,10 @@
-"""The config, the secrets and the state of a server, as another machine can use them.
+"""Converts the config, the secrets and the state of a server so that another machine can use them.
 
-All files are in the folder of the config, and all disks are raw images. Hosts notice no difference:
-identities, reservations and block sizes stay.
+All files move into the directory of the config. Hosts see no difference, because identities,
+reservations and block sizes are kept.
 """
 
+import tomllib
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,59 +13,60 @@ import tomlkit
 
 from ..config.create import numbers
 from ..config.edit import set_portals
-from ..config.load import read_content
 from ..config.model import Config
 from ..config.pipe import folder_of
-from ..disks.images import DOCUMENT
 from ..disks.records import DiskRecord
 from ..state.store import Document
 from ..storage.create import ImageFormat
 from ..storage.schemes import is_volatile, without_filters
+from .manifest import DISKS, SECRETS, STATE
 from .point_in_time import PointInTimeDisk
 
-CONFIG, DISKS, SECRETS = "config.toml", "config.disks", "config.secrets"
-STATE = "state"  # as without `state_dir`
-_USUAL_BLOCK_BYTES = {"block_size": 512, "physical_block_size": 4096}  # of raw images
+_RAW_DEFAULTS = {"block_size": 512, "physical_block_size": 4096}
 
-# Keys of the config that a raw image beside it does not need, or cannot have
-_OF_OTHER_IMAGES = ("format", "size", "kind", "data_pool", "differencing_of", "space_limit")
-_OF_OTHER_FOLDERS = ("ceph_conf", "ceph_user", "ceph_object", "parent_folders", "backup_folder")
+# Config keys that do not apply to an image next to the config
+_IMAGE_KEYS = ("format", "size", "kind", "data_pool", "differencing_of", "space_limit")
+_SERVER_KEYS = ("ceph_conf", "ceph_user", "ceph_object", "parent_folders", "backup_folder")
 
-_OF_OLD_FILES = ("image", "parent_folders", "served_bytes")  # in the entry of a disk
-_OF_OLD_SERVER = ("hosts", "backups")  # documents about what it has seen there
+_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes")  # in a disk's record
+# Documents about the old server itself. With "place", a restored server would warn of a clone.
+LOCAL_DOCUMENTS = ("hosts", "backups", "place")
 
 
-def image_of(disk: str) -> str:
-    """Where the image of a disk is, for the config."""
-    return f"{DISKS}/{disk}.img"
+def persistent_disks(config_text: str) -> list[str]:
+    """Return the disks of a valid config, except for those in memory."""
+    disks = tomllib.loads(config_text).get("disks", {})
+    return [name for name, table in disks.items() if not is_volatile(table["path"])]
+
+
+def set_image(table: MutableMapping[str, Any], disk: str, image_format: ImageFormat) -> None:
+    """Point the table of a disk at its image next to the config, and keep its filters."""
+    filters = table["path"].removesuffix(without_filters(table["path"]))
+    table["path"] = f"{filters}{DISKS}/{disk}{image_format.value}"
 
 
 def portable_config(
-    path: Path, config: Config, disks: Iterable[PointInTimeDisk]
+    text: str, path: Path, config: Config, disks: Iterable[PointInTimeDisk]
 ) -> tuple[str, dict[str, bytes]]:
-    """The text of the config, and the secret files that it names then. Raises OSError.
-
-    `config`: what the file at `path` says.
-    """
-    document = tomlkit.parse(read_content(path).decode("utf-8-sig").replace("\r\n", "\n"))
+    """Return the converted `text` of the config at `path`, and its secret files. Raises OSError."""
+    document = tomlkit.parse(text.replace("\r\n", "\n"))
     server = document.get("server", {})
     if "state_dir" in server:
         server["state_dir"] = STATE
-    remove(server, _OF_OTHER_FOLDERS)
-    if config.gateways:  # they share disks in Ceph
-        remove(document, ("gateways",))
+    remove_keys(server, _SERVER_KEYS)
+    if "gateways" in document:  # they share disks in Ceph
+        remove_keys(document, ("gateways",))
         set_portals(document, [*map(str, config.server.portals)])
     tables = document.get("disks", {})
-    for name in tables:
-        if not is_volatile(old := tables[name]["path"]):
-            tables[name]["path"] = f"{old.removesuffix(without_filters(old))}{image_of(name)}"
-            remove(tables[name], _OF_OTHER_IMAGES)
+    for name in persistent_disks(text):
+        set_image(tables[name], name, ImageFormat.RAW)
+        remove_keys(tables[name], _IMAGE_KEYS)
     for disk in disks:
-        for key, usual in _USUAL_BLOCK_BYTES.items():
-            if (value := getattr(disk, key)) != tables[disk.name].get(key, usual):
+        for key, default in _RAW_DEFAULTS.items():
+            if (value := getattr(disk, key)) != tables[disk.name].get(key, default):
                 tables[disk.name][key] = value
     files: dict[Path, str] = {}
-    for chap in _with_secrets(document):
+    for chap in _tables_with_secrets(document):
         old = folder_of(path) / Path(chap["secret_file"]).expanduser()
         if old not in files:
             names = (f"{SECRETS}/{old.stem}{number}{old.suffix}" for number in numbers())
@@ -73,31 +75,31 @@ def portable_config(
     return tomlkit.dumps(document), {name: file.read_bytes() for file, name in files.items()}
 
 
-def remove(table: MutableMapping[str, Any], keys: Sequence[str]) -> None:
-    """Remove the keys that a table of a config has."""
+def remove_keys(table: MutableMapping[str, Any], keys: Sequence[str]) -> None:
+    """Remove keys from a table of a config, if it has them."""
     for key in keys:
         table.pop(key, None)
 
 
-def _with_secrets(value: object) -> Iterator[MutableMapping[str, Any]]:
-    """All tables in the config that name a secret file."""
+def _tables_with_secrets(value: object) -> Iterator[MutableMapping[str, Any]]:
     if isinstance(value, MutableMapping):
         if "secret_file" in value:
             yield value
         value = [*value.values()]
     if isinstance(value, list):
         for one in value:
-            yield from _with_secrets(one)
+            yield from _tables_with_secrets(one)
 
 
-def portable_state(
-    state: Mapping[str, Document], disks: Iterable[PointInTimeDisk]
-) -> dict[str, Document]:
-    """The documents, with the disks as raw images."""
-    entries = dict(state.get(DOCUMENT, {}).get("disks", {}))
-    for disk in disks:
-        if disk.name in entries:
-            kept = {key: one for key, one in entries[disk.name].items() if key not in _OF_OLD_FILES}
-            entries[disk.name] = {**kept, **DiskRecord(ImageFormat.RAW, disk.size_bytes).entry}
-    documents = {name: one for name, one in state.items() if name not in _OF_OLD_SERVER}
-    return {**documents, DOCUMENT: {"disks": entries}}
+def portable_state(state: Mapping[str, Document]) -> dict[str, Document]:
+    """Return the documents that belong to the disks, not to the old server."""
+    return {name: one for name, one in state.items() if name not in LOCAL_DOCUMENTS}
+
+
+def with_new_images(identities: Document, records: Mapping[str, DiskRecord]) -> Document:
+    """Return the identities document with these records in place of the old files' records."""
+    entries = dict(identities.get("disks", {}))
+    for name in entries.keys() & records.keys():
+        kept = {key: one for key, one in entries[name].items() if key not in _OLD_FILE_KEYS}
+        entries[name] = {**kept, **records[name].entry}
+    return {**identities, "disks": entries}

@@ -1,121 +1,228 @@
-"""Writes a backup: a folder with the config, the state and the disks of one instant."""
+"""Writes a backup: the config, the state and the disks of a server at one point in time."""
 
-import os
-from collections.abc import Callable
+import json
+import secrets
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from socket import gethostname
 
 from ..config.load import load_config
 from ..config.model import Config
+from ..config.values import format_size
 from ..disks.images import DOCUMENT
-from ..log import iso_time
-from ..state.state_file import Document, encode
-from ..state.store import StateError, StateReader
+from ..state.state_file import Document, StateError, decode, encode
 from ..storage.base import StorageError, StorageFault
+from ..storage.create import ImageFormat
+from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..version import find_version
-from .folder import CONTENTS, backups_in, contents_of, new_backup
-from .images import Progress, digest_of, private, unreliable, write_image
-from .point_in_time import PointInTime
-from .portable import CONFIG, DISKS, SECRETS, STATE, image_of, portable_config, portable_state
+from .checksums import checksum_file
+from .destination import Backup, Image, images_by_disk, new_backup, seal
+from .images import write_image
+from .manifest import (
+    CONFIG,
+    DISKS,
+    SECRETS,
+    STATE,
+    BackupFormat,
+    DiskEntry,
+    Manifest,
+    embedded,
+    read_small,
+    write_manifest,
+    write_private,
+)
+from .output_file import FileSystem
+from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
+from .portable import persistent_disks, portable_config, portable_state
+from .verification import Progress
+
+MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
 
 
-@dataclass(frozen=True, slots=True)
-class NewBackup:
-    """`last`: the one before it. `shares`: whether it has all but `written_bytes` from that."""
+@dataclass
+class Job:
+    """A backup that is about to be written."""
 
-    path: Path
-    last: Path | None
-    written_bytes: int
-    shares: bool
+    destination: Path
+    config_file: Path
+    config: Config
+    file_system: FileSystem
+    earlier: list[Backup]  # newest first
+    format: BackupFormat
+    selected: Collection[str] = ()  # empty: all disks
+    bases: dict[str, Image] = field(default_factory=dict)
+    unverified: set[str] = field(default_factory=set)  # disks whose images are locked by a writer
+    id: str = field(default_factory=lambda: secrets.token_hex(8))
 
+    @property
+    def destination_id(self) -> str:
+        """What identifies the destination, even if another drive is mounted at the same path."""
+        manifests = (backup.manifest for backup in self.earlier)
+        return next((one.destination for one in manifests if one and one.destination), self.id)
 
-def write_backup(
-    folder: Path,
-    path: Path,
-    config: Config,
-    instant: PointInTime,
-    tell: Callable[[int, int], None],
-) -> NewBackup:
-    """Write a backup of the server with the config at `path`, and compare it with its disks.
+    @property
+    def is_incremental(self) -> bool:
+        """Whether an image in this destination can build on an earlier one."""
+        return self.format == "vhdx" or self.file_system.has_reflinks
 
-    `tell` gets the bytes that are done, and all. Only within `one_at_a_time`. Raises ExpectedError
-    and OSError; then there is no new backup.
-    """
-    earlier = backups_in(folder)
-    last = earlier[0] if earlier else None
-    about: Document = {"host": gethostname(), "config": str(path.absolute())}
-    if last is not None:
-        _require_same_server(last, about, instant)
-    with new_backup(folder, instant.time_s) as (new, backup):
-        _write_config(new, path, config, instant)
-        progress = Progress(2 * sum(disk.size_bytes for disk in instant.disks), tell)
-        images = {}
-        for disk, pieces in instant.read():
-            name = image_of(disk.name)
-            images_before = (one / name for one in earlier if (one / name).is_file())
-            before = next(images_before, None)
-            images[name] = write_image(new / name, disk.size_bytes, pieces, before, progress)
-            progress.next(disk.size_bytes)
-        files = {}
-        for file in filter(Path.is_file, sorted(new.rglob("*"))):
-            name = file.relative_to(new).as_posix()
-            files[name] = digest_of(file, progress)
-            if name in images:
-                progress.next(file.stat().st_size)
-                if files[name] != images[name].digest:
-                    raise unreliable(folder)
-        disks = {
-            disk.name: {
-                "image": image_of(disk.name),
-                "size_bytes": disk.size_bytes,
-                "was": config.disks[disk.name].path,
-            }
-            for disk in instant.disks
-        }
-        about |= {"time": iso_time(instant.time_s), "version": find_version(), "disks": disks}
-        about |= {"missing": dict(instant.not_ready), "files": files}
-        _write(new / CONTENTS, encode(1, about))
-    written_bytes = sum(image.written_bytes for image in images.values())
-    shares = any(image.shares for image in images.values())
-    return NewBackup(backup, last, written_bytes, shares)
+    def choose_bases(self) -> None:
+        """Build on the newest image of each disk, unless it is damaged or its chain is full."""
+        for disk, images in images_by_disk(self.earlier).items():
+            newest = images[0].entry
+            length = sum(image.entry.family == newest.family for image in images)
+            if (
+                self.is_incremental
+                and images[0].is_good
+                and newest.family
+                and disk not in self.unverified
+                and newest.format == self.format
+                and (self.format == "raw" or length < MAX_CHAIN)
+            ):
+                self.bases[disk] = images[0]
 
+    def base_for(self, disk: PointInTimeDisk) -> Image | None:
+        """Return the image to build on. A disk whose geometry has changed has none."""
+        base = self.bases.get(disk.name)
+        geometry = base and (base.entry.size_bytes, base.entry.block_size)
+        return base if geometry == (disk.size_bytes, disk.block_size) else None
 
-def _write_config(new: Path, path: Path, config: Config, instant: PointInTime) -> None:
-    """Write all but the images, and make sure that a server could use it."""
-    for part in (DISKS, SECRETS, STATE):
-        (new / part).mkdir(mode=0o700)
-    text, files = portable_config(path, config, instant.disks)
-    files[CONFIG] = text.encode()
-    for name, document in portable_state(instant.state, instant.disks).items():
-        files[f"{STATE}/{name}.json"] = encode(1, document)  # a server makes the second file
-    for name, content in files.items():
-        _write(new / name, content)
-    load_config(new / CONFIG)
+    def unfit_disks(self, served: PointInTime) -> dict[str, str]:
+        """Return the disks that the destination cannot hold, with the reasons."""
+        unfit, reserve_bytes = {}, served.reserves.get(self.file_system.device, 0)
+        for disk in served.disks:
+            size = format_size(disk.size_bytes)
+            if self.format == "vhdx" and disk.size_bytes > DISK_BYTES_MAX:
+                unfit[disk.name] = f"a VHDX image cannot hold {size}; use --format raw"
+            elif self.format == "raw" and not self.file_system.fits_raw(
+                disk.size_bytes, reserve_bytes
+            ):
+                unfit[disk.name] = f"a raw image of {size} does not fit there; use --format vhdx"
+        return unfit
 
+    def require_same_server(self, served: PointInTime) -> None:
+        """Raise StorageError if the destination has the backups of another server.
 
-def _write(path: Path, content: bytes) -> None:
-    with open(path, "xb", opener=private) as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-
-
-def _require_same_server(last: Path, about: Document, instant: PointInTime) -> None:
-    """Or `--keep` and `restore` would take the backups of two servers for those of one."""
-    with suppress(StateError):  # a damaged one tells nothing
-        then = contents_of(last)
-        same_place = about.items() <= then.items()
-        if not same_place and not _seeds(instant.state.get(DOCUMENT)) & _seeds(
-            StateReader(last / STATE).load(DOCUMENT)
-        ):
-            message = (
-                f"{last.parent}: has backups of another server, with the config {then['config']} on"
-                f" {then['host']}; use another folder"
+        Otherwise `--keep` and `restore` would mix up the two.
+        """
+        last = next((backup for backup in self.earlier if backup.manifest is not None), None)
+        if last is None or (then := last.manifest) is None:
+            return
+        if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
+            return
+        name, identities = f"{STATE}/{DOCUMENT}.json", None
+        with suppress(OSError, StateError):
+            raw = then.content_of(name) if name in then.files else read_small(last.path / name)
+            identities = decode(raw, name).document
+        if not _seeds(identities) & _seeds(served.state.get(DOCUMENT)):
+            raise StorageError(
+                StorageFault.INVALID,
+                f"{self.destination}: has backups of another server (config {then.config} on"
+                f" {then.host}); use another directory",
             )
-            raise StorageError(StorageFault.INVALID, message)
+
+
+def remembered_format(backups: Sequence[Backup]) -> BackupFormat:
+    """Return the format of the newest backup, or raw if there is none."""
+    return next((backup.manifest.format for backup in backups if backup.manifest), "raw")
 
 
 def _seeds(identities: Document | None) -> set[str]:
-    return {one["seed"] for one in (identities or {}).get("disks", {}).values() if "seed" in one}
+    entries = (identities or {}).get("disks", {}).values()
+    return {json.dumps(entry["seed"]) for entry in entries if "seed" in entry}
+
+
+def write_backup(
+    job: Job, served: PointInTime, skipped: Mapping[str, str], progress: Progress
+) -> Backup:
+    """Write a backup of all disks that can be read. `skipped` has the reasons for known others.
+
+    The destination must be locked. Raises ExpectedError and OSError, and then leaves nothing.
+    """
+    missing, disks = {**served.not_ready, **skipped}, {}
+    total_bytes, done_bytes = sum(disk.size_bytes for disk in served.disks), 0
+    with new_backup(job.destination, served.time_s) as (directory, final):
+        files = _write_small_files(directory, job, served)
+        for disk, pieces in served.read():
+            path = directory / DISKS / f"{disk.name}{ImageFormat[job.format.upper()].value}"
+            base, reserve_bytes = job.base_for(disk), served.reserves.get(job.file_system.device, 0)
+            assert base is not None or not disk.only_changes
+
+            def advance(position: int, before: int = done_bytes) -> None:
+                progress(before + position, total_bytes)
+
+            try:
+                written = write_image(
+                    path, disk, pieces, base, job.file_system, reserve_bytes, advance
+                )
+            except DiskLost as error:
+                missing[disk.name] = str(error)
+                path.unlink()
+                checksum_file(path).unlink()
+                continue
+            finally:
+                done_bytes += disk.size_bytes
+            seal(path, served.time_s)
+            seal(checksum_file(path), served.time_s)
+            disks[disk.name] = DiskEntry(
+                size_bytes=disk.size_bytes,
+                was=disk.path,
+                format=job.format,
+                original_format=disk.format,
+                block_size=disk.block_size,
+                physical_block_size=disk.physical_block_size,
+                fixed=disk.fixed,
+                thin=disk.thin,
+                family=job.id if base is None else base.entry.family,
+                records=written.records,
+                written_bytes=written.data_bytes,
+                unreadable=written.unreadable,
+            )
+        others = [
+            name for name in persistent_disks(served.config_text) if name not in {*disks, *missing}
+        ]
+        if not job.selected:
+            missing |= dict.fromkeys(others, "it is not being served yet")
+        require_some_disk(disks, missing)
+        manifest = Manifest(
+            id=job.id,
+            destination=job.destination_id,
+            format=job.format,
+            time_s=served.time_s,
+            host=gethostname(),
+            config=str(job.config_file.absolute()),
+            version=find_version(),
+            disks=disks,
+            missing=missing,
+            excluded=others if job.selected else [],
+            files=embedded(files),
+        )
+        write_manifest(directory, manifest)
+    return Backup(final, manifest)
+
+
+def require_some_disk(disks: Collection[str], missing: Mapping[str, str]) -> None:
+    """Raise StorageError if no disk is left, because such a backup would only displace others."""
+    if not disks:
+        reasons = "; ".join(f'disk "{name}": {why}' for name, why in missing.items())
+        raise StorageError(StorageFault.INVALID, f"no disk can be backed up: {reasons}")
+
+
+def small_files(job: Job, served: PointInTime) -> dict[str, bytes]:
+    """Return the config, the secrets and the state, by their names in a backup. Raises OSError."""
+    text, files = portable_config(served.config_text, job.config_file, job.config, served.disks)
+    files[CONFIG] = text.encode()
+    for name, document in portable_state(served.state).items():
+        files[f"{STATE}/{name}.json"] = encode(1, document)  # a server adds the second copy
+    return files
+
+
+def _write_small_files(directory: Path, job: Job, served: PointInTime) -> dict[str, bytes]:
+    for part in (DISKS, SECRETS, STATE):
+        (directory / part).mkdir(mode=0o700)
+    files = small_files(job, served)
+    for name, content in files.items():
+        write_private(directory / name, content)
+    load_config(directory / CONFIG)  # a restored server must be able to use it
+    return files

@@ -1,31 +1,36 @@
-"""`pyiscsi-target restore`: make a server of a backup."""
+"""`pyiscsi-target restore`: restore a server from a backup."""
 
-import shlex
+import logging
+import sys
 from collections.abc import Sequence
-from pathlib import Path
 
 import click
 
-from ..backup.portable import CONFIG
-from ..backup.restoring import Restore
-from ..backup.restoring import restore as restore_backup
+from ..admin.command_line import command_line
+from ..backup.destination import local_directory
+from ..backup.manifest import CONFIG
+from ..backup.restoring import RestoreOptions
+from ..backup.restoring import restore as restore_server
+from ..util.errors import ExpectedError
 from .options import PORTAL
 from .output import progress_bar, say, tell
 
+# Without a handler, Python would print log events that repeat the command's own messages.
+logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
+
 _QUESTION = """\
-The disks get the names and the reservations that they had then. So the old server must never start
-again, and all hosts that use its disks must be off. Otherwise hosts take the old disks and these
-for two paths to one disk, and destroy the data.
-Are they off, and is the old server gone?"""
+The restored disks keep their serial numbers, WWNs and reservations. If a host can see both them and
+the old disks, it treats them as two paths to one disk and corrupts the data.
+Are all hosts shut down, and will the old server never start again?"""
 
 
 @click.command()
-@click.argument("folder", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@click.argument("into", type=click.Path(path_type=Path, file_okay=False), default=".")
+@click.argument("folder", type=click.Path(file_okay=False))
+@click.argument("into", type=click.Path(file_okay=False), default=".")
 @click.option(
     "--as-copy",
     is_flag=True,
-    help="Give targets and disks other names, to look at a backup beside the old server.",
+    help="Use new target names and WWNs, so that the copy can run next to the old server.",
 )
 @click.option(
     "--portal",
@@ -33,24 +38,57 @@ Are they off, and is the old server gone?"""
     type=PORTAL,
     multiple=True,
     metavar="HOST:PORT",
-    help="Address to listen on. Can be repeated.  [default: the old ones, or all of this machine if"
-    " it has none of them]",
+    help="Address to listen on. Can be repeated.  [default: the old addresses]",
 )
+@click.option("--disk", "disks", multiple=True, help="Restore only this disk. Can be repeated.")
 @click.option(
-    "--force", is_flag=True, help=f"Move a {CONFIG} that is there away, with its state and disks."
+    "--original-format", is_flag=True, help="Restore VHD and VHDX disks as such, not as raw images."
+)
+@click.option("--damaged", is_flag=True, help="If no backup is intact, restore damaged disks too.")
+@click.option(
+    "--force", is_flag=True, help=f"Move an existing {CONFIG} away, with its state and disks."
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--dry-run", is_flag=True, help="Make all checks and read the backup, but restore nothing."
+)
 def restore(
-    folder: Path, into: Path, as_copy: bool, portals: Sequence[str], force: bool, yes: bool
+    folder: str,
+    into: str,
+    as_copy: bool,
+    portals: Sequence[str],
+    disks: Sequence[str],
+    original_format: bool,
+    damaged: bool,
+    force: bool,
+    yes: bool,
+    dry_run: bool,
 ) -> None:
-    """Make a server of a backup, in the folder INTO, by default the current one.
+    """Restore a server from FOLDER into the directory INTO, by default the current one.
 
-    FOLDER is a backup, or the folder of several: then the newest good one is taken. All disks
-    become raw images, whatever they were. Nothing is overwritten.
+    FOLDER is a single backup, or a destination, whose newest intact backup is used. If none is
+    intact, the intact disks of the best one are restored, and the exit status is 1. Nothing is
+    overwritten. Backups do not include snapshots.
+
+    To restore one disk of an existing server, use `backups restore`.
     """
-    if not (yes or as_copy):
+    source, directory = local_directory(folder), local_directory(into)
+    if not source.is_dir():
+        raise click.BadParameter(f"Directory {folder!r} does not exist.", param_hint="FOLDER")
+    if not (yes or as_copy or dry_run):
         click.confirm(_QUESTION, abort=True, err=True)
-    with progress_bar("restoring") as advance:
-        backup = restore_backup(folder, Restore(into, as_copy, portals, force), tell, advance)
-    say(f"{into / CONFIG}: restored from {backup}. To start the server, run:")
-    say(shlex.join(["pyiscsi-target", "serve", str(into / CONFIG)]))
+    options = RestoreOptions(
+        directory, as_copy, portals, force, disks, original_format, damaged, dry_run
+    )
+    with progress_bar("restoring") as progress:
+        restored = restore_server(source, options, tell, progress)
+    for problem in restored.problems:
+        tell(logging.ERROR, f"{restored.backup}: {problem}")
+    if dry_run:
+        say(f"{directory / CONFIG} will be restored from {restored.backup}.")
+        say("This was a dry run; nothing was changed.")
+    else:
+        say(f"Restored {directory / CONFIG} from {restored.backup}. To start the server, run:")
+        say(command_line("serve", str(directory / CONFIG)))
+    if restored.problems:
+        sys.exit(ExpectedError.exit_status)

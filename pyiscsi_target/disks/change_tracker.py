@@ -26,7 +26,6 @@ from ..storage.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from ..storage.file.durability import sync_directory
 from ..storage.scratch_file import ScratchFile
 from ..storage.tracking_store import TrackingStore
-from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions
 
@@ -46,7 +45,7 @@ class ChangeTracker:
     """The state that backups keep for one disk. It follows the disk's store from open to close."""
 
     def __init__(self, unit: LogicalUnit, state_dir: Path) -> None:
-        self.is_restoring = False  # a backup is being restored; the disk is not ready meanwhile
+        self.is_restoring = False  # a backup is being restored into the disk
         self.restore_marker = state_dir / f"{unit.name}.restoring"  # exists until that is complete
         self._unit = unit
         self._file = state_dir / f"{unit.name}.changes"
@@ -54,6 +53,7 @@ class ChangeTracker:
         self._filter: TrackingStore | None = None  # has the most recent changes
         self._copy: CopyBeforeWrite | None = None
         self._is_suspended = False
+        self._opened: os.stat_result | None = None  # identifies a read-only image file
 
     @property
     def is_being_copied(self) -> bool:
@@ -86,6 +86,11 @@ class ChangeTracker:
         self._copy = self._filter.copy = CopyBeforeWrite(self._filter.inner, scratch, wanted)
         self._copy.ended.add_done_callback(lambda _: self._end_copy())
         return self._copy, wanted is not None
+
+    def copy_of_constant(self, store: BackingStore, scratch: ScratchFile) -> CopyBeforeWrite:
+        """Return a copy of a store beneath the disk that hosts cannot change."""
+        self._copy = CopyBeforeWrite(store, scratch)
+        return self._copy
 
     def _end_copy(self) -> None:
         if self.is_being_copied:  # by the next backup
@@ -131,8 +136,6 @@ class ChangeTracker:
     def attach(self, store: BackingStore) -> BackingStore:
         """Return what the logical unit must use for a store that was just opened."""
         self._is_suspended, self._filter = False, None
-        if self.is_restoring:
-            return AbsentStore("is being restored from a backup", store, StorageFault.BUSY)
         if not self._bitmaps and not self.is_being_copied:
             return store
         self._filter = TrackingStore(store)
@@ -144,8 +147,8 @@ class ChangeTracker:
     async def suspend(self, *, keeps_content: bool) -> None:
         """Prepare for the store to be closed and reopened, as for a snapshot."""
         self._collect()
-        if not keeps_content or not self._unit.store.is_ready:
-            self.invalidate("its content was replaced")
+        if not keeps_content or self._filter is None or not self._unit.store.is_ready:
+            self.invalidate("its image was replaced")
             self._filter = None
             return
         self._is_suspended = True
@@ -159,7 +162,7 @@ class ChangeTracker:
         self.invalidate("it was closed")
         self._is_suspended = False
         path, descriptor = backend.path, store.locked_fd
-        opened = None
+        opened = self._opened if bitmaps else None
         if bitmaps and descriptor is not None:
             with suppress(OSError):
                 opened = await run_in_thread(partial(os.fstat, descriptor))
@@ -188,6 +191,9 @@ class ChangeTracker:
                 "restoring it from a backup was interrupted; run `pyiscsi-target backups restore`"
                 f" again, or delete {self.restore_marker} to serve it as it is",
             )
+        self._opened = None
+        with suppress(OSError):
+            self._opened = None if image is None else image.stat()
         bitmaps: _Bitmaps = {}
         with suppress(OSError, ValueError, zlib.error):
             content = self._file.read_bytes()
@@ -195,7 +201,7 @@ class ChangeTracker:
             sync_directory(self._file.parent)
             header, _, data = zlib.decompress(content).partition(b"\n")
             version, fingerprint, pages = json.loads(header)
-            if image is None or (version, fingerprint) != (_FORMAT, _fingerprint(image.stat())):
+            if not self._opened or (version, fingerprint) != (_FORMAT, _fingerprint(self._opened)):
                 return {}
             offsets = iter(range(0, len(data), PAGE_BYTES))
             for destination, backup, numbers in pages:

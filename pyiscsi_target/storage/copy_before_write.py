@@ -14,7 +14,6 @@ from itertools import chain
 from typing import Any
 
 from .base import BackingStore, Buffer, Provisioning, StorageError, StorageFault, end_of
-from .before_writes import BeforeWrites as BeforeWrites
 from .blocks.buffers import all_zero, fill_zeroes
 from .dirty_bitmap import (
     ALL_CHUNKS,

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,6 @@ from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.backup.point_in_time import PointInTimeLost
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.state.store import StateReader
-from pyiscsi_target.storage.copy_before_write import BeforeWrites
 from tests.support.protocol.reserving import (
     PREEMPT,
     REGISTER,
@@ -84,7 +84,7 @@ class Gate:
 
 
 def is_copied(live, disk):
-    return isinstance(live.app._units[disk].store, BeforeWrites)
+    return live.app._disks.by_name[disk].tracker.is_being_copied
 
 
 async def write(peer, lun, lba, number):
@@ -184,6 +184,15 @@ async def snapshot(live):
     await asyncio.to_thread(ask, state_dir, "snapshot", disks=["raw"], snapshot="one")
 
 
+async def restore_snapshot(live):
+    await snapshot(live)
+    state_dir = live.app.service.config.server.state_dir
+    request = partial(ask, state_dir, "restore", disks=["raw"], snapshot="one")
+    with pytest.raises(ControlError, match="is being backed up"):
+        await asyncio.to_thread(request)
+    await asyncio.to_thread(request, force=True)
+
+
 async def stop(live):
     await live.drain()
 
@@ -195,17 +204,28 @@ async def lose_disk(live):
 
 @pytest.mark.parametrize(
     ("end", "reason"),
-    [(snapshot, "changed its file"), (stop, "server stops"), (lose_disk, "unplugged")],
+    [(restore_snapshot, "was replaced"), (stop, "server"), (lose_disk, "unplugged")],
 )
 async def test_the_instant_is_lost(tmp_path, end, reason):
     (tmp_path / "raw.img").write_bytes(DATA)  # more than fits into the socket
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         async with Gate(live, DISKS) as gate:
             ended = asyncio.create_task(end(live))
-            await live.until(lambda: not is_copied(live, "vhd"))
+            await live.until(lambda: not is_copied(live, "raw"))
             with pytest.raises(PointInTimeLost, match=reason):
                 await gate.read()
         await ended
+
+
+async def test_a_backup_survives_a_snapshot(tmp_path):
+    (tmp_path / "raw.img").write_bytes(DATA)
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        peer = await live.log_in()
+        async with Gate(live, ["raw"]) as gate:
+            await write(peer, 0, 8190, 1)
+            await snapshot(live)
+            await write(peer, 0, 7000, 2)
+            assert await gate.read() == {"raw": DATA}
 
 
 async def test_a_command_that_leaves_ends_the_backup_at_once(tmp_path):

@@ -7,12 +7,10 @@ from random import Random
 
 import pytest
 
-from pyiscsi_target.admin.backup_client import instant_of
-from pyiscsi_target.backup.folder import one_at_a_time
-from pyiscsi_target.backup.restoring import Restore, restore
-from pyiscsi_target.backup.writing import write_backup
+from pyiscsi_target.admin.actions.backup import BackUp
+from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.backup.restoring import RestoreOptions, restore
 from pyiscsi_target.client import Portal, Session
-from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, create_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
@@ -132,17 +130,22 @@ async def back_up(portal, config, disks, times=3):
                 most.extend(len(host.steps) for host in hosts)
 
             into = config.parent / f"restored-{number}"
-            copy = await asyncio.to_thread(back_up_and_restore, config, disks, into, taken)
+            copy = await asyncio.to_thread(back_up_and_restore, config, into, taken)
             for host, first, last in zip(hosts, least, most, strict=True):
                 assert await asyncio.to_thread(host.matches, copy, first, last)
         stopped.set()
 
 
-def back_up_and_restore(config, disks, into, taken):
-    """The disks of a server that was restored from a new backup."""
-    folder, loaded = config.parent / "backups", load_config(config)
-    with one_at_a_time(folder), instant_of(loaded, config, disks) as instant:
-        taken()
-        write_backup(folder, config, loaded, instant, lambda done, total: None)
-    restore(folder, Restore(into), lambda level, text: None, lambda done, total: None)
-    return {name: (into / "config.disks" / f"{name}.img").read_bytes() for name in disks}
+def back_up_and_restore(config, into, taken):
+    """Return the disks of a server that was restored from a new, incremental backup."""
+    folder = config.parent / "backups"
+
+    def tell(level, text):
+        if "Captured the point in time" in text:
+            taken()
+
+    assert (
+        not BackUp(folder=str(folder), format="vhdx").run(ActionContext(config, tell=tell)).errors
+    )
+    restore(folder, RestoreOptions(into), lambda level, text: None, lambda done, total: None)
+    return {path.stem: path.read_bytes() for path in (into / "config.disks").iterdir()}

@@ -2,16 +2,17 @@
 
 import asyncio
 import os
-from collections.abc import Callable, Coroutine
 from random import Random
-from typing import Any
 
 import pytest
 
-from pyiscsi_target.storage import copy_before_write, scratch_file
-from pyiscsi_target.storage.base import Extent, Provisioning
-from pyiscsi_target.storage.before_writes import PIECE_BLOCKS, BeforeWrites
-from pyiscsi_target.storage.old_blocks import BLOCK_BYTES, OldBlocks
+from pyiscsi_target.storage import copy_before_write
+from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
+from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
+from pyiscsi_target.storage.dirty_bitmap import CHUNK_BYTES, DirtyBitmap, runs
+from pyiscsi_target.storage.filters import ErrorStore, Operation
+from pyiscsi_target.storage.scratch_file import ScratchFile
+from pyiscsi_target.storage.tracking_store import TrackingStore
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.store import MemoryStore
 
@@ -20,7 +21,15 @@ SIZE = 5 * MIB + 20 * KIB  # ends within a block
 
 @pytest.fixture
 async def old(tmp_path):
-    return OldBlocks(tmp_path)
+    scratch = ScratchFile(tmp_path, 0)
+    yield scratch
+    await scratch.close()
+
+
+def copied(inner, scratch, wanted=None):
+    store = TrackingStore(inner)
+    store.copy = CopyBeforeWrite(inner, scratch, wanted)
+    return store
 
 
 def filled(kind=MemoryStore, *, hole=range(0)):
@@ -60,17 +69,20 @@ class SlowStore(MemoryStore):
 
 
 class Reader:
-    """Reads a store to its end. `content` has what has come."""
+    """Reads a copy to its end. `content` has what has arrived, and zeroes elsewhere."""
 
     def __init__(self, store):
-        self.store = store
-        self.content = bytearray()
-        self.buffer = memoryview(bytearray(PIECE_BLOCKS * BLOCK_BYTES))
+        self.batches = store.copy.pieces()
+        self.content = bytearray(store.copy.size_bytes)
+        self.unreadable = []
 
     async def step(self):
-        pieces = await self.store.next_pieces(self.buffer)
-        for length, data in pieces:
-            self.content += bytes(length) if data is None else data
+        pieces = await anext(self.batches, [])
+        for piece in pieces:
+            at, data = piece.offset_bytes, piece.data
+            self.unreadable += [at + start for start, _ in runs(piece.unreadable)]
+            for start, end in runs(piece.mask, piece.length_bytes) if data else ():
+                self.content[at + start : at + end], data = data[: end - start], data[end - start :]
         return bool(pieces)
 
     async def rest(self):
@@ -85,8 +97,15 @@ async def test_what_hosts_change_meanwhile_does_not_show(old, seed):
     random = Random(seed)
     kind = random.choice([MemoryStore, SlowStore])
     inner = filled(kind, hole=range(MIB + 12 * KIB, 3 * MIB + 8 * KIB))
-    before, store = bytes(inner.content), BeforeWrites(inner, old, "data")
-    model = bytearray(before)
+    model, before, wanted = bytearray(inner.content), bytes(inner.content), None
+    original = before
+    if seed % 2:
+        wanted, expected = DirtyBitmap(), bytearray(SIZE)
+        for start, length in ((0, 48 * KIB), (MIB // 2, 2 * MIB), (SIZE - 20 * KIB, 20 * KIB)):
+            wanted.mark(start, length)
+            expected[start : start + length] = before[start : start + length]
+        before = bytes(expected)
+    store = copied(inner, old, wanted)
     reader = Reader(store)
 
     async def change(part):
@@ -111,12 +130,15 @@ async def test_what_hosts_change_meanwhile_does_not_show(old, seed):
     await asyncio.gather(*changes)
     assert reader.content == before
     assert inner.content == model
-    assert not old.ended.done()
+    assert not store.copy.ended.done()
+    for at in range(0, SIZE, CHUNK_BYTES):
+        if model[at : at + CHUNK_BYTES] != original[at : at + CHUNK_BYTES]:
+            assert store.changes.mask(at // MIB) >> at % MIB // CHUNK_BYTES & 1
 
 
 async def test_a_write_waits_while_its_block_is_read(old):
     inner = filled()
-    before, store = bytes(inner.content), BeforeWrites(inner, old, "data")
+    before, store = bytes(inner.content), copied(inner, old)
     inner.slow = ["read"]
     inner.gate.clear()
     reader = Reader(store)
@@ -136,11 +158,11 @@ async def test_a_write_waits_while_its_block_is_read(old):
 
 async def test_overlapping_writes_keep_a_block_once(old):
     inner = filled()
-    before, store = bytes(inner.content), BeforeWrites(inner, old, "data")
+    before, store = bytes(inner.content), copied(inner, old)
     inner.slow = ["read"]
-    writes = (store.write(at * 4 * KIB, (bytes(8 * KIB),)) for at in range(12))
+    writes = (store.write(at * 4 * KIB, (bytes(8 * KIB),)) for at in range(3))
     await asyncio.gather(*writes)
-    assert inner.asked("read") == [(0, BLOCK_BYTES)]
+    assert inner.asked("read") == [(0, CHUNK_BYTES)]
     assert await Reader(store).rest() == before
 
 
@@ -148,61 +170,61 @@ async def test_holes_take_neither_space_nor_time(old, tmp_path):
     """A host formats a huge disk that is empty, and writes a little."""
     inner = MemoryStore(64 << 40)
     inner.provisioning = [Extent(0, inner.size_bytes, Provisioning.DEALLOCATED)]
-    store = BeforeWrites(inner, old, "data")
-    await store.deallocate(0, inner.size_bytes)
+    store = copied(inner, old)
+    await store.deallocate(0, 8 << 30)
+    pieces = [piece async for batch in store.copy.pieces() for piece in batch]
     assert not inner.asked("read")
-    assert not store._places
-    length = 0
-    buffer = memoryview(bytearray(PIECE_BLOCKS * BLOCK_BYTES))
-    while pieces := await store.next_pieces(buffer):
-        assert all(data is None for _, data in pieces)
-        length += sum(length for length, _ in pieces)
-    assert length == inner.size_bytes
+    assert sum(piece.length_bytes for piece in pieces) == inner.size_bytes
+    assert len(pieces) == 256
+
+
+async def test_a_large_unmap_needs_few_reads(old):
+    """On a slow disk, the number of reads decides whether it ends in time."""
+    inner = filled(SlowStore)
+    before, store = bytes(inner.content), copied(inner, old)
+    await store.deallocate(0, SIZE)
+    assert len(inner.asked("read")) == 2  # the halves of one
+    assert await Reader(store).rest() == before
 
 
 async def test_a_write_does_not_wait_for_long(old, monkeypatch):
     """Nor do the others that wait with it."""
-    monkeypatch.setattr(copy_before_write, "PATIENCE_S", 0.05)
+    monkeypatch.setattr(copy_before_write, "WRITE_TIMEOUT_S", 0.05)
     inner = filled()
-    store = BeforeWrites(inner, old, "data")
+    store = copied(inner, old)
     inner.slow = ["read"]
     inner.gate.clear()
     await asyncio.gather(*(store.write(at * MIB, (bytes(512),)) for at in range(3)))
     assert len(inner.asked("write")) == 3
-    assert "'data': a write has waited" in old.ended.result()
+    assert "command waited" in store.copy.ended.result()
     inner.gate.set()
 
 
-Fails = Callable[[MemoryStore, BeforeWrites], Coroutine[Any, Any, object]]
-
-
-async def write(inner, store):
+async def test_without_space_the_backup_fails_and_not_the_write(tmp_path):
+    inner, scratch = filled(), ScratchFile(tmp_path, 1 << 60)
+    store = copied(inner, scratch)
     await store.write(0, (bytes(512),))
     assert inner.asked("write") == [(0, 512)]
+    assert "not enough space" in store.copy.ended.result()
+    with pytest.raises(StorageError):
+        scratch.require_space()
+    await scratch.close()
 
 
-async def write_over_bad_sector(inner, store):
-    inner.failing = ["read"]
-    await write(inner, store)
+@pytest.mark.parametrize("is_overwritten", [False, True])
+async def test_a_bad_sector_costs_one_chunk(old, is_overwritten):
+    def judge(operation, offset, length):
+        is_bad = operation is Operation.READ and offset <= MIB + 512 < offset + length
+        return StorageFault.MEDIUM if is_bad else None
 
-
-async def shrink(inner, store):
-    await store.resize(MIB)
-
-
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        (write, "no space left for what hosts change"),
-        (write_over_bad_sector, "injected"),
-        (shrink, "became smaller"),
-    ],
-)
-async def test_the_old_content_is_given_up_and_not_the_change(old, monkeypatch, change, reason):
-    monkeypatch.setattr(scratch_file, "STEP_BLOCKS", 1 << 60)  # nobody has so much space
     inner = filled()
-    await change(inner, BeforeWrites(inner, old, "data"))
-    assert reason in old.ended.result()
+    expected, store = bytearray(inner.content), copied(ErrorStore(inner, judge), old)
+    expected[MIB : MIB + CHUNK_BYTES] = bytes(CHUNK_BYTES)
+    if is_overwritten:
+        await store.write(MIB, (b"n" * 64 * KIB,))
+    reader = Reader(store)
+    assert await reader.rest() == expected
+    assert reader.unreadable == [MIB]
 
 
 class ReceivingStore(MemoryStore):
@@ -215,7 +237,7 @@ class ReceivingStore(MemoryStore):
 
 async def test_a_copy_between_files_is_a_change(old):
     inner = filled(ReceivingStore)
-    before, store = bytes(inner.content), BeforeWrites(inner, old, "data")
+    before, store = bytes(inner.content), copied(inner, old)
     assert await store.receive(0, 0, MIB, 4 * KIB) == 4 * KIB
     assert inner.content[MIB : MIB + 4 * KIB] == b"n" * 4 * KIB
     assert await Reader(store).rest() == before
@@ -223,7 +245,7 @@ async def test_a_copy_between_files_is_a_change(old):
 
 async def test_a_disk_may_grow(old):
     inner = filled()
-    before, store = bytes(inner.content), BeforeWrites(inner, old, "data")
+    before, store = bytes(inner.content), copied(inner, old)
     await store.resize(SIZE + MIB)
     await store.write(SIZE - 512, (b"n" * 1024,))
     assert await Reader(store).rest() == before
@@ -232,12 +254,10 @@ async def test_a_disk_may_grow(old):
 
 async def test_the_file_stays_small_and_disappears(old, tmp_path):
     """The place of a block that was read is used again."""
-    stores = [BeforeWrites(filled(), old, "data") for _ in range(3)]
+    stores = [copied(filled(), old) for _ in range(3)]
     for store in stores:
         await store.write(0, (bytes(MIB),))
         assert old._file is not None
-        assert old._file.size_bytes <= MIB + 2 * BLOCK_BYTES
+        assert old._file.size_bytes <= MIB + 2 * CHUNK_BYTES
         await Reader(store).rest()
     assert not os.listdir(tmp_path)
-    old.end("")
-    await old.close()

@@ -1,130 +1,299 @@
-"""The request `backup`: all disks and the state at one instant, and then their content.
+"""The `backup` request: the disks and the state at one point in time, followed by their content.
 
-Commands of hosts wait only until every disk has a store that keeps what they change
-(`storage.copy_before_write`).
+Commands from hosts wait only until every disk has a `CopyBeforeWrite`. A disk that hangs or fails
+is left out, and the others are still copied.
 """
 
 import asyncio
 import json
+import os
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+import shutil
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from functools import partial
-from struct import Struct
-from time import time
+from pathlib import Path
+from time import monotonic, time
+from typing import Any
 
+from ...backup.offline_lock import is_server_waiting
 from ...backup.point_in_time import PointInTimeDisk
 from ...disks.disk import ServedDisk
+from ...disks.free_space import warning_bytes
+from ...disks.images import DOCUMENT
 from ...disks.reservations import document_name, is_of_one_disk
 from ...disks.served import ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import BackingStore, Buffer, StorageError
-from ...storage.before_writes import PIECE_BLOCKS, BeforeWrites, Piece
+from ...storage.blocks.image import BlockImage
+from ...storage.copy_before_write import CopyBeforeWrite, Piece
 from ...storage.filters import FilterStore
-from ...storage.old_blocks import BLOCK_BYTES, OldBlocks
 from ...storage.overlay import OverlayStore
+from ...storage.raw import RawStore
+from ...storage.schemes import is_volatile
+from ...storage.scratch_file import ScratchFile
+from ...storage.vhd.fixed import FixedVhd
+from ...storage.vhdx.disk import VhdxDisk
 from ...util.threads import run_in_thread
-from ..control import ControlError, Json, LongAnswer, one_at_a_time
-from .snapshots import held, unknown_disk
+from ..control import ControlError, Handler, Json, LongAnswer, one_at_a_time
+from .restore import PIECE, RestoreRequests
+from .snapshots import unknown_disk
 
-PIECE = Struct(">q")
-"""Before each piece: how many bytes of data follow; below 0: the length of a hole. 0 comes after
-the last piece. Then a line of JSON follows: why the rest is `lost`, or null."""
+QUIESCE_S = 1.0  # for which healthy disks wait for the others
+SLOW_DISK_S = 10.0  # for a slow disk to finish its commands, while only slow disks wait
+STATE_TIMEOUT_S = 3.0  # for the state directory, while all disks wait
+READ_TIMEOUT_S = 60.0  # for one batch of pieces
+WATCH_S = 0.25  # between checks of the free space, and for a waiting server
+RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
 
 _DOCUMENT = re.compile(r"([a-z0-9][a-z0-9-]*)\.json(\.1)?")
 
 
 class BackupRequests:
-    """One backup at a time."""
+    """Serves one backup at a time."""
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
-        self._old: OldBlocks | None = None  # of the last backup
-        self.handlers = {"backup": one_at_a_time(disks.changing, self._backup)}
+        self._running: _Transfer | None = None
+        self.handlers: dict[str, Handler] = {
+            "backup": one_at_a_time(disks.changing, self._backup),
+            "forget_changes": self._forget_changes,
+            **RestoreRequests(disks).handlers,
+        }
+
+    async def _forget_changes(self, request: Json) -> Json:
+        """Stop tracking changes for a `destination`."""
+        for disk in self._disks.by_name.values():
+            disk.tracker.forget(str(request.get("destination")))
+        return {}
 
     async def _backup(self, request: Json) -> Json:
-        """Give the instant of these `disks`, with the content of each that is ready."""
-        names = list(map(str, request.get("disks") or ()))
-        for name in names:
-            if name not in self._disks.by_name:
-                raise unknown_disk(name, self._disks.by_name)
-        if not names:
-            raise ControlError("there is no disk to back up; disks in memory do not count")
-        if self._old is not None and not self._old.ended.done():
-            raise ControlError("another backup is being made; try again when it has ended")
-        disks = [self._disks.by_name[name] for name in names]
-        state, units = disks[0].place.records.store, self._disks.units
+        """Take a point in time of `disks`, or of all disks that are not in memory or in `skip`.
+
+        With a `destination`, changes are tracked from this `backup` on, and a disk sends only its
+        changes if `since` names its last backup there, with its size and block size. With `yields`,
+        the backup ends when a server wants to start. `dry_run` only describes the disks.
+        """
+        disks = self._selected(request)
+        if self._running is not None and not self._running.ended.done():
+            raise ControlError("another backup is running; try again when it has finished")
+        state, units = disks[0].backend.records.store, self._disks.units
+        reserves, allocated = await _reserves([*self._disks.by_name.values()], state.directory)
+
+        def response(ready: Mapping[ServedDisk, bool], documents: Mapping[str, Document]) -> Json:
+            return {
+                "time_s": time(),
+                "disks": [asdict(_describe(one, one in allocated, ready[one])) for one in ready],
+                "not_ready": {one.name: _why_left_out(one) for one in disks if one not in ready},
+                "state": documents,
+                "config_text": disks[0].whole.source.text,
+                "reserves": [*reserves.items()],
+            }
+
+        if request.get("dry_run"):
+            identities = await run_in_thread(partial(_load, state, [DOCUMENT]))
+            return response({one: False for one in disks if one.unit.store.is_ready}, identities)
         before = {name: unit.reservations for name, unit in units.items()}
-        documents = await run_in_thread(partial(_documents, state, units))
-        async with held(self._disks, names) as end_s:
-            time_s = time()
-            late = {name for name in documents if not is_of_one_disk(name)}
-            late |= {
+        documents = await run_in_thread(partial(_documents, state, [*units]))
+        device = (await run_in_thread(state.directory.stat)).st_dev
+        async with _quiesced([disk for disk in disks if disk.unit.store.is_ready]) as quiet:
+            stale = {name for name in documents if not is_of_one_disk(name)}
+            stale |= {
                 document_name(name)
                 for name, unit in units.items()
                 if unit.reservations is not before.get(name)
             }
             try:
-                async with asyncio.timeout_at(end_s):
-                    documents |= await run_in_thread(partial(_load, state, late))
+                async with asyncio.timeout(STATE_TIMEOUT_S):
+                    documents |= await run_in_thread(partial(_load, state, stale))
             except TimeoutError:
-                message = f"{state.directory}: does not answer; try again when it does"
-                raise ControlError(message) from None
-            self._old = old = OldBlocks(state.directory)
-            ready = {disk: _instant_of(disk, old) for disk in disks if disk.unit.store.is_ready}
-        old.ended.add_done_callback(lambda _: self._take_out(ready, old))
-        answer = {
-            "time_s": time_s,
-            "disks": [asdict(_describe(disk, store)) for disk, store in ready.items()],
-            "not_ready": {
-                disk.name: disk.why_not_ready or "is being opened"
-                for disk in disks
-                if disk not in ready
-            },
-            "state": documents,
-        }
-        return LongAnswer(answer, _data(ready.values(), old), old.end)
+                raise ControlError(f"{state.directory}: is not responding; try again") from None
+            scratch = ScratchFile(state.directory, reserves.get(device, 0))
+            copies = {
+                disk: _begin_copy(disk, scratch, request)
+                for disk in quiet
+                if disk.unit.store.is_ready
+            }
+            answer = response({disk: partly for disk, (_, partly) in copies.items()}, documents)
+        self._running = transfer = _Transfer(answer, [copy for copy, _ in copies.values()])
+        yields_in = state.directory if request.get("yields") else None
+        self._disks.end(transfer.supervise(scratch, yields_in))
+        return transfer
 
-    def _take_out(self, ready: Mapping[ServedDisk, BeforeWrites], old: OldBlocks) -> None:
-        for disk, store in ready.items():
-            if disk.unit.store is store:
-                disk.unit.take_store(store.inner, disk.unit.settings)
-        self._disks.end(old.close())
-
-
-def _instant_of(disk: ServedDisk, old: OldBlocks) -> BeforeWrites:
-    """Keep the content that the disk has now. The caller holds its commands."""
-    if disk.config.discard_on_exit:  # what hosts write is to be lost; the image stays as it is
-        return BeforeWrites(_below_changes(disk.unit.store), old, disk.name)
-    store = BeforeWrites(disk.unit.store, old, disk.name)
-    disk.unit.take_store(store, disk.unit.settings)
-    return store
+    def _selected(self, request: Json) -> list[ServedDisk]:
+        served = self._disks.by_name
+        names = [*dict.fromkeys(map(str, request.get("disks") or ()))]
+        for name in names:
+            if name not in served:
+                raise unknown_disk(name, served)
+        names = names or [name for name, one in served.items() if not is_volatile(one.config.path)]
+        names = [name for name in names if name not in (request.get("skip") or ())]
+        if not names:
+            raise ControlError("there is no disk to back up; disks in memory are never backed up")
+        return [served[name] for name in names]
 
 
-def _below_changes(store: BackingStore) -> BackingStore:
-    while isinstance(store, FilterStore):
-        store = store.inner
-    assert isinstance(store, OverlayStore)
-    assert store.parent is not None
-    return store.parent
-
-
-def _describe(disk: ServedDisk, store: BeforeWrites) -> PointInTimeDisk:
-    unit = disk.unit
-    return PointInTimeDisk(
-        disk.name,
-        store.read_bytes,
-        unit.block_size,
-        unit.settings.physical_block_size,
-        disk.allocated_bytes,
+def _begin_copy(
+    disk: ServedDisk, scratch: ScratchFile, request: Json
+) -> tuple[CopyBeforeWrite, bool]:
+    """Return the copy of a quiesced disk, and whether it has only the changes."""
+    if disk.config.discard_on_exit:  # hosts write to an overlay, so the image never changes
+        overlay = next(one for one in _layers(disk.unit.store) if isinstance(one, OverlayStore))
+        assert overlay.parent is not None
+        return disk.tracker.copy_of_constant(overlay.parent, scratch), False
+    since, *geometry = (request.get("since") or {}).get(disk.name, [None])
+    if geometry != [disk.unit.store.size_bytes, disk.unit.block_size] or disk.used_here:
+        since = None
+    return disk.tracker.begin_copy(
+        scratch, request.get("destination"), str(request.get("backup")), since
     )
 
 
-def _documents(state: StateStore, disks: Iterable[str]) -> dict[str, Document]:
-    """All documents, also those of disks whose state is in Ceph. Blocking. Raises ControlError.
+def _layers(store: BackingStore | None) -> Iterable[BackingStore]:
+    """Yield a store and everything beneath it, down to the oldest parent."""
+    while store is not None:
+        yield store
+        if isinstance(store, FilterStore):
+            store = store.inner
+        else:
+            store = store.parent if isinstance(store, BlockImage | OverlayStore) else None
 
-    There may be thousands. So they are read before hosts have to wait, and only what has changed by
-    then is read again.
+
+def _describe(disk: ServedDisk, is_allocated: bool, only_changes: bool) -> PointInTimeDisk:
+    unit, config = disk.unit, disk.config
+    *_, root = _layers(unit.store)
+    image_format: Any = config.image_format.name.lower()
+    return PointInTimeDisk(
+        disk.name,
+        config.path,
+        unit.store.size_bytes,
+        config.block_size,
+        unit.settings.physical_block_size,
+        image_format,
+        fixed=isinstance(root, FixedVhd)
+        or (isinstance(root, VhdxDisk) and root.metadata.leave_block_allocated)
+        or (isinstance(root, RawStore) and (is_allocated or config.kind == "fixed")),
+        thin=unit.thin,
+        only_changes=only_changes,
+    )
+
+
+def _why_left_out(disk: ServedDisk) -> str:
+    if disk.unit.store.is_ready:
+        return "its storage is not responding"
+    return disk.why_not_ready or "it is still being opened"
+
+
+# Quiescing
+
+
+@asynccontextmanager
+async def _quiesced(disks: Sequence[ServedDisk]) -> AsyncIterator[list[ServedDisk]]:
+    """Quiesce as many of the disks as possible at the same time, and yield those.
+
+    Slow disks are quiesced first, so that healthy ones never wait longer than `QUIESCE_S` for them.
+    """
+    holds: dict[ServedDisk, tuple[asyncio.Task[None], asyncio.Future[None]]] = {}
+
+    async def hold(disk: ServedDisk, quiet: asyncio.Future[None]) -> None:
+        with suppress(TimeoutError):
+            async with disk.unit.tasks.hold():
+                quiet.set_result(None)
+                await asyncio.Event().wait()
+
+    async def quiesce(some: Sequence[ServedDisk], timeout_s: float) -> list[ServedDisk]:
+        """Returns those that are still busy after the timeout."""
+        for disk in some:
+            if disk not in holds:
+                quiet: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                holds[disk] = asyncio.create_task(hold(disk, quiet)), quiet
+        if some:
+            await asyncio.wait([holds[disk][1] for disk in some], timeout=timeout_s)
+        return [disk for disk in some if not holds[disk][1].done()]
+
+    async def release(some: Iterable[ServedDisk]) -> None:
+        tasks = [holds.pop(disk)[0] for disk in [*some]]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def is_slow(disk: ServedDisk) -> bool:
+        began_s = disk.unit.tasks.oldest_s()
+        return began_s is not None and monotonic() - began_s > QUIESCE_S
+
+    wanted = [disk for disk in disks if not disk.hangs]
+    slow, end_s = [*filter(is_slow, wanted)], monotonic() + SLOW_DISK_S
+    try:
+        while True:
+            hung = await quiesce(slow, max(0, end_s - monotonic()))
+            await release(hung)
+            wanted = [disk for disk in wanted if disk not in hung]
+            healthy = [disk for disk in wanted if disk not in holds]
+            slow = await quiesce(healthy, QUIESCE_S)
+            if not slow or monotonic() >= end_s:
+                break
+            await release(disk for disk in healthy if disk not in slow)
+        await release(slow)
+        yield [disk for disk in wanted if disk in holds]
+    finally:
+        await release(holds)
+
+
+# Free space
+
+
+async def _reserves(
+    disks: Sequence[ServedDisk], state_dir: Path
+) -> tuple[dict[int, int], set[ServedDisk]]:
+    """Return the bytes that must stay free, by `st_dev`, and the disks that are fully allocated.
+
+    A backup leaves each thin disk as much room as its free-space warning asks for, but no more than
+    a quarter of the file system in total. A file system that hangs is left out.
+    """
+    totals: dict[int, int] = {}
+    wanted: dict[int, int] = {}
+    allocated: set[ServedDisk] = set()
+
+    def measure(directory: Path, some: Sequence[ServedDisk]) -> None:
+        with suppress(OSError):
+            if not some:
+                totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
+        for disk in some:
+            with suppress(OSError):
+                if disk.path is None or not disk.path.is_file():
+                    continue
+                status, size_bytes = os.stat(disk.path), disk.unit.store.size_bytes
+                totals[status.st_dev] = shutil.disk_usage(disk.path.resolve().parent).total
+                growth = max(0, size_bytes - getattr(status, "st_blocks", 0) * 512)
+                room = min(growth, warning_bytes(disk.config, size_bytes))
+                wanted[status.st_dev] = wanted.get(status.st_dev, 0) + room
+                if not growth:
+                    allocated.add(disk)
+
+    by_directory: dict[Path, list[ServedDisk]] = {}
+    for disk in disks:
+        if disk.path is not None:
+            by_directory.setdefault(disk.path.parent, []).append(disk)
+    groups: list[tuple[Path, list[ServedDisk]]] = [(state_dir, []), *by_directory.items()]
+    tasks = [asyncio.create_task(run_in_thread(partial(measure, *group))) for group in groups]
+    for task in (await asyncio.wait(tasks, timeout=STATE_TIMEOUT_S))[1]:
+        task.cancel()
+    reserves = {
+        device: max(min(RESERVE_BYTES, total // 10), min(wanted.get(device, 0), total // 4))
+        for device, total in dict(totals).items()
+    }
+    return reserves, allocated
+
+
+# The state
+
+
+def _documents(state: StateStore, disks: Iterable[str]) -> dict[str, Document]:
+    """Load all documents, including those in Ceph. Blocking. Raises ControlError.
+
+    There may be thousands, so this runs before the disks are quiesced. Only those that may have
+    changed in between are loaded again.
     """
     files = (_DOCUMENT.fullmatch(path.name) for path in state.directory.iterdir())
     return _load(state, {file[1] for file in files if file} | set(map(document_name, disks)))
@@ -144,25 +313,80 @@ def _load(state: StateStore, names: Iterable[str]) -> dict[str, Document]:
     return found
 
 
-async def _data(stores: Iterable[BeforeWrites], old: OldBlocks) -> AsyncGenerator[Buffer, None]:
-    """The content of all disks, one after the other, as `PIECE` says."""
-    try:
-        async for length, data in _pieces(stores, old):
-            yield PIECE.pack(-length if data is None else length)
-            if data is not None:
-                yield data
-        old.end("")
-    except StorageError as error:
-        old.end(str(error))
-    yield PIECE.pack(0) + json.dumps({"lost": old.ended.result() or None}).encode() + b"\n"
+# The content
 
 
-async def _pieces(stores: Iterable[BeforeWrites], old: OldBlocks) -> AsyncIterator[Piece]:
-    """Ends early if the rest is lost."""
-    buffer = memoryview(bytearray(PIECE_BLOCKS * BLOCK_BYTES))
-    for store in stores:
-        while not old.ended.done() and (pieces := await store.next_pieces(buffer)):
-            if old.ended.done():  # so what was read may be wrong
+class _Transfer(LongAnswer):
+    """Sends the pieces of each disk. After them come an empty `PIECE` and a line of JSON.
+
+    The line has `lost` if the disk is incomplete, and `ended` if the whole backup has failed.
+    """
+
+    def __init__(self, answer: Json, copies: Sequence[CopyBeforeWrite]) -> None:
+        super().__init__(answer, self._content(), self._end)
+        self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self._copies = copies
+        self._writer: asyncio.StreamWriter | None = None
+
+    def _end(self, reason: str) -> None:
+        if not self.ended.done():
+            self.ended.set_result(reason)
+        for copy in self._copies:
+            copy.end(reason)
+
+    async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._writer = writer
+        await super().send_data(reader, writer)
+
+    async def supervise(self, scratch: ScratchFile, yields_in: Path | None) -> None:
+        """End the backup if space runs low or a server is waiting. Deletes the scratch file."""
+        while not (await asyncio.wait([self.ended], timeout=WATCH_S))[0]:
+            try:
+                await run_in_thread(scratch.require_space)
+            except StorageError as error:
+                self._end(str(error))
+            if yields_in is not None and is_server_waiting(yields_in):  # no hosts are served
+                self._end("a server is starting")
+                if self._writer is not None:  # the command may be stuck on its destination
+                    self._writer.transport.abort()
+        await scratch.close()
+
+    async def _content(self) -> AsyncGenerator[Buffer, None]:
+        for copy in self._copies:
+            batches = copy.pieces()
+            while batch := await _next_batch(copy, batches):
+                yield b"".join(part for piece in batch for part in _packed(piece))
+            copy.end("")
+            status = {
+                "lost": copy.ended.result(),
+                "ended": self.ended.done() and self.ended.result(),
+            }
+            if copy is self._copies[-1]:
+                self._end("")  # the next backup may begin as soon as the client has this line
+            yield PIECE.pack(0, 0, 0, 0, 0) + json.dumps(status).encode() + b"\n"
+            if status["ended"]:
                 return
-            for piece in pieces:
-                yield piece
+
+
+async def _next_batch(copy: CopyBeforeWrite, batches: AsyncIterator[list[Piece]]) -> list[Piece]:
+    """Return the next pieces, or none at the end or if the disk is lost."""
+
+    async def read() -> list[Piece]:
+        try:
+            return await anext(batches, [])
+        except StorageError as error:
+            copy.end(str(error))
+            return []
+
+    reading = asyncio.create_task(read())  # never cancelled, because a thread may use its buffers
+    ends: list[asyncio.Future[Any]] = [reading, copy.ended]
+    await asyncio.wait(ends, timeout=READ_TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+    if not reading.done():
+        copy.end(f"its storage did not respond for {READ_TIMEOUT_S:g} s")
+    return [] if copy.ended.done() else reading.result()
+
+
+def _packed(piece: Piece) -> tuple[bytes, Buffer]:
+    data = b"" if piece.data is None else piece.data
+    numbers = piece.offset_bytes, piece.length_bytes, piece.mask, piece.unreadable, len(data)
+    return PIECE.pack(*numbers), data

@@ -20,14 +20,31 @@ def kinds(store, now_s):
     return [one.kind for one in LastBackups(store).problems("lab.toml", now_s)]
 
 
-def test_a_backup_that_failed(store):
+def note(backups, folder, error, now_s):
+    backups.update({"folder": folder, "error": error}, now_s)
+
+
+def test_a_success_elsewhere_does_not_hide_a_failure(store):
     backups = LastBackups(store)
-    backups.note("/srv/my backups", "/srv/my backups: no space left.", 0)
+    note(backups, "/srv/my backups", "no space left.", 0)
+    note(backups, "/srv/other", None, 1)
     (problem,) = backups.problems("lab.toml", 1)
-    assert problem.text == "The last backup failed: /srv/my backups: no space left."
+    assert problem.text == "The last backup to /srv/my backups failed: no space left."
     assert problem.command == "pyiscsi-target backup lab.toml '/srv/my backups'"
-    backups.note("/srv/my backups", None, 2)
+    note(backups, "/srv/my backups", None, 2)
     assert not kinds(store, 3)
+
+
+def test_a_backup_that_was_killed_while_no_server_ran(store):
+    LastBackups(store).update({"folder": "/srv", "began": True}, 0, watches=False)
+    assert kinds(store, 1) == ["backup_failed"]
+    LastBackups(store).update({"folder": "/srv", "forget": True}, 2)
+    assert not kinds(store, 3)
+
+
+def test_the_result_that_an_older_version_stored(store):
+    store.save("backups", {"folder": "/srv", "error": "no space left", "times_s": [1]})
+    assert kinds(store, 2) == ["backup_failed"]
 
 
 def test_a_backup_that_did_not_run(store):
@@ -35,7 +52,7 @@ def test_a_backup_that_did_not_run(store):
     backups = LastBackups(store)
     for day in (0, 1, 4):
         assert not kinds(store, 1000 * DAY_S)  # one or two are no habit
-        backups.note("/srv/backups", None, day * DAY_S)
+        note(backups, "/srv/backups", None, day * DAY_S)
     assert not kinds(store, 10 * DAY_S)
     assert kinds(store, 10 * DAY_S + 1) == ["backup_late"]
 
@@ -43,5 +60,5 @@ def test_a_backup_that_did_not_run(store):
 def test_backups_by_hand_are_no_habit(store):
     backups = LastBackups(store)
     for second in range(20):
-        backups.note("/srv/backups", None, second)
+        note(backups, "/srv/backups", None, second)
     assert not kinds(store, DAY_S)

@@ -1,0 +1,221 @@
+"""The `restore_disk` request: overwrites one disk with the content that the client sends.
+
+This works in place, for any kind of disk, and leaves its identity, reservations and snapshots
+alone. The disk is NOT READY meanwhile. A marker in the state directory keeps it that way if the
+restore is interrupted, so hosts never see a mixture of old and new content.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from struct import Struct
+
+from ...backup.manifest import write_private
+from ...disks.disk import ServedDisk
+from ...disks.served import ServedDisks
+from ...log import log_event
+from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
+from ...storage.dirty_bitmap import BLOCK_BYTES
+from ...storage.file.durability import sync_directory
+from ...storage.file.faults import open_error
+from ...storage.unavailable import AbsentStore
+from ...util.threads import run_in_thread
+from ..control import ControlError, Handler, Json, LongAnswer
+from .snapshots import initiators_of, reserved_by, unknown_disk
+
+PIECE = Struct(">QQQQI")
+"""Precedes each `Piece` on the control socket: its offset, length, mask and unreadable chunks, and
+the number of data bytes that follow. A length of 0 ends a disk."""
+
+_ZEROED_BYTES = 1 << 30  # in one call
+
+_log = logging.getLogger(__name__)
+
+
+class RestoreRequests:
+    """Restores disks, one at a time. Other changes to disks wait until it has finished."""
+
+    def __init__(self, disks: ServedDisks) -> None:
+        self._disks = disks
+        self.handlers: dict[str, Handler] = {"restore_disk": self._restore}
+
+    async def _restore(self, request: Json) -> Json:
+        """Overwrite a `disk` with content of `size_bytes`, and expand it if necessary.
+
+        A disk that is in use needs `force`. `dry_run` only checks, and reports who uses the disk.
+        With `file_is_missing`, the client creates a new file, so the disk need not be writable.
+        """
+        await self._disks.changing.acquire()
+        answer: Json = {}
+        try:
+            answer = await self._begin(request)
+        except StorageError as error:
+            raise ControlError(f'disk "{request.get("disk")}": {error}') from error
+        finally:
+            if not isinstance(answer, _Restore):
+                self._disks.changing.release()
+        return answer
+
+    async def _begin(self, request: Json) -> Json:
+        name, size_bytes = str(request.get("disk")), int(request.get("size_bytes", 0))
+        if (disk := self._disks.by_name.get(name)) is None:
+            raise unknown_disk(name, self._disks.by_name)
+        if not request.get("file_is_missing"):
+            await _require_restorable(disk, size_bytes)
+        is_forced = bool(request.get("force"))
+        answer = {
+            "users": initiators_of(disk.unit),
+            "harmful": None if is_forced else _use_of(disk),
+            "size_bytes": disk.unit.store.size_bytes,
+            "is_open": disk.unit.store.is_ready,
+        }
+        if request.get("dry_run"):
+            return answer
+        try:
+            async with disk.unit.tasks.hold():
+                if not is_forced and (use := _use_of(disk)):
+                    raise ControlError(use)
+                store = await _take_offline(disk, size_bytes)
+        except TimeoutError:
+            raise ControlError(f'disk "{name}" is not responding, and was not changed') from None
+        return _Restore(
+            {**answer, "size_bytes": store.size_bytes}, disk, store, self._disks.changing
+        )
+
+
+async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
+    if disk.config.read_only or disk.config.is_volatile:
+        raise ControlError(f'disk "{disk.name}" is read-only or discards its content')
+    if disk.unit.store.is_ready:
+        if size_bytes > disk.unit.store.size_bytes:
+            await disk.check_resize(size_bytes)
+    elif not await run_in_thread(disk.tracker.restore_marker.exists):
+        raise ControlError(
+            f'disk "{disk.name}" cannot be opened: {disk.why_not_ready}. If its image file is'
+            " beyond repair, move the file away and restore again"
+        )
+
+
+def _use_of(disk: ServedDisk) -> str | None:
+    """Return why restoring the disk needs --force, if it does."""
+    if disk.tracker.is_being_copied:
+        return (
+            f'disk "{disk.name}" is being backed up; wait, or use --force and the backup will fail'
+        )
+    if not disk.unit.store.is_ready or not (hosts := initiators_of(disk.unit)):
+        return None
+    owners = [host for host in hosts if host in reserved_by(disk.unit)]
+    who = f"{owners[0]}, which has reserved it" if owners else " and ".join(hosts)
+    return f'disk "{disk.name}" is in use by {who}; take it offline there, then use --force'
+
+
+async def _take_offline(disk: ServedDisk, size_bytes: int) -> BackingStore:
+    """Make a quiesced disk NOT READY, and return its store. Raises StorageError."""
+    was_ready, disk.tracker.is_restoring = disk.unit.store.is_ready, True
+    try:
+        if not was_ready:
+            await disk.stop_opening()
+            await disk.close()
+            await disk.open()
+        if size_bytes > disk.unit.store.size_bytes:
+            await disk.resize(size_bytes)
+        await run_in_thread(partial(_set_marker, disk.tracker.restore_marker, exists=True))
+    except BaseException as error:
+        disk.tracker.is_restoring = False
+        if not was_ready:
+            await _keep_offline(disk, str(error))
+        raise
+    store = disk.unit.store
+    disk.tracker.invalidate("it was restored from a backup")
+    absent = AbsentStore("is being restored from a backup", store, StorageFault.BUSY)
+    disk.unit.take_store(absent, disk.unit.settings)
+    disk.unit.content_replaced()
+    return store
+
+
+async def _keep_offline(disk: ServedDisk, reason: str) -> None:
+    """Close a partly restored disk. The marker makes every attempt to open it fail."""
+    disk.mark_not_ready(StorageError(StorageFault.INVALID, f"restoring it failed: {reason}"))
+    await disk.close()
+    disk.start_opening()
+
+
+def _set_marker(marker: Path, *, exists: bool) -> None:
+    try:
+        if exists:
+            write_private(marker, b"")
+        else:
+            marker.unlink(missing_ok=True)
+        sync_directory(marker.parent)
+    except OSError as error:
+        raise open_error(error, str(marker)) from error
+
+
+class _Restore(LongAnswer):
+    """Receives the pieces that have data, zeroes the rest, and responds with a line of JSON."""
+
+    def __init__(
+        self, answer: Json, disk: ServedDisk, store: BackingStore, lock: asyncio.Lock
+    ) -> None:
+        super().__init__(answer, _nothing(), self._end)
+        self._disk, self._store, self._lock = disk, store, lock
+        self._stopped: str | None = None
+
+    def _end(self, reason: str) -> None:
+        self._stopped = reason
+
+    async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        disk, result = self._disk, {}
+        try:
+            await self._receive(reader)
+            await self._store.flush()
+            await run_in_thread(partial(_set_marker, disk.tracker.restore_marker, exists=False))
+        except (StorageError, OSError, EOFError) as error:
+            reason = (
+                str(error) if isinstance(error, StorageError) else "the command was interrupted"
+            )
+            result = {"error": reason}
+            disk.tracker.is_restoring = False
+            await _keep_offline(disk, reason)
+        else:
+            disk.tracker.is_restoring = False
+            disk.unit.take_store(self._store, disk.unit.settings)
+            disk.unit.content_replaced()
+            log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
+        finally:
+            self._lock.release()
+        with suppress(OSError):
+            writer.write(json.dumps(result).encode() + b"\n")
+
+    async def _receive(self, reader: asyncio.StreamReader) -> None:
+        store, position = self._store, 0
+        while True:
+            offset, length, *_ = PIECE.unpack(await reader.readexactly(PIECE.size))
+            if not length:
+                return await self._zero(position, store.size_bytes)
+            if length > BLOCK_BYTES or not position <= offset <= store.size_bytes - length:
+                raise StorageError(StorageFault.INVALID, "the command sent an invalid range")
+            data = await reader.readexactly(length)
+            await self._zero(position, offset)
+            self._require_running()
+            await store.write(offset, (data,))
+            position = offset + length
+
+    async def _zero(self, start: int, end: int) -> None:
+        is_thin = self._disk.unit.thin and self._disk.config.kind != "fixed"
+        zero = self._store.deallocate if is_thin else self._store.write_zeroes
+        for offset in range(start, end, _ZEROED_BYTES):
+            self._require_running()
+            await zero(offset, min(_ZEROED_BYTES, end - offset))
+
+    def _require_running(self) -> None:
+        if self._stopped is not None:
+            raise StorageError(StorageFault.GONE, self._stopped)
+
+
+async def _nothing() -> AsyncGenerator[Buffer, None]:
+    yield b""

@@ -1,0 +1,291 @@
+"""A destination: a directory of backups, each in a subdirectory named after its time in UTC.
+
+A backup is written under a temporary name and renamed when it is complete and durable, so whatever
+looks like a backup is one. Its files belong to one user, because they contain CHAP secrets.
+"""
+
+import os
+import re
+import shutil
+import time
+from calendar import timegm
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ..state.state_file import give_to_owner_of
+from ..storage.create import ImageFormat
+from ..storage.file.durability import sync_directory
+from ..storage.file.faults import open_error
+from ..storage.file.lock import try_lock
+from ..storage.file.locks import make_removable
+from ..util.errors import ExpectedError, UsageError
+from .manifest import (
+    DISKS,
+    MANIFESTS,
+    Check,
+    DiskEntry,
+    Manifest,
+    ManifestError,
+    Verification,
+    private,
+    read_manifest,
+    read_verification,
+)
+from .offline_lock import is_locked
+
+UNFINISHED, REMOVED = ".unfinished", ".removed"
+REMOVING = ".removing"  # in a backup whose images are being merged into later ones
+LOCK, VERIFY_LOCK = ".lock", ".verifying"
+
+_NAME, _TIME_FORMAT = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ"), "%Y-%m-%dT%H-%M-%SZ"
+_WINDOWS_PATH = re.compile(r"[A-Za-z]:|\\\\")
+_REMOTE_PATH = re.compile(r"[\w.-]+@[\w.-]+:|[A-Za-z][\w.+-]+:|[\d.]{7,}:")
+_FSTAB = Path("/etc/fstab")
+
+
+class InUse(ExpectedError):
+    """Another command is writing to the directory."""
+
+
+@dataclass(eq=False)
+class Backup:
+    """One backup. If its manifest cannot be read, `manifest` is None and `error` says why."""
+
+    path: Path
+    manifest: Manifest | None = None
+    error: str | None = None  # also set if only one copy of the manifest is damaged
+    verification: Verification = field(default_factory=Verification)
+
+    @classmethod
+    def load(cls, path: Path) -> "Backup":
+        backup = cls(path, verification=read_verification(path))
+        for name in MANIFESTS:
+            if backup.manifest is None:
+                try:
+                    backup.manifest = read_manifest(path / name)
+                except ManifestError as error:
+                    backup.error = backup.error or str(error)
+        return backup
+
+    @property
+    def images(self) -> dict[str, "Image"]:
+        """The images of its disks, by name."""
+        disks = {} if self.manifest is None else self.manifest.disks
+        return {name: Image(self, name, entry) for name, entry in disks.items()}
+
+
+@dataclass(frozen=True, eq=False)
+class Image:
+    """The copy of one disk in one backup."""
+
+    backup: Backup
+    disk: str
+    entry: DiskEntry
+
+    @property
+    def format(self) -> ImageFormat:
+        return ImageFormat[self.entry.format.upper()]
+
+    @property
+    def path(self) -> Path:
+        return self.backup.path / DISKS / f"{self.disk}{self.format.value}"
+
+    @property
+    def manifest(self) -> Manifest:
+        assert self.backup.manifest is not None
+        return self.backup.manifest
+
+    @property
+    def check(self) -> Check | None:
+        """The result of its last verification."""
+        return self.backup.verification.disks.get(self.disk)
+
+    @property
+    def is_good(self) -> bool:
+        """Whether it is complete and no damage has been found in it."""
+        return not self.entry.unreadable and not (self.check and self.check.is_damaged)
+
+    def mtime_ns(self) -> int | None:
+        """Return the modification time of the file, or None if it is missing."""
+        try:
+            return self.path.stat().st_mtime_ns
+        except OSError:
+            return None
+
+    def was_modified(self) -> bool:
+        """Return whether the file has been touched since it was written or verified."""
+        expected = [sealed_mtime_ns(self.manifest.time_s)]
+        if self.entry.whole_digest is not None and self.check is None:
+            return self.mtime_ns() is None
+        return self.mtime_ns() not in (
+            expected if self.check is None else [*expected, self.check.mtime_ns]
+        )
+
+
+def images_by_disk(backups: list[Backup]) -> dict[str, list[Image]]:
+    """Return the images of each disk, in the order of `backups`."""
+    found: dict[str, list[Image]] = {}
+    for backup in backups:
+        for name, image in backup.images.items():
+            found.setdefault(name, []).append(image)
+    return found
+
+
+def sealed_mtime_ns(time_s: float) -> int:
+    """Return the modification time of a backup's images. FAT stores only even seconds."""
+    return int(time_s) // 2 * 2 * 10**9
+
+
+def seal(path: Path, time_s: float) -> None:
+    """Make an image read-only, with a modification time that reveals any later write."""
+    with suppress(PermissionError):  # some file systems have one mode and owner for all files
+        os.utime(path, ns=(sealed_mtime_ns(time_s),) * 2)
+        path.chmod(0o400)
+
+
+# Finding backups
+
+
+def local_directory(text: str) -> Path:
+    """Return the absolute path that an operator means. Raises UsageError if it is not local."""
+    hint = f'for a local directory with this name, write "./{text}"'
+    if os.name != "nt" and _WINDOWS_PATH.match(text):
+        raise UsageError(f'"{text}" is a Windows path; mount the drive and specify its mount point')
+    if _REMOTE_PATH.match(text):
+        raise UsageError(f'"{text}" looks like a remote location, which must be mounted; {hint}')
+    expanded = os.path.expanduser(text)
+    if expanded.startswith("~"):
+        raise UsageError(f'"{text}" does not begin with a known home directory; {hint}')
+    return Path(os.path.abspath(expanded))
+
+
+def is_backup(path: Path) -> bool:
+    """Return whether a directory is one backup, as opposed to a destination."""
+    return any(os.path.lexists(path / name) for name in MANIFESTS) or (
+        bool(_NAME.fullmatch(path.name)) and os.path.isdir(path / DISKS)
+    )
+
+
+def directories_in(destination: Path) -> list[Path]:
+    """Return the directories of all backups, newest first. Raises StorageError."""
+    try:
+        found = [one for one in destination.iterdir() if _NAME.fullmatch(one.name)]
+    except OSError as error:
+        raise open_error(error, str(destination)) from error
+    return sorted(found, reverse=True)
+
+
+def backups_in(directory: Path) -> list[Backup]:
+    """Return the backups in a destination, newest first, or the backup `directory` itself.
+
+    Raises StorageError.
+    """
+    paths = [directory] if is_backup(directory) else directories_in(directory)
+    return [Backup.load(path) for path in paths if not os.path.exists(path / REMOVING)]
+
+
+# Mounts
+
+
+def mount_point(path: Path) -> str:
+    """Return the mount point of the file system that has, or would have, a path."""
+    real = Path(os.path.realpath(path))
+    return str(next((one for one in (real, *real.parents) if os.path.ismount(one)), real.anchor))
+
+
+def missing_mount(path: Path) -> str | None:
+    """Return the mount point above a path that /etc/fstab lists, if nothing is mounted there."""
+    try:
+        lines = _FSTAB.read_text(errors="replace").splitlines()
+    except OSError:
+        return None
+    real, mounted = Path(os.path.realpath(path)), Path(mount_point(path))
+    for fields in map(str.split, lines):
+        if len(fields) > 3 and not fields[0].startswith("#") and "bind" not in fields[3]:
+            point = Path(fields[1].replace("\\040", " "))
+            if real.is_relative_to(point) and mounted in point.parents:
+                return str(point)
+    return None
+
+
+# Changing a destination
+
+
+def require_unused(directory: Path) -> None:
+    """Raise InUse if another command is writing to a directory."""
+    if is_locked(directory / LOCK):
+        raise _in_use(directory)
+
+
+def _in_use(directory: Path) -> InUse:
+    return InUse(f"{directory}: another command is writing there; wait for it to finish")
+
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Keep other commands out of a directory, which is created if its parent exists.
+
+    Removes what a killed command has left. Raises InUse, and StorageError for any OSError.
+    """
+    try:
+        with suppress(FileExistsError):
+            directory.mkdir(mode=0o700)
+        with open(directory / LOCK, "ab", opener=private) as file:
+            give_to_owner_of(directory, file.fileno())
+            with suppress(OSError):  # some file systems have no locks
+                if not try_lock(file.fileno(), shared=False):
+                    time.sleep(0.1)  # `is_locked` may have held it for a moment
+                    if not try_lock(file.fileno(), shared=False):
+                        raise _in_use(directory)
+            for leftover in (UNFINISHED, REMOVED):
+                remove_tree(directory / leftover)
+            yield
+    except OSError as error:
+        raise open_error(error, str(error.filename or directory)) from error
+
+
+@contextmanager
+def new_backup(destination: Path, time_s: float) -> Iterator[tuple[Path, Path]]:
+    """Yield a temporary directory to fill, and the name that it gets if the block succeeds.
+
+    The destination must be `locked`.
+    """
+    for newest in directories_in(destination)[:1]:  # the clock may have been set back
+        with suppress(ValueError):
+            time_s = max(time_s, timegm(time.strptime(newest.name, _TIME_FORMAT)) + 1)
+    unfinished = destination / UNFINISHED
+    final = destination / time.strftime(_TIME_FORMAT, time.gmtime(time_s))
+    unfinished.mkdir(mode=0o700)
+    try:
+        yield unfinished, final
+        hand_over(unfinished, destination)
+        unfinished.rename(final)
+        sync_directory(destination)
+    finally:
+        with suppress(OSError):
+            remove_tree(unfinished)
+
+
+def hand_over(tree: Path, parent: Path) -> None:
+    """Give a new file or tree to the owner of `parent`, and sync its directories."""
+    for path in (tree, *tree.rglob("*")) if tree.is_dir() else (tree,):
+        if os.name == "posix":
+            descriptor = os.open(path, os.O_RDONLY)
+            try:
+                give_to_owner_of(parent, descriptor)
+            finally:
+                os.close(descriptor)
+        if path.is_dir():
+            sync_directory(path)
+
+
+def remove_tree(directory: Path) -> None:
+    """Delete a directory if it exists, including read-only files. Raises OSError."""
+    if directory.is_symlink():
+        directory.unlink()
+    elif directory.exists():
+        for path in directory.rglob("*"):
+            make_removable(path)
+        shutil.rmtree(directory)

@@ -1,0 +1,213 @@
+"""The manifest of a backup, and the record of its last verification.
+
+The manifest is stored twice, with a checksum, and contains the config, the secrets and the state.
+So no single damaged file makes a backup unusable. The plain copies of those files are for people.
+"""
+
+import json
+import os
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from hashlib import sha256
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, Field, ValidationError
+
+from ..state.state_file import give_to_owner_of
+from ..storage.create import format_of
+from ..util.errors import ExpectedError
+from ..util.os_errors import reason
+from ..util.regular_file import open_regular
+
+MANIFESTS = ("backup.json", "backup.json.1")
+VERIFICATION = "verified.json"
+CONFIG, DISKS, SECRETS, STATE = "config.toml", "config.disks", "config.secrets", "state"
+
+FORMAT = 3  # increase it if older versions would misread a backup
+_WHOLE_FILE_DIGESTS = 2  # the first format; it shared its number with the state files
+MAX_MANIFEST_BYTES = 64 << 20
+MAX_RANGES = 1000  # listed for one disk
+
+_SMALL_FILE = re.compile(rf"{CONFIG}|({SECRETS}|{STATE})/(?!\.\.?$)[^/\\\0]+")
+
+BackupFormat = Literal["raw", "vhdx"]
+DiskName = Annotated[str, Field(pattern=r"^[^/\\:\x00]+$")]
+Ranges = list[tuple[int, int]]  # (start, end) in bytes, ascending
+
+
+class ManifestError(ExpectedError):
+    """A backup's manifest is missing, damaged, or from a newer version."""
+
+
+class DiskEntry(BaseModel):
+    """One disk in a backup."""
+
+    size_bytes: int = Field(gt=0, lt=1 << 63)
+    was: str  # its path in the config
+    format: BackupFormat = "raw"
+    original_format: Literal["raw", "vhd", "vhdx"] = "raw"
+    block_size: Literal[512, 4096] | None = None  # None in the first format
+    physical_block_size: int | None = None
+    fixed: bool = False  # all of its space was allocated
+    thin: bool = True  # hosts could unmap its blocks
+    family: str = ""  # the ID of the full backup that it may share data with
+    records: int = 0  # in its checksum file
+    written_bytes: int = 0
+    unreadable: Ranges = []  # what the disk itself failed to read; stored as zeroes
+    whole_digest: str | None = None  # the first format has this in place of a checksum file
+
+
+class Manifest(BaseModel):
+    """What a backup contains."""
+
+    id: str = ""
+    destination: str = ""  # identifies the destination for change tracking
+    format: BackupFormat = "raw"
+    time_s: float = Field(ge=0, lt=1e11)
+    host: str
+    config: str
+    version: str = ""
+    disks: dict[DiskName, DiskEntry]
+    missing: dict[str, str] = {}  # disks that could not be backed up, with the reasons
+    excluded: list[str] = []  # disks that were not selected
+    files: dict[str, str] = {}  # the small files, in base64
+    file_digests: dict[str, str] = {}  # the first format has only these
+
+    def content_of(self, name: str) -> bytes:
+        """Return the content of a small file."""
+        return b64decode(self.files[name])
+
+
+class Check(BaseModel):
+    """The result of verifying one disk."""
+
+    time_s: float = Field(ge=0, lt=1e11)
+    mtime_ns: int | None = None  # of the image at that time
+    damaged: Ranges = []
+    problem: str | None = None  # damage that has no range
+
+    @property
+    def is_damaged(self) -> bool:
+        return bool(self.damaged or self.problem)
+
+
+class Verification(BaseModel):
+    """The latest results for the disks of one backup."""
+
+    disks: dict[str, Check] = {}
+
+
+def add_range(ranges: Ranges, start: int, end: int) -> None:
+    """Append a range. Beyond `MAX_RANGES`, the last one grows to include it."""
+    if ranges and (ranges[-1][1] == start or len(ranges) == MAX_RANGES):
+        start = ranges.pop()[0]
+    ranges.append((start, end))
+
+
+def embedded(files: Mapping[str, bytes]) -> dict[str, str]:
+    """Return small files as the manifest stores them."""
+    return {name: b64encode(content).decode() for name, content in files.items()}
+
+
+def write_manifest(directory: Path, manifest: Manifest) -> None:
+    """Write both copies. Raises OSError and ManifestError."""
+    envelope = {"format": FORMAT, "content": manifest.model_dump(mode="json")}
+    text = json.dumps({**envelope, "sha256": _digest(envelope)}, indent=1, sort_keys=True)
+    if len(text) >= MAX_MANIFEST_BYTES:
+        raise ManifestError(
+            f"{directory.parent}: the config and the state are too large to back up"
+        )
+    for name in MANIFESTS:
+        write_private(directory / name, f"{text}\n".encode())
+
+
+def read_manifest(path: Path) -> Manifest:
+    """Read one copy of a manifest. Raises ManifestError."""
+    try:
+        envelope = json.loads(read_small(path))
+        if not isinstance(envelope, dict) or envelope.pop("sha256", None) != _digest(envelope):
+            raise ManifestError(f"{path}: is damaged: its checksum does not match")
+        version, content = envelope["format"], envelope["content"]
+        if version not in (FORMAT, _WHOLE_FILE_DIGESTS):
+            raise ManifestError(f"{path}: was written by a newer version of pyiscsi-target")
+        manifest = Manifest.model_validate(content if version == FORMAT else _upgraded(content))
+        for name in manifest.files:
+            manifest.content_of(name)
+    except OSError as error:
+        raise ManifestError(f"{path}: {reason(error)}") from error
+    except ValidationError as error:
+        key = ".".join(map(str, error.errors()[0]["loc"]))[:100]
+        raise ManifestError(
+            f'{path}: is not a valid manifest: "{key}" is missing or wrong'
+        ) from None
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        raise ManifestError(f"{path}: is damaged or is not a manifest") from None
+    names = {*manifest.files, *manifest.file_digests}
+    if CONFIG not in names or not all(map(_SMALL_FILE.fullmatch, names)):
+        raise ManifestError(f"{path}: is not a valid manifest: its list of files is wrong")
+    return manifest
+
+
+def _upgraded(old: dict[str, Any]) -> dict[str, Any]:
+    """Convert a manifest of the first format."""
+    digests = dict(old["files"].items())
+    disks = {
+        name: {
+            "size_bytes": disk["size_bytes"],
+            "was": disk["was"],
+            "original_format": format_of(Path(disk["was"])).name.lower(),
+            "whole_digest": str(digests.pop(disk["image"])),
+        }
+        for name, disk in old["disks"].items()
+    }
+    time_s = datetime.fromisoformat(old["time"]).timestamp()
+    return {**old, "time_s": time_s, "disks": disks, "files": {}, "file_digests": digests}
+
+
+def _digest(envelope: object) -> str:
+    return sha256(json.dumps(envelope, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+
+
+def read_verification(backup: Path) -> Verification:
+    """Return the recorded results. A record that cannot be read counts as none."""
+    try:
+        return Verification.model_validate_json(read_small(backup / VERIFICATION))
+    except (OSError, ValueError):
+        return Verification()
+
+
+def write_verification(backup: Path, verification: Verification) -> None:
+    """Replace the record atomically. Raises OSError."""
+    temporary = backup / f"{VERIFICATION}.{os.getpid()}"
+    try:
+        write_private(temporary, verification.model_dump_json(indent=1).encode())
+        temporary.replace(backup / VERIFICATION)
+    finally:
+        with suppress(OSError):
+            temporary.unlink()
+
+
+def read_small(path: Path) -> bytes:
+    """Read a regular file of limited size. Raises OSError."""
+    with open_regular(path) as file:
+        if os.fstat(file.fileno()).st_size > MAX_MANIFEST_BYTES:
+            raise OSError(f"is larger than {MAX_MANIFEST_BYTES >> 20} MiB")
+        return file.read()
+
+
+def private(path: str, flags: int) -> int:
+    """Open a file that no other user can read. For the `opener` argument of `open`."""
+    return os.open(path, flags, 0o600)
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Write a file durably, for the owner of its directory only. Raises OSError."""
+    with open(path, "wb", opener=private) as file:
+        give_to_owner_of(path.parent, file.fileno())
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())

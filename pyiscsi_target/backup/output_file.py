@@ -1,0 +1,199 @@
+"""Files that a backup writes, and what their file system can do."""
+
+import ctypes
+import errno
+import os
+import shutil
+import sys
+import tempfile
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+from io import FileIO
+from pathlib import Path
+from typing import Self
+
+from crc32c import crc32c
+
+from ..config.values import format_size
+from ..storage.base import Buffer, StorageError, StorageFault
+from ..storage.file.allocation import make_sparse, set_length
+from ..storage.file.durability import sync_file
+from ..storage.file.faults import open_error
+from ..storage.file.new_file import share_blocks
+from .manifest import private
+
+_WINDOW_BYTES, _WINDOW_WRITES = 128 << 20, 4096  # are read back together
+_WRITES_PER_SPACE_CHECK, _SMALL_BYTES = 8, 64 << 10  # larger writes are always checked
+_PROBE_BYTES = 4 << 20
+_FILE_PERSISTENT_ACLS, _FILE_SUPPORTS_SPARSE_FILES = 0x8, 0x40
+
+
+class OutputFile:
+    """A new file whose writes are synced and read back from the medium, in a second thread.
+
+    This also keeps a backup from filling the page cache that hosts depend on. No range may be
+    written twice. Writing fails before less than `reserve_bytes` are free. Raises StorageError and
+    OSError.
+    """
+
+    def __init__(self, path: Path, reserve_bytes: int) -> None:
+        self.path = path
+        self.written_bytes = 0
+        self._reserve_bytes = reserve_bytes
+        self._file = FileIO(path, "x+", opener=private)
+        self.fd = self._file.fileno()
+        self._checker = ThreadPoolExecutor(1, "read back")
+        self._check: Future[None] | None = None
+        self._ranges: list[tuple[int, int]] = []
+        self._crc = self._window_end = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._checker.shutdown()
+        self._file.close()
+
+    def write(self, offset_bytes: int, data: Buffer) -> None:
+        is_due = len(data) > _SMALL_BYTES or len(self._ranges) % _WRITES_PER_SPACE_CHECK == 0
+        if self._reserve_bytes and is_due:
+            require_space(self.path.parent, self._reserve_bytes, len(data))
+        self._file.seek(offset_bytes)
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._file.write(rest) :]
+        self._ranges.append((offset_bytes, len(data)))
+        self._crc = crc32c(data, self._crc)
+        self.written_bytes += len(data)
+        is_full = self.written_bytes - self._window_end >= _WINDOW_BYTES
+        if is_full or len(self._ranges) >= _WINDOW_WRITES:
+            self._start_check()
+
+    def extend(self, size_bytes: int) -> None:
+        """Append zeroes until the file has this size."""
+        if self._file.seek(0, os.SEEK_END) < size_bytes:
+            set_length(self.fd, size_bytes)
+
+    def finish(self) -> None:
+        """Return when everything is durable and has been read back."""
+        self._start_check()
+        assert self._check is not None
+        self._check.result()
+        sync_file(self.fd, whole=True)
+
+    def _start_check(self) -> None:
+        if self._check is not None:
+            self._check.result()
+        self._check = self._checker.submit(self._read_back, self._ranges, self._crc)
+        self._ranges, self._crc, self._window_end = [], 0, self.written_bytes
+
+    def _read_back(self, ranges: list[tuple[int, int]], expected_crc: int) -> None:
+        sync_file(self.fd)
+        crc = 0
+        with FileIO(self.path) as file:
+            drop_cache(file.fileno())
+            if hasattr(os, "posix_fadvise"):  # read scattered ranges in parallel, and nothing else
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+                for offset, length in ranges:
+                    os.posix_fadvise(file.fileno(), offset, length, os.POSIX_FADV_WILLNEED)
+            for offset, length in ranges:
+                file.seek(offset)
+                crc = crc32c(file.read(length), crc)
+            drop_cache(file.fileno())
+        if crc != expected_crc:
+            raise unreliable(self.path)
+
+
+def drop_cache(fd: int) -> None:
+    """Make the next reads of a synced file come from the medium, if the system can."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def unreliable(path: Path) -> StorageError:
+    """Return the error for a file that reads back differently."""
+    message = f"{path}: the drive did not return what was written to it; use another drive"
+    return StorageError(StorageFault.MEDIUM, message)
+
+
+def require_space(directory: Path, reserve_bytes: int, more_bytes: int = 0) -> None:
+    """Raise StorageError unless `more_bytes` fit and leave the reserve. Raises OSError."""
+    free_bytes = shutil.disk_usage(directory).free
+    if free_bytes < reserve_bytes + more_bytes:
+        reserved = f", and {format_size(reserve_bytes)} must stay free for the server's disks"
+        raise StorageError(
+            StorageFault.OUT_OF_SPACE,
+            f"not enough space: {format_size(free_bytes)} is free{reserved * bool(reserve_bytes)};"
+            " free some space or use another destination",
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class FileSystem:
+    """What the file system of a directory supports, found by trying it."""
+
+    directory: Path
+    device: int
+    has_holes: bool
+    has_reflinks: bool
+    has_permissions: bool
+
+    @classmethod
+    def probe(cls, directory: Path) -> "FileSystem":
+        """Probe a directory, or its parent if it does not exist yet. Raises StorageError."""
+        existing = directory if os.path.lexists(directory) else directory.parent
+        try:
+            device = existing.stat().st_dev
+            with _temporary(existing) as first, _temporary(existing) as second:
+                has_reflinks = share_blocks(first.fileno(), second.fileno())
+                if sys.platform == "win32":
+                    flags = _volume_flags(existing)
+                    has_holes = bool(flags & _FILE_SUPPORTS_SPARSE_FILES)
+                    has_permissions = bool(flags & _FILE_PERSISTENT_ACLS)
+                else:
+                    first.truncate(_PROBE_BYTES)
+                    status = os.fstat(first.fileno())
+                    has_holes = status.st_blocks * 512 < _PROBE_BYTES // 2
+                    has_permissions = not status.st_mode & 0o077
+        except OSError as error:
+            raise open_error(error, str(existing)) from error
+        return cls(existing, device, has_holes, has_reflinks, has_permissions)
+
+    def fits_raw(self, size_bytes: int, reserve_bytes: int) -> bool:
+        """Return whether a raw image of this size is possible. Raises OSError."""
+        if not self.has_holes:
+            return size_bytes + reserve_bytes <= shutil.disk_usage(self.directory).free
+        with _temporary(self.directory) as file:
+            try:
+                make_sparse(file.fileno())
+                set_length(file.fileno(), size_bytes)
+            except OSError as error:
+                if error.errno not in (errno.EFBIG, errno.EINVAL):
+                    raise
+                return False
+        return True
+
+    @property
+    def secrets_warning(self) -> str | None:
+        """The warning for a file system that cannot keep files from other users."""
+        if self.has_permissions:
+            return None
+        return (
+            f"{self.directory}: this file system does not enforce file permissions, so other users"
+            " can read the CHAP secrets and the disks there"
+        )
+
+
+def _temporary(directory: Path) -> FileIO:
+    return tempfile.TemporaryFile(buffering=0, prefix=".probe-", dir=directory)
+
+
+def _volume_flags(directory: Path) -> int:
+    """Return the file system flags of the Windows volume that has a directory."""
+    flags = ctypes.c_uint32(_FILE_PERSISTENT_ACLS | _FILE_SUPPORTS_SPARSE_FILES)  # as on NTFS
+    root = ctypes.create_unicode_buffer(1024)
+    if sys.platform == "win32":
+        kernel = ctypes.windll.kernel32
+        if kernel.GetVolumePathNameW(str(directory), root, len(root)):
+            kernel.GetVolumeInformationW(root, None, 0, None, None, ctypes.byref(flags), None, 0)
+    return flags.value

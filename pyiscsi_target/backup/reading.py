@@ -1,0 +1,196 @@
+"""Reads the images in backups and compares them with their checksums."""
+
+import os
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path, PureWindowsPath
+
+from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.blocks.buffers import all_zero, fill_zeroes
+from ..storage.blocks.content import data_chunks, read_into
+from ..storage.blocks.image import BlockImage
+from ..storage.copy_before_write import Piece
+from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, chunks, runs
+from ..storage.file.faults import open_error
+from ..storage.file.file_system import reports_holes_reliably
+from ..storage.file.io import FileIo
+from ..storage.open import open_image
+from ..storage.raw import RawStore
+from ..storage.vhdx.header import read_headers
+from ..storage.vhdx.metadata import read_metadata, read_regions
+from .checksums import (
+    DIGEST_BYTES,
+    NO_DATA,
+    Records,
+    checksum_file,
+    differing,
+    digest_of,
+    read_records,
+)
+from .destination import Image
+from .manifest import Check, add_range
+from .output_file import drop_cache
+
+
+def open_backup_image(image: Image) -> BackingStore:
+    """Open an image read-only, with its parents. Raises StorageError."""
+    return open_image(
+        image.path,
+        read_only=True,
+        image_format=image.format,
+        parent_folders=(image.backup.path.parent,),
+    )
+
+
+def parent_of(path: Path) -> Path | None:
+    """Return the parent of a VHDX image in a backup, even if it is missing. Raises StorageError."""
+    try:
+        file = FileIo(
+            os.open(path, os.O_RDONLY | getattr(os, "O_BINARY", 0)), str(path), read_only=True
+        )
+    except OSError as error:
+        raise open_error(error, str(path)) from error
+    try:
+        metadata = read_metadata(file, read_regions(file, read_headers(file).current).metadata)
+    finally:
+        file.close_blocking()
+    for relative in metadata.parent_paths.relative:
+        return Path(os.path.normpath(path.parent.joinpath(*PureWindowsPath(relative).parts)))
+    return None
+
+
+def has_all_records(image: Image) -> bool:
+    """Return whether the checksum file of an image is intact."""
+    return sum(1 for _ in read_records(image.path, image.entry.size_bytes)) == image.entry.records
+
+
+async def read_image(
+    image: Image, check: Check, verified_parent: Image | None = None
+) -> AsyncGenerator[Piece, None]:
+    """Yield the blocks of an image that may have data, and record all damage in `check`.
+
+    Damaged chunks are yielded as they are, or as zeroes if they cannot be read. With a
+    `verified_parent`, only those chunks are read that the parent's result does not settle.
+    Raises StorageError (BUSY) if another process is changing the image.
+    """
+    check.mtime_ns = image.mtime_ns()
+    try:
+        async with open_backup_image(image) as store:
+            drop_caches(store)
+            if store.size_bytes != image.entry.size_bytes:
+                check.problem = f"it has {store.size_bytes} bytes, not {image.entry.size_bytes}"
+            selected = await _select(image, store, verified_parent)
+            async for piece in _read(image, store, selected, check, verified_parent is None):
+                yield piece
+    except StorageError as error:
+        if error.fault is StorageFault.BUSY:
+            raise
+        check.damaged, check.problem = [(0, image.entry.size_bytes)], str(error)
+
+
+def drop_caches(store: BackingStore | None) -> None:
+    """Make the next reads of an image and its parents come from the medium."""
+    while isinstance(store, RawStore | BlockImage):
+        with suppress(OSError), open(store.file.name, "rb") as file:
+            drop_cache(file.fileno())
+        store = store.parent if isinstance(store, BlockImage) else None
+
+
+def _reports_holes(path: Path) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return reports_holes_reliably(file.fileno())
+    return False
+
+
+async def _select(image: Image, store: BackingStore, parent: Image | None) -> DirtyBitmap:
+    """Return the chunks that have data, or should have, and that `parent` does not vouch for."""
+    selected, size_bytes = DirtyBitmap(), image.entry.size_bytes
+    end_bytes = min(size_bytes, store.size_bytes)
+    if parent is None:
+        # Data in place of a hole is damage too, but finding it must not mean reading all holes.
+        if (
+            isinstance(store, BlockImage)
+            or _reports_holes(image.path)
+            or image.entry.whole_digest is not None
+            or not has_all_records(image)
+        ):
+            async for offset, length in data_chunks(store, 0, end_bytes):
+                selected.mark(offset, length)
+        for block, _ in read_records(image.path, size_bytes):
+            selected.mark(block * BLOCK_BYTES, 1)
+        return selected
+    assert isinstance(store, BlockImage)
+    assert parent.check is not None
+    async for offset, length, _ in store.own_runs(0, end_bytes):
+        selected.mark(offset, length)
+    for start, end in parent.check.damaged:
+        selected.mark(start, end - start)
+
+    def mark_differences(block: int, left: bytes, right: bytes) -> None:
+        for start, end in runs(differing(left, right), size_bytes - block * BLOCK_BYTES):
+            selected.mark(block * BLOCK_BYTES + start, end - start)
+
+    theirs = Records(read_records(parent.path, size_bytes))
+    for block, digests in read_records(image.path, size_bytes):
+        for gone in theirs.before(block):
+            mark_differences(*gone, NO_DATA)
+        mark_differences(block, digests, theirs.take(block))
+    for gone in theirs.before(size_bytes):
+        mark_differences(*gone, NO_DATA)
+    return selected
+
+
+async def _read(
+    image: Image, store: BackingStore, selected: DirtyBitmap, check: Check, whole_blocks: bool
+) -> AsyncIterator[Piece]:
+    entry = image.entry
+    records, whole_digest = Records(read_records(image.path, entry.size_bytes)), sha256()
+    for block in selected.blocks():
+        offset = block * BLOCK_BYTES
+        data = memoryview(bytearray(min(BLOCK_BYTES, entry.size_bytes - offset)))
+        mask, damaged = ALL_CHUNKS if whole_blocks else selected.mask(block), 0
+        for start, end in runs(mask, len(data)):
+            damaged |= await _read_range(store, offset + start, data[start:end])
+        if entry.whole_digest is None:
+            digests = records.take(block)
+            for chunk in chunks(mask):
+                found = digest_of(data[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES])
+                damaged |= (not digests.startswith(found, chunk * DIGEST_BYTES)) << chunk
+        elif not all_zero((data,)):
+            whole_digest.update(offset.to_bytes(8))
+            whole_digest.update(data)
+        for start, end in runs(damaged, len(data)):
+            add_range(check.damaged, offset + start, offset + end)
+        yield Piece(offset, len(data), data)
+    records.take(entry.size_bytes)
+    if entry.whole_digest not in (None, whole_digest.hexdigest()):
+        check.problem = "its content has changed (this older backup has no checksums by range)"
+    elif records.count != entry.records:
+        check.problem = f"its checksum file {checksum_file(image.path).name} is damaged"
+
+
+async def _read_range(store: BackingStore, offset_bytes: int, into: memoryview) -> int:
+    """Read a range within one block. Returns the mask of the chunks that cannot be read."""
+    if offset_bytes + len(into) <= store.size_bytes:
+        try:
+            await read_into(store, offset_bytes, into)
+        except StorageError:
+            fill_zeroes(into)
+        else:
+            return 0
+    if len(into) <= CHUNK_BYTES:
+        return 1 << offset_bytes % BLOCK_BYTES // CHUNK_BYTES
+    failed = 0
+    for at in range(0, len(into), CHUNK_BYTES):
+        failed |= await _read_range(store, offset_bytes + at, into[at : at + CHUNK_BYTES])
+    return failed
+
+
+def file_digest(content: bytes) -> str:
+    """Return the digest that the first manifest format has for a small file."""
+    digest = sha256()
+    for offset in range(0, len(content), BLOCK_BYTES):
+        if any(block := content[offset : offset + BLOCK_BYTES]):
+            digest.update(offset.to_bytes(8) + block)
+    return digest.hexdigest()

@@ -1,0 +1,149 @@
+"""Verifies backups and records the results, so that later backups do not build on damage."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ..config.values import format_size
+from ..storage.base import StorageError
+from ..util.os_errors import reason
+from .destination import Backup, Image
+from .manifest import (
+    MANIFESTS,
+    Check,
+    ManifestError,
+    Ranges,
+    read_manifest,
+    read_small,
+    read_verification,
+    write_verification,
+)
+from .reading import file_digest, has_all_records, open_backup_image, parent_of, read_image
+
+Tell = Callable[[int, str], None]
+"""Receives a message for the operator, with its `logging` level."""
+Progress = Callable[[int, int], None]
+"""Receives the bytes that are done, and the total."""
+
+
+def verify_images(images: Iterable[Image], tell: Tell, progress: Progress) -> None:
+    """Verify images and record the results.
+
+    A VHDX chain is read once, not once for each of its images. Raises StorageError (BUSY).
+    """
+    oldest_first = sorted(images, key=lambda image: image.path)
+    asyncio.run(_verify(oldest_first, tell, progress))
+
+
+async def _verify(images: Sequence[Image], tell: Tell, progress: Progress) -> None:
+    time_s, done_bytes = time.time(), 0
+    total_bytes = sum(image.entry.size_bytes for image in images)
+    verified: dict[Path | None, Image] = {}
+    for image in images:
+        check, parent = Check(time_s=time_s), None
+        if image.entry.format == "vhdx":
+            with suppress(StorageError):  # reading it reports the same error
+                parent = verified.get(parent_of(image.path))
+        async for piece in read_image(image, check, parent):
+            progress(done_bytes + piece.offset_bytes, total_bytes)
+        done_bytes += image.entry.size_bytes
+        record(image, check, tell)
+        if check.problem is None:
+            verified[image.path] = image
+
+
+def record(image: Image, check: Check, tell: Tell) -> None:
+    """Store the result for an image. Warns if that fails and there is damage to remember."""
+    backup = image.backup
+    backup.verification.disks[image.disk] = check
+    stored = read_verification(backup.path)  # another command may have verified other disks
+    stored.disks[image.disk] = check
+    try:
+        write_verification(backup.path, stored)
+    except OSError as error:
+        if check.is_damaged:
+            text = f"the damage cannot be recorded ({reason(error)}); back up with --full"
+            tell(logging.WARNING, f"{backup.path}: {text}")
+
+
+def recheck(
+    images: Sequence[Image], due: Collection[str], tell: Tell, progress: Progress
+) -> list[Image]:
+    """Verify the doubtful images of one disk, newest first. Returns those newly found damaged.
+
+    An image is doubtful if it was modified, if its family is `due`, or if it may share damage that
+    was found in its family since. The newest one is also checked for what its successor will need.
+    """
+    good = [image for image in images if image.is_good]
+    doubtful = [
+        one for one in images if one.was_modified() or (one.entry.family in due and one in good)
+    ]
+    if images[0] in good and images[0] not in doubtful and not _can_be_base(images[0]):
+        doubtful.append(images[0])
+    verify_images(doubtful, tell, progress)
+    found_s: dict[str, float] = {}
+    for image in images:
+        if image.entry.family and image.check is not None and image.check.is_damaged:
+            found_s[image.entry.family] = max(
+                found_s.get(image.entry.family, 0), image.check.time_s
+            )
+    relatives = [
+        image
+        for image in images
+        if image.is_good
+        and max(image.manifest.time_s, image.check.time_s if image.check else 0)
+        < found_s.get(image.entry.family, 0)
+    ]
+    verify_images(relatives, tell, progress)
+    return [image for image in good if not image.is_good]
+
+
+def _can_be_base(image: Image) -> bool:
+    try:
+        with open_backup_image(image) as store:
+            return store.size_bytes == image.entry.size_bytes and has_all_records(image)
+    except StorageError:
+        return False
+
+
+def changed_files(backup: Backup) -> Iterator[str]:
+    """Yield the names of the small files, and of the manifest's copies, that have changed."""
+    manifest = backup.manifest
+    assert manifest is not None
+    for name in (*manifest.files, *manifest.file_digests):
+        try:
+            content = read_small(backup.path / name)
+        except OSError:
+            yield name
+            continue
+        if name in manifest.files:
+            if content != manifest.content_of(name):
+                yield name
+        elif file_digest(content) != manifest.file_digests[name]:
+            yield name
+    for name in MANIFESTS if manifest.files else ():
+        try:
+            read_manifest(backup.path / name)
+        except ManifestError:
+            yield name
+
+
+def describe_ranges(ranges: Ranges, limit: int | None = 5) -> str:
+    """Return byte ranges as text, such as "16 KiB at bytes 0-16383"."""
+    shown = ", ".join(f"{start}-{end - 1}" for start, end in ranges[:limit])
+    more = f" and {len(ranges) - limit} more ranges" if limit and len(ranges) > limit else ""
+    return f"{format_size(sum(end - start for start, end in ranges))} at bytes {shown}{more}"
+
+
+def problems_of(image: Image, limit: int | None = 5) -> Iterator[str]:
+    """Yield what is known to be wrong with an image, with at most `limit` ranges each."""
+    if image.entry.unreadable:
+        ranges = describe_ranges(image.entry.unreadable, limit)
+        yield f'disk "{image.disk}" is incomplete: {ranges} could not be read from the disk'
+    if (check := image.check) is not None and check.is_damaged:
+        details = [describe_ranges(check.damaged, limit)] if check.damaged else []
+        details += [check.problem] if check.problem else []
+        yield f'disk "{image.disk}" is damaged: {"; ".join(details)}'

@@ -1,0 +1,192 @@
+"""A restored server is the same for hosts, and a restore never destroys anything."""
+
+import json
+import stat
+from typing import Any
+
+import pytest
+
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks.identities import seeds_of
+from pyiscsi_target.state.store import StateReader, StateStore
+from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, create_image
+from pyiscsi_target.storage.open import open_image
+from pyiscsi_target.storage.vhd.fixed import FixedVhd
+from pyiscsi_target.storage.vhdx.disk import VhdxDisk
+from tests.support.storage.backups import Lab, content, images_in, run
+from tests.support.storage.images import MIB
+
+CONFIG = """\
+[server]
+portals = ["127.0.0.1:3260"]
+state_dir = "../lab/state"
+ceph_user = "iscsi"
+
+# The quorum
+[disks.a]
+path = "delay:1ms:a.img"  # small
+max_iops = 100
+physical_block_size = 512
+
+[disks.b]
+path = "b.img"
+serial = "S1"
+
+[disks.scratch]
+path = "ram:"
+size = "1 MiB"
+
+[targets."iqn.2026-11.lab.example:cluster"]
+luns = { 0 = "a", 1 = "b", 2 = "scratch" }
+initiators = ["*"]
+chap = { user = "hosts", secret_file = "../keys/hosts" }
+mutual_chap = { user = "target", secret_file = "keys/hosts" }
+"""
+
+
+@pytest.fixture
+def lab(tmp_path):
+    """A config whose files are scattered."""
+    lab = Lab(tmp_path)
+    for number, folder in enumerate((tmp_path / "keys", lab.directory / "keys")):
+        folder.mkdir()
+        (folder / "hosts").write_text(f"secret-of-hosts-{number}")
+        (folder / "hosts").chmod(0o600)
+    lab.config.write_text(CONFIG, encoding="utf-8")
+    return lab
+
+
+def test_a_restored_server_has_the_same_config_and_identities(lab):
+    store = StateStore(lab.state_dir)
+    store.save("place", {"state_dir": str(lab.state_dir), "machine": []})
+    store.close()
+    lab.back_up()
+    (backup,) = lab.backups()
+    modes = {one.suffix: stat.S_IMODE(one.stat().st_mode) for one in backup.rglob("*.*")}
+    assert (modes[".img"], modes[".toml"], modes[".disks"]) == (0o400, 0o600, 0o700)
+    assert lab.restored() == lab.disks
+    before, after = load_config(lab.config), load_config(lab.into / "config.toml")
+    assert after.disks["a"].path.startswith("delay:1ms:")
+    assert after.disks["a"].physical_block_size == 512
+    assert after.disks["scratch"] == before.disks["scratch"]
+    (target,), (old,) = after.targets.values(), before.targets.values()
+    assert target.luns == old.luns
+    secrets = [chap.secret.reveal() for chap in (*target.chap, target.mutual_chap) if chap]
+    assert secrets == [b"secret-of-hosts-0", b"secret-of-hosts-1"]
+    state = StateReader(after.server.state_dir)
+    assert seeds_of(state) == seeds_of(StateReader(lab.state_dir))
+    assert state.load("place") is None  # or the log would suggest `new-identity`
+    assert "# The quorum\n[disks.a]" in (lab.into / "config.toml").read_text()
+
+
+def test_a_copy_has_new_identities_and_stays_on_loopback(lab):
+    lab.back_up()
+    assert lab.restored("--as-copy") == lab.disks
+    copy = load_config(lab.into / "config.toml")
+    assert [*copy.targets] == ["iqn.2026-11.lab.example:cluster-copy"]
+    assert copy.disks["b"].serial is None
+    assert not copy.server.state_dir.exists()
+    assert [*map(str, copy.server.portals)] == ["127.0.0.1:3261"]
+
+
+def test_another_machine_has_other_addresses(lab):
+    text = CONFIG.replace('"127.0.0.1:3260"', '"192.0.2.9:3270"')
+    lab.config.write_text(text.replace("ceph_user", 'advertise = ["192.0.2.8:3270"]\nceph_user'))
+    lab.back_up()
+    for options, portals in (
+        ((), ["0.0.0.0:3270", "[::]:3270"]),
+        (("--portal", "127.0.0.1:3271"), ["127.0.0.1:3271"]),
+        (("--as-copy",), ["127.0.0.1:3261"]),
+    ):
+        lab.restored(*options)
+        server = load_config(lab.into / "config.toml").server
+        assert ([*map(str, server.portals)], server.advertise) == (portals, ())
+
+
+def test_nothing_is_overwritten(lab):
+    lab.back_up()
+    lab.restored()
+    command = "restore", lab.destination, lab.into, "--yes"
+    (lab.into / "config.disks" / "a.img").write_bytes(b"precious")
+    for dry_run in ((), ("--dry-run",)):
+        assert "config.toml: already exists" in run(*command, *dry_run, status=1)
+    assert "will be restored" in run(*command, "--force", "--dry-run")
+    assert not (lab.into / "config.replaced").exists()
+    run(*command, "--force")
+    assert (lab.into / "config.replaced" / "config.disks" / "a.img").read_bytes() == b"precious"
+    assert images_in(lab.into) == lab.disks
+    run("restore", lab.destination, lab.backups()[0], "--yes", "--force", status=2)
+
+
+@pytest.mark.parametrize("in_use", ["state", "state elsewhere", "image"])
+def test_the_files_of_a_running_server_are_not_moved(lab, tmp_path, in_use):
+    """Its config may have another name, or errors."""
+    lab.back_up()
+    lab.restored()
+    (lab.into / "config.toml").write_text('[server]\nstate_dir = "../elsewhere"\n[broken')
+    if in_use == "image":
+        close = open_image(lab.into / "config.disks" / "a.img", read_only=False).close_blocking
+    else:
+        close = StateStore(
+            lab.into / "state" if in_use == "state" else tmp_path / "elsewhere"
+        ).close
+    try:
+        assert "stop" in run("restore", lab.destination, lab.into, "--yes", "--force", status=1)
+    finally:
+        close()
+    assert not (lab.into / "config.replaced").exists()
+
+
+def test_disks_can_be_selected(lab):
+    lab.back_up()
+    assert lab.restored("--disk", "b") == {"b": lab.disks["b"]}
+    lab.back_up("--disk", "a")
+    assert lab.restored() == {"a": lab.disks["a"]}
+    assert 'not selected for it: "b"' in lab.output
+    assert lab.restored("--disk", "b") == {"b": lab.disks["b"]}
+    assert lab.restored("--disk", "c", status=2) is None
+    assert "in memory" in lab.back_up("--disk", "scratch", status=2)
+
+
+def test_provisioning_and_on_request_the_format_are_restored(tmp_path):
+    size = 4 * MIB
+    disks: dict[str, Any] = {name: {"path": f"{name}.{name}"} for name in ("vhd", "vhdx")}
+    disks["vhdx"]["block_size"] = 4096
+    disks["thin"] = {"path": "thin.vhdx"}
+    lab = Lab(tmp_path, disks)
+    for name, image in {
+        "vhd.vhd": NewImage(ImageFormat.VHD, ImageKind.FIXED, size),
+        "vhdx.vhdx": NewImage(ImageFormat.VHDX, ImageKind.FIXED, size, MIB, 4096),
+        "thin.vhdx": NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, size),
+    }.items():
+        create_image(lab.directory / name, image)
+    lab.disks = {name: bytearray(size) for name in disks}
+    with lab.serving():
+        for name in disks:
+            lab.write(name, MIB, content(name)[:8192])
+        lab.back_up("--format", "vhdx")
+    assert lab.restored() == lab.disks
+    allocated = {one.stem: one.stat().st_blocks * 512 for one in lab.into.glob("config.disks/*")}
+    assert allocated["thin"] < MIB < size <= min(allocated["vhd"], allocated["vhdx"])
+    config = load_config(lab.into / "config.toml")
+    assert (config.disks["thin"].thin, config.disks["vhdx"].thin) == (True, False)
+    assert lab.restored("--original-format") == lab.disks
+    with open_image(lab.into / "config.disks" / "vhd.vhd", read_only=True) as vhd:
+        assert isinstance(vhd, FixedVhd)
+    with open_image(lab.into / "config.disks" / "vhdx.vhdx", read_only=True) as vhdx:
+        assert isinstance(vhdx, VhdxDisk)
+        assert vhdx.metadata.leave_block_allocated
+    run("backup", lab.into / "config.toml", tmp_path / "again")  # a server can open them all
+
+
+def test_backups_are_listed(lab):
+    lab.back_up()
+    assert "never" in run("backups", "list", lab.config)
+    run("backups", "verify", lab.destination)
+    (destination,) = json.loads(run("backups", "list", lab.config, "--json"))["destinations"]
+    (backup,) = destination["backups"]
+    assert [(disk["name"], disk["size_bytes"]) for disk in backup["disks"]] == [
+        (name, len(data)) for name, data in lab.disks.items()
+    ]
+    assert (backup["status"], destination["error"]) == ("ok", None)
+    assert backup["verified"] >= backup["time"]

@@ -1,0 +1,71 @@
+"""A backup reads only the changes, unless the dirty bitmap cannot be trusted."""
+
+import pytest
+
+from tests.support.storage.backups import Lab, run
+from tests.support.storage.images import MIB
+
+FULL_READ = "its changes were not tracked"
+
+
+@pytest.fixture
+def lab(tmp_path):
+    lab = Lab(tmp_path)
+    lab.back_up("--format", "vhdx")
+    return lab
+
+
+def test_tracking_survives_restarts_snapshots_and_other_destinations(lab, tmp_path):
+    with lab.serving():
+        lab.write("a", 0, b"one." * 128)
+        run("backup", lab.config, tmp_path / "other", "--format", "vhdx")
+        run("disk", "snapshot", "monday", "a", "--config", lab.config)
+        lab.write("a", MIB - 512, b"two." * 256)
+    with lab.serving():
+        lab.write("b", MIB, b"three..." * 64)
+        output = lab.back_up()
+        assert FULL_READ not in output
+        assert "64 KiB written" in output
+        assert "48 KiB written" in run("backup", lab.config, tmp_path / "other")
+        assert "0 B written" in lab.back_up()
+    assert lab.restored() == lab.restored(source=tmp_path / "other") == lab.disks
+
+
+def crash(lab):
+    with lab.serving() as server:
+        lab.write("a", MIB, b"new." * 128)
+        server.process.kill()
+
+
+def change_while_down(lab):
+    lab.disks["a"][MIB] = 1
+    with open(lab.directory / "a.img", "r+b") as file:
+        file.write(lab.disks["a"])
+
+
+def restore_snapshot(lab):
+    old = lab.disks["a"].copy()
+    with lab.serving():
+        run("disk", "snapshot", "monday", "a", "--config", lab.config)
+        lab.write("a", MIB, b"new." * 128)
+        lab.back_up()
+        run("disk", "restore", "monday", "a", "--config", lab.config, "--force")
+    lab.disks["a"] = old
+
+
+def replace_file_while_served(lab):
+    with lab.serving():
+        lab.disks["a"][MIB] = 1
+        (lab.directory / "new.img").write_bytes(lab.disks["a"])
+        (lab.directory / "new.img").replace(lab.directory / "a.img")
+
+
+@pytest.mark.parametrize(
+    "event", [crash, change_while_down, restore_snapshot, replace_file_while_served]
+)
+def test_a_bitmap_that_cannot_be_trusted_causes_a_full_read(lab, event):
+    event(lab)
+    output = lab.back_up()
+    assert f'"a": {FULL_READ}' in output
+    assert lab.listed()[0]["written_bytes"] <= 16 << 10
+    assert lab.restored() == lab.disks
