@@ -10,6 +10,7 @@ from ..validation import first_mistake
 from .access import Admit, Allow, Deny, DismissDeniedLogin
 from .action import Action
 from .backup import BackUp
+from .backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
 from .chap import ChangePassword
 from .clone import CloneDisk
 from .disks import AcceptDevice, Attach, CreateDisk, Detach
@@ -40,7 +41,11 @@ AnyAction = Annotated[
     | DisableTarget
     | EnableTarget
     | RemoveTarget
-    | BackUp,
+    | BackUp
+    | VerifyBackups
+    | RestoreDisk
+    | DeleteBackup
+    | ForgetDestination,
     Field(discriminator="action"),
 ]
 ACTIONS: tuple[type[Action], ...] = get_args(get_args(AnyAction)[0])
