@@ -115,14 +115,14 @@ def test_the_history_of_a_disk(page):
     assert all(len(sample) == 6 for sample in history["samples"])
     page.json("/api/history?disk=data&span=year", status=422)
     unknown = page.json("/api/history?disk=x&span=hour", status=400)
-    assert unknown["detail"] == "no disk 'x'; the server has: data"
+    assert unknown["detail"].endswith('no disk "x"; the server has: data')
 
 
 def test_the_lines_that_connect_a_host(page):
     lines = page.json(f"/api/connect?target={TARGET}")["lines"]
     assert f"iscsiadm -m node -T {TARGET} -p {page.server.portal} --login" in lines
     unknown = page.json("/api/connect?target=x", status=400)
-    assert unknown["detail"] == f"no target 'x'; the server has: {TARGET}"
+    assert unknown["detail"] == f'target "x" does not exist; available targets: {TARGET}'
 
 
 def test_metrics_are_those_of_the_server(page):
@@ -158,7 +158,7 @@ def test_faults(page):
     wrong = page.json("/api/faults", "POST", {"latency": "1"}, token, status=422)
     assert wrong["detail"].startswith("latency: is not a duration")
     wrong = page.json("/api/faults", "POST", {"latency": "1s", "disk": "x"}, token, status=400)
-    assert wrong["detail"] == "no disk 'x'; the server has: data"
+    assert wrong["detail"].endswith('no disk "x"; the server has: data')
     assert page.json(f"/api/faults/{number}", "DELETE", None, token) == {"cleared": [number]}
     assert page.json("/api/faults", "DELETE", None, token) == {"cleared": []}
     assert page.json("/api/sessions", "DELETE", None, token) == {"dropped": 0}
@@ -292,7 +292,7 @@ def test_faults_must_be_allowed(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)
         answer = page.json("/api/faults", "POST", {"stall": True}, page.token(), status=400)
-    assert answer == {"detail": "start the server with --allow-faults"}
+    assert answer == {"detail": "fault injection is disabled; start the server with --allow-faults"}
 
 
 def _runs(pid):

@@ -39,7 +39,7 @@ async def test_a_client_that_goes_away(tmp_path):
         asking = asyncio.create_task(page.do(preview))
         await page.live.until(lambda: page.live.app._units["data"].store.size_bytes != 8 * MIB)
         asking.cancel()
-        assert (await page.do(preview))["text"] == "data: 16 MiB"
+        assert (await page.do(preview))["text"] == 'Resized disk "data" to 16 MiB.'
 
 
 async def outdated(page, preview):
@@ -56,7 +56,7 @@ async def test_two_administrators(tmp_path):
         first = await page.look("grow", disk="data", size="16 MiB")
         second = await page.look("grow", disk="data", size="32 MiB")
         await page.do(first)
-        assert "something has changed since you looked" in await outdated(page, second)
+        assert "out of date" in await outdated(page, second)
         await page.do(await page.look("grow", disk="data", size="32 MiB"))
 
 
@@ -66,7 +66,7 @@ async def test_two_administrators_who_replace_a_password(tmp_path):
         await page.do(await page.look("password"))
         first, second = [await page.look("password") for _ in range(2)]
         await page.do(first)
-        assert "something has changed" in await outdated(page, second)
+        assert "out of date" in await outdated(page, second)
 
 
 async def test_a_snapshot_that_is_another_one_now(tmp_path):
@@ -79,7 +79,7 @@ async def test_a_snapshot_that_is_another_one_now(tmp_path):
         assert not (await peer.command(write_16(0, 1), data=b"x" * 512)).status
         await peer.log_out()
         await page.do(await page.look("snapshot", **about))
-        assert "something has changed" in await outdated(page, restore)
+        assert "out of date" in await outdated(page, restore)
 
 
 async def test_an_administrator_with_commands(tmp_path):
@@ -88,7 +88,7 @@ async def test_an_administrator_with_commands(tmp_path):
         preview = await page.look("admit", initiator=NODE.format(1))
         words = ["allow", str(page.config), NODE.format(2)]
         assert not (await asyncio.to_thread(CliRunner().invoke, main, words)).exit_code
-        assert "nothing was done" in await outdated(page, preview)
+        assert "nothing was changed" in await outdated(page, preview)
         await page.do(await page.look("admit", initiator=NODE.format(1)))
         assert admitted(page) == [INITIATOR, NODE.format(2), NODE.format(1)]
 
@@ -100,7 +100,7 @@ async def test_a_config_that_is_edited_by_hand(tmp_path, change):
             preview = await page.look(**action)
             text = page.config.read_text()
             page.config.write_text(change + text)
-            assert "nothing was done" in await outdated(page, preview)
+            assert "nothing was changed" in await outdated(page, preview)
             assert page.config.read_text() == change + text
             page.config.write_text(text)
 
@@ -109,14 +109,14 @@ async def test_hosts_that_log_in_meanwhile(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("detach", disk="data")
         await page.live.log_in()
-        assert "nothing was done" in await outdated(page, preview)
+        assert "nothing was changed" in await outdated(page, preview)
 
 
 async def test_a_page_that_is_restarted_meanwhile(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("grow", disk="data", size="16 MiB")
         page.restart()
-        assert "the server was restarted since you looked" in await outdated(page, preview)
+        assert "the server was restarted" in await outdated(page, preview)
 
 
 async def test_a_server_that_is_gone(tmp_path):

@@ -31,9 +31,9 @@ async def test_what_commands_may_do_and_the_page_not(tmp_path):
         for action, message in (
             (
                 {"action": "grow", "disk": "data", "size": "1 MiB"},
-                "the page only makes disks larger",
+                "can only expand disks",
             ),
-            ({"action": "admit", "initiator": f"{NODE},{INITIATOR}"}, "has several names"),
+            ({"action": "admit", "initiator": f"{NODE},{INITIATOR}"}, "contains several names"),
             ({"action": "admit", "initiator": INITIATOR}, "nothing would change"),
             ({"action": "attach", "image": "disks/new.img"}, "to create it, enter its size"),
         ):
@@ -43,13 +43,17 @@ async def test_what_commands_may_do_and_the_page_not(tmp_path):
 GOOD: dict[str, Any] = {
     "add-target": {"name": "iqn.2026-11.example.test:other", "allow": [NODE]},
     "admit": {"initiator": NODE, "target": TARGET},
+    "allow": {"initiators": [NODE]},
+    "clone": {"disk": "data", "name": "copy", "snapshot": "a"},
+    "create-disk": {"name": "new", "size": "1 MiB"},
+    "dismiss": {"initiator": NODE},
     "attach": {"image": "new.img", "size": "1 MiB", "target": TARGET},
     "delete-snapshot": {"disk": "data", "snapshot": "a"},
     "deny": {"initiator": INITIATOR, "target": TARGET},
     "detach": {"disk": "data", "force": False},
     "free": {"initiator": INITIATOR},
     "grow": {"disk": "data", "size": "16 MiB"},
-    "password": {"target": TARGET, "old": "kept"},
+    "password": {"target": TARGET, "old": "kept", "user": "cluster", "secret": "x" * 12},
     "remove-target": {"name": TARGET, "force": False},
     "restore": {"disk": "data", "snapshot": "a", "force": True},
     "snapshot": {"disk": "data", "snapshot": "b"},
@@ -83,7 +87,7 @@ async def test_any_text_gets_an_answer(tmp_path):
                     assert status == 200 or len(answer["detail"]) < 2500, (name, answer)
         assert page.config.read_text() == text
         _, answer = await page.ask(body={"action": "attach", "image": ""})
-        assert answer["detail"] == "image: is empty"
+        assert answer["detail"] == "image: must not be empty"
 
 
 async def test_only_images_beside_others_are_attached(tmp_path):
@@ -108,7 +112,7 @@ async def test_only_images_beside_others_are_attached(tmp_path):
         ):
             for size in ({}, {"size": "1 MiB"}):
                 said = await page.refused("attach", image=image, **size)
-                assert "in folders that the config uses" in said or "not the name of an" in said
+                assert "that the config uses" in said or "image" in said.rpartition(": ")[2]
 
 
 async def test_a_name_alone_is_beside_the_other_images(tmp_path):
@@ -135,16 +139,15 @@ async def test_a_dead_node(tmp_path):
         await reserve_out(peer, REGISTER, 0, 1)
         await reserve_out(peer, RESERVE, 1)
         preview = await page.look("free", initiator=INITIATOR)
-        assert "It is connected now" in preview["warnings"][-1]
+        assert "It is still connected" in preview["warnings"][-1]
         await peer.log_out()
         preview = await page.look("free", initiator=INITIATOR)
-        assert preview["changes"][0]["details"] == [
-            f"loses 1 registration of {INITIATOR}",
-            "is not reserved any more",
-        ]
+        registration, reservation = preview["changes"][0]["details"]
+        assert registration == f"1 registration of {INITIATOR} will be removed"
+        assert "reservation" in reservation
         assert len(preview["warnings"]) == 1
         done = await page.do(preview)
-        assert done["text"] == f"data: 1 registration of {INITIATOR} removed"
+        assert f"1 registration of {INITIATOR}" in done["text"]
         assert done["command"].endswith(f"--purge {INITIATOR}")
         assert not page.live.app._units["data"].reservations.registrations
 

@@ -21,7 +21,7 @@ const FEW = 6; // rows in each summary
 
 export function overviewView(context) {
   const { status, disks, initiators, samples, now, request } = context;
-  if (status.demo) { // without alerts, because the demo causes them on purpose
+  if (status.demo) { // without alerts, because the demo causes them deliberately
     return [drawDemoTitle(status.demo), drawDemo(status, request), drawFailovers(status, now), drawFaults(status, request)];
   }
   const setup = drawSetup(context);

@@ -1,0 +1,53 @@
+"""The inventory route, and the tables that connect the web UI to the actions."""
+
+import asyncio
+import json
+import re
+import threading
+
+from pyiscsi_target.web import inventory
+from pyiscsi_target.web.actions import previews
+from pyiscsi_target.web.actions.forms import forms
+from pyiscsi_target.web.app import STATIC
+from tests.support.frontends.admin_page import TOKEN, administered
+
+
+def rows_of(script):
+    return set(re.findall(r'^  "([\w ]+)": ', (STATIC / script).read_text(), re.MULTILINE))
+
+
+def test_every_button_and_choice_is_known_to_the_scripts():
+    assert {form["on"] for form in forms()} == rows_of("actions/placements.js")
+    choices = {field["choices"] for form in forms() for field in form["fields"]}
+    assert choices - {""} == rows_of("actions/fields.js")
+
+
+async def test_it_needs_the_read_token_and_has_no_secrets(tmp_path):
+    async with administered(tmp_path) as page:
+        secret = (await page.do(await page.look("password")))["password"]["secret"]
+        for path in ("/api/events", "/api/inventory"):
+            assert (await page.ask(path, client="192.0.2.7", authorization=""))[0] == 401
+            status, body = await page.ask(path, client="192.0.2.7", authorization=f"Bearer {TOKEN}")
+            assert status == 200
+            assert secret not in json.dumps(body)
+        assert body["targets"][0]["chap_users"] == ["initiator"]
+
+
+async def test_a_hung_file_system_blocks_only_one_thread(tmp_path, monkeypatch):
+    calls, release = [], threading.Event()
+    read_inventory = inventory.read_inventory
+
+    def hang(*arguments):
+        calls.append(arguments)
+        release.wait()
+        return read_inventory(*arguments)
+
+    monkeypatch.setattr(inventory, "read_inventory", hang)
+    async with administered(tmp_path) as page:
+        with monkeypatch.context() as patch:
+            patch.setattr(previews, "READ_TIMEOUT_S", 0.05)
+            responses = await asyncio.gather(*(page.ask("/api/inventory") for _ in range(5)))
+        release.set()
+        assert {status for status, _ in responses} == {503}
+        assert (await page.ask("/api/inventory"))[0] == 200
+        assert len(calls) == 2
