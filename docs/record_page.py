@@ -63,7 +63,7 @@ async def run_database(session: Session, duration_s: float) -> None:
     loop = asyncio.get_running_loop()
     end_s = loop.time() + duration_s
     while loop.time() < end_s:
-        pages = [16 * random.randrange(100_000) for _ in range(8)]
+        pages = [16 * random.randrange(4096) for _ in range(8)]
         await asyncio.gather(
             *(session.read(1, block, 16) for block in pages[:6]),
             *(session.write(1, block, random.randbytes(8192)) for block in pages[6:]),

@@ -9,6 +9,7 @@ from typing import TypeVar, get_args
 from fastapi import APIRouter
 
 from ..admin.actions.context import ActionContext
+from ..admin.backup_report import BackupReport, backup_report
 from ..admin.inventory import Inventory, read_inventory
 from ..admin.names import OperatingSystem, rescan_command
 from ..util.threads import run_in_thread
@@ -24,15 +25,26 @@ class InventoryReport(Inventory):
     rescan_commands: dict[str, str | None]
 
 
+class BackupList(BackupReport):
+    """All backups. `backup_folder` is the directory to which the web UI may write new ones."""
+
+    backup_folder: str | None
+
+
 def inventory_routes(feed: Feed, site: ActionContext) -> APIRouter:
     """Return the read-only routes that require a config file."""
     router = APIRouter()
-    images = _Reader()
+    images, backup_folders = _Reader(), _Reader()
 
     @router.get("/api/inventory")
     async def inventory() -> InventoryReport:
         """List the targets, disks and initiators, as `target list --json` and the like do."""
         return await images.read(partial(_list_inventory, site, await feed.status()))
+
+    @router.get("/api/backups")
+    async def backups() -> BackupList:
+        """List the backup directories, with their backups and the result of the last run."""
+        return await backup_folders.read(partial(_list_backups, site))
 
     return router
 
@@ -41,6 +53,12 @@ def _list_inventory(site: ActionContext, status: bytes) -> InventoryReport:
     inventory = read_inventory(site.load(), site.file, json.loads(status))
     commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
     return {**inventory, "rescan_commands": commands}
+
+
+def _list_backups(site: ActionContext) -> BackupList:
+    config = site.load()
+    folder = config.server.backup_folder
+    return {**backup_report(config), "backup_folder": None if folder is None else str(folder)}
 
 
 class _Reader:

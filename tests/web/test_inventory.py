@@ -25,7 +25,7 @@ def test_every_button_and_choice_is_known_to_the_scripts():
 async def test_it_needs_the_read_token_and_has_no_secrets(tmp_path):
     async with administered(tmp_path) as page:
         secret = (await page.do(await page.look("password")))["password"]["secret"]
-        for path in ("/api/events", "/api/inventory"):
+        for path in ("/api/events", "/api/backups", "/api/inventory"):
             assert (await page.ask(path, client="192.0.2.7", authorization=""))[0] == 401
             status, body = await page.ask(path, client="192.0.2.7", authorization=f"Bearer {TOKEN}")
             assert status == 200

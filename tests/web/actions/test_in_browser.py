@@ -33,7 +33,8 @@ def served(directory, web="127.0.0.1:0", count=1, **target):
     """A server, and the address of its page with the token of the administrator."""
     names = ["data", "logs", "more"][:count]
     disks = {name: {"path": f"{name}.img", "size": 8 * MIB} for name in names}
-    with serving(Setup(disks, target=target, server={"web": web}), directory) as server:
+    settings = {"web": web, "backup_folder": "backups"}
+    with serving(Setup(disks, target=target, server=settings), directory) as server:
         url = f"http://{server.web()}/"
         yield server, url_with_token(url, directory / "state", ADMIN_TOKEN_FILE)
 
@@ -182,6 +183,22 @@ async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
                 await confirm(page)
             await press(page, "Close")
             await expect(page.locator(".empty")).to_contain_text("No targets")
+
+
+@pytest.mark.slow
+async def test_a_backup_is_run_listed_and_verified(tmp_path, browser):
+    with served(tmp_path) as (_, url):
+        async with showing(browser, url) as page:
+            await go_to(page, "Backups")
+            await press(page, "Back up now")
+            await confirm(page, {})
+            await press(page, "Close")
+            await expect(page.locator(".facts .badge")).to_have_text("Succeeded")
+            await expect(page.locator("tbody .badge")).to_have_text("Complete")
+            await press(page, "Verify")
+            await confirm(page)
+            await press(page, "Close")
+            await expect(page.locator("tbody .badge")).to_have_text("Verified")
 
 
 @pytest.mark.slow

@@ -112,7 +112,7 @@ async def test_only_images_beside_others_are_attached(tmp_path):
         ):
             for size in ({}, {"size": "1 MiB"}):
                 said = await page.refused("attach", image=image, **size)
-                assert "that the config uses" in said or "image" in said.rpartition(": ")[2]
+                assert "that the config uses" in said or "not an image file name" in said
 
 
 async def test_a_name_alone_is_beside_the_other_images(tmp_path):

@@ -10,7 +10,7 @@ import { resource } from "../resources.js";
 import { table } from "../table.js";
 import { badge, emptyState, facts, none, panel, viewTitle } from "../widgets.js";
 
-const REFRESH_MS = 3000; // backups run in the background, and other programs can start them
+const REFRESH_MS = 4000; // backups run in the background, and other programs can start them
 
 const COLUMNS = [
   { title: "Created", cell: ({ time, name }) => h("time", { datetime: time, title: name }, dateTime(time)) },
