@@ -428,7 +428,7 @@ async def test_parents_must_be_in_allowed_folders(tmp_path):
     golden = await make_golden(tmp_path / "golden", ".vhdx")
     await asyncio.to_thread(create_child, tmp_path / "disks" / "a.vhdx", golden)
     disks = {"a": {"path": "disks/a.vhdx"}}
-    assert f"its parent {golden} is in a folder" in await refusal(tmp_path, disks)
+    assert f"its parent {golden} is in a directory" in await refusal(tmp_path, disks)
     server = {"parent_folders": ["golden"]}
     async with serving(config_of(tmp_path, disks=disks, server=server), tmp_path) as live:
         assert await read(await live.log_in(), 0) == b"golden"

@@ -275,7 +275,7 @@ def qemu_write(path, *commands):
 def test_resize(tmp_path, suffix):
     path = tmp_path / f"d{suffix}"
     done("create", path, "--size", "10M")
-    assert done("resize", path, "3G") == f"{path}: 3 GiB\n"
+    assert done("resize", path, "3G") == f'Resized disk "{path}" to 3 GiB.\n'
     assert told(path)["size_bytes"] == 3 << 30
     done("resize", path, "10M")
     assert told(path)["size_bytes"] == 10 * MIB
@@ -308,7 +308,9 @@ def test_a_good_image(tmp_path, suffix):
     assert done("repair", path) == f"{path}: no errors found\n"
 
 
-@pytest.mark.parametrize(("offset", "which"), [(0, "footer copy"), (-512, "the footer is damaged")])
+@pytest.mark.parametrize(
+    ("offset", "which"), [(0, "footer copy"), (-512, "at the end of the file")]
+)
 def test_footers_are_repaired(tmp_path, offset, which):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "10M")
@@ -469,7 +471,7 @@ def test_parents_in_other_folders(tmp_path):
     for name, *arguments in commands:
         result = disk(name, *arguments)
         assert result.exit_code == 1
-        message = f"its parent {parent} is in a folder where parents are not allowed"
+        message = f"its parent {parent} is in a directory where parents are not allowed"
         assert message in result.output, name
         assert "--parent-folder" in result.output
     assert parent.read_bytes() == before
