@@ -69,10 +69,6 @@ class ServedDisk:
             self.unit.take_store(self.unit.store, settings_of(config, self.store))
 
     @property
-    def place(self) -> Backend:
-        return self.backend
-
-    @property
     def path(self) -> Path | None:
         """The disk's file or block device, if it has one."""
         return self.backend.path

@@ -18,7 +18,7 @@ from ...storage.images.snapshots import COPY_LIMIT_BYTES
 from ..control import ControlError, Handler, Json, one_at_a_time
 from ..schema import ReservationReport
 from .backup import BackupRequests
-from .snapshots import SnapshotRequests, held, initiators_of, unknown_disk
+from .snapshots import SnapshotRequests, initiators_of, quiesced, unknown_disk
 
 _log = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ class DiskRequests:
 
             if is_dry:
                 return {**answer, "users": initiators_of(unit), "harmful": harmful()}
-            async with held(self._disks, [disk.name] if device.replaces_open else []):
+            async with quiesced(self._disks, [disk.name] if device.replaces_open else []):
                 if reasons := harmful():
                     raise ControlError(reasons[0])
                 await disk.accept_device(device)

@@ -99,7 +99,7 @@ class SnapshotRequests:
         flushed = [
             disk for disk in images if not change.replaces or self._disks.units[disk].store.is_ready
         ]
-        async with held(self._disks, list(images), flushed):
+        async with quiesced(self._disks, list(images), flushed):
             for disk in images:
                 self._check_use(disk, may_disturb)
             replaced: list[str] = []
@@ -217,7 +217,7 @@ class SnapshotRequests:
 
 
 @asynccontextmanager
-async def held(
+async def quiesced(
     disks: ServedDisks, names: Sequence[str], flushed: Sequence[str] = ()
 ) -> AsyncIterator[float]:
     """Quiesce the disks in `names` together, and flush those in `flushed`.

@@ -77,7 +77,7 @@ async def test_an_image_with_a_child_is_not_restored_until_that_is_useless(image
         change_snapshots(RESTORE, [image], "one")
     await asyncio.sleep(1.1 if image.suffix == ".vhd" else 0)  # a VHD's time stamp has seconds
     await write(image)
-    with pytest.raises(StorageError, match="was (modified|changed)"):
+    with pytest.raises(StorageError, match=r"was (modified|changed)"):
         open_image(child, read_only=True)
     change_snapshots(RESTORE, [image], "one")
 
