@@ -28,6 +28,7 @@ NODES = [f"iqn.1991-05.com.microsoft:sql{number}.example.com" for number in (1, 
 DISKS = {"quorum": ("1 GiB", 40), "data": ("2 GiB", 820), "logs": ("1 GiB", 260)}  # MiB to fill
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 MIB_BLOCKS = 2048
+LOAD_S = 155  # on each node, so that filling the disks has left the five-minute graphs
 
 
 def ip(command: str) -> None:
@@ -92,6 +93,7 @@ async def cluster(directory: Path, load_s: float) -> AsyncIterator[None]:
                 for mib in range(used_mib):
                     await first.write(lun, mib * MIB_BLOCKS, b"\xa5" * (1 << 20))
             await run_database(first, load_s)
+            await first.write(0, 0, bytes(512))
             first.drop()
             await asyncio.sleep(6)
             for lun in range(len(DISKS)):
@@ -110,11 +112,14 @@ async def cluster(directory: Path, load_s: float) -> AsyncIterator[None]:
 
 async def record() -> None:
     with tempfile.TemporaryDirectory() as directory:
-        async with cluster(Path(directory), 160), async_playwright() as playwright:
+        async with cluster(Path(directory), LOAD_S), async_playwright() as playwright:
             browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"))
             page = await browser.new_page(viewport={"width": 1280, "height": 1000})
             await page.goto(URL)
             await page.locator(".timeline:not(.live)").first.wait_for()
+            failovers = page.get_by_role("region", name="Failovers")
+            bottom = await failovers.evaluate("it => Math.ceil(it.getBoundingClientRect().bottom)")
+            await page.set_viewport_size({"width": 1280, "height": bottom + 14})
             await page.wait_for_timeout(2000)
             await page.screenshot(path=Path(__file__).with_name("page.png"))
             await browser.close()

@@ -72,9 +72,14 @@ export function count(many, thing) {
   return `${many.toLocaleString("en")} ${thing}${many === 1 ? "" : "s"}`;
 }
 
-// Make a sentence of a server message. A leading path or config key keeps its case.
+// Capitalize the first word, unless it is a path, a config key or another name.
+export function capitalized(text) {
+  return /^[a-z]+( |$)/.test(text) ? text[0].toUpperCase() + text.slice(1) : text;
+}
+
+// Make a sentence of a server message.
 export function sentence(text, capitalize = true) {
-  const start = capitalize && /^[a-z]+( |$)/.test(text) ? text[0].toUpperCase() + text.slice(1) : text;
+  const start = capitalize ? capitalized(text) : text;
   return /[.!?:]$/.test(start) || text.includes("pyiscsi-target ") ? start : `${start}.`;
 }
 

@@ -146,7 +146,7 @@ async def test_snapshots_of_all_disks(tmp_path, browser):
             await go_to(page, "Disks", "logs")
             snapshots = page.get_by_role("region", name="Snapshots")
             for button, fields in (
-                ("Restore all disks", None),
+                ("Restore 3 disks", None),
                 ("Restore", None),
                 ("Clone", {"Name": "copy"}),
                 ("Delete", None),

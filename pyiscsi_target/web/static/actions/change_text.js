@@ -3,7 +3,7 @@
 // The server reports changes in the format of `reload --dry-run`, which scripts may parse, so they are
 // turned into sentences here. Lines in an unknown format are shown unchanged.
 
-import { sentence } from "../format.js";
+import { capitalized, sentence } from "../format.js";
 
 // By key of a target: describes an added or removed entry. `be` is the verb in the right tense.
 const ENTRIES = {
@@ -24,7 +24,7 @@ export function describeDetail(detail, be) {
     return value.split(/, (?=[+-])/).map((entry) => ENTRIES[key](entry[0] === "+", entry.slice(1), be));
   }
   const [before, after] = split(value, " -> ");
-  return after && /^\w+$/.test(key) ? [`The ${key.replaceAll("_", " ")} ${be} changed from ${before} to ${after}`] : [detail];
+  return after && /^\w+$/.test(key) ? [`The ${key.replaceAll("_", " ")} ${be} changed from ${before} to ${after}`] : [capitalized(detail)];
 }
 
 // Quote the names in the subject of a change: `disk data` becomes `disk "data"`.
@@ -38,7 +38,7 @@ export function forForm(text) {
   if (text.includes("pyiscsi-target ")) return text;
   return sentence(text
     .replace(/^disks\.(\S+): (?=would|will)/, 'Disk "$1" ')
-    .replace(/,? or use --force( [^;]*)?$/, " first")
+    .replace(/( first)?,? or use --force( [^;]*)?$/, " first")
     .replace(/(^|\s)--(?=(name|size|format|target|lun)\b)/g, "$1"));
 }
 

@@ -7,7 +7,7 @@
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
 import { Unauthorized, hasToken, send, setToken } from "../feed.js";
-import { count, quoted, sentence } from "../format.js";
+import { capitalized, count, quoted, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
 import { connectCommands, rescanCommands } from "../parts/connect.js";
 import { invalidate } from "../resources.js";
@@ -17,7 +17,7 @@ import { describeDetail, forForm, quoteNames } from "./change_text.js";
 import { drawField, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
 
 const PATH = "api/actions";
-const FEW = 5; // changes shown initially
+const FEW = 5; // entries of a list that are shown initially
 const ADDS_LUN = ["attach", "create-disk", "clone"];
 const REMOVES_OBJECT = ["detach", "remove-target"];
 
@@ -177,13 +177,10 @@ const STEPS = {
     return [
       heading(`${title}?`),
       drawError(error),
-      h("ul.changes", changes.slice(0, FEW).map(drawChange)),
-      changes.length > FEW && h("details",
-        h("summary", `${changes.length - FEW} more`),
-        h("ul.changes", changes.slice(FEW).map(drawChange))),
+      firstFew("ul.changes", changes.map(drawChange)),
       changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be affected."),
-      warnings.map((text) => h("p", sentence(text))),
-      harmful.map((text) => h("p.complaint", shorten(forForm(text)))),
+      firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
+      firstFew("div.complaint", harmful.map((text) => h("p", shorten(forForm(text))))),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
         h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
       buttons(
@@ -194,10 +191,9 @@ const STEPS = {
   },
 
   done({ result: { text, errors, command, password }, request }) {
-    const file = `${model.status.server.config}: `;
     return [
       errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
-      h("div", text.split("\n").map((line) => h("p", sentence(line.replace(file, ""))))),
+      firstFew("div.notes", text.split("\n").map((line) => h("p", withCode(shorten(sentence(line)))))),
       drawError(errors.join("\n")),
       password && drawSecret(password, request),
       rescan(request),
@@ -227,15 +223,29 @@ function heading(content) {
   return h("h2", { id: "act", tabindex: -1 }, content);
 }
 
+// A list whose entries after the first few are collapsed.
+function firstFew(tag, entries) {
+  return [
+    entries.length > 0 && h(tag, entries.slice(0, FEW)),
+    entries.length > FEW && h("details", h("summary", `${entries.length - FEW} more`), h(tag, entries.slice(FEW))),
+  ];
+}
+
+// Show the parts of a message that are in backticks as code.
+function withCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
+}
+
 function drawError(text) {
   return text ? h("p.complaint", { role: "alert" }, forForm(text.replace(`${model.status.server.config}: `, ""))) : null;
 }
 
 function drawChange({ action, what, details, sessions }) {
-  const subject = quoteNames(what);
+  // A first detail such as "will be reverted to ..." is more specific than "will be changed".
+  const [predicate, ...rest] = details[0]?.startsWith("will ") ? details : [`will be ${action}`, ...details];
   return h("li",
-    h("b", shorten(`${subject[0].toUpperCase()}${subject.slice(1)} will be ${action}`)),
-    details.flatMap((detail) => describeDetail(detail, "will be")).map((text) => h("div", text)),
+    h("b", shorten(`${capitalized(quoteNames(what))} ${predicate}`)),
+    rest.flatMap((detail) => describeDetail(detail, "will be")).map((text) => h("div", text)),
     sessions.map((text) => h("div", h("span.soft", "Affected session: "), shorten(text))));
 }
 

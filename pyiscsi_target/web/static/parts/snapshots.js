@@ -47,7 +47,7 @@ export function allSnapshots(disks) {
 
 function restoreAll(snapshot, disks) {
   const title = `Restore ${count(disks.length, "disk")} from snapshot "${snapshot}"`;
-  return actionButton("restore", { disk: disks, snapshot }, { label: disks.length > 1 ? "Restore all disks" : "Restore", title });
+  return actionButton("restore", { disk: disks, snapshot }, { label: disks.length > 1 ? `Restore ${disks.length} disks` : "Restore", title });
 }
 
 // Group the snapshots of all disks by name.
