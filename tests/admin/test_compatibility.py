@@ -48,10 +48,8 @@ def test_an_old_server_never_performs_a_dry_run(tmp_path, monkeypatch, release):
             assert files() == before
         purge = run(f"reservations --purge {NODE} --dry-run")
         assert ("Restart the server" in purge.stderr) == (release == "e1dec89")
-        for words in ("target disable disks", f"initiator dismiss {NODE}"):
+        for words in ("target disable disks", f"initiator dismiss {NODE}", "disk clone d copy"):
             assert "Restart the server" in run(words).stderr
-        clone = run("disk clone d copy")
-        assert clone.exit_code == 0 or "Restart the server" in clone.stderr
         for words in (
             "disk resize d 2M",
             "disk add e 1M",

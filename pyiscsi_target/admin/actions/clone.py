@@ -110,7 +110,7 @@ class CloneDisk(Action):
                 raise ControlError(f"{snapshot}: cannot be cloned, because it is partly deleted")
             return snapshot
         if (status := current_status(config)) is not None:
-            require_support(config.server.state_dir, "backup")
+            require_support(config.server.state_dir, "forget_changes")  # as `instant_of` does
         only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
         (info,) = list_disks(only_source, context.file, status)
         if status is None and info["supports_snapshots"] and info["allocated_bytes"] is None:
@@ -168,14 +168,12 @@ def _copy_disk(
                     _require_reserve(image)
                     await copy.write(piece.offset_bytes, (piece.data,))
                 progress(piece.offset_bytes + piece.length_bytes, size_bytes)
-            next(disks, None)  # raises if the point in time was lost at the very end
 
     needs_server = context.page_of is not None
     with instant_of(config, context.file, [source], needs_server=needs_server) as instant:
         if source in instant.not_ready:
             raise ControlError(f'disk "{source}" is unavailable: {instant.not_ready[source]}')
-        disks = instant.read()
-        disk, pieces = next(disks)
+        disk, pieces = next(instant.read())
         asyncio.run(write(disk.size_bytes, disk.block_size, pieces))
 
 

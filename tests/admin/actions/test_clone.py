@@ -89,3 +89,12 @@ async def test_sizes_are_written_as_typed(tmp_path):
         assert (
             live.app._units["disk"].store.size_bytes == load_config(file).disks["disk"].size_bytes
         )
+
+
+async def test_a_read_error_leaves_no_incomplete_clone(tmp_path):
+    file = tmp_path / "config.toml"
+    (tmp_path / "bad.img").write_bytes(b"x" * MIB)
+    config_of(tmp_path, disks={"bad": {"path": "error:1/1:bad.img"}})
+    await fails("disk", "clone", "bad", "copy", "--config", file, status=1)
+    assert list(load_config(file).disks) == ["bad"]
+    assert not list(tmp_path.glob("*copy*"))
