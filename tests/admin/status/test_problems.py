@@ -418,6 +418,8 @@ async def reload(live, directory, *, portals):
 async def test_an_image_that_is_mounted_while_it_is_served(live, tmp_path, monkeypatch):
     """Loop devices take no lock, so nothing prevents that."""
     monkeypatch.setattr(writers, "_RECENT_S", 0.0)
+    disk = live.app._disks.by_name["disk"]
+    await live.until(lambda: disk.available_bytes is not None)  # the first probe must not race
     with loop_device(tmp_path, image=tmp_path / "disk.img") as loop:
         await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)
         (problem,) = await problems(live)
