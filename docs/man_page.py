@@ -1,6 +1,6 @@
-"""Makes the man page from the commands. `hatch_build.py` puts it into the wheel.
+"""Generate the man page from the commands' help. `hatch_build.py` adds it to the wheel.
 
-As a program, prints it.
+Run this file to print the page.
 """
 
 import inspect
@@ -17,50 +17,72 @@ NAME = "pyiscsi-target"
 
 
 def man_page(version: str) -> str:
-    """The page in the format of man(7)."""
+    """Return the page in man(7) format."""
     today = datetime.now(UTC).date()
     lines = [
         f'.TH PYISCSI-TARGET 1 "{today}" "{NAME} {version}"',
         ".SH NAME",
-        f"{NAME} \\- {_text(str(main.help)).removesuffix('.')}",
+        f"{NAME} \\- {_text(paragraphs(main)[0]).removesuffix('.')}",
         ".SH SYNOPSIS",
         f".B {NAME}",
         "COMMAND [OPTIONS] [ARGUMENTS]",
         ".SH COMMANDS",
-        *_commands(main, (NAME,)),
+        *(line for name, command in all_commands() for line in _section(name, command)),
+        ".SH FILES",
+        ".TP",
+        ".I ./config.toml",
+        "The config that commands use if CONFIG is omitted.",
+        ".TP",
+        ".I share/pyiscsi\\-target",
+        "Prometheus alert rules, a Grafana dashboard and an example config.",
         ".SH SEE ALSO",
-        "Alert rules, a dashboard and an example config are in share/pyiscsi-target.",
+        "The full manual is in the docs directory of the source distribution.",
     ]
     return "\n".join(lines) + "\n"
 
 
-def _commands(group: click.Group, path: tuple[str, ...]) -> Iterator[str]:
+def all_commands(group: click.Group = main) -> Iterator[tuple[str, click.Command]]:
+    """Yield each visible command with its full name, such as `disk add`."""
     context = click.Context(group)
     for name in group.list_commands(context):
         _, command, _ = group.resolve_command(context, [name])
         if command is None or command.hidden:
             continue
         if isinstance(command, click.Group):
-            yield from _commands(command, (*path, name))
+            yield from ((f"{name} {inner}", found) for inner, found in all_commands(command))
         else:
-            yield from _command(command, (*path, name))
+            yield name, command
 
 
-def _command(command: click.Command, path: tuple[str, ...]) -> Iterator[str]:
+def synopsis(name: str, command: click.Command) -> str:
+    """Return the command's usage line, without the program name."""
+    return " ".join([name, *command.collect_usage_pieces(click.Context(command))])
+
+
+def paragraphs(command: click.Command) -> list[str]:
+    """Return the paragraphs of the command's help, without click's no-wrap markers."""
+    return inspect.cleandoc(command.help or "").replace("\b\n", "").split("\n\n")
+
+
+def documented_options(command: click.Command) -> list[tuple[str, str]]:
+    """Return the syntax and description of each visible option except --help."""
     context = click.Context(command)
-    yield f".SS {_text(' '.join([*path[1:], *command.collect_usage_pieces(context)]))}"
-    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
-        yield from (".PP", _text(paragraph))
-    for parameter in command.get_params(context):
-        record = parameter.get_help_record(context)
-        if record is not None and "--help" not in parameter.opts:
-            yield from (".TP", f"\\fB{_text(record[0])}\\fR", _text(record[1]))
+    records = (parameter.get_help_record(context) for parameter in command.params)
+    return [record for record in records if record is not None]
+
+
+def _section(name: str, command: click.Command) -> Iterator[str]:
+    yield f".SS {_text(synopsis(name, command))}"
+    for paragraph in paragraphs(command):
+        for item in re.split(r"\n(?=\d\. )", paragraph):  # numbered steps
+            yield from (".PP", _text(item))
+    for option, description in documented_options(command):
+        yield from (".TP", f"\\fB{_text(option)}\\fR", _text(description))
 
 
 def _text(text: str) -> str:
-    """In one line, with what troff would interpret escaped."""
-    plain = re.sub(r"\s+", " ", text.replace("\b", "")).strip()
-    plain = plain.replace("\\", r"\e").replace("-", r"\-")
+    """Join the text into one line, and escape it for troff."""
+    plain = " ".join(text.split()).replace("\\", r"\e").replace("-", r"\-")
     return rf"\&{plain}" if plain.startswith((".", "'")) else plain
 
 

@@ -1,4 +1,4 @@
-"""Draw failover.svg: what a terminal shows when `pyiscsi-target demo failover` has ended.
+"""Record the final screen of `pyiscsi-target demo failover` as failover.svg.
 
 .venv/bin/python docs/record_demo.py
 """
@@ -27,6 +27,6 @@ output = subprocess.run(
 console = Console(record=True, width=100, file=io.StringIO())
 console.print(Text.from_ansi(output.rpartition(CLEAR_LINE)[2].rstrip()))  # the last frame
 svg = console.export_svg(title="pyiscsi-target demo failover")
-svg = re.sub(r"@font-face \{.*?\}", "", svg, flags=re.DOTALL)  # fonts from another host
+svg = re.sub(r"@font-face \{.*?\}", "", svg, flags=re.DOTALL)  # externally hosted fonts
 svg = re.sub(r"[ \t]+$", "", svg, flags=re.MULTILINE)
 Path(__file__).with_name("failover.svg").write_text(svg, encoding="utf-8")

@@ -1,6 +1,7 @@
-"""Parts of the pages that are made from the code. In the pages, cog calls these functions:
+"""Generate the reference sections of the manual from the code.
 
-`scripts/check` says which pages are out of date, `scripts/check --fix` updates them.
+The pages call these functions through cog. `scripts/check` reports outdated pages, and
+`scripts/check --fix` regenerates them.
 """
 
 import ast
@@ -13,8 +14,10 @@ from pathlib import Path
 from types import NoneType
 from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
+import click
 import tomlkit
 from click.testing import CliRunner
+from man_page import NAME, all_commands, documented_options, paragraphs, synopsis
 from pydantic import BaseModel, TypeAdapter
 from pydantic.fields import FieldInfo
 
@@ -48,6 +51,7 @@ __all__ = [
     "TargetLimits",
     "actions",
     "checks",
+    "commands",
     "keys",
     "metrics",
     "rules",
@@ -70,7 +74,7 @@ TYPES: dict[Any, str] = {
 
 
 def keys(section: type[BaseModel]) -> None:
-    """The keys of a table of the config file."""
+    """Print the keys of one table of the config file."""
     hints = get_type_hints(section, include_extras=True)
     for name, field in section.model_fields.items():
         kind = _type(hints[name])
@@ -117,8 +121,34 @@ def _toml(value: Any) -> str:
     return str(tomlkit.item(value).as_string())
 
 
+def commands() -> None:
+    """Print an index of the commands, followed by the help for each."""
+    print("\n| Command | Description |\n| --- | --- |")
+    for name, command in all_commands():
+        summary = _markdown(command.get_short_help_str(limit=200))
+        print(f"| [`{name}`](#{name.replace(' ', '-')}) | {summary} |")
+    for name, command in all_commands():
+        _print_command(name, command)
+
+
+def _print_command(name: str, command: click.Command) -> None:
+    print(f"\n## {name}\n\n```text\n{NAME} {synopsis(name, command)}\n```")
+    for paragraph in paragraphs(command):
+        print(f"\n{_markdown(paragraph)}")
+    if options := documented_options(command):
+        print()
+    for option, description in options:
+        print(f"- `{option}`: {_markdown(' '.join(description.split()))}")
+
+
+def _markdown(text: str) -> str:
+    """Escape the characters in help text that Markdown would interpret outside code spans."""
+    return re.sub(r"(`[^`]*`)|([*<\\])", lambda match: match[1] or f"\\{match[2]}", text)
+
+
 def checks() -> None:
-    """What `validate` checks."""
+    """Print the validator's checks."""
+    print(f"\nThere are {len(CHECKS)} checks.")
     for area, found in groupby(CHECKS, lambda check: check.area):
         print(f"\n### {area}\n")
         for check in found:
@@ -128,10 +158,10 @@ def checks() -> None:
 
 
 def rules() -> None:
-    """The rules in the docstrings of tests, by standard and section."""
+    """Print the requirements cited in test docstrings, by standard and section."""
     found = sorted(_rules(), key=lambda rule: (rule[0], [int(part) for part in rule[1].split(".")]))
     for standard, group in groupby(found, lambda rule: rule[0]):
-        print(f"\n## {standard}\n")
+        print(f"\n### {standard}\n")
         for _, section, text, test in group:
             print(f"- **{section}** {text} `{test}`")
 
@@ -147,13 +177,13 @@ def _rules() -> Iterator[tuple[str, str, str, str]]:
 
 
 def status() -> None:
-    """What `status --json` prints."""
+    """Print the schema of `status --json`."""
     schema = TypeAdapter(StatusReport).json_schema()
     _describe(schema, schema["$defs"], "", {})
 
 
 def _describe(table: Any, tables: Any, place: str, described: dict[str, str]) -> None:
-    """The values of a table, and then the tables in it. `described`: values that need no more."""
+    """Print an object's keys, then its nested objects. Skip descriptions already in `described`."""
     print(f"\n{f'`{place}`: ' if place else ''}{table['description']}\n")
     plain, inner = [], {}
     for name, value in table["properties"].items():
@@ -173,8 +203,8 @@ def _describe(table: Any, tables: Any, place: str, described: dict[str, str]) ->
 
 
 def metrics() -> None:
-    """The metrics for Prometheus."""
-    print("\n| metric | labels | |\n| --- | --- | --- |")
+    """Print the Prometheus metrics."""
+    print("\n| Metric | Labels | Description |\n| --- | --- | --- |")
     for row in METRICS:
         ending = "_total" if row.kind == "counter" else ""
         labels = ", ".join(f"`{label}`" for label in row.labels)
@@ -182,8 +212,8 @@ def metrics() -> None:
 
 
 def actions() -> None:
-    """What an administrator can do with the API. Optional arguments are in brackets."""
-    print("\n| action | arguments | command | |\n| --- | --- | --- | --- |")
+    """Print the actions of the HTTP API, with optional arguments in brackets."""
+    print("\n| Action | Arguments | Command | Description |\n| --- | --- | --- | --- |")
     for action in ACTIONS:
         arguments = ", ".join(_argument(name, field) for name, field in fields_of(action))
         name = action.model_fields["action"].default
@@ -197,7 +227,7 @@ def _argument(name: str, field: FieldInfo) -> str:
 
 
 def written_by_init() -> None:
-    """The config that `init` writes by default."""
+    """Print the config that `init` writes by default."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "cluster.toml")
         CliRunner().invoke(main, ["init", str(path)], catch_exceptions=False)
@@ -205,6 +235,6 @@ def written_by_init() -> None:
 
 
 def show(path: str) -> None:
-    """A file of the repository as a code block."""
+    """Print a file from the repository as a code block."""
     text = (ROOT / path).read_text(encoding="utf-8")
     print(f"```{Path(path).suffix[1:].replace('py', 'python')}\n{text}```")

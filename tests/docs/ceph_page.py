@@ -1,4 +1,4 @@
-"""Run all commands of the page about disks in Ceph as they stand there, with a real cluster.
+"""Run the commands in the manual's section "Ceph RBD disks" against a real cluster.
 
 `python -m tests.docs.ceph_page`, as root, needs `unshare --mount --net`: the page uses `/etc/ceph`
 and the default port.
@@ -8,9 +8,12 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.docs.test_examples import FILE_NAME, PAGES, Reader
+from tests.docs.test_examples import BLOCK, FILE_NAME, TEXTS, Reader
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.process import run_tool
+
+_SECTION = TEXTS["high-availability.md"].split("\n## Ceph RBD disks\n")[1].split("\n## ")[0]
+BLOCKS = BLOCK.findall(_SECTION)
 
 
 def _main():
@@ -35,7 +38,7 @@ def _main():
 
 def _follow(reader, etc):
     reader.run("pyiscsi-target disk create data.vhdx --size 64MiB")
-    for language, text in PAGES["ceph.md"]:
+    for language, text in BLOCKS:
         if language == "toml" and (name := FILE_NAME.match(text)):
             reader.write(name[1], text)
         elif language == "sh":
@@ -51,7 +54,7 @@ def _follow(reader, etc):
 def _roll_back_a_disk_that_has_grown(reader):
     """As the page says."""
     reader.run("pyiscsi-target disk resize data 200GiB --config config.toml")
-    reader.run(next(text for _, text in PAGES["ceph.md"] if "rbd snap rollback" in text))
+    reader.run(next(text for _, text in BLOCKS if "rbd snap rollback" in text))
     reader.run("pyiscsi-target serve config.toml")
     reader.run("pyiscsi-target status config.toml >status || true; grep 'cut short' status")
     reader.run("rbd resize rbd/data --size 200G --id iscsi")

@@ -1,11 +1,10 @@
 """The shell commands in the documentation work.
 
-The `sh` blocks of a page run one after the other, in a temporary folder. A TOML block that begins
-with the name of a file (`# config.toml`) is written to that file. Pages that link to the small
-config of the page Configuration have that one. A server runs until the next one starts, as if it
-had its own terminal. Only the port is another one, which is free.
+The `sh` blocks of a page run in order, in a temporary directory. A TOML block that starts with a
+file name (`# config.toml`) is written to that file. Pages that link to the example config get a
+copy of it. A server runs in the background, on a free port, until the next one starts.
 
-A block that cannot run here says in its first line where to run it: `# On the ESXi host`.
+A block that cannot run here says where to run it in its first line: `# On the ESXi host`.
 """
 
 import os
@@ -30,8 +29,8 @@ OTHER_LANGUAGES = {"dockerfile", "powershell", "python", "text", "toml", "yaml"}
 OTHER_LANGUAGES |= {"{eval-rst}", "{toctree}"}
 ELSEWHERE = re.compile("# On (a|the|each) ")
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
-SMALL_CONFIG_LINK = "[the small config](configuration.md)"
-SMALL_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
+EXAMPLE_CONFIG_LINK = "[the example config](configuration.md#example)"
+EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
 SERVE = re.compile(r"^(make serve|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
 TIMEOUT_S = 300  # for a block: each command is a process of its own, on a busy machine
 
@@ -85,7 +84,7 @@ class Reader:
         if serve:
             command = serve[0].replace("make", f"make --directory={ROOT}")
             if "pyiscsi-target serve" in command and ".toml" not in command:
-                command += f" --allow 127.0.0.1 {portal}"
+                command += f" --allow 127.0.0.1 {portal} --web 127.0.0.1:0"
             self._server = Child(
                 ["bash", "-c", f"exec {command}"], cwd=self._folder, env=self._env, merge=True
             )
@@ -108,8 +107,8 @@ def reader(tmp_path):
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("page", [name for name, blocks in PAGES.items() if "sh" in dict(blocks)])
 def test_the_commands_of_a_page(reader, page):
-    if SMALL_CONFIG_LINK in TEXTS[page]:
-        reader.write("config.toml", SMALL_CONFIG)
+    if EXAMPLE_CONFIG_LINK in " ".join(TEXTS[page].split()):
+        reader.write("config.toml", EXAMPLE_CONFIG)
     for language, text in PAGES[page]:
         if language == "toml" and (name := FILE_NAME.match(text)):
             reader.write(name[1], text)

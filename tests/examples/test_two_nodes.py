@@ -1,4 +1,4 @@
-"""The example that docs/client.md shows does what it says."""
+"""The example that docs/python-api.md shows does what it says."""
 
 import runpy
 

@@ -1,0 +1,70 @@
+"""Every link to a page, a heading or a file of the repository resolves."""
+
+import re
+from functools import cache
+
+from tests.support.servers.server import ROOT
+
+PAGES = [
+    page
+    for pattern in ("*.md", "docs/*.md", "bench/*.md", "examples/*/*.md", "tests/*.md")
+    for page in sorted(ROOT.glob(pattern))
+]
+SOURCES = [
+    file
+    for pattern in (
+        *(f"pyiscsi_target/**/*.{suffix}" for suffix in ("py", "js", "html")),
+        *("bench/*.py", "configs/*.*", "examples/**/*", "scripts/**/*", ".github/**/*"),
+        *("Dockerfile", "Makefile", "compose.yaml"),
+    )
+    for file in sorted(ROOT.glob(pattern))
+    if file.is_file() and "__pycache__" not in file.parts
+]
+CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
+LINK = re.compile(r"\]\((?!https?:)([^)\s]+)\)")
+MENTION = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
+# The descriptions of config keys and JSON keys are Markdown, and appear in the manual.
+DESCRIPTION_LINK = re.compile(r"\(([\w-]+\.md(?:#[\w-]+)?)\)")
+
+
+def read(path):
+    return path.read_text(encoding="utf-8")
+
+
+def prose(page):
+    return CODE_BLOCK.sub("", read(page))
+
+
+@cache
+def anchors(page):
+    """The anchors that GitHub and MyST derive from the headings."""
+    headings = re.findall(r"^#+ (.+)$", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def resolves(link, page):
+    path, _, anchor = link.partition("#")
+    target = page.parent / path if path else page
+    return target.exists() and (not anchor or anchor in anchors(target))
+
+
+def test_links_between_pages():
+    links = [(page, link) for page in PAGES for link in LINK.findall(prose(page))]
+    assert links
+    assert [f"{page.name}: {link}" for page, link in links if not resolves(link, page)] == []
+
+
+def test_pages_named_in_messages_and_comments():
+    links = [(file, link) for file in (*SOURCES, *PAGES) for link in MENTION.findall(read(file))]
+    code = [file for file in SOURCES if file.suffix == ".py"]
+    links += [(file, link) for file in code for link in DESCRIPTION_LINK.findall(read(file))]
+    assert links
+    index = ROOT / "docs" / "index.md"
+    assert [f"{file.name}: {link}" for file, link in links if not resolves(link, index)] == []
+
+
+def test_the_readme_and_the_index_list_every_page():
+    pages = {page.stem for page in ROOT.glob("docs/*.md")} - {"index"}
+    table = read(ROOT / "README.md").partition("## Documentation")[2]
+    assert pages == set(re.findall(r"\(docs/([\w-]+)\.md\)", table))
+    assert pages <= set(read(ROOT / "docs" / "index.md").splitlines())
