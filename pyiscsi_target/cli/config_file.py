@@ -28,6 +28,9 @@ class ConfigPath(click.Path):
         path = Path(os.fsdecode(super().convert(value, param, context)))
         if path.name[:4].lower() in PREFIXES and not path.exists():
             self.fail(f"{path} is an iSCSI name; specify the config before it", param, context)
+        has_target = context and any("--target" in one.opts for one in context.command.params)
+        if has_target and not names_config(str(path)) and DEFAULT_CONFIG.is_file():
+            self.fail(f"{path} does not exist; to select a target, use --target", param, context)
         if path.is_file() and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
             hint = f"; its config is {names}" if names else ""

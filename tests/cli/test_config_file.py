@@ -132,3 +132,9 @@ def test_each_suggestion_names_a_command_that_exists():
         result = run(words)
         assert (result.exit_code, f"use: pyiscsi-target {suggestion}" in result.stderr) == (2, True)
         assert run(f"{suggestion} --help").exit_code == 0
+
+
+def test_a_target_in_place_of_the_config_points_to_the_option(tmp_path):
+    config_of(tmp_path)
+    result = run("target secret sql")
+    assert (result.exit_code, "use --target" in result.stderr) == (2, True)
