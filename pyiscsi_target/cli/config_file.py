@@ -28,8 +28,7 @@ class ConfigPath(click.Path):
         path = Path(os.fsdecode(super().convert(value, param, context)))
         if path.name[:4].lower() in PREFIXES and not path.exists():
             self.fail(f"{path} is an iSCSI name; specify the config before it", param, context)
-        has_target = context and any("--target" in one.opts for one in context.command.params)
-        if has_target and not names_config(str(path)) and DEFAULT_CONFIG.is_file():
+        if context and _may_mean_target(context.command, str(path)):
             self.fail(f"{path} does not exist; to select a target, use --target", param, context)
         if path.is_file() and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
@@ -42,6 +41,16 @@ def names_config(word: str) -> bool:
     """Return whether a command's first argument is meant as CONFIG."""
     is_file = os.path.lexists(word) and not os.path.isdir(word)  # including pipes
     return is_file or word.lower().endswith(CONFIG_SUFFIXES)
+
+
+def _may_mean_target(command: click.Command, word: str) -> bool:
+    """Return whether the only argument of a command with --target is probably a target's name."""
+    return (
+        any("--target" in one.opts for one in command.params)
+        and sum(isinstance(one, click.Argument) for one in command.params) == 1
+        and not names_config(word)
+        and DEFAULT_CONFIG.is_file()
+    )
 
 
 def default_config(context: click.Context | None = None) -> Path:
