@@ -1,4 +1,4 @@
-"""Tests of initiators that need no root and no setup: pytest examples/test_initiators.py"""
+"""Initiator tests that need no root or setup. Run: pytest examples/test_initiators.py"""
 
 import asyncio
 import subprocess
@@ -13,7 +13,7 @@ def test_qemu_reads_what_it_has_written(iscsi_target: Target) -> None:
 
 
 async def register(url: str, key: int) -> None:
-    """In place of your own tool: it registers a key, as a cluster node does."""
+    """Register a key, as a cluster node does. Replace this with the tool under test."""
     disk = parse_url(url)
     async with Session.connect(disk.portal, disk.target) as session:
         await session.ready(0)

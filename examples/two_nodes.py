@@ -1,6 +1,7 @@
-"""Two nodes at one disk: one holds it, loses its power, and the other takes over.
+"""Simulate a failover: node a reserves a disk and loses power, and node b takes over.
 
-Writes to the first block of the LUN: python examples/two_nodes.py iscsi://HOST[:PORT]/TARGET[/LUN]
+This overwrites the first block of the LUN.
+Usage: python examples/two_nodes.py iscsi://HOST[:PORT]/TARGET[/LUN]
 """
 
 import asyncio
@@ -27,24 +28,25 @@ async def main(url: str) -> None:
         Session.connect(disk.portal, disk.target, b) as second,
     ):
         for node in (first, second):
-            await node.ready(lun)  # takes the unit attentions that a new session is told
+            await node.ready(lun)  # clears a new session's unit attentions
         block = bytes((await first.capacity(lun)).block_size)
         await Reservations(first, lun).register(0xA)
         await Reservations(first, lun).reserve(0xA, TYPE)
         await first.write(lun, 0, block, fua=True)
         try:
             await second.write(lun, 0, block)
-        except CommandFailed as refused:
-            print("b, not registered:", refused)
+        except CommandFailed as error:
+            print("b, not registered:", error)
 
-        first.drop()  # the power of a is pulled: no logout, its TCP connection is reset
+        first.drop()  # simulates a power loss: a TCP reset without a logout
         await Reservations(second, lun).register(0xB)
         await Reservations(second, lun).preempt(0xB, 0xA, TYPE)
         await second.write(lun, 0, block)
-        print("b holds it:", await Reservations(second, lun).read_reservation())
+        print("b is the holder:", await Reservations(second, lun).read_reservation())
 
-        await first.reconnect()  # the same name and ISID: the same nexus
-        print("a is told:", [f"{asc:02X}h/{ascq:02X}h" for asc, ascq in await first.ready(lun)])
+        await first.reconnect()  # same name and ISID, and therefore the same nexus
+        attentions = await first.ready(lun)
+        print("a, unit attentions:", [f"{asc:02X}h/{ascq:02X}h" for asc, ascq in attentions])
         await Reservations(second, lun).clear(0xB)
 
 

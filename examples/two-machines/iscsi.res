@@ -1,18 +1,18 @@
-# /etc/drbd.d/iscsi.res, the same on both machines. For the DRBD 8.4 in the kernel of Debian 12
+# /etc/drbd.d/iscsi.res, identical on both servers. Written for DRBD 8.4, as in Debian 12's kernel.
 resource iscsi {
     device /dev/drbd0;
-    disk /dev/vdb;                  # the empty disk of each machine
+    disk /dev/vdb;                  # an empty disk on each server
     meta-disk internal;
 
     net {
-        protocol C;                 # a write is on both machines before it is answered
-        ping-int 3;
-        timeout 50;                 # in tenths of a second
+        protocol C;                 # acknowledge a write only when both servers have it
+        ping-int 6;                 # in seconds
+        timeout 50;                 # in tenths of a second; must be below ping-int and connect-int (10 s)
     }
     disk {
-        # Without its partner, a machine writes only after the partner has lost its power, or may not take over.
+        # After losing its peer, a server suspends writes until the peer is fenced or barred from promotion.
         fencing resource-and-stonith;
-        # After a power cut, copy little and quickly. Until then the returned machine cannot take over.
+        # Keep resynchronization short, because a returning server cannot take over until it is complete.
         al-extents 67;
         c-plan-ahead 0;
         resync-rate 200M;

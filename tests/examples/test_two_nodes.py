@@ -16,7 +16,7 @@ async def test_it_runs(tmp_path, capsys):
             await main(f"iscsi://{host}:{port}/{TARGET}")
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "b, not registered: WRITE(16) to LUN 0: RESERVATION CONFLICT"
-    assert lines[1].startswith("b holds it: HeldReservation(")
+    assert lines[1].startswith("b is the holder: HeldReservation(")
     assert "key=11, type=5" in lines[1]
-    assert lines[2].startswith("a is told: [")
+    assert lines[2].startswith("a, unit attentions: [")
     assert len(lines) == 6
