@@ -35,7 +35,7 @@ async def test_what_commands_may_do_and_the_page_not(tmp_path):
             ),
             ({"action": "admit", "initiator": f"{NODE},{INITIATOR}"}, "contains several names"),
             ({"action": "admit", "initiator": INITIATOR}, "nothing would change"),
-            ({"action": "attach", "image": "disks/new.img"}, "to create it, enter its size"),
+            ({"action": "attach", "image": "disks/new.img"}, "to create it, enter a size"),
         ):
             assert message in await page.refused(**action)
 
