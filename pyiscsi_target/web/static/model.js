@@ -6,7 +6,7 @@ import { initiatorOf } from "./names.js";
 import { resource } from "./resources.js";
 
 // Log events after which the configuration, a disk's size or its snapshots may differ.
-const CHANGES = /^(reload|config_changed|snapshot_|resized|image_|disk_back)/;
+const CHANGES = /^(reload|config_changed|snapshot_|resized|backup_restored|image_|disk_back)/;
 
 let lastChange = 0; // the number of the last such event
 let started = null; // when the server that numbered it started

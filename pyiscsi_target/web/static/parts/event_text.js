@@ -10,6 +10,7 @@ const SENTENCES = {
   active: ({ gateway, instead_of: other }) =>
     `Gateway "${gateway}" is now active${other ? `, replacing "${other}"` : ""}`,
   active_gateway_not_reached: ({ peer }) => `${peer} cannot reach the active gateway`,
+  backup_restored: ({ disk }) => `Disk "${disk}" was restored from a backup`,
   ceph_answers: () => "The Ceph cluster is responding again",
   ceph_does_not_answer: () => "The Ceph cluster is not responding",
   ceph_not_checked: () => "The server could not check for other clients of its Ceph images",
