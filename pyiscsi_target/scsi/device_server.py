@@ -76,7 +76,7 @@ def execute(lu: LogicalUnit, task: Task) -> Outcome:
         lu.tasks.finish(task)
         return outcome
     lu.tasks.enter(task, executing=True)
-    return _complete(lu, task, outcome, monotonic())
+    return _complete(lu, task, row, outcome, monotonic())
 
 
 def data_out_length(lu: LogicalUnit, task: Task, announced: int | None = None) -> int | Result:
@@ -135,14 +135,18 @@ def _schedule(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
 
 
 async def _complete(
-    lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any, Result], began_s: float
+    lu: LogicalUnit,
+    task: Task,
+    row: CommandRow,
+    pending: Coroutine[Any, Any, Result],
+    began_s: float,
 ) -> Result:
     """Run a task that is in the task set to completion."""
     try:
         if task.state is TaskState.QUEUED:  # `pending` is `run_later`
             result = await pending
         else:
-            result = await run_in_slot(lu, task, pending)
+            result = await run_in_slot(lu, task, row, pending)
     except TaskAborted:
         result = Result()  # never sent, because `task.aborted` is set
     except Exception as error:

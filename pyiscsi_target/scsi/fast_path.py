@@ -20,9 +20,9 @@ from .commands.read_write import FUA
 from .commands.table import COMMANDS
 from .device_server import failure, finish
 from .limits import READ_AT_ONCE_BYTES
-from .logical_unit import LogicalUnit
+from .logical_unit import LogicalUnit, MappedNexus
 from .reservations import Access
-from .task import Nexus, Result, Task
+from .task import Result, Task
 
 _READ_10, _READ_16, _WRITE_10, _WRITE_16 = 0x28, 0x88, 0x2A, 0x8A
 _ROWS = {row.opcode: row for row in COMMANDS if row.service_action is None}
@@ -70,7 +70,7 @@ class FastPath:
 
     __slots__ = ("_memory", "_nexus", "_on_complete")
 
-    def __init__(self, nexus: Nexus, memory: DataInMemory, on_complete: OnComplete) -> None:
+    def __init__(self, nexus: MappedNexus, memory: DataInMemory, on_complete: OnComplete) -> None:
         self._nexus = nexus
         self._memory = memory
         self._on_complete = on_complete
@@ -172,5 +172,5 @@ class FastPath:
         return task
 
 
-def _is_forbidden(lu: LogicalUnit, nexus: Nexus, access: Access) -> bool:
+def _is_forbidden(lu: LogicalUnit, nexus: MappedNexus, access: Access) -> bool:
     return lu.reservations.lost or lu.conflicts(nexus, access)

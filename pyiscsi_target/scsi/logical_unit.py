@@ -442,3 +442,16 @@ class LogicalUnit:
             for task in self.tasks.begun()
             if task.row.writes and self._reservations.conflicts(task.nexus.key, Access.WRITES)
         ]
+
+
+class MappedNexus(Nexus):
+    """A nexus as the layers above the logical units see it: with a typed LUN map."""
+
+    __slots__ = ()
+
+    luns: dict[int, LogicalUnit]
+
+
+def units_of(nexus: Nexus) -> list[LogicalUnit]:
+    """Return the logical units that a nexus may use, in the order of its LUN map."""
+    return [unit for unit in nexus.luns.values() if isinstance(unit, LogicalUnit)]

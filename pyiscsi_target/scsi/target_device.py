@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from .commands import inquiry, primary, report_luns
 from .device_server import data_out_length, execute
-from .logical_unit import LogicalUnit
+from .logical_unit import LogicalUnit, MappedNexus
 from .scheduling.queue_slots import stop_waiting
 from .sense import Asc, ScsiError, SenseKey, encode_sense, no_sense
 from .task import Nexus, Outcome, Result, Status, Task, TaskState
@@ -54,7 +54,8 @@ def lun_number(lun: int) -> int:
 
 def unit_at(nexus: Nexus, lun: int) -> LogicalUnit | None:
     """Return the logical unit that a nexus has at a LUN."""
-    return nexus.luns.get(lun_number(lun))
+    unit = nexus.luns.get(lun_number(lun))
+    return unit if isinstance(unit, LogicalUnit) else None
 
 
 _NO_SENSE = no_sense()
@@ -92,7 +93,7 @@ class TargetDevice:
 
     # I_T nexuses
 
-    def attach(self, nexus: Nexus) -> None:
+    def attach(self, nexus: MappedNexus) -> None:
         """Begin a session, with a unit attention on each logical unit.
 
         It is 29h/07h (nexus loss) for a known nexus, and otherwise 29h/00h (power on).
@@ -146,7 +147,7 @@ class TargetDevice:
                 tasks = lu.tasks.select(lambda task: task.nexus is nexus)
                 lu.tasks.let_all_wait_for(tasks, rest=Status.BUSY)
 
-    def luns_changed(self, nexus: Nexus) -> set[LogicalUnit]:
+    def luns_changed(self, nexus: MappedNexus) -> set[LogicalUnit]:
         """Apply a changed LUN map of a nexus, with a unit attention on each unit (3Fh/0Eh).
 
         Returns the logical units that the nexus has lost. Pass them to `leave`.
@@ -216,7 +217,7 @@ class TargetDevice:
     # Task management
 
     def manage(
-        self, function: TaskManagementFunction, nexus: Nexus, lun: int, tag: int = 0
+        self, function: TaskManagementFunction, nexus: MappedNexus, lun: int, tag: int = 0
     ) -> TaskManagementResponse:
         """Perform a task management function for a nexus (SAM-6 clause 7).
 

@@ -1,18 +1,13 @@
 """I_T nexuses, their tasks, and the results of tasks (SAM-6 clause 5)."""
 
 import sys
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from sys import intern
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from ..util.memory import page_aligned
-
-if TYPE_CHECKING:
-    from .commands.extended_copy import CopyResult
-    from .commands.row import CommandRow
-    from .logical_unit import LogicalUnit
-    from .scheduling.rate_limits import RateLimit
 
 Buffer = bytes | bytearray | memoryview
 _LARGE_BYTES = 256 * 1024
@@ -63,6 +58,44 @@ class TaskAborted(Exception):
     """The task was aborted while it waited, and must not touch the medium any more."""
 
 
+class Throttle(Protocol):
+    """A `scheduling.rate_limits.RateLimit`."""
+
+    max_iops: int | None
+    max_throughput: int | None
+
+    @property
+    def is_free(self) -> bool: ...
+    def count(self, length: int) -> None: ...
+    async def acquire(self, task: "Task", length: int) -> bool: ...
+
+
+class CommandInfo(Protocol):
+    """What scheduling needs to know about a command. `commands.row.CommandRow` documents it."""
+
+    @property
+    def writes(self) -> bool: ...
+    @property
+    def is_persistent_reserve(self) -> bool: ...
+    @property
+    def is_limited(self) -> bool: ...
+    @property
+    def operation(self) -> str: ...
+    def blocks(self, cdb: bytes) -> tuple[int, int]: ...
+
+
+@dataclass(slots=True)
+class CopyResult:
+    """The progress of a copy, as reported by RECEIVE COPY STATUS."""
+
+    status: int
+    segments: int = 0
+    copied_bytes: int = 0
+
+    def count(self, length: int) -> None:
+        self.copied_bytes += length
+
+
 class Nexus:
     """An I_T nexus: the relationship between an initiator port and a target port."""
 
@@ -86,16 +119,16 @@ class Nexus:
         initiator_port_name: str,
         target_port_name: str,
         relative_target_port: int,
-        luns: dict[int, "LogicalUnit"],
+        luns: Mapping[int, object],
     ) -> None:
         self.initiator_name = intern(initiator_name)  # one object for all sessions of a host
         self.initiator_port_name = initiator_port_name  # iqn...,i,0x<isid>
         self.target_port_name = target_port_name
         self.relative_target_port = relative_target_port
         self.key = (initiator_port_name, relative_target_port)  # stable across restarts
-        self.luns = luns  # the logical units that this initiator may use
+        self.luns = luns  # its logical units, which `logical_unit.MappedNexus` gives their type
         self.lost_luns: dict[int, str] = {}  # the disks that were unmapped during the session
-        self.limit: RateLimit | None = None  # the initiator's own
+        self.limit: Throttle | None = None  # the initiator's own
         self.in_doubt = False  # the initiator may have abandoned it (`TargetDevice.doubt`)
         self.waited_s = 0.0  # as in `Statistics`
         self.copies: dict[int, CopyResult] = {}  # by list identifier
@@ -163,7 +196,7 @@ class Task:
         self.buffers: Buffers | None = None  # the transport's pool for `borrow`
         self.borrowed: memoryview | None = None
         self.state = _NEW
-        self.row: CommandRow  # set before the task is QUEUED or RUNNING
+        self.row: CommandInfo  # set before the task is QUEUED or RUNNING
         self.aborted = False  # it gets no response, unless `answer_aborted`
         self.answer_aborted = False  # respond with TASK ABORTED (TAS=1)
         self.on_abort: Callable[[], None] | None = None  # interrupts its current wait

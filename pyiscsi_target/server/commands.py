@@ -13,8 +13,9 @@ from ..iscsi.target.connection import TargetConnection
 from ..iscsi.target.data_out import Command
 from ..iscsi.target.events import TaskManagementRequested
 from ..scsi.fast_path import FastPath, SubmittedTask
+from ..scsi.logical_unit import MappedNexus
 from ..scsi.target_device import TargetDevice
-from ..scsi.task import Nexus, Result, Status, Task
+from ..scsi.task import Result, Status, Task
 from ..scsi.task_management import TaskManagementFunction, TaskManagementResponse
 from ..storage.base import Completion, StorageError
 from ..util.event_loop import has_more_to_do
@@ -65,7 +66,7 @@ class Commands:
 
     def __init__(
         self,
-        nexus: Nexus,
+        nexus: MappedNexus,
         device: TargetDevice,
         engine: TargetConnection,
         memory: ConnectionMemory,

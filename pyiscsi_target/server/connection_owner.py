@@ -5,8 +5,8 @@ from typing import Protocol, TypeVar
 from ..iscsi.target.events import LoginFailed, LoginHeld
 from ..iscsi.target.login import LoginResult
 from ..iscsi.target.session import TargetSession
+from ..scsi.logical_unit import MappedNexus
 from ..scsi.target_device import TargetDevice
-from ..scsi.task import Nexus
 from .close_reason import CloseReason
 from .limits.time_slices import TimeSlices
 from .portal import Peer
@@ -21,7 +21,7 @@ class OpenSession(Protocol):
     tsih: int
     protocol: TargetSession
     device: TargetDevice | None
-    nexus: Nexus | None
+    nexus: MappedNexus | None
 
     @property
     def log_fields(self) -> dict[str, str]: ...

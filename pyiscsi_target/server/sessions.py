@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from ..iscsi.constants import LoginStatus
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginResult
 from ..iscsi.target.session import TargetSession
+from ..scsi.logical_unit import MappedNexus
 from ..scsi.target_device import TargetDevice
-from ..scsi.task import Nexus
 from .close_reason import CloseReason
 from .connection import Connection
 from .running_config import RunningConfig
@@ -33,7 +33,7 @@ class Session:
     address: str
     protocol: TargetSession  # its command window, keys and outstanding commands
     device: TargetDevice | None = None
-    nexus: Nexus | None = None
+    nexus: MappedNexus | None = None
     started_s: float = field(default_factory=time.time)
 
     @property
@@ -159,7 +159,7 @@ class SessionRegistry:
                 LoginStatus.AUTHORIZATION_FAILURE, "the initiator is not allowed on this target"
             )
         session.device = self.service.devices[name]
-        session.nexus = Nexus(
+        session.nexus = MappedNexus(
             initiator_name=agreement.initiator_name,
             initiator_port_name=agreement.initiator_port_name,
             target_port_name=f"{name},t,0x{tag:04x}",

@@ -73,12 +73,13 @@ async def run_later(lu: LogicalUnit, task: Task, row: CommandRow, faults: list[F
     for fault in faults:
         fault.fail(decode_extent(task.cdb)[0], lu.block_size)
     outcome = row.handler(lu, task)
-    return outcome if isinstance(outcome, Result) else await run_in_slot(lu, task, outcome)
+    return outcome if isinstance(outcome, Result) else await run_in_slot(lu, task, row, outcome)
 
 
-async def run_in_slot(lu: LogicalUnit, task: Task, pending: Coroutine[Any, Any, Result]) -> Result:
+async def run_in_slot(
+    lu: LogicalUnit, task: Task, row: CommandRow, pending: Coroutine[Any, Any, Result]
+) -> Result:
     """Run the coroutine of a command once it has a queue slot."""
-    row = task.row
     if row.flags & (WITHOUT_MEDIUM | IN_PARTS):
         return await pending
     size = lu.block_size, lu.block_count

@@ -146,6 +146,8 @@ class _Side(Task):
 
     __slots__ = ("_work", "first_byte", "lu")
 
+    row: CommandRow
+
     def __init__(self, task: Task, lu: LogicalUnit, first_byte: int, row: CommandRow) -> None:
         super().__init__(task.nexus, task.lun, b"", attribute=PART_OF_COPY, tag=task.tag)
         self.lu = lu

@@ -96,6 +96,11 @@ class CommandRow:
         return self.opcode, self.service_action or 0
 
     @property
+    def is_persistent_reserve(self) -> bool:
+        """Whether it reads or changes persistent reservations."""
+        return self.access is Access.PERSISTENT
+
+    @property
     def depends_on_disk(self) -> bool:
         """Whether some disks lack the command, or support fewer of its bits."""
         return bool(self.flags & THIN_ONLY or self.thin_bits or self.anchor_bits)

@@ -8,7 +8,7 @@ not throttled, so a cluster can take over a slow disk immediately.
 import asyncio
 import time
 
-from ..task import Task, TaskAborted
+from ..task import Task, TaskAborted, Throttle
 from .queue_slots import RoundRobinQueue
 from .slow_path import Reason, SlowPath
 
@@ -136,6 +136,6 @@ class RateLimits:
             if not await limit.acquire(task, length):
                 return
 
-    def _of(self, task: Task) -> list[RateLimit]:
+    def _of(self, task: Task) -> list[Throttle]:
         own = task.nexus.limit
         return [self.disk] if own is None else [own, self.disk]

@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 from ...storage.base import BackingStore
-from ..reservations import Access
 from ..sense import StatusError
 from ..task import PART_OF_COPY, Nexus, Status, Task, TaskAborted, TaskAttribute, TaskState
 from .queue_slots import QueueSlots, stop_waiting
@@ -236,7 +235,7 @@ class TaskSet:
         for task in tasks:
             if task.state is not TaskState.RUNNING or task in self._stale:
                 continue
-            if task.row.writes or task.row.access is Access.PERSISTENT:
+            if task.row.writes or task.row.is_persistent_reserve:
                 first, end = task.row.blocks(task.cdb)
                 self._stale[task] = first, end, rest
                 self.slow_path.require(Reason.STALE_WRITE, task)
@@ -250,8 +249,8 @@ class TaskSet:
     def _overlaps_stale(self, task: Task) -> bool:
         """Return whether a stale task may still change the blocks or reservations of this one."""
         row = task.row
-        if row.access is Access.PERSISTENT:
-            return any(stale.row.access is Access.PERSISTENT for stale in self._stale)
+        if row.is_persistent_reserve:
+            return any(stale.row.is_persistent_reserve for stale in self._stale)
         if not row.is_limited:
             return False
         first, end = row.blocks(task.cdb)
