@@ -130,6 +130,9 @@ class AioContext:
         if idle := self._idle_buffers[size_bytes]:
             self._idle_bytes -= size_bytes
             return idle.pop()
+        if self._idle_bytes >= _IDLE_BUFFER_BYTES:  # the pool is full of other sizes
+            self._idle_buffers.clear()
+            self._idle_bytes = 0
         memory = page_aligned(size_bytes)
         return memory, ctypes.addressof(ctypes.c_char.from_buffer(memory))
 

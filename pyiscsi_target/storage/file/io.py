@@ -231,8 +231,10 @@ class FileIo(BlockingFile):
             return False
 
     def _write_to_file(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        direct = self.exclusion.direct
-        if direct and shares_folio(direct, offset_bytes, sum(map(len, data))):
+        exclusion = self.exclusion
+        if exclusion.blocking_submits:
+            return False
+        if exclusion.direct and shares_folio(exclusion.direct, offset_bytes, sum(map(len, data))):
             return False
         # If the file was truncated, the write in a thread reports the error.
         return self.has_full_length() and self._write_within_budget(offset_bytes, data)

@@ -106,13 +106,17 @@ class WriteExclusion:
 
     If a folio is dirtied while a direct write to another part of it is in flight, the kernel cannot
     invalidate it. The cache then holds stale data, and the next sync fails with EIO.
+
+    `blocking_submits` are the direct requests that threads are submitting. They hold the inode lock
+    while they wait for the device, so that a buffered write anywhere in the file would block.
     """
 
-    __slots__ = ("_changed", "buffered", "direct")
+    __slots__ = ("_changed", "blocking_submits", "buffered", "direct")
 
     def __init__(self) -> None:
         self.direct: set[Operation] = set()
         self.buffered: set[Operation] = set()  # those that run in threads
+        self.blocking_submits: set[object] = set()
         self._changed: asyncio.Event | None = None
 
     def direct_ended(self, writes: Iterable[Operation]) -> None:

@@ -20,7 +20,7 @@ import errno
 import os
 import threading
 from collections import defaultdict, deque
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from time import monotonic
 from typing import Any, Protocol
@@ -228,6 +228,21 @@ class RequestQueue:
             return False
         return True
 
+    def _submit_direct_in_thread(self, submit: Callable[..., None]) -> None:
+        submits = self._file.exclusion.blocking_submits
+
+        def run() -> None:
+            try:
+                submit(blocking=True)
+            finally:
+                submits.remove(submit)
+
+        submits.add(submit)
+        self._file.workers.start(Job(run))
+        if isinstance(self._loop, PollingEventLoop):
+            # Polling would compete with the thread for the interpreter lock.
+            self._loop.selector.poll_until_s = 0.0
+
     # Reads
 
     def _start_reads(self, reads: list[_Request]) -> None:
@@ -290,7 +305,7 @@ class RequestQueue:
             file.read_budget.charge(submit)
             self._poll_if_fast()
         else:
-            file.workers.start(Job(partial(submit, blocking=True)))
+            self._submit_direct_in_thread(submit)
 
     def _read_in_threads(self, reads: list[_Request]) -> None:
         file, aio = self._file, self._aio
@@ -350,7 +365,7 @@ class RequestQueue:
         assert aio is not None
         if aio.free >= len(writes) and file.has_full_length() and self._has_thread():
             submit = aio.prepare(writes, WRITE, file.direct_fd, DSYNC, self._direct_writes_ended)
-            file.workers.start(Job(partial(submit, blocking=True)))
+            self._submit_direct_in_thread(submit)
         else:
             for write in writes:
                 write.result = -errno.EAGAIN

@@ -216,6 +216,33 @@ async def test_a_frozen_file_system_delays_no_other(tmp_path, io_engine):
         await asyncio.gather(waiting.close(), working.close())
 
 
+@pytest.mark.parametrize("kind", ["ext4", pytest.param("xfs", marks=pytest.mark.slow)])
+async def test_no_inline_write_waits_for_a_direct_one_on_a_hung_device(tmp_path, kind):
+    """The direct write must first write back a dirty page, and holds the inode lock meanwhile."""
+    with (
+        small_file_system(tmp_path, size_bytes=512 * MIB) as outer,
+        small_file_system(outer, kind) as mounted,
+    ):
+        file = cold_file(mounted)
+        await file.write(0, [b"b" * PAGE])
+        with frozen(outer):
+            write = submitted(file.submit_write, 0, [b"c" * PAGE], True)
+            while not file.exclusion.blocking_submits:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            assert not file.write_now(SIZE - PAGE, [b"d" * PAGE])
+        await write
+        await file.close()
+
+
+async def test_large_buffers_do_not_keep_small_ones_from_being_reused():
+    context = aio.AioContext.acquire()
+    for buffer in [context.take_buffer(MIB) for _ in range(8)]:
+        context.return_buffer(buffer)
+    context.return_buffer(small := context.take_buffer(PAGE))
+    assert context.take_buffer(PAGE) is small
+    context.release()
+
+
 async def test_an_exhausted_context_falls_back_to_threads(direct_file):
     context = aio.AioContext.acquire()
     context.free -= aio.CAPACITY

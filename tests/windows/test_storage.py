@@ -1,0 +1,43 @@
+"""File I/O on Windows' own Python: on Windows, or under Wine."""
+
+import pytest
+
+from tests.windows.shell import run_inside
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+SCRIPT = """
+import asyncio, sys
+from pathlib import Path
+from pyiscsi_target.storage.base import ImageKind
+from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.file.allocation import room_to_grow
+from pyiscsi_target.storage.file.windows import set_sparse
+from pyiscsi_target.storage.open import open_image
+from tests.support.storage.submitted import submit_read, submit_write
+
+async def main(image):
+    create_image(image, NewImage(ImageFormat.RAW, ImageKind.DYNAMIC, 8 << 30))
+    blocks = {n << 28: bytes([n + 1]) * 4096 for n in range(32)}
+    async with open_image(image, read_only=False) as disk:
+        assert type(disk.file._calls).__name__ == "OverlappedCalls"
+        assert set_sparse(disk.locked_fd)
+        writes = (submit_write(disk, at, data, durable=True) for at, data in blocks.items())
+        await asyncio.gather(*writes)
+        await disk.write(0, [memoryview(bytearray(blocks[0]))])
+        reads = (submit_read(disk, at, 4096) for at in blocks)
+        assert await asyncio.gather(*reads) == list(blocks.values())
+        assert await disk.available_bytes() > 0
+    assert room_to_grow(image, (8 << 30) + 512) == 512
+
+with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+    runner.run(main(Path(sys.argv[1])))
+"""
+
+
+def test_a_thin_image_with_concurrent_io_and_known_free_space(windows, tmp_path):
+    image = tmp_path / "thin.img"
+    done = run_inside(windows, "-c", SCRIPT, windows.path(image))
+    assert done.returncode == 0, done.stdout
+    status = image.stat()
+    assert getattr(status, "st_file_attributes", 0) & 0x200 or status.st_blocks * 512 < 1 << 20
