@@ -1,96 +1,214 @@
-"""Measure backups: how long the first and the next one take, and what a host notices."""
+"""Measure backups: the first and the next one, their memory, and what a host notices.
+
+BACKUP_GIB sets the size of the disk, for a quick trial. XFS needs root.
+"""
 
 import os
 import random
-import re
 import shutil
 import statistics
+import subprocess
 import sys
 import time
+import timeit
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bench.clients import own_client
 from bench.generator import Connection
-from bench.scenarios import Figure, RunOptions
+from bench.scenarios import Figure, RunOptions, measure
 from bench.subjects import Subject, filled_image
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import test_unit_ready, write_16
+from pyiscsi_target.storage.open import open_store
+from pyiscsi_target.storage.request import DiskRequest
+from pyiscsi_target.storage.tracking_store import TrackingStore
 from tests.support.servers.server import Server, Setup, serving
-from tests.support.storage.images import GIB, KIB
-from tests.support.system.process import Child
+from tests.support.storage.images import GIB, KIB, MIB
 from tests.support.system.small_file_system import small_file_system
 
-DISK_BYTES = 10 * GIB
-CHANGED_BYTES = DISK_BYTES // 100  # between two backups, in blocks of 4 KiB
+DISK_BYTES = int(os.environ.get("BACKUP_GIB", "10")) * GIB
+SMALL_BYTES = DISK_BYTES // 10 // (8 * MIB) * 8 * MIB
+BLOCK_BYTES = 4 * KIB
+MAX_NEXT, MAX_FULL, MAX_TRACKING, MAX_MEMORY = 0.1, 2.0, 0.03, 1.2
 
 
-def _folder(home: Path) -> AbstractContextManager[Path]:
-    """Where files can share blocks: an XFS, if root measures."""
-    if shutil.which("mkfs.xfs") is None or os.geteuid():
-        return nullcontext(home)
-    return small_file_system(home, "xfs", size_bytes=2 * DISK_BYTES)
+@dataclass(frozen=True)
+class _Cost:
+    """What one backup took. Reads are those of the disk, and those that check the destination."""
+
+    time_s: float
+    read_bytes: int
+    space_bytes: int
+    peak_bytes: int  # of the command and the server together
+    latencies_s: list[float]
 
 
-def _writes(server: Server, goes_on: Callable[[int], bool]) -> list[float]:
-    """Write 4 KiB at random places, one after the other. Return how long each write took."""
+def _write(server: Server, size_bytes: int, goes_on: Callable[[int], bool]) -> list[float]:
+    """Write 4 KiB at random offsets, at queue depth 1. Returns the latencies."""
     connection = Connection(parse_url(server.url()), digests=False)
     connection.start(test_unit_ready())
-    connection.finish_one()  # takes the unit attention of a new session
-    took_s: list[float] = []
-    while goes_on(len(took_s)):
-        cdb = write_16(random.randrange(DISK_BYTES // (4 * KIB)) * 8, 8)
+    connection.finish_one()  # clears the unit attention of a new session
+    latencies_s: list[float] = []
+    while goes_on(len(latencies_s)):
+        cdb = write_16(random.randrange(size_bytes // BLOCK_BYTES) * 8, 8)
         began_s = time.monotonic()
-        connection.start(cdb, data=os.urandom(4 * KIB))
+        connection.start(cdb, data=os.urandom(BLOCK_BYTES))
         connection.finish_one()
-        took_s.append(time.monotonic() - began_s)
+        latencies_s.append(time.monotonic() - began_s)
     connection.close()
-    return took_s
+    return latencies_s
 
 
-class _Backup:
-    """A running backup. Afterwards, `text` says how long it took and what was written."""
-
-    def __init__(self, subject: Subject, config: Path, folder: Path) -> None:
-        command = [sys.executable, "-m", "pyiscsi_target", "backup", str(config), str(folder)]
-        self._began_s = time.monotonic()
-        self._child = Child(command, env={"PYTHONPATH": str(subject.source)}, merge=True)
-
-    def runs(self, _: int = 0) -> bool:
-        return self._child.running
-
-    def wait(self) -> str:
-        status = self._child.wait(timeout_s=1800)
-        written = re.search(r": (.*? written)", self._child.output)
-        if status or written is None:
-            raise ValueError(self._child.output)
-        return f"{time.monotonic() - self._began_s:.0f} s, {written[1]}"
+def _counter(pid: int, file: str, name: str) -> int:
+    lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith(f"{name}:"))
 
 
-def backup(subject: Subject, terms: RunOptions) -> Iterator[Figure]:
-    """Back up a server of its own, with one raw disk."""
+def _used_bytes(destination: Path) -> int:
+    """Files on XFS share blocks, so only the file system knows their total."""
+    if os.path.ismount(destination.parent):
+        return shutil.disk_usage(destination.parent).used
+    return sum(path.stat().st_blocks * 512 for path in destination.rglob("*"))
+
+
+@dataclass(frozen=True)
+class _Lab:
+    subject: Subject
+    server: Server
+    home: Path
+    size_bytes: int
+
+    def back_up(self, destination: Path, kind: str, *, while_writing: bool = False) -> _Cost:
+        pid, config = self.server.process.pid, self.home / "config.toml"
+        os.sync()
+        read_bytes, used_bytes = _counter(pid, "io", "rchar"), _used_bytes(destination)
+        began_s = time.monotonic()
+        with subprocess.Popen(
+            [
+                sys.executable,
+                "-m",
+                "pyiscsi_target",
+                "backup",
+                config,
+                destination,
+                "--format",
+                kind,
+            ],
+            env={**os.environ, "PYTHONPATH": str(self.subject.source)},
+            stdout=subprocess.DEVNULL,
+        ) as command:
+
+            def runs(_: int) -> bool:
+                return not os.waitid(os.P_PID, command.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+
+            latencies_s = _write(self.server, self.size_bytes, runs) if while_writing else []
+            _, status, usage = os.wait4(command.pid, 0)
+        time_s = time.monotonic() - began_s
+        if status:
+            raise ValueError(f"the backup to {destination} failed")
+        return _Cost(
+            time_s,
+            _counter(pid, "io", "rchar") - read_bytes + usage.ru_inblock * 512,
+            _used_bytes(destination) - used_bytes,
+            (usage.ru_maxrss + _counter(pid, "status", "VmHWM")) * KIB,
+            latencies_s,
+        )
+
+    def first_and_next(self, destination: Path, kind: str) -> tuple[_Cost, _Cost]:
+        first = self.back_up(destination, kind)
+        _write(
+            self.server,
+            self.size_bytes,
+            lambda count: count < self.size_bytes // 100 // BLOCK_BYTES,
+        )
+        return first, self.back_up(destination, kind)
+
+
+@contextmanager
+def _lab(subject: Subject, size_bytes: int) -> Iterator[_Lab]:
     with TemporaryDirectory(dir=subject.home) as directory:
         home = Path(directory)
-        setup = Setup({"disk": {"path": filled_image(home / "disk.img", DISK_BYTES)}})
-        with (
-            _folder(home) as folder,
-            serving(setup, home, command=subject.prefix, source=subject.source) as server,
-        ):
-            config = home / "config.toml"
-            ends_s = time.monotonic() + terms.rounds * terms.duration_s
-            alone = _writes(server, lambda _: time.monotonic() < ends_s)
-            first = _Backup(subject, config, folder / "backups").wait()
-            _writes(server, lambda count: count < CHANGED_BYTES // (4 * KIB))
-            running = _Backup(subject, config, folder / "backups")
-            meanwhile = _writes(server, running.runs)
-            following = running.wait()
-    yield Figure("first backup of a disk of 10 GiB", first)
-    yield Figure("next backup, after 1 % has changed", following)
-    for name, side in (("without a backup", alone), ("during the next backup", meanwhile)):
+        setup = Setup({"disk": {"path": filled_image(home / "disk.img", size_bytes)}})
+        with serving(setup, home, command=subject.prefix, source=subject.source) as server:
+            yield _Lab(subject, server, home, size_bytes)
+
+
+def _incremental(name: str, first: _Cost, later: _Cost, baseline_s: float) -> Iterator[Figure]:
+    ratio = first.time_s / baseline_s
+    yield Figure(
+        f"{name}: first backup of {DISK_BYTES // GIB} GiB, relative to cp and sha256sum",
+        f"{ratio:.2f}x ({first.time_s:.0f} s)",
+        f"<= {MAX_FULL:g}x",
+        ratio <= MAX_FULL,
+    )
+    for what, share, amount in (
+        ("time", later.time_s / first.time_s, f"{later.time_s:.1f} s"),
+        ("reads", later.read_bytes / first.read_bytes, f"{later.read_bytes // MIB} MiB"),
+        ("space", later.space_bytes / first.space_bytes, f"{later.space_bytes // MIB} MiB"),
+    ):
+        title = f"{name}: {what} of the next backup, after 1% changed in random 4 KiB writes"
+        yield Figure(title, f"{share:.1%} ({amount})", f"<= {MAX_NEXT:.0%}", share <= MAX_NEXT)
+
+
+def backup(subject: Subject, run: RunOptions) -> Iterator[Figure]:
+    """Back up dedicated servers with one raw disk each."""
+    with _lab(subject, SMALL_BYTES) as lab:
+        os.sync()
+        began_s = time.monotonic()
+        subprocess.run(["cp", "--reflink=never", "disk.img", "copy"], cwd=lab.home, check=True)
+        subprocess.run(["sha256sum", "copy"], cwd=lab.home, check=True, capture_output=True)
+        baseline_s = (time.monotonic() - began_s) * DISK_BYTES / SMALL_BYTES  # to save a minute
+        small = lab.back_up(lab.home / "backups", "vhdx")
+        ends_s = time.monotonic() + run.duration_s
+        alone = _write(lab.server, SMALL_BYTES, lambda _: time.monotonic() < ends_s)
+        during = lab.back_up(lab.home / "other", "vhdx", while_writing=True).latencies_s
+    for name, side in (("without a backup", alone), ("during a full backup", during)):
         median_s, p99_s = statistics.median(side), statistics.quantiles(side, n=100)[-1]
         value = f"{median_s * 1e6:.0f} us, 99th percentile {p99_s * 1e6:.0f} us"
-        yield Figure(f"4 KiB write, 1 in flight, {name}", value)
+        yield Figure(f"4 KiB write, QD 1, {name}", value)
+    with _lab(subject, DISK_BYTES) as lab:
+        first, later = lab.first_and_next(lab.home / "backups", "vhdx")
+        shutil.rmtree(lab.home / "backups")
+        yield from _incremental("VHDX", first, later, baseline_s)
+        growth = first.peak_bytes / small.peak_bytes
+        yield Figure(
+            "peak memory of command and server, relative to a tenth of the size",
+            f"{growth:.2f}x ({first.peak_bytes // MIB} MiB)",
+            f"<= {MAX_MEMORY}x",
+            growth <= MAX_MEMORY,
+        )
+        if shutil.which("mkfs.xfs") and not os.geteuid():
+            with small_file_system(lab.home, "xfs", size_bytes=2 * DISK_BYTES) as mounted:
+                costs = lab.first_and_next(mounted / "backups", "raw")
+            yield from _incremental("raw on XFS", *costs, baseline_s)
 
 
-BACKUP_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"backup": backup}
+def tracking(subject: Subject, run: RunOptions) -> Iterator[Figure]:
+    """Time what change tracking adds to a write. It is smaller than the noise between two loads."""
+    load = run.load(BLOCK_BYTES, 32)
+    write_us = min(measure(subject, own_client("--write"), load).cpu_us for _ in range(run.rounds))
+    offsets, data = [random.randrange(256) * BLOCK_BYTES for _ in range(1000)], (bytes(512),)
+    with open_store("ram:", DiskRequest(size_bytes=MIB, base=subject.home)) as store:
+        bare_s, tracked_s = (
+            min(
+                timeit.repeat(lambda w=write: [w(at, data) for at in offsets], number=1, repeat=200)
+            )  # type: ignore[misc]
+            for write in (store.write_now, TrackingStore(store).write_now)
+        )
+    added_us = (tracked_s - bare_s) * 1e6 / len(offsets)
+    yield Figure(
+        "CPU that change tracking adds to a 4 KiB write, QD 32",
+        f"{added_us / write_us:.1%} ({added_us:.2f} of {write_us:.1f} us)",
+        f"<= {MAX_TRACKING:.0%}",
+        added_us / write_us <= MAX_TRACKING,
+    )
+
+
+BACKUP_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
+    "backup": backup,
+    "tracking": tracking,
+}

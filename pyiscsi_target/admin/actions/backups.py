@@ -75,7 +75,7 @@ class VerifyBackups(Action):
     summary = "Check backups for damage."
     button = Button("backup", "Verify", "Verify {folder}", "Verify")
 
-    action: Literal["verify_backups"] = "verify_backups"
+    action: Literal["verify-backups"] = "verify-backups"
     folder: Folder
 
     def run(self, context: ActionContext) -> Outcome:
@@ -140,7 +140,7 @@ class ForgetDestination(Action):
     summary = "Stop expecting backups in a destination."
     button = Button("destination", "Forget", "Forget destination {folder}", "Forget")
 
-    action: Literal["forget_destination"] = "forget_destination"
+    action: Literal["forget-destination"] = "forget-destination"
     folder: Folder
 
     def run(self, context: ActionContext) -> Outcome:
@@ -172,7 +172,7 @@ class DeleteBackup(Action):
     command = "backups delete"
     summary = "Delete one backup."
 
-    action: Literal["delete_backup"] = "delete_backup"
+    action: Literal["delete-backup"] = "delete-backup"
     folder: Folder
 
     def run(self, context: ActionContext) -> Outcome:
@@ -212,7 +212,7 @@ class RestoreDisk(Action):
     command = "backups restore"
     summary = "Restore one disk in place."
 
-    action: Literal["restore_disk"] = "restore_disk"
+    action: Literal["restore-disk"] = "restore-disk"
     folder: Folder
     disk: Disk
     force: Force = False

@@ -1,0 +1,216 @@
+"""Months of nightly backups of a real server, compared with a model of its disks.
+
+Every backup that is reported as good must restore byte for byte, no good copy may be pruned early,
+and no command of the host may fail.
+"""
+
+import asyncio
+import os
+import re
+import struct
+from contextlib import ExitStack
+from random import Random
+from typing import Any
+
+import pytest
+
+from pyiscsi_target.backup import output_file, pruning, writing
+from tests.support.storage.backups import Lab, flip_bit, run
+from tests.support.storage.images import KIB, MIB
+from tests.support.storage.libvhdi import read_disk
+from tests.support.system.small_file_system import fill_up, small_file_system
+
+KEEP = 3
+DISKS: dict[str, dict[str, Any]] = {
+    "raw": {"path": "raw.img", "size": 2 * MIB + 20 * KIB},
+    "vhdx": {"path": "vhdx.vhdx", "size": 3 * MIB, "block_size": 4096},
+}
+
+
+class Simulation:
+    def __init__(self, lab, kind, seed, stack):
+        self.lab, self.kind, self.random, self.stack = lab, kind, Random(seed), stack
+        lab.disks = {name: bytearray(disk["size"]) for name, disk in DISKS.items()}
+        self.expected = {}  # the content of the disks, by backup
+        self.snapshot = None
+        self.has_hidden_rot = False
+        stack.enter_context(lab.serving())
+
+    # The host
+
+    async def use_disks(self):
+        async with self.lab.session() as session:
+            for lun in range(len(DISKS)):
+                await session.ready(lun)
+            for _ in range(self.random.randrange(8)):
+                await self.random.choice([self.write, self.write, self.trim, self.copy])(session)
+
+    def extent(self, length=None):
+        lun = self.random.randrange(len(DISKS))
+        name, disk = [*DISKS.items()][lun]
+        content, unit = self.lab.disks[name], disk.get("block_size", 512)
+        length = length or self.random.choice([4 * KIB, 20 * KIB, 300 * KIB, MIB + 512 * KIB])
+        return lun, content, unit, self.random.randrange(0, len(content) - length + 1, unit), length
+
+    async def write(self, session):
+        lun, content, unit, at, length = self.extent(self.random.choice([4 * KIB, 132 * KIB]))
+        content[at : at + length] = data = self.random.randbytes(length)
+        await session.write(lun, at // unit, data, fua=self.random.random() < 0.5)
+
+    async def trim(self, session):
+        lun, content, unit, at, length = self.extent()
+        content[at : at + length] = bytes(length)
+        descriptor = struct.pack(">HH4xQI4x", 22, 16, at // unit, length // unit)
+        await session.good("UNMAP", lun, bytes.fromhex("42000000000000001800"), data_out=descriptor)
+
+    async def copy(self, session):
+        """EXTENDED COPY from the first half of a disk to the second."""
+        lun, content, unit, _, length = self.extent(64 * KIB)
+        source, to = (self.random.randrange(at, at + MIB - length, 4 * KIB) for at in (0, MIB))
+        content[to : to + length] = content[source : source + length]
+        page = await session.vital_product_data(lun, 0x83)
+        at = re.search(rb"\x03\x00[\x08\x10]", page).start() - 1  # type: ignore[union-attr]
+        naa = page[at : at + 4 + page[at + 3]].ljust(20, b"\0")
+        device = b"\xe4\0\0\0" + naa + bytes(4) + unit.to_bytes(4)
+        segment = struct.pack(
+            ">BxHHH2xHQQ", 2, 24, 0, 0, length // unit, source // unit, to // unit
+        )
+        data = struct.pack(">BBH4xII", 0, 0x18, 32, 28, 0) + device + segment
+        await session.good("EXTENDED COPY", lun, struct.pack(">B9xI2x", 0x83, 76), data_out=data)
+
+    # The operator, and bad luck
+
+    def command(self, *arguments):
+        run("disk", *arguments, "--config", self.lab.config)
+
+    def resize(self):
+        if self.snapshot is None:
+            name = self.random.choice([*DISKS])
+            self.lab.disks[name] += bytes(68 * KIB)
+            self.command("resize", name, f"{len(self.lab.disks[name]) // KIB}KiB")
+            self.lab.setup.disks[name]["size"] = len(self.lab.disks[name])
+
+    def use_snapshot(self):
+        if self.snapshot is None:
+            self.command("snapshot", "before", *DISKS)
+            self.snapshot = {name: data.copy() for name, data in self.lab.disks.items()}
+            return
+        if self.random.random() < 0.5:
+            self.command("restore", "before", *DISKS, "--force")
+            self.lab.disks = self.snapshot
+        self.command("delete-snapshot", "before", *DISKS)
+        self.snapshot = None
+
+    def restart(self):
+        if self.random.random() < 0.5:
+            self.lab.server.process.kill()
+        self.stack.close()
+        if self.random.random() < 0.3:
+            self.back_up()  # offline
+        self.stack.enter_context(self.lab.serving())
+
+    def kill_backup(self):
+        steps = [(output_file, "drop_cache"), (writing, "write_manifest"), (pruning, "seal")]
+        module, name = self.random.choice(steps)
+        if (pid := os.fork()) == 0:
+            try:
+                setattr(module, name, lambda *_: os._exit(9))
+                self.lab.back_up("--keep", KEEP, "--format", self.kind)
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
+        self.note_new_backup()
+
+    def fill_destination(self):
+        before = self.good_copies()
+        fill_up(self.lab.destination.parent)
+        self.lab.back_up("--keep", KEEP, "--format", self.kind, status=1)
+        assert self.lab.alerts()
+        assert self.good_copies() == before
+        (self.lab.destination.parent / "filler").unlink()
+
+    def rot(self):
+        """Flip a bit in any file, but not in a hole. Verification runs now or some nights later."""
+        files = sorted(self.lab.destination.glob("2*/config.disks/*"))
+        if files and (data := (file := self.random.choice(files)).read_bytes()).strip(b"\0"):
+            offsets = [at for at in range(0, len(data), 499) if data[at]] or [0]
+            flip_bit(file, self.random.choice(offsets))
+            self.has_hidden_rot = True
+        if self.random.random() < 0.5:
+            self.verify()
+
+    def verify(self):
+        if self.expected:
+            run("backups", "verify", self.lab.config, self.lab.destination, status=None)
+            self.has_hidden_rot = False
+
+    # The night
+
+    def note_new_backup(self):
+        for path in self.lab.backups():
+            self.expected.setdefault(str(path), {n: bytes(d) for n, d in self.lab.disks.items()})
+
+    def good_copies(self):
+        """Return the backups with a good copy of each disk, newest first."""
+        listed = self.lab.listed() if self.expected else []
+        return {
+            name: [
+                backup["path"]
+                for backup in listed
+                if any(one["name"] == name and not one["damaged"] for one in backup["disks"])
+            ]
+            for name in DISKS
+        }
+
+    def back_up(self):
+        before = self.good_copies()
+        output = self.lab.back_up("--keep", KEEP, "--format", self.kind)
+        self.note_new_backup()
+        for name, after in self.good_copies().items():
+            assert after[0] == str(self.lab.backups()[-1])
+            for path in before[name][: KEEP - 1]:
+                assert path in after or f'{path}: disk "{name}" is damaged' in output
+
+    def check(self, backup):
+        """Whatever a restore delivers is right, and it delivers all that is listed as good."""
+        good = {disk["name"] for disk in backup["disks"] if not disk["damaged"]}
+        restored = self.lab.restored(source=backup["path"], status=None) or {}
+        assert all(data == self.expected[backup["path"]][name] for name, data in restored.items())
+        assert self.has_hidden_rot or restored.keys() >= good
+
+    def live(self, nights):
+        events = [self.resize, self.use_snapshot, self.restart, self.kill_backup, self.rot]
+        events += [self.fill_destination, self.verify]
+        for night in range(nights):
+            asyncio.run(self.use_disks())
+            if night and self.random.random() < 0.7:
+                self.random.choice(events)()
+                asyncio.run(self.use_disks())
+            self.back_up()
+            self.check(self.random.choice(self.lab.listed()))
+        self.verify()
+        self.back_up()
+        for backup in self.lab.listed():
+            self.check(backup)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "file_system"), [("raw", "xfs"), ("vhdx", "ext4")])
+def test_months_of_nightly_backups(tmp_path, kind, file_system):
+    """BACKUP_SEED and BACKUP_NIGHTS select other and longer histories."""
+    seed, nights = int(os.getenv("BACKUP_SEED", "1")), int(os.getenv("BACKUP_NIGHTS", "60"))
+    lab = Lab(tmp_path, {name: dict(disk) for name, disk in DISKS.items()})
+    size_bytes = 0 if file_system == "xfs" else 160 * MIB
+    with (
+        small_file_system(tmp_path, file_system, size_bytes=size_bytes) as mounted,
+        ExitStack() as stack,
+    ):
+        lab.destination = mounted / "backups"
+        Simulation(lab, kind, seed, stack).live(nights)
+        for name in DISKS if kind == "vhdx" else ():
+            chain = []
+            for backup in lab.listed():
+                chain.append(f"{backup['path']}/config.disks/{name}.vhdx")
+                if not next(one for one in backup["disks"] if one["name"] == name)["incremental"]:
+                    break
+            assert read_disk(*chain).content == lab.disks[name]
