@@ -11,7 +11,7 @@ import asyncio, sys
 from pathlib import Path
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
-from pyiscsi_target.storage.file.allocation import room_to_grow
+from pyiscsi_target.storage.file.allocation import room_to_grow, space_used
 from pyiscsi_target.storage.file.windows import set_sparse
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.submitted import submit_read, submit_write
@@ -29,6 +29,7 @@ async def main(image):
         assert await asyncio.gather(*reads) == list(blocks.values())
         assert await disk.available_bytes() > 0
     assert room_to_grow(image, (8 << 30) + 512) == 512
+    assert 0 < space_used(image, image.stat()) <= 8 << 30  # Wine reports the length
 
 with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
     runner.run(main(Path(sys.argv[1])))

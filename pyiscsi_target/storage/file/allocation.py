@@ -63,6 +63,16 @@ def room_to_grow(file: int | Path, limit_bytes: int | None) -> int:
     return max(0, min(left_bytes, limit_bytes - os.stat(file).st_size))
 
 
+def space_used(path: Path, status: os.stat_result) -> int:
+    """Return the space that a file occupies, given the result of its `stat`."""
+    if sys.platform == "win32":
+        from .windows import stored_bytes
+
+        used_bytes = stored_bytes(str(path))
+        return status.st_size if used_bytes is None else used_bytes
+    return status.st_blocks * 512
+
+
 def make_sparse(fd: int) -> None:
     """Let the file have holes, which Windows requires a flag for. Extend it with `set_length`."""
     if sys.platform == "win32":

@@ -57,6 +57,7 @@ _control = _function(
 )
 _set_information = _function("SetFileInformationByHandle", BOOL, HANDLE, DWORD, LPVOID, DWORD)
 _final_path = _function("GetFinalPathNameByHandleW", DWORD, HANDLE, wintypes.LPWSTR, DWORD, DWORD)
+_stored_size = _function("GetCompressedFileSizeW", DWORD, wintypes.LPCWSTR, _COUNT)
 
 
 def _last_error() -> OSError:
@@ -106,6 +107,14 @@ def path_of(fd: int) -> str:
     if not _final_path(msvcrt.get_osfhandle(fd), path, _MAX_PATH_LENGTH, 0):
         raise _last_error()
     return str(path.value)
+
+
+def stored_bytes(path: str) -> int | None:
+    """Return the space that a file occupies, without its holes, or None if that is unknown."""
+    high = DWORD()
+    ctypes.set_last_error(0)
+    low: int = _stored_size(path, high)
+    return None if low == 0xFFFF_FFFF and ctypes.get_last_error() else high.value << 32 | low
 
 
 class OverlappedFile:
