@@ -9,9 +9,8 @@ import logging
 import shlex
 
 from ..log import log_event
-from ..scsi.logical_unit import LogicalUnit
+from ..scsi.logical_unit import LogicalUnit, MappedNexus
 from ..scsi.reservations import Access
-from ..scsi.task import Nexus
 from ..scsi.transport_ids import device_name
 
 _log = logging.getLogger(__name__)
@@ -32,7 +31,7 @@ def left_registrations(unit: LogicalUnit) -> list[str]:
     return sorted({port for port, _ in left if device_name(port) in shut_out})
 
 
-def warn_of_left_registrations(nexus: Nexus) -> None:
+def warn_of_left_registrations(nexus: MappedNexus) -> None:
     """Log the stale registrations of an initiator whose session has just started or ended."""
     initiator = device_name(nexus.initiator_port_name)
     for unit in set(nexus.luns.values()):

@@ -16,9 +16,9 @@ from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...iscsi.keys import Parameters
 from ...log import iso_time
+from ...scsi.logical_unit import MappedNexus
 from ...scsi.monitoring.failovers import KEPT, Failover
 from ...scsi.monitoring.statistics import Durations
-from ...scsi.task import Nexus
 from ...scsi.transport_ids import device_name
 from ...server.connection import Connection
 from ...server.connections import Connections
@@ -285,7 +285,7 @@ def _describe(failover: Failover, disk: str) -> FailoverReport:
     }
 
 
-def _known_luns(nexus: Nexus) -> list[LunReport]:
+def _known_luns(nexus: MappedNexus) -> list[LunReport]:
     known = {**nexus.lost_luns, **{lun: unit.name for lun, unit in nexus.luns.items()}}
     return [{"lun": lun, "disk": disk} for lun, disk in sorted(known.items())]
 

@@ -10,10 +10,9 @@ The entire parameter list is validated before anything is copied. Only a copy's 
 
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 
 from .. import limits
-from ..logical_unit import LogicalUnit
+from ..logical_unit import LogicalUnit, units_of
 from ..sense import (
     Asc,
     ScsiError,
@@ -22,7 +21,7 @@ from ..sense import (
     invalid_parameter_field,
     parameter_list_length_error,
 )
-from ..task import Nexus, Outcome, Result, Task, TaskAborted
+from ..task import CopyResult, Nexus, Outcome, Result, Task, TaskAborted
 from .copying import CopyFailed, Range, copy, copy_aborted
 from .vpd import COPY_DESCRIPTOR_TYPES, DESIGNATOR_EUI64, DESIGNATOR_NAA
 
@@ -62,18 +61,6 @@ IN_PROGRESS, COMPLETED, FAILED = 0, 1, 2
 _RESULTS_MAXIMUM = 16  # results retained per nexus
 
 
-@dataclass(slots=True)
-class CopyResult:
-    """The progress of a copy, as reported by RECEIVE COPY STATUS."""
-
-    status: int = IN_PROGRESS
-    segments: int = 0
-    copied_bytes: int = 0
-
-    def count(self, length: int) -> None:
-        self.copied_bytes += length
-
-
 def parameter_list_length(lu: LogicalUnit, cdb: bytes) -> int:
     """Return the length of an EXTENDED COPY's data-out. Raises ScsiError."""
     length = int.from_bytes(cdb[10:14], "big")
@@ -89,7 +76,7 @@ def extended_copy(lu: LogicalUnit, task: Task) -> Outcome:
         return Result(data_out_length=0)
     data = b"".join(task.data_out)[:length]
     ranges = parse_list(task.nexus, data)
-    result = CopyResult()
+    result = CopyResult(IN_PROGRESS)
     if data[1] & _NO_IDENTIFIER != _NO_IDENTIFIER:
         # QEMU runs concurrent copies with the same identifier. Report the most recent one.
         results = task.nexus.copies
@@ -192,7 +179,7 @@ def _find_disk(nexus: Nexus, cscds: Sequence[_Cscd], index: int) -> LogicalUnit:
         wanted = kind & _KIND, designator[:length] or None
         found: set[LogicalUnit] = {
             lu
-            for lu in nexus.luns.values()
+            for lu in units_of(nexus)
             if lu.settings.copy_offload
             and wanted in ((DESIGNATOR_NAA, lu.identity.naa), (DESIGNATOR_EUI64, lu.identity.eui64))
         }

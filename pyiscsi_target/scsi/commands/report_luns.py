@@ -5,7 +5,7 @@ The command also works on an unmapped LUN 0 and on the REPORT LUNS well-known lo
 
 from collections.abc import Mapping
 
-from ..logical_unit import LogicalUnit
+from ..logical_unit import LogicalUnit, units_of
 from ..sense import Asc, invalid_cdb_field
 from ..task import Result, Task
 
@@ -48,7 +48,7 @@ def report_luns(lu: LogicalUnit | None, task: Task) -> Result:
     luns = [encode_lun(number) for number in sorted(nexus.luns)] if disks else []
     if well_known:
         luns.append(WELL_KNOWN_REPORT_LUNS)
-    for unit in nexus.luns.values():
+    for unit in units_of(nexus):
         unit.attentions.clear(nexus, Asc.REPORTED_LUNS_DATA_HAS_CHANGED)
     body = b"".join(lun.to_bytes(8, "big") for lun in luns)
     data = len(body).to_bytes(4, "big") + bytes(4) + body

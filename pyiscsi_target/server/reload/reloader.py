@@ -18,9 +18,8 @@ from typing import NamedTuple, Self
 from ...config.model import Config
 from ...disks.changes import DiskChanges
 from ...disks.served import ServedDisks
-from ...scsi.logical_unit import LogicalUnit
+from ...scsi.logical_unit import LogicalUnit, MappedNexus
 from ...scsi.target_device import leave
-from ...scsi.task import Nexus
 from ...state.store import StateStore
 from ...util.threads import run_in_thread
 from ..connections import Connections
@@ -144,7 +143,7 @@ class Reloader:
     async def _end(
         self,
         ending: list[Session],
-        leaving: list[tuple[Nexus, set[LogicalUnit]]],
+        leaving: list[tuple[MappedNexus, set[LogicalUnit]]],
         changes: DiskChanges,
     ) -> None:
         """Wait until everything that the new config disallows has ended."""
@@ -154,7 +153,7 @@ class Reloader:
         )
         await changes.close_removed()
 
-    def _change_sessions(self) -> tuple[list[Session], list[tuple[Nexus, set[LogicalUnit]]]]:
+    def _change_sessions(self) -> tuple[list[Session], list[tuple[MappedNexus, set[LogicalUnit]]]]:
         """Give sessions their new LUNs and rate limits.
 
         Returns the sessions that must end, and the disks that each remaining nexus has lost.
@@ -187,7 +186,7 @@ class Reloader:
         return ending, leaving
 
 
-def _open_session(session: Session, nexus: Nexus) -> OpenSession:
+def _open_session(session: Session, nexus: MappedNexus) -> OpenSession:
     return OpenSession(
         nexus.initiator_name,
         session.address,
@@ -197,7 +196,7 @@ def _open_session(session: Session, nexus: Nexus) -> OpenSession:
     )
 
 
-def _seen(nexus: Nexus, luns: Mapping[int, LogicalUnit]) -> dict[int, LogicalUnit]:
+def _seen(nexus: MappedNexus, luns: Mapping[int, LogicalUnit]) -> dict[int, LogicalUnit]:
     """Return the LUNs that the initiator may already have discovered."""
     return {lun: unit for lun, unit in luns.items() if nexus not in unit.attentions.unseen}
 
