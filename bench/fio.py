@@ -1,6 +1,7 @@
 """Run fio in a Linux guest, whose kernel is the initiator, and compare with tgtd.
 
-The job file is that of docs/performance.md. Both targets serve the same image to the same guest, in turn.
+The job file is that of docs/performance.md. Both targets serve the same image to the same guest, in
+turn.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""`python -m tests.scoreboard`: validate three targets, and write docs/scoreboard.md.
+"""`python -m tests.scoreboard`: validate three targets, and write docs/validator.md.
 
 It needs Debian with the packages tgt and qemu-system-x86, and downloads a kernel for the guest.
 """
@@ -18,7 +18,7 @@ from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
 from tests.support.system.process import run_tool
 
-PAGE = ROOT / "docs" / "scoreboard.md"
+PAGE = ROOT / "docs" / "validator.md"
 MARK = "<!-- What follows is written by: python -m tests.scoreboard -->\n"
 WORDS = {"pass": "pass", "fail": "**FAIL**", "warn": "warn", "skip": "skip"}
 SIZE_BYTES = 64 * MIB
@@ -61,7 +61,7 @@ def verdicts(found):
         for row in checks:
             words = (WORDS[check["verdict"]] for check in row)
             rows.append([row[0]["title"], f"`{row[0]['id']}`", *words])
-    return table(["check", "ID", *found], rows)
+    return table(["Check", "ID", *found], rows)
 
 
 def reasons(name, report):
@@ -79,7 +79,7 @@ def main():
     with tempfile.TemporaryDirectory() as directory:
         found = reports(Path(directory))
     head, mark, _ = PAGE.read_text(encoding="utf-8").partition(MARK)
-    parts = ["## The verdicts", verdicts(found)]
+    parts = ["### Results by check", verdicts(found)]
     parts += [reasons(name, report) for name, report in found.items()]
     PAGE.write_text(head + mark + "\n" + "\n\n".join(parts) + "\n", encoding="utf-8")
 

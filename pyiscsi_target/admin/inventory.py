@@ -24,6 +24,7 @@ from ..server.access.acl_index import RuleIndex
 from ..state.store import DryRunStore
 from ..storage.base import StorageError
 from ..storage.create import ImageFormat
+from ..storage.file.allocation import space_used
 from ..storage.images.orphans import unlocked
 from ..storage.images.snapshots import list_snapshots
 from ..storage.schemes import image_path, split, without_filters
@@ -370,7 +371,7 @@ def _add_image(
             for one in list_snapshots(image, entries=candidates)
         ]
         stat = image.stat()
-        allocated_bytes = stat.st_blocks * 512 if hasattr(stat, "st_blocks") else stat.st_size
+        allocated_bytes = space_used(image, stat)
         snapshot_bytes = sum(one["file_bytes"] for one in info["snapshots"])
         info["allocated_bytes"] = allocated_bytes + snapshot_bytes
         if disk.image_format is ImageFormat.RAW:

@@ -17,7 +17,7 @@ from ..log import log_event
 from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.devices.writers import recent_writers
-from ..storage.file.allocation import room_to_grow
+from ..storage.file.allocation import room_to_grow, space_used
 from ..storage.file.faults import open_error
 from ..storage.file.locks import Locks
 from ..storage.images.children import create_child, descends_from
@@ -275,10 +275,9 @@ class File(Backend):
             return ProbeResult(size_bytes, is_lost=True)
         is_other = _id_of(status) != self._file_id
         is_file = stat.S_ISREG(status.st_mode)
-        blocks = getattr(status, "st_blocks", None) if is_file else None
         return ProbeResult(
             size_bytes,
-            allocated_bytes=None if blocks is None else blocks * 512,
+            allocated_bytes=space_used(self._path, status) if is_file else None,
             parent_bytes=_parent_bytes(store),
             available_bytes=self._room_to_grow() if is_file else None,
             device=getattr(status, "st_rdev", 0) or None,
@@ -317,7 +316,7 @@ def _parent_bytes(store: BackingStore) -> int:
     total = 0
     for parent in list(image_chain(store))[1:]:
         with suppress(OSError):
-            total += getattr(os.stat(parent.file.name), "st_blocks", 0) * 512
+            total += space_used(Path(parent.file.name), os.stat(parent.file.name))
     return total
 
 

@@ -87,7 +87,6 @@ def test_a_good_config_has_no_warnings(tmp_path):
     ],
 )
 def test_secret_files(tmp_path, mode, secret, doubts):
-    """RFC 7143 9.2.1: CHAP secrets shorter than 96 bits cause a warning."""
     path = tmp_path / "secret"
     path.write_text(secret)
     path.chmod(mode)

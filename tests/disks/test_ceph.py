@@ -477,7 +477,7 @@ async def test_writes_wait_until_the_cluster_does_without_an_osd(tmp_path):
 
 @pytest.mark.slow  # it needs a cluster of its own
 async def test_the_rights_in_the_documentation_are_enough(tmp_path):
-    page = (ROOT / "docs" / "ceph.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "high-availability.md").read_text(encoding="utf-8")
     command = re.search(r"ceph auth get-or-create client\.iscsi mon '(.+?)' osd '(.+?)'", page)
     assert command is not None
     (tmp_path / "ceph").mkdir()

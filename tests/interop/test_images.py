@@ -68,7 +68,7 @@ def test_our_images_are_written_and_qemu_agrees(tmp_path, serve):
         if kind == "vhdx":  # QEMU has no check for VHDs
             run_tool(["qemu-img", "check", "-f", kind, image])
         run_tool(["qemu-img", "compare", "-f", kind, "-F", "raw", image, raw])
-        assert done("check", image) == f"{image}: sound\n"
+        assert done("check", image) == f"{image}: no errors found\n"
 
 
 def test_children_of_one_golden_image(tmp_path, serve):

@@ -84,7 +84,7 @@ async def test_a_purge_never_succeeds_behind_the_back_of_a_server(serve, tmp_pat
         config = state.parent / "config.toml"
         failed = run_like_windows("reservations", config, "--purge", NODE_1)
         assert (failed.returncode, failed.stdout) == (1, "")
-        assert "does not answer" in failed.stderr
+        assert "cannot be reached" in failed.stderr
         assert (await reservations.read_keys())[1] == [0x22]
 
 

@@ -1,4 +1,5 @@
-"""Two machines mirror a disk, as docs/two-machines.md says. One loses its power under writes."""
+"""Two machines mirror a disk, as docs/high-availability.md says. One loses its power under
+writes."""
 
 import asyncio
 import sys

@@ -6,6 +6,7 @@ from uuid import UUID
 
 from ..base import BackingStore, ImageKind, Provisioning
 from ..create import SECTOR_BYTES, ImageFormat
+from ..file.allocation import space_used
 from ..raw import RawStore
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
@@ -45,7 +46,7 @@ def _describe(store: BackingStore) -> ImageDescription:
     path = Path(store.file.name)
     status = path.stat()
     image_format, kind, identity = _format_and_kind(store)
-    allocated_bytes = status.st_blocks * 512 if hasattr(status, "st_blocks") else status.st_size
+    allocated_bytes = space_used(path, status)
     if image_format is ImageFormat.RAW and allocated_bytes >= store.size_bytes:
         kind = ImageKind.FIXED  # raw files do not record it
     return ImageDescription(

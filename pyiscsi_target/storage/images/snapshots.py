@@ -27,6 +27,7 @@ from ..base import StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain
 from ..create import ImageFormat, format_of
 from ..file import new_file
+from ..file.allocation import space_used
 from ..file.durability import sync_directory
 from ..file.faults import open_error
 from ..file.locks import Locks, replace_file
@@ -316,7 +317,7 @@ def _candidates(image: Path, entries: Iterable[Path] | None = None) -> dict[str,
 def _describe(image: Path, name: str) -> Snapshot:
     path = snapshot_path(image, name)
     status = path.stat()
-    file_bytes = status.st_blocks * 512 if hasattr(status, "st_blocks") else status.st_size
+    file_bytes = space_used(path, status)
     is_intact = not deletion_mark(path).exists()
     return Snapshot(name, path, status.st_mtime, file_bytes, is_intact, image)
 

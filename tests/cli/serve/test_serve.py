@@ -95,7 +95,7 @@ def test_it_prints_what_it_serves_and_drains(tmp_path, application):
     assert result.exit_code == 0
     assert [line.split() for line in result.stdout.splitlines()[:3]] == [
         ["Target", "LUNs", "Initiators", "Login"],
-        ["iqn.2026-11.lab.example:x", "0:", "a,", "1", "GiB,", "volatile", "nobody", "-"],
+        ["iqn.2026-11.lab.example:x", "0:", "a,", "1", "GiB,", "volatile", "none", "-"],
         ["Portals:", "127.0.0.1:45123"],
     ]
     assert "-T iqn.2026-11.lab.example:x -p 127.0.0.1:45123 --login" in result.stdout
