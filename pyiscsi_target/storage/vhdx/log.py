@@ -64,6 +64,7 @@ class LogWriter:
         self._position = 0  # within the current half
         self._sequence_number = 0
         self._entries: deque[_Entry] = deque()
+        self._last_change: _Entry | None = None  # the newest entry that is not empty
         self._durable_bytes = file.size_bytes  # the file size that survives a power failure
         self._recorded_bytes = 0  # the durable size that the log has recorded
         self._appending = asyncio.Lock()
@@ -72,7 +73,7 @@ class LogWriter:
     @property
     def is_durable(self) -> bool:
         """Whether everything appended is on the medium."""
-        return not self._entries or self._entries[-1].state is not _State.WRITTEN
+        return self._last_change is None or self._last_change.state is not _State.WRITTEN
 
     @property
     def is_open(self) -> bool:
@@ -93,6 +94,7 @@ class LogWriter:
         # After a failed attempt, one header may refer to a log in the half that it used.
         self._half, self._position, self._sequence_number = self._half ^ 1, 0, 0
         self._entries.clear()
+        self._last_change = None
         # Make the flush cover the size too, which a crashed process may have changed.
         await self._file.set_size(self._file.size_bytes)
         # The file may be shorter than when the last log ended.
@@ -156,6 +158,8 @@ class LogWriter:
         self._position += length
         self._recorded_bytes = durable_bytes
         self._entries.append(_Entry(offset, sectors, _State.WRITTEN if sectors else _State.DONE))
+        if sectors:
+            self._last_change = self._entries[-1]
 
     async def _retire(self) -> None:
         """Apply every entry durably."""

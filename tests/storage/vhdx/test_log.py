@@ -107,3 +107,17 @@ async def test_a_file_without_a_log_is_not_logged_to():
     object.__setattr__(headers.current, "log_length", 0)
     with pytest.raises(StorageError, match="no room for a log"):
         await LogWriter(file, headers).begin()
+
+
+async def test_recording_the_size_does_not_hide_an_entry_that_missed_the_flush():
+    """Otherwise a durable write into the new block would be lost with that entry."""
+    file, _, log = await begun()
+    await file.set_size(file.size_bytes + MIB)
+    mark = log.mark()
+    await file.flush()
+    await log.append({TARGET: sector(1)})
+    log.flushed(mark)
+    await log.record_size()
+    assert not log.is_durable
+    await log.flush()
+    assert log.is_durable
