@@ -1,5 +1,4 @@
-"""Two machines mirror a disk, as docs/high-availability.md says. One loses its power under
-writes."""
+"""DRBD mirrors a disk between two servers, as in the manual. One loses power during writes."""
 
 import asyncio
 import sys
