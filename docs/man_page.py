@@ -67,7 +67,8 @@ def paragraphs(command: click.Command) -> list[str]:
 def documented_options(command: click.Command) -> list[tuple[str, str]]:
     """Return the syntax and description of each visible option except --help."""
     context = click.Context(command)
-    records = (parameter.get_help_record(context) for parameter in command.params)
+    options = (parameter for parameter in command.params if isinstance(parameter, click.Option))
+    records = (option.get_help_record(context) for option in options)
     return [record for record in records if record is not None]
 
 
