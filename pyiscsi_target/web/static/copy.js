@@ -4,7 +4,8 @@ import { h } from "./dom.js";
 
 export function lines(text) {
   return h("div.lines",
-    h("code", text),
+    // Each word is a box, so that lines do not wrap at the hyphens of options and names.
+    h("code", text.split(/(\s+)/).map((part, index) => (index % 2 ? part : h("span", part)))),
     h("button", { type: "button", onclick: copy, "aria-label": `Copy: ${text.split("\n")[0]}` }, "Copy"));
 }
 

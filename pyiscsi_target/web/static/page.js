@@ -157,7 +157,7 @@ function tokenForm() {
     isSignIn ? h("h1", "Sign in") : h("h2", { role: "alert" }, "This change requires a token"),
     hasToken() && h("p.complaint", "The token is invalid or no longer current."),
     h("p", "Run this command on the server. Then open the URL that it prints, or paste it here."),
-    lines(`pyiscsi-target web ${config ? quoted(config) : "CONFIG"}`),
+    lines(config ? `pyiscsi-target web ${quoted(config)}` : "pyiscsi-target web"),
     h("label",
       h("span", "Token"),
       h("input", { name: "token", type: "password", autocomplete: "off", required: true })),

@@ -190,6 +190,7 @@ async def test_a_backup_is_run_listed_and_verified(tmp_path, browser):
     with served(tmp_path) as (_, url):
         async with showing(browser, url) as page:
             await go_to(page, "Backups")
+            await expect(page.locator(".empty")).to_contain_text("No backups yet")
             await press(page, "Back up now")
             await confirm(page, {})
             await press(page, "Close")

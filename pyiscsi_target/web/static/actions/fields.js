@@ -50,7 +50,7 @@ const CHOICES = {
   "passwords": ({ target }, { targets }) => {
     const many = targets[target];
     const options = [
-      ["kept", "Add a new secret, and keep the old one valid"],
+      ["kept", "Add a secret and keep the old one"],
       many === 1 ? ["replaced", "Replace the secret now"] : ["dropped", "Remove all but the newest secret"],
       ["removed", "Turn CHAP off"],
     ];

@@ -42,6 +42,10 @@ export function backupsView({ status, now }) {
 
 function destination(one, isConfigured, now) {
   const { folder, backups, last_success: last } = one;
+  // The first backup creates the directory.
+  if (isConfigured && !backups.length && !last && !one.error && !one.running) {
+    return emptyState("backups", "No backups yet", `Backups will be written to ${folder}. The disks stay online during a backup.`);
+  }
   return panel(folder, !isConfigured && actionsFor({ ...one, kind: "destination" }),
     facts(
       ["Last result", lastResult(one)],
