@@ -13,7 +13,7 @@ default_role = "code"  # docstrings and help texts use `code`
 smartquotes = False  # they would mangle --options
 
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/*", "bench/*.md", "examples/*/*.md"]
+include_patterns = ["*.md", "docs/*", "bench/*.md", "examples/*/*.md", "tests/README.md"]
 exclude_patterns = [".*", "docs/_build"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton"]
