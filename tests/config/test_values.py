@@ -234,6 +234,7 @@ def test_the_line_end_is_not_part_of_a_secret(tmp_path, content):
     ],
 )
 def test_invalid_secrets_are_not_shown(tmp_path, content, why):
+    """RFC 7143 9.2.1: CHAP secrets shorter than 96 bits are rejected as a config error."""
     path = tmp_path / "secret"
     path.write_bytes(content)
     with pytest.raises(ValueError, match=why) as refusal:
