@@ -133,7 +133,7 @@ def read(lu, action, length):
 @settings(max_examples=150, deadline=None)
 @given(st.lists(out(), min_size=1, max_size=12))
 def test_persistent_reserve_out_of_any_bytes(requests):
-    """SPC-5 6.17: PERSISTENT RESERVE OUT with any parameters gets a valid answer."""
+    """SPC-5 6.17: PERSISTENT RESERVE OUT with any parameters gets a valid response."""
     store = Memory()
     lu = make_disk(reservation_store=store)
     lu.target_ports = (1, 2)

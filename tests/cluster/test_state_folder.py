@@ -127,9 +127,7 @@ async def view(peer):
 @pytest.mark.parametrize("breakage", BREAKAGES.values(), ids=BREAKAGES)
 @pytest.mark.parametrize("request_", REQUESTS.values(), ids=REQUESTS)
 async def test_a_request_that_cannot_be_saved_changes_nothing(tmp_path, breakage, request_):
-    """SPC-5 5.14.4: A request that cannot be saved ends with CHECK CONDITION and changes
-    nothing.
-    """
+    """SPC-5 5.14.4: A request that cannot be saved ends with CHECK CONDITION and has no effect."""
     folder = tmp_path / "state"
     config = config_of(tmp_path, server={"state_dir": folder})
     who, action, key, action_key = request_
