@@ -3,7 +3,7 @@
 An image is either full, or based on the disk's image in an earlier backup. Then only the chunks
 whose digests differ are written: a raw image starts as a reflink of its base, and a VHDX image is a
 differencing child of it. Images are written once, from front to back, and have no readers until
-they are complete. So the VHDX writer needs no log and none of the flushes of `storage.vhdx`.
+they are complete, so the VHDX writer needs no log and none of the flushes of `storage.vhdx`.
 """
 
 import os
@@ -205,6 +205,9 @@ class _VhdxWriter:
 
     The file is not made sparse on Windows, which refuses to mount such files. The BAT entries and
     the sector bitmap are buffered for one group of blocks (a "chunk" in the specification).
+
+    libvhdi misreads differencing images that have ZERO blocks or no sector bitmap. Where the file
+    `is_sparse`, both are therefore allocated as holes, which costs nothing.
     """
 
     def __init__(
@@ -242,11 +245,9 @@ class _VhdxWriter:
     def update(self, update: _Update) -> None:
         geometry = self._geometry
         group, position = divmod(update.block, geometry.chunk_ratio)
-        if group != self._group:
-            self._write_tables()
-            self._group = group
+        while self._group < group:
+            self._finish_group()
         index = geometry.index(update.block)
-        # libvhdi reads a ZERO block from the parent, so use a hole wherever that costs nothing.
         if update.is_empty and not self._is_sparse:
             self._entries[index] = BlockState.ZERO
             return
@@ -264,17 +265,19 @@ class _VhdxWriter:
         self._bitmap[position * width : (position + 1) * width] = bits.to_bytes(width, "little")
 
     def finish(self) -> None:
-        self._write_tables()
+        while self._group < self._geometry.chunk_count:
+            self._finish_group()
         self._file.extend(self._end)
 
     def _allocate(self, length_bytes: int) -> int:
         self._end += length_bytes
         return self._end - length_bytes
 
-    def _write_tables(self) -> None:
-        if self._bitmap is not None:
+    def _finish_group(self) -> None:
+        if self._bitmap is not None or (self._is_sparse and self._geometry.has_parent):
             offset = self._allocate(BITMAP_BYTES)
-            self._file.write(offset, self._bitmap)
+            if self._bitmap is not None:
+                self._file.write(offset, self._bitmap)
             index = self._geometry.bitmap_index(self._group)
             self._entries[index] = offset | BlockState.FULLY_PRESENT
         if self._entries:
@@ -282,3 +285,4 @@ class _VhdxWriter:
             table = struct.pack(f"<{len(indexes)}Q", *(self._entries.get(i, 0) for i in indexes))
             self._file.write(self._bat_start + indexes[0] * BAT_ENTRY_BYTES, table)
         self._entries, self._bitmap = {}, None
+        self._group += 1

@@ -1,7 +1,7 @@
 """The manifest of a backup, and the record of its last verification.
 
-The manifest is stored twice, with a checksum, and contains the config, the secrets and the state.
-So no single damaged file makes a backup unusable. The plain copies of those files are for people.
+The manifest is stored twice, with a checksum, and contains the config, the secrets and the state,
+so no single damaged file makes a backup unusable. The plain copies of those files are for people.
 """
 
 import json
@@ -159,6 +159,7 @@ def _upgraded(old: dict[str, Any]) -> dict[str, Any]:
         name: {
             "size_bytes": disk["size_bytes"],
             "was": disk["was"],
+            "written_bytes": disk["size_bytes"],  # at most; it was not recorded
             "original_format": format_of(Path(disk["was"])).name.lower(),
             "whole_digest": str(digests.pop(disk["image"])),
         }

@@ -123,8 +123,8 @@ def require_space(directory: Path, reserve_bytes: int, more_bytes: int = 0) -> N
         reserved = f", and {format_size(reserve_bytes)} must stay free for the server's disks"
         raise StorageError(
             StorageFault.OUT_OF_SPACE,
-            f"not enough space: {format_size(free_bytes)} is free{reserved * bool(reserve_bytes)};"
-            " free some space or use another destination",
+            f"not enough space for the backup: {format_size(free_bytes)} is free"
+            f"{reserved * bool(reserve_bytes)}; free some space or use another destination",
         )
 
 

@@ -15,6 +15,7 @@ from ..config.model import Config
 from ..storage.base import StorageError, StorageFault
 from ..storage.blocks.content import data_chunks
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap
+from ..storage.file.allocation import space_used
 from ..storage.file.durability import sync_directory
 from ..storage.file.locks import open_locked, replace_file
 from ..storage.images.merge import merge_image
@@ -101,17 +102,23 @@ def require_unlocked(paths: Iterable[Path]) -> None:
 
 def _children(path: Path, later: Sequence[Backup]) -> Iterator[tuple[Path, Image]]:
     for parent in sorted((path / DISKS).glob("*.vhdx")):
-        for backup in later:
-            file, child = backup.path / DISKS / parent.name, backup.images.get(parent.stem)
-            try:
-                is_child = file.exists() and parent_of(file) == parent
-            except StorageError:  # it cannot be opened, so its parent is of no use to it
-                continue
-            if is_child and (child is None or (child.check and child.check.is_damaged)):
+        users = [one for one in later if _is_child(one.path / DISKS / parent.name, parent)]
+        if len(users) > 1:  # the first one was unreadable when the second was written
+            raise StillNeeded(f"both {users[0].path.name} and {users[1].path.name} depend on it")
+        for backup in users:
+            child = backup.images.get(parent.stem)
+            if child is None or (child.check and child.check.is_damaged):
                 raise StillNeeded(f"the damaged backup {backup.path.name} depends on it")
-            if is_child and child is not None:
-                yield parent, child
-                break
+            yield parent, child
+
+
+def _is_child(file: Path, parent: Path) -> bool:
+    try:
+        return parent_of(file) == parent
+    except StorageError as error:
+        if error.fault in (StorageFault.MISSING, StorageFault.INVALID):
+            return False  # no parent can make it usable
+        raise StillNeeded(f"another image may depend on it: {error}") from error
 
 
 def _lock(file: Path, stack: ExitStack) -> None:
@@ -134,7 +141,7 @@ def remove_backup(path: Path, children: dict[Path, Image], reserve_bytes: int = 
     The destination must be locked. Raises StorageError and OSError.
     """
     if children:
-        growth = max(_allocated_bytes(child.path) for child in children.values())
+        growth = max(space_used(child.path, child.path.stat()) for child in children.values())
         require_space(path, reserve_bytes, growth)
         write_private(path / REMOVING, b"")
         sync_directory(path)
@@ -168,8 +175,3 @@ async def _merge(parent: Path, child: Image) -> None:
             if records.take(block) == NO_DATA:
                 offset = block * BLOCK_BYTES
                 await full.deallocate(offset, min(BLOCK_BYTES, full.size_bytes - offset))
-
-
-def _allocated_bytes(path: Path) -> int:
-    status = path.stat()
-    return min(status.st_size, getattr(status, "st_blocks", status.st_size) * 512)

@@ -1,6 +1,5 @@
 """Writes a backup: the config, the state and the disks of a server at one point in time."""
 
-import json
 import secrets
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -111,11 +110,7 @@ class Job:
             return
         if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
             return
-        name, identities = f"{STATE}/{DOCUMENT}.json", None
-        with suppress(OSError, StateError):
-            raw = then.content_of(name) if name in then.files else read_small(last.path / name)
-            identities = decode(raw, name).document
-        if not _seeds(identities) & _seeds(served.state.get(DOCUMENT)):
+        if not {*seeds_in(last).values()} & {*_seeds(served.state.get(DOCUMENT)).values()}:
             raise StorageError(
                 StorageFault.INVALID,
                 f"{self.destination}: has backups of another server (config {then.config} on"
@@ -128,9 +123,19 @@ def remembered_format(backups: Sequence[Backup]) -> BackupFormat:
     return next((backup.manifest.format for backup in backups if backup.manifest), "raw")
 
 
-def _seeds(identities: Document | None) -> set[str]:
-    entries = (identities or {}).get("disks", {}).values()
-    return {json.dumps(entry["seed"]) for entry in entries if "seed" in entry}
+def seeds_in(backup: Backup) -> dict[str, str]:
+    """Return the values from which each disk's serial number and WWN are derived, if known."""
+    manifest, name = backup.manifest, f"{STATE}/{DOCUMENT}.json"
+    with suppress(OSError, StateError):
+        if manifest is not None and name in manifest.files:
+            return _seeds(decode(manifest.content_of(name), name).document)
+        return _seeds(decode(read_small(backup.path / name), name).document)
+    return {}
+
+
+def _seeds(identities: Document | None) -> dict[str, str]:
+    entries = (identities or {}).get("disks", {})
+    return {name: str(entry["seed"]) for name, entry in entries.items() if "seed" in entry}
 
 
 def write_backup(

@@ -3,7 +3,7 @@
 Tracking begins with the first backup of a disk. The bitmaps live in memory and are trusted only
 while this process has seen every write. A clean close saves them with a fingerprint of the image
 file. The next open deletes that file before any write, and uses it only if the fingerprint still
-matches. So a crash, or a change while the server was down, leaves no bitmap, and the next backup
+matches. After a crash, or a change while the server was down, the next backup therefore
 reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
 """
 

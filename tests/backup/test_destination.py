@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from pyiscsi_target.backup import destination
-from tests.support.storage.backups import Lab, run
+from tests.support.storage.backups import Lab, images_in, run
 from tests.support.storage.images import GIB, MIB
 from tests.support.system.small_file_system import small_file_system
 
@@ -81,3 +81,13 @@ def test_a_disk_that_is_too_large_for_a_raw_image(tmp_path):
         for options in BOTH_RUNS:
             assert "does not fit there; use --format vhdx" in lab.back_up(*options, status=1)
         assert [disk["name"] for disk in lab.listed()[0]["disks"]] == ["small"]
+
+
+@pytest.mark.slow
+def test_a_file_system_without_permissions_gets_a_warning(lab, tmp_path):
+    with small_file_system(tmp_path, "ntfs") as mounted:
+        lab.destination = mounted / "backups"
+        for _ in range(2):
+            assert "can read the CHAP secrets" in lab.back_up("--format", "vhdx", "--keep", 1)
+        assert "can read" in run("restore", lab.destination, mounted / "new", "--yes")
+        assert images_in(mounted / "new") == lab.disks

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.backup import output_file, pruning, writing
+from pyiscsi_target.backup.reading import parent_of
 from tests.support.storage.backups import Lab, flip_bit, run
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.libvhdi import read_disk
@@ -178,6 +179,13 @@ class Simulation:
         assert all(data == self.expected[backup["path"]][name] for name, data in restored.items())
         assert self.has_hidden_rot or restored.keys() >= good
 
+    def read_with_libvhdi(self):
+        for name, expected in self.lab.disks.items():
+            chain = [self.lab.backups()[-1] / "config.disks" / f"{name}.vhdx"]
+            while parent := parent_of(chain[-1]):
+                chain.append(parent)
+            assert read_disk(*chain).content == expected
+
     def live(self, nights):
         events = [self.resize, self.use_snapshot, self.restart, self.kill_backup, self.rot]
         events += [self.fill_destination, self.verify]
@@ -188,6 +196,8 @@ class Simulation:
                 asyncio.run(self.use_disks())
             self.back_up()
             self.check(self.random.choice(self.lab.listed()))
+            if self.kind == "vhdx" and night % 6 == 2 and not self.has_hidden_rot:
+                self.read_with_libvhdi()
         self.verify()
         self.back_up()
         for backup in self.lab.listed():
@@ -207,10 +217,3 @@ def test_months_of_nightly_backups(tmp_path, kind, file_system):
     ):
         lab.destination = mounted / "backups"
         Simulation(lab, kind, seed, stack).live(nights)
-        for name in DISKS if kind == "vhdx" else ():
-            chain = []
-            for backup in lab.listed():
-                chain.append(f"{backup['path']}/config.disks/{name}.vhdx")
-                if not next(one for one in backup["disks"] if one["name"] == name)["incremental"]:
-                    break
-            assert read_disk(*chain).content == lab.disks[name]

@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from pyiscsi_target.backup import manifest
+from tests.support.servers.server import ROOT
 from tests.support.storage.backups import damage, flip_bit, run
 from tests.support.storage.images import KIB, MIB
 from tests.support.system.small_file_system import small_file_system
@@ -149,3 +150,15 @@ def test_reflinks_share_only_what_is_intact(lab, tmp_path):
             file.write(b"journal")
         assert 'disk "b" is damaged' in lab.back_up()
         assert lab.restored(source=lab.backups()[-1]) == lab.disks
+
+
+def test_a_backup_of_the_first_format_is_verified_and_damage_stays_local(lab, tmp_path):
+    shutil.unpack_archive(ROOT / "tests/releases/c9a2225/backup.tar.xz", tmp_path / "old")
+    backup = next((tmp_path / "old").rglob("backup.json")).parent
+    run("backups", "verify", backup)
+    damaged, *others = sorted(backup.glob("config.disks/*"))
+    flip_bit(damaged, 0)
+    with open(backup / "config.toml", "a") as file:
+        file.write("# a comment\n")
+    assert f'disk "{damaged.stem}" is damaged' in run("backups", "verify", backup, status=1)
+    assert lab.restored(source=backup, status=1) == {one.stem: one.read_bytes() for one in others}

@@ -166,7 +166,7 @@ class BackUp(Action):
                 forget = command_line("backups", "forget", str(context.file), str(folder))
                 raise StorageError(
                     StorageFault.MISSING,
-                    f"{folder}: the earlier backups are not there, so its drive is probably not"
+                    f"{folder}: the earlier backups are missing, so its drive is probably not"
                     f" mounted; mount it, or to start over in this directory, run `{forget}`",
                 )
             if not backups:

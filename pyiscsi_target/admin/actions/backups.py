@@ -24,6 +24,7 @@ from ...backup.offline_lock import holding
 from ...backup.pruning import configured_files, plan_removal, remove_backup
 from ...backup.restoring import extract
 from ...backup.verification import changed_files, problems_of, verify_images
+from ...backup.writing import seeds_in
 from ...config.model import Config
 from ...config.pipe import folder_of
 from ...config.values import format_size
@@ -271,6 +272,14 @@ class RestoreDisk(Action):
         if entry.block_size not in (None, disk.block_size) or entry.size_bytes % disk.block_size:
             message = f'disk "{self.disk}" had another block_size in {image.backup.path}'
             raise UsageError(f"{message}; change the config first")
+        identities = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
+        record = identities.get(self.disk, {})
+        seeds = {seeds_in(image.backup).get(self.disk), record.get("seed")} - {None}
+        if len(seeds) > 1 and not self.force:
+            raise ExpectedError(
+                f'{image.backup.path}: its disk "{self.disk}" has another WWN, so it may be from'
+                " another server; use --force to restore it anyway"
+            )
         request = {
             "disk": self.disk,
             "size_bytes": entry.size_bytes,
@@ -288,9 +297,7 @@ class RestoreDisk(Action):
             answer = ask_if_supported(
                 config.server.state_dir, "restore_disk", file_is_missing=True, **request
             )
-        records = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
-        recorded_bytes = records.get(self.disk, {}).get("size_bytes") or 0
-        return {**answer, "size_bytes": max(answer["size_bytes"], recorded_bytes)}
+        return {**answer, "size_bytes": max(answer["size_bytes"], record.get("size_bytes") or 0)}
 
     def _choose(self, context: ActionContext, images: list[Image]) -> Image:
         with context.progress("verifying") as progress:

@@ -28,6 +28,7 @@ from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import BackingStore, Buffer, StorageError
 from ...storage.blocks.image import BlockImage
 from ...storage.copy_before_write import CopyBeforeWrite, Piece
+from ...storage.file.allocation import space_used
 from ...storage.filters import FilterStore
 from ...storage.overlay import OverlayStore
 from ...storage.raw import RawStore
@@ -265,7 +266,7 @@ async def _reserves(
                     continue
                 status, size_bytes = os.stat(disk.path), disk.unit.store.size_bytes
                 totals[status.st_dev] = shutil.disk_usage(disk.path.resolve().parent).total
-                growth = max(0, size_bytes - getattr(status, "st_blocks", 0) * 512)
+                growth = max(0, size_bytes - space_used(disk.path, status))
                 room = min(growth, warning_bytes(disk.config, size_bytes))
                 wanted[status.st_dev] = wanted.get(status.st_dev, 0) + room
                 if not growth:

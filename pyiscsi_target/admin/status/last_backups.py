@@ -21,6 +21,7 @@ from ...state.store import StateError, StateReader, StateStore
 from ...util.threads import run_in_thread
 from ..backup_client import wait_for_server
 from ..command_line import command_line
+from ..compatibility import require_support
 from ..control import ControlError, Json, ask
 from .problem import Problem
 
@@ -171,6 +172,8 @@ def report(state_dir: Path, folder: Path, **change: object) -> None:
     Raises ControlError and StateError.
     """
     if wait_for_server(state_dir):
+        if "error" not in change:  # an older server would record a successful backup
+            require_support(state_dir, "backup_began")
         request = "backup_began" if change.get("began") else "backup_ended"
         ask(state_dir, request, folder=str(folder), **change)
     elif state_dir.is_dir():
@@ -180,7 +183,7 @@ def report(state_dir: Path, folder: Path, **change: object) -> None:
 
 
 def try_report(state_dir: Path, folder: Path, **change: object) -> None:
-    """Like `report`, for a command that must continue even if nobody can be told."""
+    """Like `report`, for a command that must continue even if the report is lost."""
     with suppress(ControlError, StateError):
         report(state_dir, folder, **change)
 

@@ -109,3 +109,12 @@ def test_hosts_never_see_a_partly_restored_disk(lab):
         assert not is_ready()
         restore(lab)
         assert served(lab) == lab.disks["a"]
+
+
+def test_a_disk_of_another_server_needs_force(lab, tmp_path):
+    (tmp_path / "other").mkdir()
+    other = Lab(tmp_path / "other")
+    other.back_up()
+    other.destination = lab.destination
+    assert "another WWN" in restore(other, status=1)
+    restore(other, "--force")
