@@ -44,8 +44,8 @@ async def play(live, seed, rounds, *, tas=False, submits=False):
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("seed", range(SERIES))
 async def test_never_a_write_of_the_fenced_node_after_good(tmp_path, seed):
-    """SPC-5 5.14.11.5: PREEMPT AND ABORT ends all commands of the preempted nexuses before it is
-    answered.
+    """SPC-5 5.14.11.5: PREEMPT AND ABORT aborts all commands of the preempted nexuses before it
+    completes.
 
     Half of the series have TAS=1, where what is aborted is answered.
     """

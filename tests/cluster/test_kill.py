@@ -135,8 +135,8 @@ def config(tmp_path):
 @both_aptpl
 @pytest.mark.parametrize("step", STEPS)
 async def test_a_kill_at_any_step(config, case, aptpl, step):
-    """SPC-5 5.14.4: A reservation that was answered GOOD survives a crash of the server. One that
-    was not has happened completely or not at all.
+    """SPC-5 5.14.4: A reservation that was acknowledged survives a server crash. An unacknowledged
+    one is applied completely or not at all.
     """
     await die_at(config, case, aptpl, step)
     done = STEPS.index(step) >= STEPS.index("first written")
@@ -158,9 +158,7 @@ async def test_a_kill_right_after_the_answer(config, case, aptpl):
 @pytest.mark.parametrize("step", ["first half written", "committed"])
 @both_aptpl
 async def test_a_host_that_loses_its_power(config, step, aptpl):
-    """SPC-5 5.14.4: Reservations with APTPL=1 survive a loss of power. Those with APTPL=0 do
-    not.
-    """
+    """SPC-5 5.14.4: Reservations with APTPL=1 survive a power loss. Those with APTPL=0 do not."""
     case = CASES["PREEMPT"]
     await die_at(config, case, aptpl, step)
     kept = case.before if step == "first half written" else case.after

@@ -75,7 +75,7 @@ class TestTaskManagement:
         return peer
 
     def test_11_6_1_abort_task_of_a_task_that_is_there(self):
-        """RFC 7143 11.6.1: ABORT TASK of an existing task ends it and is answered "function
+        """RFC 7143 11.6.1: ABORT TASK of an existing task aborts it and returns "function
         complete".
         """
         peer = self.holding()
@@ -84,7 +84,7 @@ class TestTaskManagement:
         assert peer.target.commands == []
 
     def test_11_6_1_abort_task_that_was_lost_plugs_the_gap(self):
-        """RFC 7143 11.6.1: ABORT TASK of a command that was lost on its way counts its CmdSN as
+        """RFC 7143 11.6.1: ABORT TASK of a command that was lost in transit counts its CmdSN as
         received.
         """
         peer = logged_in()
@@ -97,14 +97,14 @@ class TestTaskManagement:
         assert answer.itt == 2
 
     def test_11_6_1_abort_task_that_has_ended(self):
-        """RFC 7143 11.6.1: ABORT TASK of an unknown task is answered "task does not exist"."""
+        """RFC 7143 11.6.1: ABORT TASK of an unknown task gets the response "task does not exist"."""
         peer = logged_in()
         peer.request(ScsiCommand(0x01, 0x81, itt=1))
         response = self.manage(peer, TaskManagement.ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=1)
         assert response.response == TaskManagementResponse.TASK_DOES_NOT_EXIST
 
     def test_11_5_1_abort_task_of_a_task_management_request(self):
-        """RFC 7143 11.5.1: ABORT TASK of a task management request is answered "function
+        """RFC 7143 11.5.1: ABORT TASK of a task management request gets the response "function
         rejected".
         """
         peer = logged_in()
@@ -128,7 +128,7 @@ class TestTaskManagement:
         ],
     )
     def test_11_5_1_the_device_server_is_asked(self, function):
-        """RFC 7143 11.5.1: Every task management request is answered."""
+        """RFC 7143 11.5.1: Every task management request gets a response."""
         peer = logged_in()
         peer.target.manage = lambda request: TaskManagementResponse.LUN_DOES_NOT_EXIST
         response = self.manage(peer, function, lun=0x0007_0000_0000_0000)
@@ -138,7 +138,9 @@ class TestTaskManagement:
         assert (event.function, event.lun) == (function, 0x0007_0000_0000_0000)
 
     def test_11_6_1_reassignment_needs_error_recovery_level_2(self):
-        """RFC 7143 11.5.1: TASK REASSIGN is answered "not supported" at error recovery level 0."""
+        """RFC 7143 11.5.1: TASK REASSIGN gets the response "not supported" at error recovery level
+        0.
+        """
         response = self.manage(logged_in(), TaskManagement.TASK_REASSIGN, referenced_task_tag=1)
         assert response.response == TaskManagementResponse.ALLEGIANCE_REASSIGNMENT_NOT_SUPPORTED
 
@@ -177,7 +179,7 @@ class TestNop:
     @pytest.mark.parametrize("opcode", [Opcode.NOP_OUT, PING])
     @pytest.mark.parametrize("data", [b"", b"x", bytes(range(256)) * 8])
     def test_11_19_a_ping_is_echoed(self, opcode, data):
-        """RFC 7143 11.18.3: A NOP-In repeats the ping data of the NOP-Out."""
+        """RFC 7143 11.18.3: A NOP-In echoes the ping data of the NOP-Out."""
         ((pdu, echo),) = logged_in().request(NopOut(opcode, itt=5), data)
         assert isinstance(pdu, NopIn)
         assert (pdu.itt, pdu.ttt, pdu.flags) == (5, NO_TAG, FINAL)
@@ -192,14 +194,14 @@ class TestNop:
         assert echo == b"z" * 512
 
     def test_11_18_1_no_answer_without_a_tag(self):
-        """RFC 7143 11.18.1: A NOP-Out without a task tag gets no answer."""
+        """RFC 7143 11.18.1: A NOP-Out without a task tag gets no response."""
         peer = logged_in()
         assert peer.request(NopOut(PING)) == []
         assert not peer.closed
 
     def test_11_19_1_a_ping_of_the_target(self):
-        """RFC 7143 11.19: A ping of the target has a transfer tag, which asks for an answer, and no
-        task tag.
+        """RFC 7143 11.19: A ping from the target has a transfer tag, which requests a response, and
+        no task tag.
         """
         peer = logged_in()
         assert peer.target.connection.ping()
@@ -239,14 +241,12 @@ class TestText:
 
     @pytest.mark.parametrize("what", ["All", "iqn.2026-11.lab.example:other"])
     def test_appendix_c_a_normal_session_learns_of_no_other(self, what):
-        """RFC 7143 13.3: In a normal session, SendTargets tells only of the session's own
-        target.
-        """
+        """RFC 7143 13.3: In a normal session, SendTargets returns only the session's own target."""
         peer = logged_in(Target(Policy(targets=TARGETS)))
         assert self.ask(peer, what) == [("SendTargets", "Reject")]
 
     def test_11_10_2_a_request_in_parts_gets_empty_answers(self):
-        """RFC 7143 11.10.2: A Text Request with the C bit gets an empty answer."""
+        """RFC 7143 11.10.2: A Text Request with the C bit gets an empty response."""
         peer = discovering()
         text = encode_pairs([("SendTargets", "All")])
         ((pdu, data),) = peer.request(TextRequest(itt=1, flags=CONTINUE), text[:5])
@@ -314,14 +314,14 @@ class TestLogout:
         assert peer.target.events[-1] == LogoutRequested(9, reason)
 
     def test_11_15_1_cid_not_found(self):
-        """RFC 7143 11.15.1: A logout of an unknown connection is answered "CID not found"."""
+        """RFC 7143 11.15.1: A logout of an unknown connection gets the response "CID not found"."""
         peer = logged_in(cid=3)
         assert self.log_out(peer, LogoutReason.CLOSE_CONNECTION, 4).response == 1
         assert not peer.closed
 
     def test_11_15_1_recovery_is_not_supported(self):
-        """RFC 7143 11.15.1: A logout for recovery is answered "not supported" at error recovery
-        level 0.
+        """RFC 7143 11.15.1: A logout for recovery gets the response "not supported" at error
+        recovery level 0.
         """
         peer = logged_in()
         assert self.log_out(peer, LogoutReason.REMOVE_CONNECTION_FOR_RECOVERY).response == 2
@@ -363,7 +363,7 @@ class TestAsyncMessages:
         return pdu
 
     def test_11_9_1_a_request_to_log_out(self):
-        """RFC 7143 11.9.1: A request to log out says how many seconds the initiator has."""
+        """RFC 7143 11.9.1: A logout request specifies how many seconds the initiator has."""
         peer = logged_in()
         peer.target.connection.request_logout(30)
         pdu = self.message(peer)

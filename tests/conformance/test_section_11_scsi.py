@@ -117,7 +117,7 @@ class TestDataIn:
         assert moved == min(expected, blocks * BLOCK_LENGTH)
 
     def test_11_4_5_a_failed_read_moved_nothing(self):
-        """RFC 7143 11.4.7: CHECK CONDITION comes with sense data and its length."""
+        """RFC 7143 11.4.7: CHECK CONDITION includes sense data and its length."""
         pdu = ScsiCommand(0x01, FINAL_SIMPLE | READ, 0, 0, 1, 512, cdb=b"\xff" * 16)
         ((response, data),) = logged_in().request(pdu)
         assert isinstance(response, ScsiResponse)
@@ -144,7 +144,7 @@ class TestDataIn:
 
 class TestResponse:
     def test_11_4_a_command_without_data(self):
-        """RFC 7143 11.4: A command without data is answered by one SCSI Response."""
+        """RFC 7143 11.4: A command without data gets one SCSI Response."""
         ((response, data),) = logged_in().request(ScsiCommand(0x01, FINAL_SIMPLE, itt=0x77))
         assert isinstance(response, ScsiResponse)
         assert (response.flags, response.response, response.status) == (0x80, 0, 0)
@@ -153,7 +153,7 @@ class TestResponse:
 
     @pytest.mark.parametrize("attribute", range(5))
     def test_11_3_1_every_attribute_reaches_the_device_server(self, attribute):
-        """RFC 7143 11.3.1: The device server gets the task attribute of each command."""
+        """RFC 7143 11.3.1: The device server receives the task attribute of each command."""
         target = Target()
         target.held = True
         peer = logged_in(target=target)
@@ -173,8 +173,8 @@ class TestResponse:
 
 class TestWrites:
     def test_11_3_4_immediate_data_alone(self):
-        """RFC 7143 11.3.4: The target asks for as much data as both the CDB and the Expected Data
-        Transfer Length want.
+        """RFC 7143 11.3.4: The target requests the smaller of the CDB's length and the Expected
+        Data Transfer Length.
         """
         peer = logged_in()
         ((response, _),) = write(peer, 1, 512, b"\x11" * 512)
@@ -183,7 +183,7 @@ class TestWrites:
         assert peer.target.disk.content[:512] == b"\x11" * 512
 
     def test_11_8_r2ts_stay_within_a_burst_and_carry_the_lun(self):
-        """RFC 7143 11.8: An R2T asks for 1 to MaxBurstLength bytes and carries the LUN."""
+        """RFC 7143 11.8: An R2T requests 1 to MaxBurstLength bytes and carries the LUN."""
         peer = logged_in(("MaxBurstLength", "1024"), ("MaxOutstandingR2T", "1"))
         lun = 0x0003_0000_0000_0000
         ((r2t, _),) = write(peer, 5, 2560, lun=lun)
@@ -241,7 +241,7 @@ class TestWrites:
         assert (response.flags & 0x06, response.residual) == (OVERFLOW, 512)
 
     def test_11_7_4_two_writes_at_once_keep_their_data_apart(self):
-        """RFC 7143 4.2.5.3: A Target Transfer Tag identifies one transfer while it lasts."""
+        """RFC 7143 4.2.5.3: A Target Transfer Tag identifies one transfer for its duration."""
         peer = logged_in()
         first = write(peer, 1, 512, itt=1)[0][0]
         cdb = write_10(1, 1).ljust(16, b"\0")

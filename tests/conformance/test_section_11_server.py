@@ -41,7 +41,7 @@ async def test_11_4_5_data_that_does_not_fit_the_cdb_is_refused_with_its_residua
 
 
 async def test_11_5_1_target_cold_reset_ends_all_sessions_of_the_target(tmp_path):
-    """RFC 7143 11.5.1: TARGET COLD RESET ends all sessions of the target."""
+    """RFC 7143 11.5.1: TARGET COLD RESET closes all sessions of the target."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         bystander = await live.log_in(initiator=OTHER_INITIATOR)
         peer = await live.log_in()
@@ -54,8 +54,8 @@ async def test_11_5_1_target_cold_reset_ends_all_sessions_of_the_target(tmp_path
 
 
 async def test_11_5_1_target_cold_reset_needs_a_view_of_all_luns(tmp_path):
-    """RFC 7143 11.5.1: TARGET COLD RESET from an initiator that does not see all LUNs is answered
-    "function authorization failed".
+    """RFC 7143 11.5.1: TARGET COLD RESET from an initiator that does not see all LUNs gets the
+    response "function authorization failed".
 
     Who sees a part of the target resets that part, and ends nobody's session.
     """
@@ -77,7 +77,7 @@ async def test_11_5_1_target_cold_reset_needs_a_view_of_all_luns(tmp_path):
 
 
 async def test_11_5_1_logical_unit_reset_leaves_sessions_alone(tmp_path):
-    """RFC 7143 11.5.1: LOGICAL UNIT RESET resets one logical unit and ends no session."""
+    """RFC 7143 11.5.1: LOGICAL UNIT RESET resets one logical unit and closes no sessions."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         bystander = await live.log_in(initiator=OTHER_INITIATOR)
         peer = await live.log_in()

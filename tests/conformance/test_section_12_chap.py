@@ -60,8 +60,8 @@ def test_12_1_none_where_nothing_is_required():
     ("offer", "choice"), [("5", "5"), ("7,5", "7"), ("5,8", "5"), ("99,6,8", "6")]
 )
 def test_12_1_3_the_initiators_order_of_algorithms(offer, choice):
-    """RFC 7143 12.1.3: The initiator's order decides which CHAP algorithm is used. MD5 is
-    supported.
+    """RFC 7143 12.1.3: The initiator's order of preference determines which CHAP algorithm is used.
+    MD5 is supported.
     """
     _, keys = challenged(offer)
     assert keys["CHAP_A"] == choice
@@ -95,7 +95,7 @@ def test_12_1_3_a_wrong_proof(value):
 
 
 def test_12_1_3_mutual():
-    """RFC 7143 12.1.3: The target answers the initiator's challenge (mutual CHAP)."""
+    """RFC 7143 12.1.3: The target responds to the initiator's challenge (mutual CHAP)."""
     peer, keys = challenged("7")
     ours = ("CHAP_I", "9"), ("CHAP_C", "0x" + "ab" * 32)
     response, keys = exchange(peer, ("CHAP_N", "host"), proof(keys), *ours, flags=LEAVE)
@@ -106,7 +106,7 @@ def test_12_1_3_mutual():
 
 
 def test_9_2_1_a_reflected_challenge():
-    """RFC 7143 9.2.1: A login that sends the target's own challenge back is refused."""
+    """RFC 7143 9.2.1: A login that reflects the target's challenge is rejected."""
     peer, keys = challenged()
     ours = ("CHAP_I", keys["CHAP_I"]), ("CHAP_C", keys["CHAP_C"])
     response, _ = exchange(peer, ("CHAP_N", "host"), proof(keys), *ours, flags=LEAVE)

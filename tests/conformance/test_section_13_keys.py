@@ -56,20 +56,20 @@ def answers_to(pairs, limits=LIMITS):
     [pytest.param(*row[1:], id=f"{row[0]}-{row[1]}={row[2]}") for row in RESULTS],
 )
 def test_result_functions(key, offer, result):
-    """RFC 7143 13: The answer to each key follows the rule of that key: minimum, maximum, AND, OR,
-    or first common value.
+    """RFC 7143 13: Each key is negotiated with its result function: minimum, maximum, AND, OR, or
+    first common value.
     """
     assert answers_to([*names(), (key, offer)])[key] == result
 
 
 @pytest.mark.parametrize("key", ["IFMarker", "OFMarker"])
 def test_13_25_markers_are_refused_but_understood(key):
-    """RFC 7143 13.25: Markers are refused. Their keys are never answered NotUnderstood."""
+    """RFC 7143 13.25: Markers are rejected. Their keys never get the response NotUnderstood."""
     assert answers_to([*names(), (key, "Yes")])[key] in ("Reject", "No")
 
 
 def test_13_keys_without_meaning_in_discovery():
-    """RFC 7143 6.2: A key that has no meaning in this session is answered Irrelevant."""
+    """RFC 7143 6.2: A key that does not apply to the session gets the response Irrelevant."""
     offers = [(key.name, format_value(key.default)) for key in TABLE if key.normal_session_only]
     answers = answers_to([*DISCOVERY_NAMES, *offers])
     assert [answers[name] for name, _ in offers] == ["Irrelevant"] * 10
@@ -115,14 +115,14 @@ def test_13_9_the_portal_group_tag_is_in_the_first_answer(stage):
 
 
 def test_13_1_a_digest_that_the_target_requires():
-    """RFC 7143 13.1: A login without a digest that the target requires is refused."""
+    """RFC 7143 13.1: A login without a digest that the target requires is rejected."""
     target = Target(Policy(Limits(header_digest="CRC32C")))
     response, _ = EnginePeer(target).login([*names(), ("HeaderDigest", "None")])
     assert response.status != 0
 
 
 def test_13_26_node_architecture_changes_nothing():
-    """RFC 7143 13.26: X#NodeArchitecture changes nothing."""
+    """RFC 7143 13.26: X#NodeArchitecture has no effect."""
     with_key = answers_to([*names(), ("X#NodeArchitecture", "toaster")])
     with_key.pop("X#NodeArchitecture", None)
     assert with_key == answers_to(names())

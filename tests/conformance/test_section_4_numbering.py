@@ -46,8 +46,8 @@ def command(itt, cmd_sn, *, immediate=False):
 
 class TestCommandNumbering:
     def test_4_2_2_1_exp_cmd_sn_counts_what_arrived(self):
-        """RFC 7143 4.2.2.1: ExpCmdSN is the next CmdSN that the target expects. Every PDU of the
-        target carries it.
+        """RFC 7143 4.2.2.1: ExpCmdSN is the next CmdSN that the target expects. Every target PDU
+        carries it.
         """
         peer = logged_in()
         ((response, _),) = peer.send(command(1, 1))
@@ -72,7 +72,7 @@ class TestCommandNumbering:
         assert peer.send(command(4, 5)) == []
 
     def test_4_2_2_1_commands_are_delivered_in_order(self):
-        """RFC 7143 4.2.2.1: Commands reach the device server in the order of CmdSN."""
+        """RFC 7143 4.2.2.1: Commands reach the device server in CmdSN order."""
         peer = logged_in()
         assert peer.send(command(3, 3)) == []
         assert peer.send(command(2, 2)) == []
@@ -81,7 +81,7 @@ class TestCommandNumbering:
         assert answers[-1][0].exp_cmd_sn == 4
 
     def test_4_2_2_1_immediate_commands_do_not_wait_and_do_not_count(self):
-        """RFC 7143 4.2.2.1: Immediate commands take no CmdSN and do not wait for earlier
+        """RFC 7143 4.2.2.1: Immediate commands consume no CmdSN and do not wait for earlier
         commands.
         """
         peer = logged_in()
@@ -126,7 +126,7 @@ class TestCommandNumbering:
 
 class TestStatusNumbering:
     def test_4_2_2_2_every_status_takes_one_number(self):
-        """RFC 7143 4.2.2.2: Every response with status takes the next StatSN of its connection."""
+        """RFC 7143 4.2.2.2: Every response with status consumes the next StatSN of its connection."""
         peer = logged_in()
         requests = [
             NopOut(PING, itt=1, cmd_sn=1),
@@ -150,7 +150,7 @@ class TestStatusNumbering:
         assert answer.stat_sn == peer.exp_stat_sn
 
     def test_11_8_3_an_r2t_takes_none(self):
-        """RFC 7143 11.8.3: An R2T carries the next StatSN and does not use it up."""
+        """RFC 7143 11.8.3: An R2T carries the next StatSN and does not consume it."""
         peer = logged_in()
         cdb = write_10(0, 1).ljust(16, b"\0")
         ((r2t, _),) = peer.send(ScsiCommand(0x01, WRITE_FLAGS, 0, 0, 1, 512, 1, cdb=cdb))
@@ -194,8 +194,8 @@ class TestUnsolicitedData:
     """Section 4.2.5.2."""
 
     def test_4_2_5_2_immediate_and_unsolicited_data_reach_the_first_burst(self):
-        """RFC 7143 4.2.5.2: Immediate and unsolicited data together have at most FirstBurstLength
-        bytes. R2Ts ask for the rest.
+        """RFC 7143 4.2.5.2: Immediate and unsolicited data together are limited to
+        FirstBurstLength. R2Ts request the rest.
         """
         peer = logged_in(None, ("InitialR2T", "No"), ("FirstBurstLength", "1024"))
         cdb = write_10(0, 3).ljust(16, b"\0")

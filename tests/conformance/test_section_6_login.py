@@ -59,8 +59,8 @@ class TestLoginPhaseStart:
         "pdu", [cls() for opcode, cls in BY_OPCODE.items() if opcode != Opcode.LOGIN_REQUEST]
     )
     def test_6_3_anything_before_login_ends_the_connection_unanswered(self, pdu):
-        """RFC 7143 6.3: If the first PDU is not a Login Request, the connection is closed without
-        an answer.
+        """RFC 7143 6.3: If the first PDU is not a Login Request, the connection is closed without a
+        response.
         """
         peer = EnginePeer()
         assert peer.send(pdu) == []
@@ -79,7 +79,7 @@ class TestLoginPhaseStart:
 
     @pytest.mark.parametrize("missing", ["InitiatorName", "TargetName"])
     def test_6_3_1_the_first_request_names_both_ends(self, missing):
-        """RFC 7143 6.3.1: The first request names the initiator and, in a normal session, the
+        """RFC 7143 6.3.1: The first request identifies the initiator and, in a normal session, the
         target.
         """
         pairs = [pair for pair in names() if pair[0] != missing]
@@ -93,7 +93,7 @@ class TestLoginPhaseStart:
         assert not target.connection.agreement.discovery
 
     def test_11_13_5_unknown_target(self):
-        """RFC 7143 11.13.5: A Login Response with a status class other than 0 ends the
+        """RFC 7143 11.13.5: A Login Response with a status class other than 0 closes the
         connection.
         """
         pairs = names(target_name="iqn.2026-11.lab.example:nothing")
@@ -121,7 +121,7 @@ def answer_to(peer):
 class TestRedirection:
     @pytest.mark.parametrize("credentials", [None, Credentials("host", b"a secret of some length")])
     def test_11_13_5_a_target_that_has_moved(self, credentials):
-        """RFC 7143 11.13.5: "Target moved temporarily" has the new address. It may come before the
+        """RFC 7143 11.13.5: "Target moved temporarily" contains the new address. It may precede
         authentication, and ends the login.
         """
         peer = held_login(credentials=credentials)
@@ -205,7 +205,7 @@ class TestStages:
         assert keys_of(answer)["AuthMethod"] == "CHAP"
 
     def test_6_3_security_stage_skipped_where_it_is_required(self):
-        """RFC 7143 6.3.2: A login that skips the required authentication is refused."""
+        """RFC 7143 6.3.2: A login that skips the required authentication is rejected."""
         assert refused(EnginePeer(Target(SECURE)), names()) == LoginStatus.AUTHENTICATION_FAILURE
 
     def test_6_3_3_operational_keys_are_not_settled_in_the_security_stage(self):
@@ -229,7 +229,7 @@ class TestStages:
 class TestLoginHeader:
     @pytest.mark.parametrize("version_min", [1, 255])
     def test_11_12_4_no_common_version(self, version_min):
-        """RFC 7143 11.12.4: A login without a common version is refused. The answer contains the
+        """RFC 7143 11.12.4: A login without a common version is rejected. The response contains the
         lowest supported version.
         """
         peer = EnginePeer()
@@ -261,7 +261,7 @@ class TestLoginHeader:
         assert refused(peer, [], transit(1, 3), **change) == LoginStatus.INITIATOR_ERROR
 
     def test_11_12_8_numbering_begins_where_the_initiator_says(self):
-        """RFC 7143 11.12.8: The CmdSN of the leading login is the first of the session."""
+        """RFC 7143 11.12.8: The CmdSN of the leading login is the session's initial CmdSN."""
         peer = EnginePeer()
         peer.cmd_sn = 0xFFFFFFFF
         response = peer.log_in()
@@ -269,7 +269,7 @@ class TestLoginHeader:
         assert response.max_cmd_sn == (0xFFFFFFFF + 127) & 0xFFFFFFFF
 
     def test_11_13_4_stat_sn_counts_every_response(self):
-        """RFC 7143 11.13.4: StatSN counts Login Responses too, and continues in full feature
+        """RFC 7143 11.13.4: StatSN also counts Login Responses, and continues in full feature
         phase.
         """
         peer = EnginePeer()
@@ -283,7 +283,7 @@ class TestLoginHeader:
 
 class TestTextOverManyPdus:
     def test_11_12_2_a_request_in_parts_gets_empty_answers(self):
-        """RFC 7143 11.12.2: A Login Request with the C bit gets an empty answer."""
+        """RFC 7143 11.12.2: A Login Request with the C bit gets an empty response."""
         peer = EnginePeer()
         text = encode_pairs([*names(), ("HeaderDigest", "None")])
         parts = [text[:30], text[30:31], text[31:]]
@@ -303,7 +303,7 @@ class TestTextOverManyPdus:
         assert refused(EnginePeer(), names(), transit(1, 3) | CONTINUE) == 0x0200
 
     def test_11_13_7_a_long_answer_comes_in_parts(self):
-        """RFC 7143 11.13.7: A long answer is split. All parts but the last have the C bit."""
+        """RFC 7143 11.13.7: A long response is split. All parts but the last have the C bit."""
         peer = EnginePeer()
         offers = [(f"X-example.lab.continued.{n}", "1") for n in range(240)]
         text = encode_pairs([*names(), *offers[:120]]), encode_pairs(offers[120:])
@@ -330,12 +330,12 @@ class TestTextOverManyPdus:
 
 class TestNegotiation:
     def test_6_2_unknown_keys_are_answered_not_understood(self):
-        """RFC 7143 6.2: An unknown key is answered NotUnderstood."""
+        """RFC 7143 6.2: An unknown key gets the response NotUnderstood."""
         keys = keys_of(EnginePeer().login([*names(), ("X-com.example.knob", "7")]))
         assert keys["X-com.example.knob"] == "NotUnderstood"
 
     def test_6_2_a_key_is_negotiated_once(self):
-        """RFC 7143 6.2: A key is negotiated or declared once per login. A second time is a protocol
+        """RFC 7143 6.2: A key is negotiated or declared once per login. Repeating it is a protocol
         error.
         """
         pairs = [*names(), ("MaxBurstLength", "65536"), ("MaxBurstLength", "65536")]
@@ -357,7 +357,7 @@ class TestNegotiation:
         ],
     )
     def test_6_2_what_is_not_admissible_is_rejected(self, key, value):
-        """RFC 7143 6.2: A value that is not allowed is answered Reject."""
+        """RFC 7143 6.2: A value that is not allowed gets the response Reject."""
         assert keys_of(EnginePeer().login([*names(), (key, value)]))[key] == "Reject"
 
     def test_6_2_1_the_first_supported_value_of_a_list_wins(self):
@@ -367,7 +367,7 @@ class TestNegotiation:
         assert (keys["HeaderDigest"], keys["DataDigest"]) == ("None", "CRC32C")
 
     def test_6_2_declarations_are_not_answered(self):
-        """RFC 7143 6.2: Declarations get no answer."""
+        """RFC 7143 6.2: Declarations get no response."""
         declared = [("InitiatorAlias", "me"), ("MaxRecvDataSegmentLength", "65536")]
         keys = keys_of(EnginePeer().login([*names(), *declared]))
         assert "InitiatorAlias" not in keys

@@ -94,7 +94,7 @@ def test_6_3_1_a_new_isid_without_tsih_opens_a_session():
 
 @pytest.mark.parametrize("isid", [ISID, OTHER_ISID])
 def test_6_3_1_a_tsih_that_is_not_the_isids(isid):
-    """RFC 7143 6.3.1: A login with a TSIH that does not belong to the ISID is refused."""
+    """RFC 7143 6.3.1: A login with a TSIH that does not belong to the ISID is rejected."""
     server = Server()
     first = server.log_in()
     wrong = tsih_of(first) if isid == OTHER_ISID else tsih_of(first) + 1
@@ -103,10 +103,10 @@ def test_6_3_1_a_tsih_that_is_not_the_isids(isid):
 
 
 def test_6_3_5_session_reinstatement():
-    """RFC 7143 6.3.5: Session reinstatement ends the old session and its tasks, and opens a new
-    session.
+    """RFC 7143 6.3.5: Session reinstatement terminates the old session and its tasks, and opens a
+    new session.
 
-    RFC 7143 6.3.5.1: The SCSI layer is told of the nexus loss.
+    RFC 7143 6.3.5.1: The SCSI layer is notified of the nexus loss.
     """
     server = Server()
     first = server.log_in(cid=1)
@@ -120,8 +120,8 @@ def test_6_3_5_session_reinstatement():
 
 
 def test_6_3_4_connection_reinstatement():
-    """RFC 7143 6.3.4: Connection reinstatement ends the old connection and its tasks. The session
-    and its nexus continue.
+    """RFC 7143 6.3.4: Connection reinstatement terminates the old connection and its tasks. The
+    session and its nexus continue.
     """
     server = Server()
     first = server.log_in(cid=1)

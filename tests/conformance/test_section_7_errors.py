@@ -172,9 +172,7 @@ class TestSequenceErrors:
         ],
     )
     def test_7_9_data_out_that_breaks_its_sequence_ends_the_session(self, change):
-        """RFC 7143 7.9: A Data-Out PDU that nobody asked for ends the session (error recovery level
-        0).
-        """
+        """RFC 7143 7.9: An unexpected Data-Out PDU terminates the session (error recovery level 0)."""
         peer = logged_in()
         fields = dict(change)
         ttt = self.r2t(peer) + fields.pop("ttt_offset", 0)
@@ -186,7 +184,7 @@ class TestSequenceErrors:
         assert not any(peer.target.disk.content[:1024])
 
     def test_7_9_a_gap_in_data_sn_ends_the_task_once_all_of_it_came(self):
-        """RFC 7143 7.9: A gap in DataSN means a lost PDU, and ends the task."""
+        """RFC 7143 7.9: A gap in DataSN indicates a lost PDU, and terminates the task."""
         peer = logged_in()
         ttt = self.r2t(peer)
         assert peer.send(DataOut(flags=0, itt=1, ttt=ttt, data_sn=1), bytes(512)) == []
@@ -202,8 +200,8 @@ class TestEarlyStatus:
     """Section 11.4.2: no status while data is still to come."""
 
     def test_11_4_2_a_refused_write_waits_for_its_unsolicited_data(self):
-        """RFC 7143 11.4.2: The status of a write waits while the initiator still sends data
-        for it.
+        """RFC 7143 11.4.2: The status of a write is deferred while the initiator is still sending
+        its data.
         """
         peer = logged_in(("InitialR2T", "No"))
         cdb = b"\xff" * 16

@@ -181,8 +181,9 @@ def aborted_by(row, name, lun):
 @every_function
 @both_tas
 async def test_which_tasks_go_and_how_they_are_answered(bench, row, tas):
-    """SAM-6 7: Each task management function ends the tasks that the standard lists. Tasks of other
-    initiators end with TASK ABORTED if TAS=1, and without an answer if TAS=0."""
+    """SAM-6 7: Each task management function aborts the tasks that the standard lists. Tasks of
+    other initiators end with TASK ABORTED if TAS=1, and without a response if TAS=0.
+    """
     for lu in (bench.disk, bench.second):
         lu.mode.task_aborted_status = tas
     await bench.manage(row.function)
@@ -201,8 +202,9 @@ async def test_which_tasks_go_and_how_they_are_answered(bench, row, tas):
 @every_function
 @both_tas
 async def test_who_hears_of_it(bench, row, tas):
-    """SAM-6 7: Each affected nexus gets one unit attention (29h or 2Fh/00h), through whichever
-    target it came."""
+    """SAM-6 7: Each affected nexus gets one unit attention (29h or 2Fh/00h), regardless of the
+    target that it uses.
+    """
     for lu in (bench.disk, bench.second):
         lu.mode.task_aborted_status = tas
     await bench.manage(row.function)
@@ -315,9 +317,7 @@ async def test_persistent_reservations_outlive_every_function(row):
 @every_function
 @pytest.mark.parametrize("holder", ["me", "other", "elsewhere"])
 async def test_a_reserve_is_released_by_resets(bench, row, holder):
-    """SPC-5 5.14.1: A RESERVE(6) or RESERVE(10) ends with a reset, and with the loss of
-    its nexus.
-    """
+    """SPC-5 5.14.1: A RESERVE(6) or RESERVE(10) is released by a reset or by the loss of its nexus."""
     nexus: Nexus = getattr(bench, holder)
     bench.disk.reserved_by = nexus
     await bench.manage(row.function)
@@ -400,7 +400,7 @@ async def test_abort_task_of_a_task_in_transfer_completes_at_once(bench):
     ],
 )
 async def test_query_task(bench, tag, response):
-    """SAM-6 7.8: QUERY TASK and QUERY TASK SET say whether tasks exist."""
+    """SAM-6 7.8: QUERY TASK and QUERY TASK SET report whether tasks exist."""
     assert bench.target.manage(Function.QUERY_TASK, bench.me, 0, tag) is response
     await bench.finish()
 

@@ -155,7 +155,7 @@ def test_protection_information_is_refused(lu, nexus, opcodes, size):
     [(0, 0), (512, 1), (1024, 2), (1536, 3), (1700, 3), (5000, 3)],
 )
 def test_the_blocks_that_arrived_are_written(lu, nexus, arrived, written):
-    """RFC 7143 11.4.5.1: A write with less data than its CDB asks for writes the blocks that
+    """RFC 7143 11.4.5.1: A write with less data than its CDB specifies writes the blocks that
     arrived.
     """
     before = bytes(store_of(lu).content)
