@@ -73,7 +73,7 @@ class Reader:
         host = re.compile(r"(?<=iscsi://)(127\.0\.0\.1|192\.0\.2\.10)")
         commands = host.sub(f"127.0.0.1:{self._port}", commands)
         portal = f"--portal 127.0.0.1:{self._port}"
-        commands = commands.replace("pyiscsi-target init", f"pyiscsi-target init {portal}")
+        commands = commands.replace("pyiscsi-target init ", f"pyiscsi-target init {portal} ")
         commands = commands.replace("target restore", f"target restore --yes {portal}")  # it asks
         serve = SERVE.search(commands)
         if serve:

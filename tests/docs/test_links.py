@@ -21,6 +21,7 @@ SOURCES = [
     if file.is_file() and "__pycache__" not in file.parts
 ]
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
+CODE_SPAN = re.compile(r"`[^`]+`")
 LINK = re.compile(r"\]\((?!https?:)([^)\s]+)\)")
 MENTION = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
 # The descriptions of config keys and JSON keys are Markdown, and appear in the manual.
@@ -33,6 +34,10 @@ def read(path):
 
 def prose(page):
     return CODE_BLOCK.sub("", read(page))
+
+
+def links_in(page):
+    return LINK.findall(CODE_SPAN.sub("", prose(page)))
 
 
 @cache
@@ -49,7 +54,7 @@ def resolves(link, page):
 
 
 def test_links_between_pages():
-    links = [(page, link) for page in PAGES for link in LINK.findall(prose(page))]
+    links = [(page, link) for page in PAGES for link in links_in(page)]
     assert links
     assert [f"{page.name}: {link}" for page, link in links if not resolves(link, page)] == []
 
