@@ -56,9 +56,9 @@ def _roll_back_a_disk_that_has_grown(reader):
     reader.run("pyiscsi-target disk resize data 200GiB --config config.toml")
     reader.run(next(text for _, text in BLOCKS if "rbd snap rollback" in text))
     reader.run("pyiscsi-target serve config.toml")
-    reader.run("pyiscsi-target status config.toml >status || true; grep 'cut short' status")
+    reader.run("pyiscsi-target status config.toml >status || true; grep truncated status")
     reader.run("rbd resize rbd/data --size 200G --id iscsi")
-    reader.run("while pyiscsi-target status config.toml | grep 'cut short'; do :; done")
+    reader.run("while pyiscsi-target status config.toml | grep truncated; do :; done")
 
 
 if __name__ == "__main__":
