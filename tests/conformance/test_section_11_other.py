@@ -97,7 +97,7 @@ class TestTaskManagement:
         assert answer.itt == 2
 
     def test_11_6_1_abort_task_that_has_ended(self):
-        """RFC 7143 11.6.1: ABORT TASK of an unknown task gets the response "task does not exist"."""
+        """RFC 7143 11.6.1: ABORT TASK of an unknown task returns "task does not exist"."""
         peer = logged_in()
         peer.request(ScsiCommand(0x01, 0x81, itt=1))
         response = self.manage(peer, TaskManagement.ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=1)

@@ -126,7 +126,7 @@ class TestCommandNumbering:
 
 class TestStatusNumbering:
     def test_4_2_2_2_every_status_takes_one_number(self):
-        """RFC 7143 4.2.2.2: Every response with status consumes the next StatSN of its connection."""
+        """RFC 7143 4.2.2.2: Each status response consumes the next StatSN of the connection."""
         peer = logged_in()
         requests = [
             NopOut(PING, itt=1, cmd_sn=1),

@@ -172,7 +172,7 @@ class TestSequenceErrors:
         ],
     )
     def test_7_9_data_out_that_breaks_its_sequence_ends_the_session(self, change):
-        """RFC 7143 7.9: An unexpected Data-Out PDU terminates the session (error recovery level 0)."""
+        """RFC 7143 7.9: An unexpected Data-Out PDU closes the session (error recovery level 0)."""
         peer = logged_in()
         fields = dict(change)
         ttt = self.r2t(peer) + fields.pop("ttt_offset", 0)

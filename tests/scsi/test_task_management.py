@@ -317,7 +317,7 @@ async def test_persistent_reservations_outlive_every_function(row):
 @every_function
 @pytest.mark.parametrize("holder", ["me", "other", "elsewhere"])
 async def test_a_reserve_is_released_by_resets(bench, row, holder):
-    """SPC-5 5.14.1: A RESERVE(6) or RESERVE(10) is released by a reset or by the loss of its nexus."""
+    """SPC-5 5.14.1: A RESERVE(6) or RESERVE(10) is released by a reset or a nexus loss."""
     nexus: Nexus = getattr(bench, holder)
     bench.disk.reserved_by = nexus
     await bench.manage(row.function)

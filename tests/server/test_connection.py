@@ -275,7 +275,7 @@ async def test_an_ordered_command_does_not_block_the_data_of_a_write(tmp_path, m
 
 
 async def test_a_lost_connection_with_running_commands(tmp_path):
-    """RFC 7143 7.14: A lost connection terminates its session and tasks (error recovery level 0)."""
+    """RFC 7143 7.14: A lost connection terminates its session and tasks (recovery level 0)."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold(held_from=HELD_FROM)
