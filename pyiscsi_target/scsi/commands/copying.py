@@ -227,10 +227,10 @@ class _Destination(FilterStore):
         self._writer = writer
 
     async def deallocate(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._change(self.inner.deallocate, offset_bytes, length_bytes)
+        await self._change(lambda *at: self.inner.deallocate(*at), offset_bytes, length_bytes)
 
     async def write_zeroes(self, offset_bytes: int, length_bytes: int) -> None:
-        await self._change(self.inner.write_zeroes, offset_bytes, length_bytes)
+        await self._change(lambda *at: self.inner.write_zeroes(*at), offset_bytes, length_bytes)
 
     async def receive(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
         copied = 0
@@ -250,6 +250,7 @@ class _Destination(FilterStore):
             raise _NotByStore
 
         async def work() -> None:
+            self.inner = self._writer.lu.store  # a backup may have wrapped it while this was queued
             try:
                 await change(offset_bytes, length_bytes)
             except StorageError as error:  # not counted yet

@@ -16,6 +16,7 @@ from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Result, Status, TaskAttribute
 from pyiscsi_target.scsi.task_management import TaskManagementFunction
 from pyiscsi_target.storage.base import StorageFault
+from pyiscsi_target.storage.filters import FilterStore
 from tests.support.protocol.extended_copy import (
     copy_list,
     extended_copy,
@@ -326,3 +327,22 @@ async def test_a_late_write_does_not_overwrite_the_copy():
     await writing
     assert (await copying).status == Status.GOOD
     assert content(disks[1]) == DATA
+
+
+async def test_a_store_that_is_wrapped_during_a_piece_sees_the_change():
+    """A backup wraps the destination's store while the source is still looking up its extents."""
+    disks = make_disks()
+    source, cleared = store_of(disks[0]), []
+
+    class Tracking(FilterStore):
+        async def write_zeroes(self, offset_bytes, length_bytes):
+            cleared.append(length_bytes)
+
+    async def copy_to(offset_bytes, length_bytes, destination, at_bytes, *, thin):
+        disks[1].store = Tracking(disks[1].store)
+        await destination.write_zeroes(at_bytes, length_bytes)
+        return length_bytes
+
+    source.copy_to = copy_to
+    assert (await finish(disks[1], copy(disks))).status == Status.GOOD
+    assert cleared == [len(DATA)]
