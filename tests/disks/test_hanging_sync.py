@@ -27,7 +27,7 @@ async def test_other_reloads_do_not_wait_for_it(tmp_path, monkeypatch):
         through = {"hanging": {**DISKS["hanging"], "write_cache": False}}
         config_of(tmp_path, disks=through)
         try:
-            with pytest.raises(ControlError, match="disk hanging: takes too long"):
+            with pytest.raises(ControlError, match='disk "hanging": timed out'):
                 await asyncio.to_thread(ask, state_dir, "reload")
             (tmp_path / "config.toml").write_text(before)
             assert (await asyncio.to_thread(ask, state_dir, "reload"))["applied"]

@@ -8,14 +8,15 @@ from contextlib import AsyncExitStack, nullcontext
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Provisioning, StorageError
-from pyiscsi_target.storage.copy_before_write import PIECE_BLOCKS, BeforeWrites
+from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
 from pyiscsi_target.storage.file import io
 from pyiscsi_target.storage.file.copy_range import copy_range
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest
-from pyiscsi_target.storage.scratch_file import BLOCK_BYTES, OldBlocks
+from pyiscsi_target.storage.scratch_file import ScratchFile
+from pyiscsi_target.storage.tracking_store import TrackingStore
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.store_copies import copy
 from tests.support.system.power_cut import cut_power
@@ -187,12 +188,15 @@ def test_a_backup_has_what_a_copy_replaces(tmp_path):
         ):
             await one.write(0, [DATA[:MIB]])
             await two.write(0, [DATA[MIB : 4 * MIB]])
-            backed_up = BeforeWrites(two, OldBlocks(tmp_path), "two")
+            backed_up, scratch = TrackingStore(two), ScratchFile(tmp_path, 0)
+            backed_up.copy = CopyBeforeWrite(two, scratch, None)
             assert not await copy(one, 0, backed_up, 5 * KIB, 2 * MIB)
-            buffer, old = memoryview(bytearray(PIECE_BLOCKS * BLOCK_BYTES)), bytearray()
-            while pieces := await backed_up.next_pieces(buffer):
-                for length, data in pieces:
-                    old += bytes(length) if data is None else data
+            old = bytearray(SIZE)
+            async for pieces in backed_up.copy.pieces():
+                for piece in pieces:
+                    if piece.data is not None:
+                        old[piece.offset_bytes : piece.offset_bytes + len(piece.data)] = piece.data
+            await scratch.close()
             assert old == DATA[MIB : 4 * MIB].ljust(SIZE, b"\0")
 
     asyncio.run(run())

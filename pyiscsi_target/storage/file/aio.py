@@ -72,7 +72,8 @@ T = TypeVar("T", bound=Operation)
 class AioContext:
     """The AIO context of one event loop. Get it with `acquire`.
 
-    `free` is the number of operations that can still be submitted.
+    `free` is the number of operations that can still be submitted. `device_load` is the number of
+    block layer requests that the context's users have in flight, by device number.
     """
 
     _by_loop: ClassVar[dict[asyncio.AbstractEventLoop, "AioContext"]] = {}
@@ -99,6 +100,7 @@ class AioContext:
         self._idle_buffers: defaultdict[int, list[tuple[memoryview, int]]] = defaultdict(list)
         self._idle_bytes = 0
         self.free = CAPACITY
+        self.device_load: defaultdict[int, int] = defaultdict(int)
         loop.add_reader(self._eventfd, self._reap)
 
     @classmethod

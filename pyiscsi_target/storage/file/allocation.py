@@ -251,7 +251,7 @@ FS_IOC_FIEMAP = 0xC020660B
 _HEADER = Struct("=QQIIII")
 # struct fiemap_extent: logical, physical, length, two reserved, flags, three reserved
 _EXTENT = Struct("=QQQ16xI12x")
-_EXTENTS_PER_CALL = 128
+_EXTENTS_PER_CALL = 17  # `fcntl.ioctl` keeps the interpreter lock if the buffer exceeds 1024 bytes
 
 EXTENT_LAST = 0x0001
 EXTENT_UNKNOWN = 0x0002  # not allocated yet

@@ -40,7 +40,7 @@ from .calls import reopen, takes_nowait
 from .copy_range import copy_range
 from .durability import Durability
 from .faults import storage_error
-from .file_system import is_remote
+from .file_system import device_queue, is_remote
 from .freeze import FreezeProbe, always, freeze_probe, never
 from .page_cache import CachePolicy, WriteExclusion, cache_probe, direct_alignment, shares_folio
 from .request_queue import SLOW_DISK_S, RequestQueue
@@ -90,6 +90,7 @@ class FileIo(BlockingFile):
         self.reads_nowait = False  # whether reads support RWF_NOWAIT
         self.direct_fd = -1  # the same file, opened with O_DIRECT
         self.direct_alignment_bytes = 0  # 0 if there are no direct I/O
+        self.device = 0, 0  # see `device_queue`
         self.latency_s = 0.0  # of recent calls; a peak decays by half with each call
         self.cache = CachePolicy()
         self.dirty_bytes = 0  # written since the last sync, except by durable writes
@@ -98,6 +99,8 @@ class FileIo(BlockingFile):
         self._closed = False
         self._queue: RequestQueue | None = None
         self._inline_fd = fd  # for `read_now`; -1 once all reads must use threads
+        # For SEEK_END. A thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
+        self._length_fd = fd
         self._freeze_probe: FreezeProbe | None = None
         self._may_write = always
         self._running_copies = 0
@@ -126,7 +129,9 @@ class FileIo(BlockingFile):
             self.write_now = self._write_to_file
             if alignment_bytes := direct_alignment(self.fd):
                 self.direct_fd = reopen(self.fd, direct=True)
-                self.direct_alignment_bytes = alignment_bytes if self.direct_fd >= 0 else 0
+            if self.direct_fd >= 0:
+                self.direct_alignment_bytes, self._length_fd = alignment_bytes, self.direct_fd
+                self.device = device_queue(self.fd)
                 self.cache.is_cached = cache_probe(self.fd)
             self._freeze_probe = freeze_probe(self.fd, self.direct_fd)
             if self._freeze_probe is not None:
@@ -144,7 +149,7 @@ class FileIo(BlockingFile):
         self.latency_s = max(elapsed_s, self.latency_s / 2)
 
     def is_truncated(self) -> bool:
-        if not self.length.is_truncated(self.fd):
+        if not self.length.is_truncated(self._length_fd):
             return False
         self._inline_fd, self._may_write = -1, never  # from now on, threads check each range
         self.reads_nowait, self.direct_alignment_bytes = False, 0
@@ -226,13 +231,13 @@ class FileIo(BlockingFile):
     def has_full_length(self) -> bool:
         """Return whether this local file is still as long as it must be."""
         try:
-            return os.lseek(self.fd, 0, os.SEEK_END) >= self.length.least_bytes
+            return os.lseek(self._length_fd, 0, os.SEEK_END) >= self.length.least_bytes
         except OSError:
             return False
 
     def _write_to_file(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         exclusion = self.exclusion
-        if exclusion.blocking_submits:
+        if exclusion.blocking_submits or (exclusion.direct and exclusion.buffered):
             return False
         if exclusion.direct and shares_folio(exclusion.direct, offset_bytes, sum(map(len, data))):
             return False
@@ -417,7 +422,8 @@ class FileIo(BlockingFile):
 
     async def reserve(self, offset_bytes: int, length_bytes: int) -> None:
         self._require_writable()
-        await self.workers.run(self._allocate, RESERVE, offset_bytes, offset_bytes + length_bytes)
+        call = partial(self._allocate, RESERVE, offset_bytes, offset_bytes + length_bytes)
+        await self._modify(offset_bytes, length_bytes, call)
 
     async def extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
         return await self.workers.run(self._find_extents, ranges, limit)
@@ -500,7 +506,7 @@ class FileIo(BlockingFile):
         for other in (self._range_sync_fd, self.direct_fd):
             if other is not None and other >= 0:
                 os.close(other)
-        self._range_sync_fd = self.direct_fd = -1
+        self._range_sync_fd = self.direct_fd = self._length_fd = -1
         self._calls.close()
         os.close(fd)
 

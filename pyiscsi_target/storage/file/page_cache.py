@@ -108,7 +108,8 @@ class WriteExclusion:
     invalidate it. The cache then holds stale data, and the next sync fails with EIO.
 
     `blocking_submits` are the direct requests that threads are submitting. They hold the inode lock
-    while they wait for the device, so that a buffered write anywhere in the file would block.
+    while they wait for the device, so that a buffered write anywhere in the file would block. The
+    same is true of `fallocate` and `ftruncate`, which wait for all direct writes under that lock.
     """
 
     __slots__ = ("_changed", "blocking_submits", "buffered", "direct")

@@ -39,6 +39,7 @@ from .workers import Job, Workers
 QUEUE_DEPTH = 128
 SLOW_DISK_S = 0.1  # above this latency, a disk gets only as many requests as it has threads
 STALL_S = 0.02  # above this latency, the device's queue may be full, so submitting may block
+SPLIT_BYTES = 128 * 1024  # the block layer may split a request into parts of this size
 MAX_BATCH = 4  # with larger batches, the device idles while the rest of the commands are parsed
 MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling for reads has timed out
 SCRATCH_BYTES = 256 * 1024  # larger reads are not polled
@@ -64,6 +65,7 @@ class QueuedFile(Protocol):
     fd: int
     direct_fd: int
     direct_alignment_bytes: int
+    device: tuple[int, int]
     uses_aio: bool
     reads_nowait: bool
     cache: CachePolicy
@@ -216,10 +218,23 @@ class RequestQueue:
         if isinstance(loop, PollingEventLoop) and self._file.latency_s < 2 * loop.patience_s:
             loop.expect_soon()
 
-    def _is_responsive(self) -> bool:
-        """Return whether the device's queue is unlikely to be full, which would block a submit."""
+    def _add_device_load(self, requests: list[_Request], sign: int = 1) -> int:
+        """Count direct requests as in flight on the device, or as ended. Returns the new total."""
+        assert self._aio is not None
+        load, number = self._aio.device_load, self._file.device[0]
+        for request in requests:
+            load[number] += sign * (1 + request.length_bytes // SPLIT_BYTES)
+        return load[number]
+
+    def _device_has_room(self, load: int) -> bool:
+        """Return whether the device's queue is unlikely to be full.
+
+        RWF_NOWAIT does not keep a submit from sleeping on a full queue. All files on the device
+        share half of the queue, which leaves room for write-back and other processes.
+        """
+        file = self._file
         waited_s = monotonic() - next(iter(self._in_flight)).started_s
-        return waited_s < STALL_S and self._file.latency_s < STALL_S
+        return 2 * load <= file.device[1] and waited_s < STALL_S and file.latency_s < STALL_S
 
     def _has_thread(self) -> bool:
         try:
@@ -247,7 +262,9 @@ class RequestQueue:
 
     def _start_reads(self, reads: list[_Request]) -> None:
         loop = self._loop
-        if self._polled:
+        if any(read.length_bytes > SCRATCH_BYTES for read in reads):
+            self._read_in_threads(reads)
+        elif self._polled:
             self._polled += reads
         elif self._unpolled_batches:
             self._unpolled_batches -= 1
@@ -267,9 +284,9 @@ class RequestQueue:
         polled, fd, scratch = self._polled, self._file.fd, _scratch.memory
         results: list[tuple[_Request, _Result]] = []
         try:
-            while polled and (length_bytes := polled[0].length_bytes) <= SCRATCH_BYTES:
-                into = scratch[:length_bytes]
-                if os.preadv(fd, (into,), polled[0].offset_bytes, NOWAIT) != length_bytes:
+            while polled:
+                into = scratch[: polled[0].length_bytes]
+                if os.preadv(fd, (into,), polled[0].offset_bytes, NOWAIT) != len(into):
                     break
                 results.append((polled.popleft(), into.tobytes()))
         except OSError:  # usually EAGAIN; a read in a thread reports other errors
@@ -293,19 +310,25 @@ class RequestQueue:
         if aio is None or aio.free < len(reads):
             self._read_in_threads(reads)
             return
-        is_inline = self._is_responsive() and not file.read_budget.is_paused
+        is_inline = self._device_has_room(self._add_device_load(reads))
+        is_inline = is_inline and not file.read_budget.is_paused
         if not (is_inline or self._has_thread()):
+            self._add_device_load(reads, -1)
             self._repeat(reads)
             return
         for read in reads:
             read.buffer = aio.take_buffer(read.length_bytes)
         flags = NOWAIT if is_inline else 0
-        submit = aio.prepare(reads, READ, file.direct_fd, flags, self._aio_reads_ended)
+        submit = aio.prepare(reads, READ, file.direct_fd, flags, self._direct_reads_ended)
         if is_inline:
             file.read_budget.charge(submit)
             self._poll_if_fast()
         else:
             self._submit_direct_in_thread(submit)
+
+    def _direct_reads_ended(self, reads: list[_Request]) -> None:
+        self._add_device_load(reads, -1)
+        self._aio_reads_ended(reads)
 
     def _read_in_threads(self, reads: list[_Request]) -> None:
         file, aio = self._file, self._aio
@@ -351,7 +374,8 @@ class RequestQueue:
     def _start_direct_writes(self, writes: list[_Request]) -> None:
         file, aio = self._file, self._aio
         assert aio is not None
-        if self._is_responsive() and aio.free >= len(writes) and file.can_write_inline():
+        has_room = self._device_has_room(self._add_device_load(writes))
+        if has_room and aio.free >= len(writes) and file.can_write_inline():
             ended = self._inline_writes_ended
             file.write_budget.charge(
                 aio.prepare(writes, WRITE, file.direct_fd, DSYNC | NOWAIT, ended)
@@ -383,6 +407,7 @@ class RequestQueue:
         assert self._aio is not None
         file = self._file
         file.exclusion.direct_ended(writes)
+        self._add_device_load(writes, -1)
         results: list[tuple[_Request, _Result]] = []
         for write in writes:
             if write.result == write.length_bytes:

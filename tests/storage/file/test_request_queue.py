@@ -234,6 +234,30 @@ async def test_no_inline_write_waits_for_a_direct_one_on_a_hung_device(tmp_path,
         await file.close()
 
 
+async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp_path):
+    """`frozen` fails if the event loop is stuck until the automatic thaw."""
+    with (
+        small_file_system(tmp_path, size_bytes=128 * MIB) as outer,
+        small_file_system(outer) as mounted,
+    ):
+        for name in "abc":
+            (mounted / name).mkdir()
+        files = [cold_file(mounted / name) for name in "abc"]
+        with frozen(outer):
+            offsets = range(0, 200 * PAGE, 2 * PAGE)  # with gaps, so that they are not merged
+            work = [
+                submitted(file.submit_write, at, [b"b" * PAGE], True)
+                for file in files
+                for at in offsets
+            ]
+            start_submitted()
+            work.append(asyncio.ensure_future(files[0].punch(SIZE - PAGE, PAGE)))
+            await asyncio.sleep(0)
+            assert not files[0].write_now(SIZE - 2 * PAGE, [bytes(PAGE)])
+        await asyncio.gather(*work)
+        await asyncio.gather(*(file.close() for file in files))
+
+
 async def test_large_buffers_do_not_keep_small_ones_from_being_reused():
     context = aio.AioContext.acquire()
     for buffer in [context.take_buffer(MIB) for _ in range(8)]:
