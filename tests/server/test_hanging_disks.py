@@ -230,7 +230,7 @@ async def test_requests_do_not_wait_for_a_disk_for_ever(tmp_path, monkeypatch):
             ("resize", {"disk": "hanging", "size_bytes": 8 * MIB}),
             ("snapshot", {"disks": ["working", "hanging"], "snapshot": "one"}),
         ):
-            with pytest.raises(ControlError, match=r"'hanging'.* still has I/O in progress"):
+            with pytest.raises(ControlError, match=r"hanging.* still has I/O in progress"):
                 await request(live, name, **arguments)
         elsewhere = await send_write(peer, b"e" * BLOCK, lba=8)
         await store.begun.get()
@@ -252,7 +252,7 @@ async def test_a_snapshot_does_not_wait_for_a_flush_for_ever(tmp_path, monkeypat
         monkeypatch.setattr(blocking, "sync_file", sync)
         monkeypatch.setattr(snapshots, "HOLD_TIMEOUT_S", 0.5)  # the sync must begin
         try:
-            with pytest.raises(ControlError, match=r"'hanging'.* still has I/O in progress"):
+            with pytest.raises(ControlError, match=r"hanging.* still has I/O in progress"):
                 await request(live, "snapshot", disks=["hanging"], snapshot="one")
             assert syncing.wait(10)
             peer = await live.log_in()
