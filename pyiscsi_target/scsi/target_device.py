@@ -113,10 +113,6 @@ class TargetDevice:
                 attentions = nexus.luns[lun].attentions
                 attentions.establish(nexus, Asc.REPORTED_LUNS_DATA_HAS_CHANGED)
 
-    def is_attached(self, nexus: Nexus) -> bool:
-        """Return whether the nexus has a session."""
-        return nexus in self._attached
-
     def detach(self, nexus: Nexus, *, lost: bool) -> None:
         """End a session. Both a logout and a lost connection are an I_T nexus loss.
 
