@@ -25,7 +25,7 @@ from .manifest import private
 _WINDOW_BYTES, _WINDOW_WRITES = 128 << 20, 4096  # are read back together
 _WRITES_PER_SPACE_CHECK, _SMALL_BYTES = 8, 64 << 10  # larger writes are always checked
 _PROBE_BYTES = 4 << 20
-_FILE_PERSISTENT_ACLS, _FILE_SUPPORTS_SPARSE_FILES = 0x8, 0x40
+_FILE_PERSISTENT_ACLS = 0x8
 
 
 class OutputFile:
@@ -147,9 +147,7 @@ class FileSystem:
             with _temporary(existing) as first, _temporary(existing) as second:
                 has_reflinks = share_blocks(first.fileno(), second.fileno())
                 if sys.platform == "win32":
-                    flags = _volume_flags(existing)
-                    has_holes = bool(flags & _FILE_SUPPORTS_SPARSE_FILES)
-                    has_permissions = bool(flags & _FILE_PERSISTENT_ACLS)
+                    has_holes, has_permissions = _probe_windows(first.fileno())
                 else:
                     first.truncate(_PROBE_BYTES)
                     status = os.fstat(first.fileno())
@@ -188,12 +186,14 @@ def _temporary(directory: Path) -> FileIO:
     return tempfile.TemporaryFile(buffering=0, prefix=".probe-", dir=directory)
 
 
-def _volume_flags(directory: Path) -> int:
-    """Return the file system flags of the Windows volume that has a directory."""
-    flags = ctypes.c_uint32(_FILE_PERSISTENT_ACLS | _FILE_SUPPORTS_SPARSE_FILES)  # as on NTFS
-    root = ctypes.create_unicode_buffer(1024)
-    if sys.platform == "win32":
-        kernel = ctypes.windll.kernel32
-        if kernel.GetVolumePathNameW(str(directory), root, len(root)):
-            kernel.GetVolumeInformationW(root, None, 0, None, None, ctypes.byref(flags), None, 0)
-    return flags.value
+def _probe_windows(fd: int) -> tuple[bool, bool]:
+    """Return whether a file can be sparse, and whether its volume has access control lists."""
+    assert sys.platform == "win32"
+    import msvcrt
+
+    from ..storage.file.windows import set_sparse
+
+    handle, flags = ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_uint32()
+    query = ctypes.windll.kernel32.GetVolumeInformationByHandleW
+    is_known = query(handle, None, 0, None, None, ctypes.byref(flags), None, 0)
+    return set_sparse(fd), not is_known or bool(flags.value & _FILE_PERSISTENT_ACLS)

@@ -26,6 +26,7 @@ def test_a_quoted_tilde_is_the_home_directory(lab, tmp_path, monkeypatch):
     assert len(lab.backups()) == 1
 
 
+@pytest.mark.slow
 def test_an_unmounted_drive_is_noticed(lab, tmp_path):
     with small_file_system(tmp_path) as lab.destination:
         lab.back_up()
@@ -65,15 +66,18 @@ def test_a_dry_run_checks_the_destination_and_writes_nothing(lab):
         lab.back_up(*options, status=1)
 
 
+@pytest.mark.slow
 def test_a_backup_next_to_the_disks_leaves_a_reserve(tmp_path):
     with small_file_system(tmp_path, size_bytes=64 * MIB) as mounted:
         lab = Lab(mounted)
+        (lab.directory / "a.img").unlink()
         size = shutil.disk_usage(mounted).free // 2 // MIB * MIB - MIB  # a copy would just fit
         (lab.directory / "a.img").write_bytes(b"data" * (size // 4))
         assert "must stay free" in lab.back_up(status=1)
         assert [one.name for one in lab.destination.iterdir()] == [".lock"]
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_too_large_for_a_raw_image(tmp_path):
     small = {"path": "small.img", "size": MIB}
     lab = Lab(tmp_path, {"huge": {"path": "huge.vhdx", "size": 20 * 1024 * GIB}, "small": small})

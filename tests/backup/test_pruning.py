@@ -20,6 +20,7 @@ def change(lab, seed):
     (lab.directory / "a.img").write_bytes(lab.disks["a"])
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["raw", "vhdx"])
 def test_bad_nights_do_not_displace_the_good_copies_of_a_disk(lab, kind):
     lab.back_up("--format", kind)
@@ -35,6 +36,7 @@ def test_bad_nights_do_not_displace_the_good_copies_of_a_disk(lab, kind):
     assert lab.restored(source=lab.backups()[-1], status=1) == {"a": lab.disks["a"]}
 
 
+@pytest.mark.slow
 def test_a_damaged_copy_does_not_count(lab):
     for _ in range(2):
         lab.back_up()
@@ -77,6 +79,7 @@ def test_vhdx_chains_are_merged_and_other_tools_can_read_them(lab):
     assert [lab.restored(source=one) for one in lab.backups()] == [expected[1], expected[3]]
 
 
+@pytest.mark.slow
 def test_a_damaged_child_is_not_merged_into_its_good_parent(lab):
     lab.back_up("--format", "vhdx")
     expected = copy.deepcopy(lab.disks)

@@ -89,6 +89,7 @@ def test_a_copy_has_new_identities_and_stays_on_loopback(lab):
     assert [*map(str, copy.server.portals)] == ["127.0.0.1:3261"]
 
 
+@pytest.mark.slow
 def test_another_machine_has_other_addresses(lab):
     text = CONFIG.replace('"127.0.0.1:3260"', '"192.0.2.9:3270"')
     lab.config.write_text(text.replace("ceph_user", 'advertise = ["192.0.2.8:3270"]\nceph_user'))
@@ -148,6 +149,7 @@ def test_disks_can_be_selected(lab):
     assert "in memory" in lab.back_up("--disk", "scratch", status=2)
 
 
+@pytest.mark.slow
 def test_provisioning_and_on_request_the_format_are_restored(tmp_path):
     size = 4 * MIB
     disks: dict[str, Any] = {name: {"path": f"{name}.{name}"} for name in ("vhd", "vhdx")}

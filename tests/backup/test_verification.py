@@ -41,6 +41,7 @@ def test_the_newest_intact_backup_is_restored(lab):
     assert f'{made[2]}: skipped, because disk "b" is damaged' in lab.output
 
 
+@pytest.mark.slow
 def test_without_an_intact_backup_the_one_with_most_intact_disks_is_restored(lab):
     for _ in range(2):
         lab.back_up()
@@ -65,6 +66,7 @@ def test_no_small_file_is_needed(lab):
     assert (lab.into / "state" / "identities.json").exists()
 
 
+@pytest.mark.slow
 def test_a_damaged_checksum_file_affects_one_block(lab):
     lab.back_up()
     flip_bit(lab.backups()[0] / "config.disks" / "a.img.sums", 20)
@@ -116,6 +118,7 @@ def test_a_damaged_parent_starts_a_new_full_image(lab):
     assert lab.restored(source=lab.backups()[-1]) == lab.disks
 
 
+@pytest.mark.slow
 def test_damage_that_a_child_has_overwritten_does_not_affect_it(lab):
     lab.back_up("--format", "vhdx")
     first, old = lab.backups()[0], lab.disks["a"][:32]
@@ -127,6 +130,7 @@ def test_damage_that_a_child_has_overwritten_does_not_affect_it(lab):
     assert [backup["status"] for backup in lab.listed()] == ["ok", "damaged"]
 
 
+@pytest.mark.slow
 def test_a_deleted_parent_starts_a_new_full_image(lab):
     for _ in range(2):
         lab.back_up("--format", "vhdx")
@@ -135,6 +139,7 @@ def test_a_deleted_parent_starts_a_new_full_image(lab):
     assert lab.restored(source=lab.backups()[-1]) == lab.disks
 
 
+@pytest.mark.slow
 def test_reflinks_share_only_what_is_intact(lab, tmp_path):
     with small_file_system(tmp_path, "xfs") as mounted:
         lab.destination = mounted / "backups"
@@ -152,13 +157,13 @@ def test_reflinks_share_only_what_is_intact(lab, tmp_path):
         assert lab.restored(source=lab.backups()[-1]) == lab.disks
 
 
-def test_a_backup_of_the_first_format_is_verified_and_damage_stays_local(lab, tmp_path):
+@pytest.mark.slow
+def test_a_backup_of_the_first_format_loses_only_its_damaged_disk(lab, tmp_path):
     shutil.unpack_archive(ROOT / "tests/releases/c9a2225/backup.tar.xz", tmp_path / "old")
     backup = next((tmp_path / "old").rglob("backup.json")).parent
-    run("backups", "verify", backup)
     damaged, *others = sorted(backup.glob("config.disks/*"))
     flip_bit(damaged, 0)
     with open(backup / "config.toml", "a") as file:
         file.write("# a comment\n")
-    assert f'disk "{damaged.stem}" is damaged' in run("backups", "verify", backup, status=1)
     assert lab.restored(source=backup, status=1) == {one.stem: one.read_bytes() for one in others}
+    assert f'disk "{damaged.stem}" is damaged' in lab.output

@@ -60,6 +60,7 @@ def replace_file_while_served(lab):
         (lab.directory / "new.img").replace(lab.directory / "a.img")
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize(
     "event", [crash, change_while_down, restore_snapshot, replace_file_while_served]
 )

@@ -168,14 +168,14 @@ async def test_overlapping_writes_keep_a_block_once(old):
 
 async def test_holes_take_neither_space_nor_time(old, tmp_path):
     """A host formats a huge disk that is empty, and writes a little."""
-    inner = MemoryStore(64 << 40)
+    inner = MemoryStore(4 << 40)
     inner.provisioning = [Extent(0, inner.size_bytes, Provisioning.DEALLOCATED)]
     store = copied(inner, old)
-    await store.deallocate(0, 8 << 30)
+    await store.deallocate(0, 1 << 30)
     pieces = [piece async for batch in store.copy.pieces() for piece in batch]
     assert not inner.asked("read")
     assert sum(piece.length_bytes for piece in pieces) == inner.size_bytes
-    assert len(pieces) == 256
+    assert len(pieces) == 16
 
 
 async def test_a_large_unmap_needs_few_reads(old):

@@ -26,6 +26,7 @@ def test_back_up_prune_and_restore(windows, run, tmp_path):
     expected, config = content(1, 4 * MIB), at("lab.toml")
     (tmp_path / "data.img").write_bytes(expected)
     (tmp_path / "lab.toml").write_text(ONE_DISK.replace('"ram:"\nsize = "1 MiB"', '"data.img"'))
+    run("check", config)  # starts Wine, whose services would otherwise inherit the server's pipe
     with serving(windows, config) as (_, portal):
         for night in range(3):
             asyncio.run(write(portal, night * MIB))

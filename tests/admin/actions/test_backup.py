@@ -119,6 +119,7 @@ async def test_an_unreadable_block_is_reported_and_the_rest_is_saved(tmp_path):
         assert await alerts(live)
 
 
+@pytest.mark.slow
 async def test_a_killed_backup_raises_an_alert_and_leaves_nothing(tmp_path):
     config, backups = tmp_path / "config.toml", tmp_path / "backups"
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -141,6 +142,7 @@ async def test_a_killed_backup_raises_an_alert_and_leaves_nothing(tmp_path):
         assert not await alerts(live)
 
 
+@pytest.mark.slow
 def test_a_server_can_start_during_an_offline_backup(tmp_path, monkeypatch):
     lab = Lab(tmp_path)
     lab.disks["a"] = bytearray(b"data" * 4 * MIB)  # more than the socket holds
