@@ -86,7 +86,7 @@ def test_a_parent_in_another_folder_is_refused(child, tmp_path, lies):
         with pytest.raises(StorageError) as refused:
             Chain(child).to_parent(paths)
         assert refused.value.fault is StorageFault.INVALID
-        assert str(refused.value).startswith(f"{child}: its parent {parent} is in a folder")
+        assert str(refused.value).startswith(f"{child}: its parent {parent} is in a directory")
         assert f"add {str(parent.parent)!r} to parent_folders" in str(refused.value)
         assert Chain(child, [parent.parent]).to_parent(paths).path == parent
         assert Chain(child, None).to_parent(paths).path == parent
@@ -111,7 +111,7 @@ def test_the_folders_of_the_first_image_count_for_the_whole_chain(child, tmp_pat
     (tmp_path / "golden" / "far.vhd").symlink_to(far)
     chain = Chain(child, [parent.parent]).to_parent(ParentPaths(("..\\golden\\parent.vhd",)))
     assert chain.to_parent(ParentPaths(("deep\\base.vhd",))).path == beside
-    with pytest.raises(StorageError, match=r"parent\.vhd: its parent .*far\.vhd is in a folder"):
+    with pytest.raises(StorageError, match=r"parent\.vhd: its parent .*far\.vhd is in a directory"):
         chain.to_parent(ParentPaths((".\\far.vhd",)))
     with pytest.raises(StorageError, match="parents are not allowed"):
         chain.to_parent(ParentPaths((), (str(far),)))

@@ -277,7 +277,7 @@ async def test_a_file_is_not_shorter_than_it_was_on_the_medium():
         assert await read(reopened(content), 0, MIB) == fill(1)
         for read_only in (False, True):
             left = RecordingFile(content[:-MIB], read_only=read_only)
-            with pytest.raises(StorageError, match="cut short"):
+            with pytest.raises(StorageError, match="truncated"):
                 open_disk(left)
             assert left.killed() == content[:-MIB]
 
@@ -299,7 +299,7 @@ async def test_a_fixed_file_that_ends_with_the_disk(size, block_bytes, sector_by
     await disk.resize(size + MIB)
     assert await read(disk, size - 4096, 4096 + MIB) == fill(1, 4096) + bytes(MIB)
     await disk.close()
-    with pytest.raises(StorageError, match="cut short"):
+    with pytest.raises(StorageError, match="truncated"):
         reopened(content[:-SECTOR])
 
 
