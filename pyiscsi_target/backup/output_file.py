@@ -186,14 +186,14 @@ def _temporary(directory: Path) -> FileIO:
     return tempfile.TemporaryFile(buffering=0, prefix=".probe-", dir=directory)
 
 
-def _probe_windows(fd: int) -> tuple[bool, bool]:
-    """Return whether a file can be sparse, and whether its volume has access control lists."""
-    assert sys.platform == "win32"
+if sys.platform == "win32":
     import msvcrt
 
     from ..storage.file.windows import set_sparse
 
-    handle, flags = ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_uint32()
-    query = ctypes.windll.kernel32.GetVolumeInformationByHandleW
-    is_known = query(handle, None, 0, None, None, ctypes.byref(flags), None, 0)
-    return set_sparse(fd), not is_known or bool(flags.value & _FILE_PERSISTENT_ACLS)
+    def _probe_windows(fd: int) -> tuple[bool, bool]:
+        """Return whether a file can be sparse, and whether its volume has access control lists."""
+        handle, flags = ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_uint32()
+        query = ctypes.windll.kernel32.GetVolumeInformationByHandleW
+        is_known = query(handle, None, 0, None, None, ctypes.byref(flags), None, 0)
+        return set_sparse(fd), not is_known or bool(flags.value & _FILE_PERSISTENT_ACLS)

@@ -4,8 +4,10 @@ from collections.abc import Sequence
 
 from .base import BackingStore, Buffer, OnComplete
 from .copy_before_write import CopyBeforeWrite
-from .dirty_bitmap import DirtyBitmap
+from .dirty_bitmap import BLOCK_CHUNKS, DirtyBitmap
 from .filters import FilterStore
+
+_CHUNK_BITS = tuple(1 << chunk for chunk in range(BLOCK_CHUNKS))
 
 
 class TrackingStore(FilterStore):
@@ -21,12 +23,13 @@ class TrackingStore(FilterStore):
         self.was_resized = False
 
     def write_now(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        length = len(data[0]) if len(data) == 1 else sum(map(len, data))
-        if (offset_bytes & 0x3FFF) + length <= 0x4000:  # `DirtyBitmap.mark` for one chunk, inlined
-            page = self.changes.pages[offset_bytes >> 32]
-            page[offset_bytes >> 20 & 0xFFF] |= 1 << (offset_bytes >> 14 & 63)
-        else:
-            self.changes.mark(offset_bytes, length)
+        chunk = offset_bytes >> 14
+        if len(data) == 1 and offset_bytes + len(data[0]) - 1 >> 14 == chunk and self.copy is None:
+            # `DirtyBitmap.mark` for one chunk, inlined because this is the fast path
+            self.changes.pages[chunk >> 18][chunk >> 6 & 0xFFF] |= _CHUNK_BITS[chunk & 63]
+            return self.inner.write_now(offset_bytes, data)
+        length = sum(map(len, data))
+        self.changes.mark(offset_bytes, length)
         if self.copy is not None and not self.copy.save_now(offset_bytes, length):
             return False
         return self.inner.write_now(offset_bytes, data)

@@ -9,7 +9,7 @@ import pytest
 from pyiscsi_target.storage import copy_before_write
 from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
-from pyiscsi_target.storage.dirty_bitmap import CHUNK_BYTES, DirtyBitmap, runs
+from pyiscsi_target.storage.dirty_bitmap import CHUNK_BYTES, DirtyBitmap, block_masks, runs
 from pyiscsi_target.storage.filters import ErrorStore, Operation
 from pyiscsi_target.storage.scratch_file import ScratchFile
 from pyiscsi_target.storage.tracking_store import TrackingStore
@@ -261,3 +261,16 @@ async def test_the_file_stays_small_and_disappears(old, tmp_path):
         assert old._file.size_bytes <= MIB + 2 * CHUNK_BYTES
         await Reader(store).rest()
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("offset", [0, MIB - 512, (5 << 32) + 3 * MIB + 40 * KIB, (1 << 32) - 512])
+def test_the_fast_path_marks_the_same_chunks(offset):
+    class Discarding(MemoryStore):
+        def write_now(self, offset_bytes, data):
+            return True
+
+    for length in (512, 1024, 64 * KIB):
+        store = TrackingStore(Discarding(MIB))
+        store.write_now(offset, (bytes(length),))
+        marked = {block: store.changes.mask(block) for block in store.changes.blocks()}
+        assert marked == dict(block_masks(offset, length))
