@@ -191,9 +191,12 @@ const STEPS = {
   },
 
   done({ result: { text, errors, command, password }, request }) {
+    // The rescan advice after a resize is shown per operating system instead.
+    const hasRescan = request.action === "grow" && rescan(request)?.some(Boolean);
+    const results = text.split("\n").slice(0, hasRescan ? 1 : undefined);
     return [
       errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
-      firstFew("div.notes", text.split("\n").map((line) => h("p", withCode(shorten(sentence(line)))))),
+      firstFew("div.notes", results.map((line) => h("p", withCode(shorten(sentence(line)))))),
       drawError(errors.join("\n")),
       password && drawSecret(password, request),
       rescan(request),
