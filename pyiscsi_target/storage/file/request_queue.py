@@ -140,6 +140,7 @@ class RequestQueue:
         alignment = self._file.direct_alignment_bytes
         is_aligned = alignment > 0 and not (offset_bytes | length_bytes) % alignment
         is_direct = self._file.cache.count_miss(len(self._in_flight), is_aligned)
+        is_direct = is_direct and self._reserve_device(length_bytes)
         request = _Request(offset_bytes, length_bytes, on_complete, token)
         self._enqueue(self._direct_reads if is_direct else self._reads, request)
         return True
@@ -173,7 +174,7 @@ class RequestQueue:
         return True
 
     def _goes_direct(self, offset_bytes: int, length_bytes: int) -> bool:
-        """Return whether a durable write should bypass the page cache."""
+        """Return whether a durable write bypasses the page cache, and if so reserve the device."""
         file = self._file
         keeps_cache = file.cache.count_durable_write()
         alignment, buffered = file.direct_alignment_bytes, file.exclusion.buffered
@@ -183,6 +184,7 @@ class RequestQueue:
             or offset_bytes + length_bytes > file.length.least_bytes
             or (buffered and shares_folio(buffered, offset_bytes, length_bytes))
             or (keeps_cache and file.can_share_sync(len(self._in_flight)))
+            or not self._reserve_device(length_bytes)
         )
 
     def _enqueue(self, waiting: list[_Request], request: _Request) -> None:
@@ -218,23 +220,31 @@ class RequestQueue:
         if isinstance(loop, PollingEventLoop) and self._file.latency_s < 2 * loop.patience_s:
             loop.expect_soon()
 
-    def _add_device_load(self, requests: list[_Request], sign: int = 1) -> int:
-        """Count direct requests as in flight on the device, or as ended. Returns the new total."""
+    def _reserve_device(self, length_bytes: int) -> bool:
+        """Count a direct request as in flight on the device. Return False if there is no room.
+
+        RWF_NOWAIT keeps neither a submit nor readahead from sleeping on a full device queue. The
+        direct requests of all files on a device therefore share half of its queue.
+        """
+        if self._aio is None:
+            return False
+        number, depth = self._file.device
+        load = self._aio.device_load[number] + 1 + length_bytes // SPLIT_BYTES
+        if 2 * load > depth:
+            return False
+        self._aio.device_load[number] = load
+        return True
+
+    def _release_device(self, requests: list[_Request]) -> None:
         assert self._aio is not None
         load, number = self._aio.device_load, self._file.device[0]
         for request in requests:
-            load[number] += sign * (1 + request.length_bytes // SPLIT_BYTES)
-        return load[number]
+            load[number] -= 1 + request.length_bytes // SPLIT_BYTES
 
-    def _device_has_room(self, load: int) -> bool:
-        """Return whether the device's queue is unlikely to be full.
-
-        RWF_NOWAIT does not keep a submit from sleeping on a full queue. All files on the device
-        share half of the queue, which leaves room for write-back and other processes.
-        """
-        file = self._file
+    def _is_responsive(self) -> bool:
+        """Return False if the device is so slow that other I/O may have filled its queue."""
         waited_s = monotonic() - next(iter(self._in_flight)).started_s
-        return 2 * load <= file.device[1] and waited_s < STALL_S and file.latency_s < STALL_S
+        return waited_s < STALL_S and self._file.latency_s < STALL_S
 
     def _has_thread(self) -> bool:
         try:
@@ -307,14 +317,10 @@ class RequestQueue:
 
     def _start_direct_reads(self, reads: list[_Request]) -> None:
         file, aio = self._file, self._aio
-        if aio is None or aio.free < len(reads):
+        is_inline = self._is_responsive() and not file.read_budget.is_paused
+        if aio is None or aio.free < len(reads) or not (is_inline or self._has_thread()):
+            self._release_device(reads)
             self._read_in_threads(reads)
-            return
-        is_inline = self._device_has_room(self._add_device_load(reads))
-        is_inline = is_inline and not file.read_budget.is_paused
-        if not (is_inline or self._has_thread()):
-            self._add_device_load(reads, -1)
-            self._repeat(reads)
             return
         for read in reads:
             read.buffer = aio.take_buffer(read.length_bytes)
@@ -327,7 +333,7 @@ class RequestQueue:
             self._submit_direct_in_thread(submit)
 
     def _direct_reads_ended(self, reads: list[_Request]) -> None:
-        self._add_device_load(reads, -1)
+        self._release_device(reads)
         self._aio_reads_ended(reads)
 
     def _read_in_threads(self, reads: list[_Request]) -> None:
@@ -374,8 +380,7 @@ class RequestQueue:
     def _start_direct_writes(self, writes: list[_Request]) -> None:
         file, aio = self._file, self._aio
         assert aio is not None
-        has_room = self._device_has_room(self._add_device_load(writes))
-        if has_room and aio.free >= len(writes) and file.can_write_inline():
+        if self._is_responsive() and aio.free >= len(writes) and file.can_write_inline():
             ended = self._inline_writes_ended
             file.write_budget.charge(
                 aio.prepare(writes, WRITE, file.direct_fd, DSYNC | NOWAIT, ended)
@@ -407,7 +412,7 @@ class RequestQueue:
         assert self._aio is not None
         file = self._file
         file.exclusion.direct_ended(writes)
-        self._add_device_load(writes, -1)
+        self._release_device(writes)
         results: list[tuple[_Request, _Result]] = []
         for write in writes:
             if write.result == write.length_bytes:
