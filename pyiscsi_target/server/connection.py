@@ -154,7 +154,8 @@ class Connection:
             while engine.unread and not (self.closed or self._turn_is_over()):
                 self._handle(engine.receive(0))
             self._memory.received_length = engine.settle()
-            start_submitted()
+            if not has_more_to_do(self._loop):  # otherwise other connections join the batch
+                start_submitted()
             self._advance()
         except Exception as error:
             self._fail(error)

@@ -40,7 +40,7 @@ QUEUE_DEPTH = 128
 SLOW_DISK_S = 0.1  # above this latency, a disk gets only as many requests as it has threads
 STALL_S = 0.02  # above this latency, the device's queue may be full, so submitting may block
 SPLIT_BYTES = 128 * 1024  # the block layer may split a request into parts of this size
-MAX_BATCH = 4  # with larger batches, the device idles while the rest of the commands are parsed
+MAX_BATCH = 8  # with larger batches, the device idles while the rest of the commands are parsed
 MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling for reads has timed out
 SCRATCH_BYTES = 256 * 1024  # larger reads are not polled
 
@@ -190,11 +190,11 @@ class RequestQueue:
     def _enqueue(self, waiting: list[_Request], request: _Request) -> None:
         self._in_flight[request] = None
         waiting.append(request)
-        if not self._is_scheduled:
+        if len(self._in_flight) == 1 or len(waiting) == MAX_BATCH:
+            self._start_waiting()
+        elif not self._is_scheduled:
             self._is_scheduled = True
             start_later(self._loop, self._start)
-        elif len(waiting) == MAX_BATCH:
-            self._start_waiting()
 
     def _start(self) -> None:
         self._is_scheduled = False
