@@ -37,7 +37,7 @@ from .disks.watch import DiskWatch
 from .log import log_event
 from .pair.controller import CannotMove, FailoverController
 from .pair.gateway import Gateway
-from .pair.rules import QUESTION_S
+from .pair.rules import POLL_INTERVAL_S
 from .server.close_reason import CloseReason
 from .server.connections import Connections
 from .server.identity.clone_detection import warn_of_copy
@@ -192,7 +192,7 @@ class Application:
         if self._failover is not None:
             self._background.start(self._failover.run())
         self._retry_deferred(config, why_deferred)
-        check_s = CHECK_S if self._failover is None else QUESTION_S
+        check_s = CHECK_S if self._failover is None else POLL_INTERVAL_S
         self._background.start(periodically(self._check_pools, check_s))
         self.connections.warn_of_few_descriptors()
         log_event(
@@ -308,10 +308,10 @@ class Application:
         """Drop all initiators, even waiting ones, because another server now owns the disks."""
         if not self._must_restart:
             log_event(_log, logging.ERROR, "replaced", reason=reason)
-            self.drop_hosts("replaced")
-            self.begin_anew()
+            self.disconnect_initiators("replaced")
+            self.restart()
 
-    def drop_hosts(self, reason: str) -> None:
+    def disconnect_initiators(self, reason: str) -> None:
         """Close all connections, and stop accepting new ones."""
         if self._failover is not None:
             self._failover.gateway.is_leaving = True
@@ -319,17 +319,17 @@ class Application:
         for connection in list(self.connections.open):
             connection.close(reason)
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         self._must_restart = True
         self._stop.set()
 
-    def reached_hosts(self) -> dict[str, bool]:
+    def responding_initiators(self) -> dict[str, bool]:
         """Return whether each logged-in initiator is responsive, by initiator name."""
         patience_s = self.service.config.server.ping_interval_s + PONG_S
         reached: dict[str, bool] = {}
         for session in self.connections.sessions.by_tsih.values():
             if session.nexus is not None:
-                name = session.agreement.initiator_name
+                name = session.login_result.initiator_name
                 answers = session.connection.silent_s < patience_s
                 reached[name] = answers or reached.get(name, False)
         return reached
@@ -437,7 +437,7 @@ class Application:
         except ConfigError as error:
             return {**answer, "applied": False, "problems": [asdict(one) for one in error.problems]}
         if not dry_run:
-            asyncio.get_running_loop().call_later(ANSWER_S, self.begin_anew)
+            asyncio.get_running_loop().call_later(ANSWER_S, self.restart)
         return {**answer, "problems": []}
 
     # Run
@@ -505,7 +505,7 @@ class Application:
             self.connections.request_logout(timeout_s)
             await self._wait_for_users(timeout_s)
         else:  # initiators reconnect to the other gateway; a logout request would cost Linux 15 s
-            self.drop_hosts("the server stops")
+            self.disconnect_initiators("the server stops")
         self.connections.close(CloseReason.SHUTDOWN)
         await self.connections.wait_until_ended(LOGOUT_GRACE_S)
         await self._background.close()

@@ -114,7 +114,7 @@ def written_in_thread() -> Iterator[None]:
 
 
 @contextmanager
-def python_logged() -> Iterator[None]:
+def logging_unhandled_errors() -> Iterator[None]:
     """Log the warnings and unhandled exceptions that Python would otherwise print.
 
     An exception that escapes the block terminates the process with status 1.

@@ -45,7 +45,7 @@ def wait_for_server(state_dir: Path) -> bool:
 
 
 @contextmanager
-def instant_of(
+def point_in_time_of(
     config: Config,
     path: Path,
     names: Sequence[str] = (),

@@ -366,7 +366,7 @@ def _add_image(
                 "name": one.name,
                 "taken": iso_time(one.taken_s),
                 "file_bytes": one.file_bytes,
-                "complete": one.whole,
+                "complete": one.is_intact,
             }
             for one in list_snapshots(image, entries=candidates)
         ]

@@ -48,7 +48,7 @@ def check_initiator(text: str) -> str:
     return text
 
 
-def first_mistake(errors: Sequence[Any], spell: Callable[[str], str] = str) -> str:
+def describe_error(errors: Sequence[Any], spell: Callable[[str], str] = str) -> str:
     """Describe the first of pydantic's `errors`. `spell` turns a field name into its option."""
     error = errors[0]
     default = "action" if error["type"].startswith("union_tag") else "options"

@@ -59,7 +59,7 @@ from .output_file import FileSystem, unreliable
 from .portable import LOCAL_DOCUMENTS, persistent_disks, remove_keys, set_image, with_new_images
 from .pruning import StillNeeded, require_unlocked
 from .reading import drop_caches, read_image
-from .verification import Progress, Tell, changed_files, problems_of, record, verify_images
+from .verification import Notify, Progress, changed_files, problems_of, record, verify_images
 
 _REPLACED = "config.replaced"
 _COPY_PORT = 3261
@@ -89,37 +89,37 @@ class Restored:
     problems: Sequence[str] = ()
 
 
-def restore(source: Path, options: RestoreOptions, tell: Tell, progress: Progress) -> Restored:
+def restore(source: Path, options: RestoreOptions, notify: Notify, progress: Progress) -> Restored:
     """Restore the backup `source`, or the newest intact backup in that destination.
 
     If none is intact, the one with the most intact disks is restored as far as possible. A dry run
     reads the same data, but writes no images. Raises ExpectedError, and then nothing has changed.
     """
-    candidates = _candidates(source, options, tell)
+    candidates = _candidates(source, options, notify)
     if warning := FileSystem.probe(options.into).secrets_warning:
-        tell(logging.WARNING, warning)
+        notify(logging.WARNING, warning)
     _in_the_way(options, source)
     if options.dry_run:
         require_unused(options.into)
         with TemporaryDirectory(prefix="pyiscsi-target-") as temporary:
-            return _restore_best(candidates, Path(temporary) / "new", options, tell, progress)
+            return _restore_best(candidates, Path(temporary) / "new", options, notify, progress)
     with locked(options.into):
         new = options.into / UNFINISHED
         try:
-            restored = _restore_best(candidates, new, options, tell, progress)
-            _move_into_place(new, _in_the_way(options, source), tell)
+            restored = _restore_best(candidates, new, options, notify, progress)
+            _move_into_place(new, _in_the_way(options, source), notify)
         finally:
             remove_tree(new)
     return restored
 
 
-def _candidates(source: Path, options: RestoreOptions, tell: Tell) -> list[Backup]:
+def _candidates(source: Path, options: RestoreOptions, notify: Notify) -> list[Backup]:
     backups = backups_in(source)
     if not backups:
         raise UsageError(f"{source}: contains no backup")
     readable = [backup for backup in backups if backup.manifest is not None]
     for backup in backups[: backups.index(readable[0])] if readable else backups[:-1]:
-        tell(logging.WARNING, str(backup.error))
+        notify(logging.WARNING, str(backup.error))
     if not readable:
         raise ExpectedError(str(backups[-1].error))
     known = {name: None for backup in readable for name in backup.images}
@@ -152,20 +152,20 @@ def _problems(
 
 
 def _restore_best(
-    candidates: list[Backup], new: Path, options: RestoreOptions, tell: Tell, progress: Progress
+    candidates: list[Backup], new: Path, options: RestoreOptions, notify: Notify, progress: Progress
 ) -> Restored:
     best = candidates[0]
     if len(candidates) > 1:
         for backup in candidates:
             problems = [*_problems(backup, options, known_damage=False)]
-            if not problems and _restore(backup, new, options, tell, progress, strict=True):
+            if not problems and _restore(backup, new, options, notify, progress, strict=True):
                 return Restored(backup.path)
             for problem in problems or _problems(backup, options):
-                tell(logging.WARNING, f"{backup.path}: skipped, because {problem}")
+                notify(logging.WARNING, f"{backup.path}: skipped, because {problem}")
         images = {backup: _selected(backup, options) for backup in candidates}
-        verify_images((one for some in images.values() for one in some), tell, progress)
+        verify_images((one for some in images.values() for one in some), notify, progress)
         best = max(images, key=lambda one: (sum(i.is_good for i in images[one]), len(images[one])))
-    _restore(best, new, options, tell, progress, strict=False)
+    _restore(best, new, options, notify, progress, strict=False)
     problems = [*_problems(best, options)]
     if not options.includes_damaged and not all(one.is_good for one in _selected(best, options)):
         problems.append("damaged and incomplete disks are restored only with --damaged")
@@ -178,7 +178,7 @@ def _restore(
     backup: Backup,
     new: Path,
     options: RestoreOptions,
-    tell: Tell,
+    notify: Notify,
     progress: Progress,
     *,
     strict: bool,
@@ -205,16 +205,16 @@ def _restore(
             progress(before + position, total_bytes)
 
         if options.dry_run:
-            verify_images([image], tell, advance)
+            verify_images([image], notify, advance)
         else:
-            extract(image, path, wanted, tell, advance)
+            extract(image, path, wanted, notify, advance)
         done_bytes += entry.size_bytes
         if not image.is_good and strict:
             return False
         if not image.is_good and not options.includes_damaged:
             path.unlink(missing_ok=True)
     for message in messages:
-        tell(*message)
+        notify(*message)
     return True
 
 
@@ -222,12 +222,12 @@ def _format_of(image: Image, options: RestoreOptions) -> ImageFormat:
     return ImageFormat[image.entry.original_format.upper() if options.original_format else "RAW"]
 
 
-def extract(image: Image, path: Path, wanted: NewImage, tell: Tell, progress: Progress) -> None:
+def extract(image: Image, path: Path, wanted: NewImage, notify: Notify, progress: Progress) -> None:
     """Copy an image from a backup to a new file, and record any damage. Raises StorageError."""
     create_image(path, wanted)
     check = Check(time_s=time.time())
     asyncio.run(_copy(image, check, path, wanted.format, progress))
-    record(image, check, tell)
+    record(image, check, notify)
 
 
 async def _copy(
@@ -306,7 +306,7 @@ def _state_dirs(directory: Path) -> Iterator[Path]:
                     )
 
 
-def _move_into_place(new: Path, in_the_way: Sequence[Path], tell: Tell) -> None:
+def _move_into_place(new: Path, in_the_way: Sequence[Path], notify: Notify) -> None:
     into = new.parent
     hand_over(new, into)
     if in_the_way:
@@ -315,7 +315,7 @@ def _move_into_place(new: Path, in_the_way: Sequence[Path], tell: Tell) -> None:
         old.mkdir(mode=0o700)
         for path in in_the_way:
             path.rename(old / path.name)
-        tell(logging.INFO, f"Moved the previous config, state and disks to {old}")
+        notify(logging.INFO, f"Moved the previous config, state and disks to {old}")
     for name in (DISKS, SECRETS, STATE, CONFIG):  # the config comes last
         if (new / name).exists():
             (new / name).rename(into / name)
@@ -325,7 +325,7 @@ def _move_into_place(new: Path, in_the_way: Sequence[Path], tell: Tell) -> None:
 # The config and the state
 
 
-def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, tell: Tell) -> None:
+def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, notify: Notify) -> None:
     manifest = backup.manifest
     assert manifest is not None
     for name in manifest.files:
@@ -334,13 +334,13 @@ def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, tell:
         with suppress(FileNotFoundError):  # it is reported as changed
             write_private(new / name, read_small(backup.path / name))
     for name in changed_files(backup) if manifest.files else ():
-        tell(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
+        notify(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
     if manifest.excluded and not options.disks:
         names = ", ".join(f'"{name}"' for name in manifest.excluded)
-        tell(logging.WARNING, f"{backup.path}: these disks were not selected for it: {names}")
+        notify(logging.WARNING, f"{backup.path}: these disks were not selected for it: {names}")
     for name in LOCAL_DOCUMENTS:
         (new / STATE / f"{name}.json").unlink(missing_ok=True)
-    records = _adapt_config(new / CONFIG, backup.images, options, tell)
+    records = _adapt_config(new / CONFIG, backup.images, options, notify)
     identities = new / STATE / f"{DOCUMENT}.json"
     if options.as_copy:
         remove_tree(new / STATE)  # so that the server generates new identities
@@ -352,7 +352,7 @@ def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, tell:
 
 
 def _adapt_config(
-    file: Path, images: Mapping[str, Image], options: RestoreOptions, tell: Tell
+    file: Path, images: Mapping[str, Image], options: RestoreOptions, notify: Notify
 ) -> dict[str, DiskRecord]:
     """Adapt the config to this machine and to the options. Returns the new record of each disk."""
     config = load_config(file)
@@ -381,14 +381,14 @@ def _adapt_config(
         remove_keys(document["server"], ("metrics", "on_problem"))
         for table in tables.values():
             remove_keys(table, _IDENTITY_KEYS)
-    if portals := options.portals or _default_portals(config, tell, as_copy=options.as_copy):
+    if portals := options.portals or _default_portals(config, notify, as_copy=options.as_copy):
         set_portals(document, portals)
         remove_keys(document["server"], ("advertise",))
     write_private(file, tomlkit.dumps(document).encode())
     return records
 
 
-def _default_portals(config: Config, tell: Tell, *, as_copy: bool) -> list[str]:
+def _default_portals(config: Config, notify: Notify, *, as_copy: bool) -> list[str]:
     """Return the portals to use without --portal. Empty: those of the config."""
     old = config.server.portals
     hosts = dict.fromkeys(portal.host for portal in old if has_address(portal.host))
@@ -398,7 +398,7 @@ def _default_portals(config: Config, tell: Tell, *, as_copy: bool) -> list[str]:
             port += 1
         if not hosts:
             text = "the copy listens on 127.0.0.1 only; use --portal for another address"
-            tell(logging.WARNING, f"This machine has none of the old addresses, so {text}")
+            notify(logging.WARNING, f"This machine has none of the old addresses, so {text}")
         return [str(Endpoint(host, port)) for host in hosts or ["127.0.0.1"]]
     if hosts:
         for address in config.server.advertise:
@@ -406,11 +406,11 @@ def _default_portals(config: Config, tell: Tell, *, as_copy: bool) -> list[str]:
                 text = (
                     f"advertise lists {address}; change it if hosts cannot reach the server there"
                 )
-                tell(logging.WARNING, f"{CONFIG}: {text}")
+                notify(logging.WARNING, f"{CONFIG}: {text}")
         return []
     known = ", ".join(map(str, old))
     text = f"This machine has none of the old addresses ({known}), so the server listens on all"
-    tell(logging.WARNING, text)
+    notify(logging.WARNING, text)
     return [f"0.0.0.0:{old[0].port}", f"[::]:{old[0].port}"]
 
 

@@ -15,21 +15,21 @@ from ..admin.actions.action import (
     Flags,
     FromStdin,
     Value,
+    annotation_of,
     fields_of,
     has_config_option,
-    marked,
     option_of,
 )
 from ..admin.actions.all import ACTIONS
 from ..admin.actions.context import ActionContext
 from ..admin.actions.image_files import ImageFiles
 from ..admin.control import ControlError, Json
-from ..admin.validation import first_mistake
+from ..admin.validation import describe_error
 from ..config.values import MAX_SECRET_FILE_BYTES
 from ..util.user_text import TextFileError, decode_text, nonblank_lines
 from .config_file import config_argument, config_for_disks, config_option
 from .options import Parsed, parent_folders_option
-from .output import on_terminal, print_table, progress_bar, say, tell
+from .output import echo, notify, on_terminal, print_table, progress_bar
 
 EXIT_REFUSED = 1
 
@@ -50,9 +50,9 @@ def command_of(action: type[Action]) -> click.Command:
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
         if (config := config or config_for_disks(disks)) is not None:
-            context = ActionContext(config, None, parent_folders, dry_run, tell, progress_bar)
+            context = ActionContext(config, None, parent_folders, dry_run, notify, progress_bar)
         else:
-            context = ImageFiles(Path(), None, parent_folders, dry_run, tell, names=disks)
+            context = ImageFiles(Path(), None, parent_folders, dry_run, notify, names=disks)
         run_action(wanted, context)
 
     arguments: list[Decorator] = []
@@ -82,11 +82,11 @@ def add_commands(group: click.Group) -> None:
 
 def _parameters(name: str, field: FieldInfo) -> Iterator[Decorator]:
     """Yield the click argument or options for a field."""
-    if (flags := marked(field, Flags)) is not None:
+    if (flags := annotation_of(field, Flags)) is not None:
         for flag, text in flags.options.values():
             yield click.option(flag, is_flag=True, help=text)
         return
-    if (secret := marked(field, FromStdin)) is not None:
+    if (secret := annotation_of(field, FromStdin)) is not None:
         yield click.option(secret.flag, name, is_flag=True, help=secret.help)
         return
     is_list = get_origin(field.annotation) is tuple
@@ -105,7 +105,7 @@ def _type(field: FieldInfo) -> Any:
     kind = field.annotation
     if get_origin(kind) is not Literal:
         kind = next(iter(get_args(kind)), kind)  # unwrap `X | None` and `tuple[X, ...]`
-    if (value := marked(field, Value)) is not None:
+    if (value := annotation_of(field, Value)) is not None:
         return Parsed(value.name, value.check)
     if get_origin(kind) is Literal:
         return click.Choice(get_args(kind))
@@ -119,7 +119,7 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
     for name, field in fields_of(action):
         option = option_of(name, field)
         spellings[name] = spellings[field.alias or name] = option or name.removesuffix("s").upper()
-        if (flags := marked(field, Flags)) is not None:
+        if (flags := annotation_of(field, Flags)) is not None:
             chosen = {
                 value: flag
                 for value, (flag, _) in flags.options.items()
@@ -129,7 +129,7 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
                 raise click.UsageError(f"{' and '.join(chosen.values())} cannot be used together")
             if chosen:
                 (values[name],) = chosen
-        elif (secret := marked(field, FromStdin)) is not None:
+        elif (secret := annotation_of(field, FromStdin)) is not None:
             values[name] = _read_secret(secret.prompt) if values.get(name) else None
         elif option == "--name" and values.get(name) == "":  # as from an unset shell variable
             del values[name]
@@ -138,7 +138,7 @@ def make(action: type[T], given: Mapping[str, Any]) -> T:
     try:
         return action.model_validate(values, context=FROM_CLI)
     except ValidationError as error:
-        message = first_mistake(error.errors(), lambda name: spellings.get(name, name))
+        message = describe_error(error.errors(), lambda name: spellings.get(name, name))
         raise click.UsageError(message) from None
 
 
@@ -163,12 +163,12 @@ def run_action(action: Action, context: ActionContext) -> None:
     """
     outcome = action.run(context)
     for line in outcome.lines:
-        say(line)
+        echo(line)
     if context.dry_run:
         print_changes(outcome.changes, planned=True)
         for line in outcome.harmful:
-            say(line, err=True)
-        say("Dry run: nothing was changed.")
+            echo(line, err=True)
+        echo("Dry run: nothing was changed.")
         if outcome.harmful:
             sys.exit(EXIT_REFUSED)
     if outcome.errors:

@@ -16,7 +16,7 @@ from ..server.access.acl import ConfiguredTargets
 from ..util.printable import one_line
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
-from .output import json_option, local_time, print_table, say, say_json, tell
+from .output import echo, echo_json, json_option, local_time, notify, print_table
 
 _NONE_DENIED = "there are no recent denied logins"
 
@@ -49,7 +49,7 @@ def allow(
     """
     if initiators and last:
         raise click.UsageError("INITIATOR and --last cannot be used together")
-    context = ActionContext(config, dry_run=dry_run, tell=tell)
+    context = ActionContext(config, dry_run=dry_run, notify=notify)
     if initiators:
         run_action(make(Allow, {"initiators": initiators, "target": target}), context)
     elif last:
@@ -65,7 +65,7 @@ def _allow_last(context: ActionContext, target: str | None, *, confirmed: bool) 
         target = login["target"]
     target = require_target(config, context.file, target)
     # The initiator chose this name, so the web UI's restrictions apply here too.
-    admit = make(Admit, {"initiator": login["initiator"], "target": target}).from_page(context)
+    admit = make(Admit, {"initiator": login["initiator"], "target": target}).for_web_ui(context)
     if not confirmed:
         click.confirm(f"{_describe(login)}\nAllow it on {target}?", abort=True, err=True)
     run_action(admit, context)
@@ -113,10 +113,10 @@ def _describe(login: Json) -> str:
 
 def _print_denied(logins: list[Json], config: Path, *, as_json: bool) -> None:
     if as_json:
-        say_json(logins)
+        echo_json(logins)
         return
     if not logins:
-        say(f"{_NONE_DENIED.capitalize()}.")
+        echo(f"{_NONE_DENIED.capitalize()}.")
         return
     rows = [
         (
@@ -131,4 +131,4 @@ def _print_denied(logins: list[Json], config: Path, *, as_json: bool) -> None:
     ]
     print_table(("Initiator", "Address", "Denied at", "Target", "Reason", "Allowed now"), rows)
     if not all(login["admitted"] for login in logins):
-        say(f"To allow one, run: {command_line('allow', str(config), 'INITIATOR')}")
+        echo(f"To allow one, run: {command_line('allow', str(config), 'INITIATOR')}")

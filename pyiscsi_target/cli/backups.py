@@ -17,7 +17,7 @@ from ..util.errors import ExpectedError
 from .actions import add_commands, dry_run_option, make, print_changes
 from .config_file import DEFAULT_CONFIG, default_config, names_config
 from .group import Group
-from .output import print_table, progress_bar, say, say_json, tell
+from .output import echo, echo_json, notify, print_table, progress_bar
 
 # Without a handler, Python would print log events that repeat the commands' own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
@@ -50,16 +50,16 @@ def list_backups(words: Sequence[str], as_json: bool) -> None:
     if directory is not None and (unavailable := report["destinations"][0]["unavailable"]):
         raise ExpectedError(unavailable)
     if as_json:
-        say_json(report)
+        echo_json(report)
     elif not report["destinations"]:
-        say("This server has no backups yet.")
+        echo("This server has no backups yet.")
     else:
         for destination in report["destinations"]:
             _print_destination(destination)
 
 
 def _print_destination(destination: DestinationReport) -> None:
-    say(f"{destination['folder']}: {destination['format'] or 'no'} backups")
+    echo(f"{destination['folder']}: {destination['format'] or 'no'} backups")
     rows = [
         (
             backup["name"],
@@ -74,13 +74,13 @@ def _print_destination(destination: DestinationReport) -> None:
         print_table(("Backup", "Disks", "Written", "Verified", "Status"), rows)
     for backup in destination["backups"]:
         for problem in backup["problems"]:
-            say(f"{backup['name']}: {problem}")
+            echo(f"{backup['name']}: {problem}")
     if destination["unavailable"]:
-        say(destination["unavailable"])
+        echo(destination["unavailable"])
     if destination["running"]:
-        say("A backup or verification is running.")
+        echo("A backup or verification is running.")
     elif destination["error"]:
-        say(f"Last result: {destination['error']}")
+        echo(f"Last result: {destination['error']}")
 
 
 def _local_time(iso: str) -> str:
@@ -98,12 +98,12 @@ def verify(words: Sequence[str], dry_run: bool) -> None:
     config, folder = _config_and_folder(words)
     if folder is None:
         raise click.UsageError("Missing argument 'FOLDER'.")
-    context = ActionContext(config or Path(), None, (), dry_run, tell, progress_bar)
+    context = ActionContext(config or Path(), None, (), dry_run, notify, progress_bar)
     outcome = make(VerifyBackups, {"folder": folder}).verify(
         context, context.load() if config else None
     )
     print_changes(outcome.changes)
     for line in outcome.lines:
-        say(line)
+        echo(line)
     if outcome.errors:
         raise ExpectedError("; ".join(outcome.errors))

@@ -11,14 +11,14 @@ from ..config.ceph_iscsi import MAX_BYTES, Gateways, parse_gateways, read_gatewa
 from ..config.ceph_iscsi_import import take_over
 from ..config.create import require_unused
 from ..config.values import MIN_SECRET_BYTES
-from .output import on_terminal, say, tell
+from .output import echo, notify, on_terminal
 
 _OBJECT = "gateway.conf"
 _IN_CEPH = "rbd:"
 _USER = "admin"
 
 
-def take_over_from(source: str, config: Path, portals: Sequence[str]) -> None:
+def import_from(source: str, config: Path, portals: Sequence[str]) -> None:
     """Write `config`, and print the differences and remaining steps. Raises ExpectedError."""
     require_unused(config)
     in_ceph = source.startswith(_IN_CEPH)
@@ -26,17 +26,17 @@ def take_over_from(source: str, config: Path, portals: Sequence[str]) -> None:
     if on_terminal():
         gateways = gateways.with_passwords(_ask)
     done = take_over(gateways, config, portals)
-    say(f"{config}: written, with the disks and targets of ceph-iscsi")
+    echo(f"{config}: written, with the disks and targets of ceph-iscsi")
     for note in done.notes:
-        tell(logging.WARNING, f"- {note}")
+        notify(logging.WARNING, f"- {note}")
     for file, user in done.missing.items():
-        tell(
+        notify(
             logging.WARNING,
             f'- the CHAP secret of "{user}" is encrypted; write it to {file}, and run:'
             f" {shlex.join(['chmod', '600', str(file)])}",
         )
-    say("Stop the ceph-iscsi gateways, then run:")
-    say(shlex.join(["pyiscsi-target", "serve", str(config)]))
+    echo("Stop the ceph-iscsi gateways, then run:")
+    echo(shlex.join(["pyiscsi-target", "serve", str(config)]))
 
 
 def _from_cluster(source: str) -> Gateways:
@@ -62,4 +62,4 @@ def _ask(user: str, purpose: str) -> str | None:
         answer: str = click.prompt(question, default="", show_default=False, hide_input=True)
         if not answer or len(answer.encode()) >= MIN_SECRET_BYTES:
             return answer or None
-        say(f"a CHAP secret must have at least {MIN_SECRET_BYTES} characters", err=True)
+        echo(f"a CHAP secret must have at least {MIN_SECRET_BYTES} characters", err=True)

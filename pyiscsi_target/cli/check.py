@@ -15,14 +15,14 @@ from ..config.messages import Message
 from ..config.model import Config
 from ..config.pipe import folder_of
 from ..config.values import format_size
-from ..disks.file_checks import names_that_change
+from ..disks.file_checks import unstable_device_paths
 from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
 from ..state.store import DryRunStore
 from ..storage.create import ImageFormat
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
 from .config_file import config_argument
-from .output import say
+from .output import echo
 
 
 class HostError(ConfigError):
@@ -50,24 +50,24 @@ def check(config: Path, config_only: bool) -> None:
     """
     loaded = load_config(config)
     for warning in warnings_of(loaded, config):
-        say(f"{warning.describe(config)} [warning]", err=True)
+        echo(f"{warning.describe(config)} [warning]", err=True)
     if config_only:
-        say(f"{config}: OK: {_summary(loaded)}")
+        echo(f"{config}: OK: {_summary(loaded)}")
         return
     problems = _host_problems(loaded, config)
     base_dir = folder_of(config)
-    changing = partial(names_that_change, base_dir=base_dir)
+    changing = partial(unstable_device_paths, base_dir=base_dir)
     incomplete = partial(_incomplete, base_dir=base_dir)
     for find in (_copies, changing, incomplete) if not problems else ():
         for one in warnings_of(loaded, config, find):
-            say(f"{one.describe(config)} [warning]", err=True)
+            echo(f"{one.describe(config)} [warning]", err=True)
     wrong = {problem.key for problem in problems}
     for new in warnings_of(loaded, config, partial(_new_images, base_dir=base_dir)):
         if new.key not in wrong:
-            say(new.describe(config))
+            echo(new.describe(config))
     if problems:
         raise HostError(config, problems)
-    say(f"{config}: OK: {_summary(loaded)}")
+    echo(f"{config}: OK: {_summary(loaded)}")
 
 
 def check_host(config: Config, path: Path) -> None:

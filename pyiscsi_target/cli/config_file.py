@@ -10,7 +10,7 @@ import click
 from ..admin.config_detection import CONFIG_SUFFIXES, configs_with, is_config
 from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
-from .output import say
+from .output import echo
 
 DEFAULT_CONFIG = Path("config.toml")
 _NO_DEFAULT = f"There is no {DEFAULT_CONFIG} in the current directory."
@@ -57,7 +57,7 @@ def default_config(context: click.Context | None = None) -> Path:
     """Return config.toml, and report that it is being used. Raises UsageError if it is missing."""
     if not DEFAULT_CONFIG.is_file():
         raise click.UsageError(f"Missing argument 'CONFIG'. {_NO_DEFAULT}", context)
-    say(f"Using {DEFAULT_CONFIG} in the current directory.", err=True)
+    echo(f"Using {DEFAULT_CONFIG} in the current directory.", err=True)
     return DEFAULT_CONFIG
 
 

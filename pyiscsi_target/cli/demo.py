@@ -23,7 +23,7 @@ from ..demo.server import DemoServer, demo_server
 from ..demo.shared_log import DemoFailed
 from ..demo.timeline import LiveTimeline, print_event
 from ..demo.web_demo import WEB_TIMING, WebDemo
-from .output import say
+from .output import echo
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
@@ -84,10 +84,10 @@ async def _with_status(running: Coroutine[Any, Any, None]) -> int:
     try:
         await running
     except Interrupted:
-        say("Interrupted. The temporary server and its disk were removed.", err=True)
+        echo("Interrupted. The temporary server and its disk were removed.", err=True)
         return EXIT_INTERRUPTED
     except (DemoFailed, ClientError, StartError) as error:
-        say(f"Error: {error}", err=True)
+        echo(f"Error: {error}", err=True)
         return EXIT_FAILED
     return 0
 
@@ -105,7 +105,7 @@ async def _run_on_terminal(seed: int, timing: Timing, console: Console, *, plain
             finally:
                 await simulation.close()
     for line in summary(outcome):
-        say(line)
+        echo(line)
 
 
 async def _run_in_web_ui(seed: int, timing: Timing) -> None:
@@ -115,8 +115,8 @@ async def _run_in_web_ui(seed: int, timing: Timing) -> None:
             web_demo, web = WebDemo(server, seed, timing), _web_process(server)
             web.start()
             try:
-                say(f"Open {url_with_token(f'{web.url}?seed={seed}', server.state_dir)}")
-                say("The demo starts when you open the page. Press Ctrl-C to stop.")
+                echo(f"Open {url_with_token(f'{web.url}?seed={seed}', server.state_dir)}")
+                echo("The demo starts when you open the page. Press Ctrl-C to stop.")
                 with suppress(Interrupted):
                     await _unless_stopped(server, web_demo.run())
             finally:

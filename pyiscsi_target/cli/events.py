@@ -10,7 +10,7 @@ from ..admin.control import ask
 from ..config.load import load_config
 from ..log import JsonFormatter, KeyValueFormatter
 from .config_file import config_argument
-from .output import say
+from .output import echo
 
 FOLLOW_INTERVAL_S = 0.5
 
@@ -32,7 +32,7 @@ def events(config: Path, follow: bool, as_json: bool) -> None:
             # Poll, because a connection that stays open could delay the server's shutdown.
             for event in ask(directory, "events", after=last)["events"]:
                 last = event.pop("number")
-                say(spell(event))
+                echo(spell(event))
             if not follow:
                 return
             time.sleep(FOLLOW_INTERVAL_S)

@@ -14,7 +14,7 @@ from ..admin.inventory import current_status, list_initiators
 from ..config.iscsi_names import PREFIXES
 from ..config.load import load_config
 from .config_file import config_argument
-from .output import json_option, print_table, say, say_json
+from .output import echo, echo_json, json_option, print_table
 
 _for_option = click.option(
     "--for",
@@ -91,7 +91,7 @@ def _inject(config: Path, options: Mapping[str, Any]) -> None:
     given = {name: value for name, value in options.items() if value}
     number = _ask(config, "add_fault", options=given)["fault"]
     command = shlex.join(["pyiscsi-target", "fault", "clear", str(config), str(number)])
-    say(f"Injected fault {number}. To clear it, run: {command}")
+    echo(f"Injected fault {number}. To clear it, run: {command}")
 
 
 @fault.command("list")
@@ -101,12 +101,12 @@ def list_faults(config: Path, as_json: bool) -> None:
     """List the active faults, and how many commands each has affected."""
     faults = _ask(config, "status")["faults"]
     if as_json:
-        say_json(faults)
+        echo_json(faults)
     elif faults:
         rows = [(str(one["fault"]), describe(one), str(one["commands"])) for one in faults]
         print_table(("Fault", "Options", "Commands affected"), rows)
     else:
-        say("There are no injected faults.")
+        echo("There are no injected faults.")
 
 
 @fault.command()
@@ -117,7 +117,7 @@ def clear(config: Path, number: int | None) -> None:
     cleared = _ask(config, "clear_faults", fault=number)["cleared"]
     if number is not None and not cleared:
         raise ControlError(f"there is no fault {number}")
-    say(f"Cleared faults: {', '.join(map(str, cleared)) or 'none'}")
+    echo(f"Cleared faults: {', '.join(map(str, cleared)) or 'none'}")
 
 
 @fault.command()
@@ -126,7 +126,7 @@ def clear(config: Path, number: int | None) -> None:
 def drop(config: Path, initiator: str | None) -> None:
     """Drop connections to simulate a network failure. Initiators can reconnect immediately."""
     dropped = _ask(config, "drop", initiator=_full_name(config, initiator))["dropped"]
-    say(f"Sessions dropped: {dropped}")
+    echo(f"Sessions dropped: {dropped}")
 
 
 @fault.command()
@@ -138,7 +138,7 @@ def corrupt(config: Path, initiator: str | None) -> None:
     This affects only initiators that use data digests.
     """
     answer = _ask(config, "corrupt", initiator=_full_name(config, initiator))
-    say(f"Connections that will receive a bad data digest: {answer['corrupted']}")
+    echo(f"Connections that will receive a bad data digest: {answer['corrupted']}")
 
 
 def describe(fault: Json) -> str:

@@ -19,9 +19,9 @@ from ..config.create import (
 from ..config.iscsi_names import PLACEHOLDERS
 from ..disks.images import KnownDisks
 from ..util.errors import ExpectedError
-from .ceph_iscsi_import import take_over_from
+from .ceph_iscsi_import import import_from
 from .options import DISK_SIZE, allow_option, initiators_in, portal_option
-from .output import on_terminal, say, tell
+from .output import echo, notify, on_terminal
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
@@ -90,7 +90,7 @@ def init(
     if source is not None:
         if disks or allow or chap or moves or empty:
             raise click.UsageError("--from can only be used together with --portal")
-        take_over_from(source, config, portals)
+        import_from(source, config, portals)
         return
     if empty:
         if disks or allow or chap:
@@ -120,8 +120,8 @@ def init(
 
 
 def _print_next_step(config: Path) -> None:
-    say(f"Created {config}. Review it, then run:")
-    say(shlex.join(["pyiscsi-target", "serve", str(config)]))
+    echo(f"Created {config}. Review it, then run:")
+    echo(shlex.join(["pyiscsi-target", "serve", str(config)]))
 
 
 def _ask(question: str, default: Sequence[str], read: Callable[[str], T]) -> T:
@@ -152,6 +152,6 @@ def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str
     known = KnownDisks(state_dir_for(config).absolute())
     entries: dict[str, NewDisk] = {}
     for image, size_bytes in disks:
-        name = unused_name(image, entries, known, f"rename it to {{}} in {config}", tell)
-        entries[name] = new_disk(image, size_bytes, config, "--disk PATH=SIZE", tell)
+        name = unused_name(image, entries, known, f"rename it to {{}} in {config}", notify)
+        entries[name] = new_disk(image, size_bytes, config, "--disk PATH=SIZE", notify)
     return entries

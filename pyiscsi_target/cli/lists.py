@@ -20,7 +20,7 @@ from ..admin.names import short_names
 from ..config.load import load_config
 from ..config.values import format_size
 from .config_file import ConfigPath, default_config
-from .output import json_option, local_time, print_table, say, say_json
+from .output import echo, echo_json, json_option, local_time, print_table
 
 Row = Sequence[str | Sequence[str]]
 
@@ -47,9 +47,9 @@ def _print(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running
     if rows:
         print_table(titles, rows)
     else:
-        say(if_empty)
+        echo(if_empty)
     if not running:
-        say("The server is not running.")
+        echo("The server is not running.")
 
 
 @_list_command("List targets with their LUNs and allowed initiators.")
@@ -59,7 +59,7 @@ def target_list(file: Path, as_json: bool) -> None:
     status = current_status(config)
     targets = list_targets(config, status)
     if as_json:
-        say_json({"running": status is not None, "targets": targets})
+        echo_json({"running": status is not None, "targets": targets})
         return
     titles = ("Target", "State", "LUNs", "Allowed initiators", "CHAP")
     hint = f"No targets. To create one, run: {command_line('target', 'add', str(file), 'NAME')}"
@@ -102,7 +102,7 @@ def disk_list(file: Path, as_json: bool) -> None:
     status = current_status(config)
     disks = list_disks(config, file, status)
     if as_json:
-        say_json({"running": status is not None, "disks": disks})
+        echo_json({"running": status is not None, "disks": disks})
         return
     targets = short_names(config.targets)
     titles = ("Disk", "Size", "Used", "Format", "LUNs", "Snapshots", "Serial", "WWN", "Path")
@@ -111,7 +111,7 @@ def disk_list(file: Path, as_json: bool) -> None:
     _print(titles, rows, f"No disks. To create one, run: {command}", running=status is not None)
     for disk in disks:
         if disk["problem"] is not None:
-            say(f'Disk "{disk["name"]}": {disk["problem"]}', err=True)
+            echo(f'Disk "{disk["name"]}": {disk["problem"]}', err=True)
 
 
 def _disk_row(disk: DiskInfo, targets: dict[str, str]) -> Row:
@@ -143,7 +143,7 @@ def initiator_list(file: Path, as_json: bool) -> None:
     status = current_status(config)
     initiators = list_initiators(config, status)
     if as_json:
-        say_json({"running": status is not None, "initiators": initiators})
+        echo_json({"running": status is not None, "initiators": initiators})
         return
     targets = short_names(config.targets)
     titles = ("Initiator", "Short name", "State", "Addresses", "Targets")

@@ -8,7 +8,7 @@ import click
 from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from .config_file import config_argument
-from .output import say
+from .output import echo
 
 INTERVAL_S = 0.2
 TIMEOUT_S = 60.0
@@ -37,7 +37,7 @@ def move(config: Path, force: bool) -> None:
         if time.monotonic() > ends_s:
             raise ControlError(f'gateway "{to}" is not active yet; check the logs of both gateways')
         time.sleep(INTERVAL_S)
-    say(f'{config}: gateway "{to}" is active')
+    echo(f'{config}: gateway "{to}" is active')
 
 
 def _is_active(name: str, directory: Path) -> bool:

@@ -7,7 +7,7 @@ import click
 from ..admin.control import ControlError, ask
 from ..config.load import load_config
 from .config_file import config_argument
-from .output import say
+from .output import echo
 
 
 @click.command()
@@ -26,4 +26,4 @@ def notify(config: Path) -> None:
     name, output = program[0].partition(" ")[0], f": {answer['output']}" if answer["output"] else ""
     if answer["status"]:
         raise ControlError(f"{name} failed with exit status {answer['status']}{output}")
-    say(f"Sent a test notification through {name}{output}")
+    echo(f"Sent a test notification through {name}{output}")

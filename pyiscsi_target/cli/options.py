@@ -17,7 +17,7 @@ from ..storage.base import ImageKind
 from ..storage.create import ImageFormat, format_of
 from ..storage.images.source import FORMATS
 from ..storage.schemes import is_in_ceph
-from .output import say
+from .output import echo
 
 KINDS = {kind.value: kind for kind in ImageKind}
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class Parsed(click.ParamType, Generic[T]):  # type: ignore[type-arg]
         except ValueError as error:
             self.fail(f"{value!r} {error}", param, context)
         if warning is not None:
-            say(warning, err=True)
+            echo(warning, err=True)
         return parsed
 
 
@@ -164,7 +164,7 @@ def warn_of_name(path: Path, image_format: ImageFormat) -> None:
     """Warn if a new image's extension does not match its format."""
     named, actual = format_of(path).name.lower(), image_format.name.lower()
     if named != actual:
-        say(
+        echo(
             f"{path}: warning: the extension indicates {named}, but this is a {actual} image;"
             f' rename it, or set format = "{actual}" in the config',
             err=True,

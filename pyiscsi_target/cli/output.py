@@ -97,12 +97,12 @@ def _echo(text: str, *, err: bool = False) -> None:
         raise OutputError(f"cannot write the output: {error.strerror or error}") from error
 
 
-def say(line: object, *, err: bool = False) -> None:
+def echo(line: object, *, err: bool = False) -> None:
     """Print one line. Raises OutputError."""
     _echo(one_line(line), err=err)
 
 
-def tell(level: int, line: object) -> None:
+def notify(level: int, line: object) -> None:
     """Print INFO messages to stdout and others to stderr, or log them if the log is JSON."""
     import logging
 
@@ -111,10 +111,10 @@ def tell(level: int, line: object) -> None:
     if log.writes_json():
         log.log_event(logging.getLogger(__name__), level, "message", message=line)
     else:
-        say(line, err=level > logging.INFO)
+        echo(line, err=level > logging.INFO)
 
 
-def say_json(values: object, *, indent: int | None = 2) -> None:
+def echo_json(values: object, *, indent: int | None = 2) -> None:
     _echo(json.dumps(values, indent=indent))
 
 

@@ -101,7 +101,7 @@ def _largest_group(
     """Return the most `names` that are allowed with the same CHAP settings and LUN map."""
     groups: dict[object, list[str]] = defaultdict(list)
     for name in dict.fromkeys(names):
-        if (luns := targets.admit(target, name, host)) is not None:
+        if (luns := targets.luns_for(target, name, host)) is not None:
             required = targets.authentication(target, name, host)
             assert required is not None
             secrets = tuple((one.name, one.secret) for one in credentials(required))

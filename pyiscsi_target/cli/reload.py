@@ -10,7 +10,7 @@ from ..config.load import ConfigError, Problem, load_config
 from .actions import print_changes
 from .check import check_host
 from .config_file import config_argument
-from .output import json_option, say, say_json
+from .output import echo, echo_json, json_option
 
 EXIT_REFUSED = 1
 
@@ -42,7 +42,7 @@ def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
     except NotRunning as error:
         raise ControlError(f"{error}; if you have changed state_dir, restart the server") from error
     if as_json:
-        say_json(answer)
+        echo_json(answer)
     else:
         _print(answer, config, dry_run=dry_run)
     if answer["problems"]:
@@ -56,15 +56,15 @@ def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
 def _print(answer: Json, config: Path, *, dry_run: bool) -> None:
     print_changes(answer["changes"], planned=not answer["applied"])
     for problem in _problems(answer["harmful"]):
-        say(problem.describe(config), err=True)
+        echo(problem.describe(config), err=True)
     for error in answer["errors"]:
-        say(error, err=True)
+        echo(error, err=True)
     if not answer["changes"] and not answer["problems"]:
-        say("nothing has changed")
+        echo("nothing has changed")
     elif answer["applied"]:
-        say("applied")
+        echo("applied")
     elif not dry_run:
-        say("not applied: the server is still using the previous config", err=True)
+        echo("not applied: the server is still using the previous config", err=True)
 
 
 def _problems(plain: list[Json]) -> list[Problem]:

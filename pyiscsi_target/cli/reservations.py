@@ -22,7 +22,7 @@ from ..state.store import require_state_dir
 from ..util.printable import one_line
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
-from .output import json_option, plain, print_table, say, say_json, tell
+from .output import echo, echo_json, json_option, notify, plain, print_table
 
 _QUESTION = """\
 The reservations of disk "{disk}" are lost, so it is not known which initiator owns it.
@@ -67,20 +67,20 @@ def reservations(
     loaded = load_config(config)
     log.configure("kv", logging.WARNING)  # damaged files are reported in the log
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
-    context = ActionContext(config, dry_run=dry_run, tell=tell)
+    context = ActionContext(config, dry_run=dry_run, notify=notify)
     if purged is not None:
         free = make(Free, {"initiator": purged})
         if as_json and not dry_run:
             found = free.ask(context)["purged"]
-            say_json({"purged": found})
+            echo_json({"purged": found})
             if found:
                 return
         run_action(free, context)
     elif lost is not None and lost not in loaded.disks and _clear_lost_writes(loaded, lost):
         if as_json:
-            say_json({"cleared": lost})
+            echo_json({"cleared": lost})
         else:
-            say(f"Cleared the lost-writes alert for {lost}.")
+            echo(f"Cleared the lost-writes alert for {lost}.")
     elif lost is not None:
         running = _check_lost(loaded, lost)
         if not yes:
@@ -90,7 +90,7 @@ def reservations(
     else:
         disks, running = read_reservations(loaded)
         if as_json:
-            say_json({"running": running, "disks": disks})
+            echo_json({"running": running, "disks": disks})
         else:
             print_reservations(disks, running, Console())
 
@@ -120,10 +120,10 @@ def _check_lost(config: Config, disk: str) -> bool:
 
 def _print_cleared(disk: str, running: bool, *, as_json: bool) -> None:
     if as_json:
-        say_json({"cleared": disk})
+        echo_json({"cleared": disk})
     else:
         served = "is available again" if running else "will be available when the server starts"
-        say(f'Cleared the reservations of disk "{disk}". It {served}.')
+        echo(f'Cleared the reservations of disk "{disk}". It {served}.')
 
 
 # Print

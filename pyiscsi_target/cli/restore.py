@@ -13,7 +13,7 @@ from ..backup.restoring import RestoreOptions
 from ..backup.restoring import restore as restore_server
 from ..util.errors import ExpectedError
 from .options import PORTAL
-from .output import progress_bar, say, tell
+from .output import echo, notify, progress_bar
 
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
@@ -81,14 +81,14 @@ def restore(
         directory, as_copy, portals, force, disks, original_format, damaged, dry_run
     )
     with progress_bar("restoring") as progress:
-        restored = restore_server(source, options, tell, progress)
+        restored = restore_server(source, options, notify, progress)
     for problem in restored.problems:
-        tell(logging.ERROR, f"{restored.backup}: {problem}")
+        notify(logging.ERROR, f"{restored.backup}: {problem}")
     if dry_run:
-        say(f"{directory / CONFIG} will be restored from {restored.backup}.")
-        say("This was a dry run; nothing was changed.")
+        echo(f"{directory / CONFIG} will be restored from {restored.backup}.")
+        echo("This was a dry run; nothing was changed.")
     else:
-        say(f"Restored {directory / CONFIG} from {restored.backup}. To start the server, run:")
-        say(command_line("serve", str(directory / CONFIG)))
+        echo(f"Restored {directory / CONFIG} from {restored.backup}. To start the server, run:")
+        echo(command_line("serve", str(directory / CONFIG)))
     if restored.problems:
         sys.exit(ExpectedError.exit_status)

@@ -16,7 +16,7 @@ from ..config.values import format_size
 from ..log import Field, KeyValueFormatter
 from .config_file import config_argument
 from .fault import describe
-from .output import json_option, local_time, plain, print_table, say_json
+from .output import echo_json, json_option, local_time, plain, print_table
 
 WATCH_INTERVAL_S = 2.0
 SLOW_S = 0.05  # even hard disks reach this average latency only when overloaded
@@ -40,7 +40,7 @@ def status(config: Path, watch: bool, as_json: bool) -> None:
         while True:
             report = ask(directory, "status")
             if as_json:
-                say_json(report)
+                echo_json(report)
             else:
                 with console:  # buffer the output to avoid flicker
                     if watch:

@@ -11,7 +11,7 @@ from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from ..state.store import is_in_use
 from .config_file import config_argument
-from .output import say
+from .output import echo
 
 INTERVAL_S = 0.1
 EXIT_HARMFUL = 1
@@ -40,7 +40,7 @@ def stop(config: Path, dry_run: bool) -> None:
     ask_if_supported(state_dir, "stop")
     while is_in_use(state_dir):  # until all disks are closed
         time.sleep(INTERVAL_S)
-    say("The server has stopped.")
+    echo("The server has stopped.")
 
 
 def _explain(report: Json) -> None:
@@ -49,9 +49,9 @@ def _explain(report: Json) -> None:
     if restart is None:
         raise ControlError("the running server is too old to support --dry-run; see `status`")
     for line in restart["lines"]:
-        say(line)
+        echo(line)
     for line in restart["harmful"]:
-        say(line, err=True)
-    say("Dry run: the server is still running.")
+        echo(line, err=True)
+    echo("Dry run: the server is still running.")
     if restart["harmful"]:
         sys.exit(EXIT_HARMFUL)

@@ -12,7 +12,7 @@ from ..config.model import Config
 from ..service import requirements
 from .config_file import config_argument
 from .mounts import mount_of, mounts
-from .output import say
+from .output import echo
 
 _CONSUMERS = ("libvirtd.service", "virtqemud.service")
 
@@ -82,7 +82,7 @@ def systemd(config: Path) -> None:
     loaded = load_config(config)
     path = config.parent.resolve() / config.name  # systemd rejects paths with ".."
     for line in unit_of(loaded, path).splitlines():
-        say(line)
+        echo(line)
 
 
 def unit_of(config: Config, path: Path) -> str:
@@ -125,7 +125,7 @@ def _writable(config: Config, base_dir: Path) -> list[Path]:
         # systemd skips a missing directory, so the server needs the parent to create it.
         parent = backups.resolve().parent
         if parent == parent.parent:
-            say(f"Warning: create {backups} before you start the service", err=True)
+            echo(f"Warning: create {backups} before you start the service", err=True)
         else:
             directories.add(parent)
     return requirements.outermost(directories)

@@ -31,7 +31,7 @@ from ..validate.reports.text import print_report
 from ..validate.run import Progress
 from .config_file import ConfigPath, default_config, names_config
 from .login_options import chap_file_option, credentials_of, target_url, timeout_option
-from .output import say
+from .output import echo
 from .own_target import find_access
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
@@ -131,7 +131,7 @@ def validate(
         url, credentials = access.url, credentials or access.credentials
         if not names:  # nodes that share a name are told apart by their ISIDs
             initiators = tuple(itertools.islice(itertools.cycle(access.names), len(initiators)))
-        say(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
+        echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
         raise click.UsageError("--target can only be used with CONFIG; a URL contains the target")
     options = Options(
@@ -146,10 +146,10 @@ def validate(
     try:
         report = asyncio.run(_validate(options))
     except ConnectionLost as error:
-        say(f"Error: cannot reach the target: {error}", err=True)
+        echo(f"Error: cannot reach the target: {error}", err=True)
         sys.exit(EXIT_USAGE)
     if report.refused:
-        say(f"Error: {report.refused}", err=True)
+        echo(f"Error: {report.refused}", err=True)
     if json_output:
         click.echo(as_json(report), nl=False)  # noqa: TID251
     elif not report.refused:  # otherwise the error message is enough
@@ -181,7 +181,7 @@ def _write(path: Path, page: str) -> None:
     try:
         path.write_text(page, encoding="utf-8")
     except OSError as error:
-        say(f"Error: {path}: {error.strerror or error}", err=True)
+        echo(f"Error: {path}: {error.strerror or error}", err=True)
         sys.exit(EXIT_USAGE)
 
 

@@ -8,7 +8,7 @@ from ..admin.control import ControlError, ask
 from ..admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, url_with_token
 from ..config.load import load_config
 from .config_file import config_argument
-from .output import say
+from .output import echo
 
 
 @click.command()
@@ -27,4 +27,4 @@ def web(config: Path, admin: bool) -> None:
             f"{config}: the web UI is not running: either `web` is false, or it failed to start"
             " (see event=no_web in the log)"
         )
-    say(url_with_token(url, state_dir, ADMIN_TOKEN_FILE if admin else TOKEN_FILE))
+    echo(url_with_token(url, state_dir, ADMIN_TOKEN_FILE if admin else TOKEN_FILE))

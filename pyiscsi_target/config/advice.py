@@ -17,15 +17,15 @@ from .values import (
     MAX_WINDOWS_SECRET_BYTES,
     MIN_SECRET_BYTES,
     Secret,
-    doubt,
-    doubt_disk_size,
-    doubt_throughput,
+    disk_size_warning,
+    likely_typo,
+    throughput_warning,
 )
 
 _SHELL_OPERATORS = frozenset({"|", ">", ">>", "<", "&&", "||", "2>&1"})
 _VALUE_CHECKS: Mapping[str | int, Callable[[object], str | None]] = {
-    "size": doubt_disk_size,
-    "max_throughput": doubt_throughput,
+    "size": disk_size_warning,
+    "max_throughput": throughput_warning,
 }
 
 
@@ -171,15 +171,15 @@ def _authentication(path: KeyPath, authentication: Authentication) -> Iterator[M
     secrets["mutual_chap",] = authentication.mutual_chap
     for key, chap in secrets.items():
         if chap is not None:
-            if (why_not := doubt(chap.user, "name")) is not None:
+            if (why_not := likely_typo(chap.user, "name")) is not None:
                 yield (*path, *key, "user"), why_not
             for why in _check_secret(chap.secret):
                 yield (*path, *key, "secret_file"), why
 
 
 def _check_secret(secret: Secret) -> Iterator[str]:
-    if (doubt := secret.doubt()) is not None:
-        yield doubt
+    if (likely_typo := secret.likely_typo()) is not None:
+        yield likely_typo
     length_bytes = len(secret.reveal())
     if length_bytes > MAX_WINDOWS_SECRET_BYTES:
         yield (

@@ -22,7 +22,7 @@ from ..util.user_text import decode_text
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config
 from .model import Config, InitiatorRule
-from .values import decimal_size_note, doubt_disk_size, parse_disk_size
+from .values import decimal_size_note, disk_size_warning, parse_disk_size
 
 try:
     import fcntl
@@ -201,7 +201,7 @@ class EnteredSize(int):
 
 def size_warning(text: str) -> str | None:
     """Return a warning if a valid disk size is probably not what the user meant."""
-    doubt = doubt_disk_size(text)
+    doubt = disk_size_warning(text)
     return decimal_size_note(text) if doubt is None else f"{text!r} {doubt} [warning]"
 
 

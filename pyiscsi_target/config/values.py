@@ -96,7 +96,7 @@ def parse_disk_size(value: object, block_bytes: int = 512) -> int:
     return size_bytes
 
 
-def doubt_disk_size(value: object) -> str | None:
+def disk_size_warning(value: object) -> str | None:
     """Return a warning if a valid disk size probably lacks its unit."""
     if _has_unit(value) or (size_bytes := parse_size(value)) >= _SMALL_DISK_BYTES:
         return None
@@ -148,7 +148,7 @@ def parse_throughput(value: object) -> int:
     return -(-amount // 8) if text.endswith(_IN_BITS) else amount
 
 
-def doubt_throughput(value: object) -> str | None:
+def throughput_warning(value: object) -> str | None:
     """Return a warning if a valid throughput is in bits, which may be unintended."""
     text = value.strip() if isinstance(value, str) else ""
     if not text.endswith(_IN_BITS):
@@ -312,7 +312,7 @@ def read_secret(path: Path) -> bytes:
     return secret
 
 
-def doubt(text: str, what: str) -> str | None:
+def likely_typo(text: str, what: str) -> str | None:
     """Return a warning if a name or secret (`what`) has stray spaces, quotes or control codes."""
     for where, letter in (("ends", text[-1]), ("begins", text[0])):
         if letter.isspace():
@@ -342,9 +342,9 @@ class Secret:
     def reveal(self) -> bytes:
         return self._value
 
-    def doubt(self) -> str | None:
+    def likely_typo(self) -> str | None:
         """Return a warning if the secret contains characters that are probably unintended."""
-        return doubt(self._value.decode("utf-8", "replace"), "secret")
+        return likely_typo(self._value.decode("utf-8", "replace"), "secret")
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Secret) and self._value == other._value

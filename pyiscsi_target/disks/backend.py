@@ -40,7 +40,7 @@ class ProbeResult:
     device: int | None = None  # the device number, for a block device
     is_lost: bool = False  # the open file is no longer at its path, so new writes will be lost
     is_replaced: bool = False  # another file is at its path
-    used_here: Use | None = None  # a local writer, such as a loop device
+    local_writer: Use | None = None  # a local writer, such as a loop device
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Backend(ABC):
     """The storage of one disk, and the record that the state directory keeps of it."""
 
     config: DiskConfig
-    whole: Config  # the config that contains this disk
+    full_config: Config  # the config that contains this disk
     harm: str | None = None  # why the open disk could not be reopened, and what to do about it
 
     def __init__(
@@ -71,10 +71,10 @@ class Backend(ABC):
         self.base_dir = base_dir
         self.changed = changed
 
-    def configure(self, config: DiskConfig, whole: Config) -> None:
+    def configure(self, config: DiskConfig, full_config: Config) -> None:
         """Use new settings for this disk, and the server-wide settings in `whole`."""
         self.config = config
-        self.whole = whole
+        self.full_config = full_config
 
     @property
     def path(self) -> Path | None:

@@ -50,7 +50,7 @@ class Ceph(Backend):
 
     @property
     def _login(self) -> Login:
-        server = self.whole.server
+        server = self.full_config.server
         return Login(server.ceph_conf, server.ceph_user)
 
     def _open(self, opening: OpenOptions) -> BackingStore:
@@ -70,7 +70,7 @@ class Ceph(Backend):
                 self._require_safe(image)
                 if image.can_be_locked:
                     image.lock()
-                image.claim(self.whole.server.ceph_object)
+                image.claim(self.full_config.server.ceph_object)
             accepted_bytes = opening.accepted_bytes or config.size_bytes
             require_not_truncated(self.name, config, image.size_bytes, served, accepted_bytes)
             # With two gateways, `disk resize` updates the config of only one of them.
@@ -88,7 +88,7 @@ class Ceph(Backend):
         """Raise StorageError if writes could be lost, or if another client could also write."""
         if image.can_be_locked:
             image.require_no_manual_lock()
-        elif self.whole.gateways:
+        elif self.full_config.gateways:
             message = (
                 f"{image.name}: a gateway pair needs the exclusive-lock feature; to enable it, run:"
                 f" {image.command('feature', 'enable', arguments=['exclusive-lock'])}"

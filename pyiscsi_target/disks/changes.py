@@ -120,7 +120,7 @@ class DiskChanges:
     async def _quiesce(self, disk: ServedDisk, held: AsyncExitStack) -> None:
         """Pause the disk's commands until `held` is closed, and flush it."""
         self._current = disk.name
-        await held.enter_async_context(disk.unit.tasks.hold())
+        await held.enter_async_context(disk.unit.tasks.quiesce())
         await self._flush(disk)
 
     async def _flush(self, disk: ServedDisk) -> None:
@@ -141,7 +141,7 @@ class DiskChanges:
         for disk in self._closed:
             await self._close(disk)
         for disk, config in self._closed.items():
-            disk.configure(config, disk.whole)
+            disk.configure(config, disk.full_config)
             with suppress(Exception):  # already logged
                 await disk.open_or_retry(self._locks)
 

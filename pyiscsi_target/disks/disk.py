@@ -38,7 +38,7 @@ class ServedDisk:
     """One disk: its config, backend, store and logical unit."""
 
     def __init__(
-        self, config: DiskConfig, unit: LogicalUnit, backend: Backend, whole: Config
+        self, config: DiskConfig, unit: LogicalUnit, backend: Backend, full_config: Config
     ) -> None:
         self.name = unit.name
         self.unit = unit
@@ -46,7 +46,7 @@ class ServedDisk:
         self.tracker = ChangeTracker(unit, backend.records.store.directory)
         self.store: BackingStore | None = None  # None until it has been opened
         self.why_not_ready: str | None = None  # None if it is ready or still being opened
-        self.configure(config, whole)
+        self.configure(config, full_config)
         self._record_probe(ProbeResult(0))
         self.hangs = False  # a command has been outstanding for too long
         self.free_space = FreeSpace(unit)
@@ -57,14 +57,14 @@ class ServedDisk:
         self._began_s = 0.0  # when `_opening` was started
         self._tried = asyncio.Event()  # set after its first attempt
 
-    def configure(self, config: DiskConfig, whole: Config) -> None:
+    def configure(self, config: DiskConfig, full_config: Config) -> None:
         """Use a new config. Settings of the store take effect only when it is reopened."""
         self.config = config
-        self.whole = whole
+        self.full_config = full_config
         kind, old = backend_of(config.path), self.backend
         if not isinstance(old, kind):  # for example, the disk moved from a file to memory
             self.backend = kind(self.name, old.records, old.base_dir, old.changed)
-        self.backend.configure(config, whole)
+        self.backend.configure(config, full_config)
         if self.store is not None:
             self.unit.take_store(self.unit.store, settings_of(config, self.store))
 
@@ -191,7 +191,7 @@ class ServedDisk:
         config = self.config
         if config.size_bytes is not None:
             config = config.model_copy(update={"size_bytes": self.unit.store.size_bytes})
-        self.configure(config, self.whole)
+        self.configure(config, self.full_config)
 
     async def check_device(self, *, must_open: bool) -> NewDevice:
         """Describe the device that is now at the disk's path. See `Backend.check_device`."""
@@ -298,7 +298,7 @@ class ServedDisk:
         self.available_bytes = found.available_bytes
         self.device = found.device
         self.is_file_lost, self.is_replaced = found.is_lost, found.is_replaced
-        self.used_here = found.used_here
+        self.local_writer = found.local_writer
 
     def check_file(self) -> None:
         """Probe the disk's storage, and log if its file has disappeared or returned. Blocking."""
@@ -335,7 +335,7 @@ class ServedDisk:
     async def end(self) -> None:
         """Close the disk once its running writes have finished."""
         await self.stop_opening()
-        await self.unit.tasks.ended([one for one in self.unit.tasks.begun() if one.row.writes])
+        await self.unit.tasks.ended([one for one in self.unit.tasks.running() if one.row.writes])
         await self.close()
 
     async def close(self) -> None:

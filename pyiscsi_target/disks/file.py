@@ -56,8 +56,8 @@ class File(Backend):
         self._knows_served = False
         self._served: DiskRecord | None = None  # see `_last_served`
 
-    def configure(self, config: DiskConfig, whole: Config) -> None:
-        super().configure(config, whole)
+    def configure(self, config: DiskConfig, full_config: Config) -> None:
+        super().configure(config, full_config)
         path = image_path(config.path, self.base_dir)
         assert path is not None
         self._path = path
@@ -103,7 +103,10 @@ class File(Backend):
             if is_new and dry_run:
                 return self._absent_child(config.differencing_of)
             self._require_child(config.differencing_of, is_new=is_new, locks=opening.locks)
-        legacy, folders = self._legacy(), config.parent_folders(self.whole.server.parent_folders)
+        legacy, folders = (
+            self._legacy(),
+            config.parent_folders(self.full_config.server.parent_folders),
+        )
         request = DiskRequest(
             size_bytes=config.size_bytes if served is None else None,
             read_only=config.read_only,
@@ -147,7 +150,9 @@ class File(Backend):
         if is_new:
             require_place(path, self.base_dir)
             path.parent.mkdir(parents=True, exist_ok=True)
-            create_child(path, parent, parent_folders=self.whole.server.parent_folders, locks=locks)
+            create_child(
+                path, parent, parent_folders=self.full_config.server.parent_folders, locks=locks
+            )
         elif not descends_from(path, parent, locks):
             message = (
                 f"{path}: does not descend from {parent}, the differencing_of in the config;"
@@ -159,7 +164,7 @@ class File(Backend):
         """Stand in for a child that a dry run does not create. Raises StorageError as if it did."""
         require_place(self._path, self.base_dir)
         open_image(
-            parent, read_only=True, parent_folders=self.whole.server.parent_folders
+            parent, read_only=True, parent_folders=self.full_config.server.parent_folders
         ).close_blocking()
         return AbsentStore(f"{self._path}: does not exist yet")
 
@@ -283,7 +288,7 @@ class File(Backend):
             device=getattr(status, "st_rdev", 0) or None,
             is_lost=is_other,
             is_replaced=is_other,
-            used_here=None
+            local_writer=None
             if self.config.read_only or self.config.discard_on_exit
             else recent_writers(self._path),
         )

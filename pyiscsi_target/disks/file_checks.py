@@ -134,7 +134,7 @@ def require_same_device(name: str, path: Path, served: Image) -> None:
     raise StorageError(StorageFault.INVALID, message)
 
 
-def names_that_change(config: Config, base_dir: Path) -> Iterator[Message]:
+def unstable_device_paths(config: Config, base_dir: Path) -> Iterator[Message]:
     """Yield a warning for each path that may refer to another device after a reboot. Blocking."""
     for name, disk in config.disks.items():
         path = image_path(disk.path, base_dir)

@@ -37,7 +37,7 @@ def identities_of(
     A disk that is removed from the config keeps its identity, in case it returns. Raises
     StateError, including when a configured `naa` equals the WWN of another disk.
     """
-    with store.alone(DOCUMENT):  # several disks may be opened concurrently
+    with store.locked(DOCUMENT):  # several disks may be opened concurrently
         stored = dict((store.load(DOCUMENT) or {}).get("disks", {}))
         new = [name for name in disks if name not in stored]
         for name in new:
@@ -71,7 +71,7 @@ def _require_unique_wwns(
             )
 
 
-def note_image(name: str, disk: DiskConfig, directory: Path) -> None:
+def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
     """Record a disk's image before the disk is removed from the config.
 
     Does nothing if a server is running, because it has already done this. Raises StateError.
@@ -116,7 +116,7 @@ def seeds_of(store: StateReader) -> dict[str, str]:
     return {name: entry["seed"] for name, entry in disks.items() if "seed" in entry}
 
 
-def draw_again(
+def regenerate_identities(
     disks: Mapping[str, DiskConfig],
     store: StateStore,
     random_bits: Callable[[int], int] = secrets.randbits,
@@ -125,7 +125,7 @@ def draw_again(
 
     `vendor` and `product` are kept, because initiators select settings by them. Raises StateError.
     """
-    with store.alone(DOCUMENT):
+    with store.locked(DOCUMENT):
         stored = (store.load(DOCUMENT) or {}).get("disks", {})
         changed = {}
         for name in [name for name in disks if name in stored]:

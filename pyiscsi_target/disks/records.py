@@ -126,7 +126,7 @@ class DiskRecords:
     def _save(self, changes: Mapping[str, dict[str, Any]]) -> None:
         if not changes:
             return
-        with self.store.alone(DOCUMENT):
+        with self.store.locked(DOCUMENT):
             disks = self._load()
             if missing := [name for name in changes if name not in disks]:
                 message = (

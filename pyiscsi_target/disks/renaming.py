@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from ..config.model import Config
 from ..state.store import StateReader, StateStore
 from ..util.errors import UsageError
-from .identities import draw_again
+from .identities import regenerate_identities
 from .images import DOCUMENT
 from .reservations import document_name
 from .state_router import state_to_change
@@ -45,7 +45,7 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         return
     with state_to_change(config, directory) as state:
         disks = {**config.disks, new: config.disks[old]}
-        state.place_disks(config.model_copy(update={"disks": disks}))
+        state.locate_disks(config.model_copy(update={"disks": disks}))
         _require_unused_name(state, old, new)
         entries = (state.load(DOCUMENT) or {}).get("disks", {})
         if old in entries:
@@ -57,7 +57,7 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         if reservations is not None:
             state.save(document_name(old), {**reservations, "type": None, "registrations": []})
         if old in entries:  # the old name may be reused for another disk
-            draw_again({old: config.disks[old]}, state)
+            regenerate_identities({old: config.disks[old]}, state)
             entries = (state.load(DOCUMENT) or {})["disks"]
             entries[old].update(format=None, size_bytes=None, image={"now": new})
             state.save(DOCUMENT, {"disks": entries})

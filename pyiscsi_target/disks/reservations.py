@@ -41,7 +41,7 @@ def document_name(disk: str) -> str:
     return f"{_PREFIX}{hashlib.sha256(disk.encode()).hexdigest()[:16]}"
 
 
-def is_of_one_disk(document: str) -> bool:
+def is_per_disk(document: str) -> bool:
     """Return whether a document belongs to a single disk."""
     return document.startswith(_PREFIX)
 

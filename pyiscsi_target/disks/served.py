@@ -105,7 +105,7 @@ class ServedDisks:
 
     def identities(self, config: Config) -> dict[str, Identity]:
         """Return the identities of all disks. Blocking. Raises StateError."""
-        self._state.place_disks(config)
+        self._state.locate_disks(config)
         return identities_of(config.disks, self._state)
 
     async def make_all(

@@ -25,7 +25,7 @@ from ..storage.ceph.image_name import ImageName
 from ..storage.images.in_ceph import name_in_ceph
 from ..storage.schemes import pool_of, without_filters
 from .images import DOCUMENT
-from .reservations import document_name, is_of_one_disk, read_boot_id
+from .reservations import document_name, is_per_disk, read_boot_id
 
 
 class StateRouter(StateStore):
@@ -39,7 +39,7 @@ class StateRouter(StateStore):
         self._owners: dict[str, ObjectReader] = {}  # by name, for per-disk documents
         self._moves = False  # the state directory fails over between two machines
 
-    def place_disks(self, config: Config) -> None:
+    def locate_disks(self, config: Config) -> None:
         """Locate the state of the configured disks. Blocking.
 
         Raises StateError, including when a disk changes location, away from its reservations.
@@ -63,15 +63,15 @@ class StateRouter(StateStore):
         for one in self._objects():
             one.require_free()
 
-    def alone(self, name: str) -> AbstractContextManager[object]:
-        return self.local.alone(name)
+    def locked(self, name: str) -> AbstractContextManager[object]:
+        return self.local.locked(name)
 
     def load(self, name: str) -> Document | None:
         """See `StateReader.load`. Also copies the document to each location that lacks it."""
-        with self.alone(name):
+        with self.locked(name):
             if name in self._owners:
                 return self._load_of_disk(name)
-            if is_of_one_disk(name):
+            if is_per_disk(name):
                 return self._load_moved(name) if self._moves else self.local.load(name)
             if not self._owners:
                 return self.local.load(name)
@@ -102,10 +102,10 @@ class StateRouter(StateStore):
             self._owners[name].save(name, self.local.load(name) or document)
 
     def save(self, name: str, document: Document) -> None:
-        with self.alone(name):
+        with self.locked(name):
             if name in self._owners:
                 self._owners[name].save(name, document)
-            elif not self._owners or is_of_one_disk(name):
+            elif not self._owners or is_per_disk(name):
                 self.local.save(name, document)
             elif name == DOCUMENT:
                 self._save_identities(document)
@@ -170,7 +170,7 @@ def state_to_read(config: Config) -> Iterator[StateRouter]:
     """Open the state for a dry run, even while a server is using it. Raises StateError."""
     pools = PoolObjects(cluster_of(config.server))
     with _closed(StateRouter(DryRunStore(config.server.state_dir), pools)) as state:
-        state.place_disks(config)
+        state.locate_disks(config)
         yield state
 
 

@@ -35,7 +35,7 @@ class ServerOfDisks(Protocol):
         """Close the disks after their last write, and release them to the successor."""
         ...
 
-    def drop_hosts(self, reason: str) -> None:
+    def disconnect_initiators(self, reason: str) -> None:
         """Close all connections and stop accepting new ones."""
         ...
 
@@ -43,11 +43,11 @@ class ServerOfDisks(Protocol):
         """Disconnect all initiators and restart, because another server owns the disks."""
         ...
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """Restart the server as a standby."""
         ...
 
-    def reached_hosts(self) -> Mapping[str, bool]:
+    def responding_initiators(self) -> Mapping[str, bool]:
         """Return, for each initiator with a session, whether it is responding."""
         ...
 
@@ -63,7 +63,7 @@ class FailoverController:
         gateway.on_hand_over = self._on_hand_over
         service = server.service
         service.find_target = gateway.find_target
-        service.on_news = self._on_takeover_notice
+        service.on_takeover_notice = self._on_takeover_notice
         service.twins = dict(enumerate(gateway.other_portals, start=1))
 
     async def run(self) -> None:
@@ -72,7 +72,7 @@ class FailoverController:
             await self._run()
         except Exception as error:  # restart, or this gateway would neither take over nor respond
             log_event(_log, logging.ERROR, "internal_error", exc=error)
-            self._server.begin_anew()
+            self._server.restart()
 
     async def _run(self) -> None:
         gateway, server = self.gateway, self._server
@@ -86,7 +86,7 @@ class FailoverController:
                 continue
             except StateError as error:
                 log_event(_log, logging.ERROR, "takeover_failed", reason=error)
-                server.begin_anew()
+                server.restart()
                 return
         gateway.activate()
         server.service.find_target = None
@@ -105,7 +105,7 @@ class FailoverController:
 
             tasks.start(notify_replaced(silent, gateway))
         try:
-            await gateway.watch(server.reached_hosts)
+            await gateway.watch(server.responding_initiators)
         finally:
             await tasks.close()
 
@@ -115,19 +115,19 @@ class FailoverController:
 
     def _hand_over(self, *, if_idle: bool = False) -> None:
         """Hand the disks over to the other gateway, and restart as the standby."""
-        if if_idle and any(self._server.reached_hosts().values()):
+        if if_idle and any(self._server.responding_initiators().values()):
             return
         if self.gateway.is_active and self._moving is None:
             self._moving = asyncio.create_task(self._move_disks())
 
     async def _move_disks(self) -> None:
         log_event(_log, logging.WARNING, "handing_over", to=self.gateway.other)
-        self._server.drop_hosts("the disks are moving to the other gateway")
+        self._server.disconnect_initiators("the disks are moving to the other gateway")
         try:
             await self._server.leave_disks(self.gateway.other)
         except Exception as error:  # restart anyway, because no initiator is being served
             log_event(_log, logging.ERROR, "internal_error", exc=error)
-        self._server.begin_anew()
+        self._server.restart()
 
     def _on_takeover_notice(self) -> None:
         """Handle a takeover notice from the other gateway."""

@@ -27,7 +27,7 @@ from ..util.threads import run_in_thread
 from .digests import Difference, Digests, random_key
 from .last_served import LastServed
 from .messages import UNKNOWN, Answer, difference, question
-from .rules import QUESTION_S, RETURN_S, PollResult, Standby
+from .rules import POLL_INTERVAL_S, RETURN_S, PollResult, Standby
 
 CLUSTER_RETRY_S = 1.0
 HEARD_S = 3.0  # the standby counts as present for this long after a poll
@@ -121,9 +121,9 @@ class Gateway:
                 owner = found.owner
                 return None if owner is None or owner.is_successor else owner
             self._poll_requested.clear()
-            if found.waited_s < QUESTION_S:
+            if found.waited_s < POLL_INTERVAL_S:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(QUESTION_S):
+                    async with asyncio.timeout(POLL_INTERVAL_S):
                         await self._poll_requested.wait()
 
     def _poll(self, asked_s: float) -> PollResult:
@@ -257,8 +257,8 @@ class Gateway:
         return answer.encode()
 
     async def watch(self, hosts: Callable[[], Mapping[str, bool]]) -> None:
-        """Keep the poll response up to date. `hosts` is `ServerOfDisks.reached_hosts`."""
-        await periodically(lambda: self._update_answer(hosts()), QUESTION_S, immediately=True)
+        """Keep the poll response up to date. `hosts` is `ServerOfDisks.responding_initiators`."""
+        await periodically(lambda: self._update_answer(hosts()), POLL_INTERVAL_S, immediately=True)
 
     def _update_answer(self, reached: Mapping[str, bool]) -> None:
         now_s = monotonic()
@@ -289,7 +289,7 @@ class Gateway:
         self._remembered = found
 
     def cluster_answers(self) -> None:
-        """Record that the cluster has responded. Called every QUESTION_S while it is healthy."""
+        """Record a response from the cluster, which is polled every POLL_INTERVAL_S."""
         self._answered_s = monotonic()
 
     @property

@@ -23,7 +23,7 @@ from ..state.owned_object import Owner
 from .digests import Difference
 from .messages import Answer
 
-QUESTION_S = 0.5  # between polls
+POLL_INTERVAL_S = 0.5  # between polls
 MAX_MISSED_POLLS, SILENCE_S = 2, 2.0  # missed polls and seconds of silence before a takeover
 HAND_OVER_S = 10.0  # how long to wait for a designated successor
 RETURN_S = 60.0  # an initiator that returns within this time may not have reached the active server
@@ -86,7 +86,7 @@ class Standby:
             is_late = found.asked_s - self._named_s >= HAND_OVER_S
             return owner.name == self.name or (is_late and self._may_serve)
         self._missed += 1
-        self._silence_s += max(QUESTION_S, found.waited_s)
+        self._silence_s += max(POLL_INTERVAL_S, found.waited_s)
         is_gone = self._missed >= MAX_MISSED_POLLS and self._silence_s >= SILENCE_S
         return is_gone and self._may_serve
 

@@ -127,7 +127,7 @@ def _schedule(lu: LogicalUnit, task: Task, row: CommandRow) -> Outcome:
     if (
         faults
         or lu.tasks.is_blocked(task)
-        or (row.is_limited and not lu.rate_limits.try_acquire(task, data_length(lu, task)))
+        or (row.accesses_blocks and not lu.rate_limits.try_acquire(task, data_length(lu, task)))
     ):
         lu.tasks.queue(task)
         return run_later(lu, task, row, faults)

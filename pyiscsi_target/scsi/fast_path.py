@@ -19,7 +19,7 @@ from ..storage.base import Buffer, OnComplete, StorageError
 from .commands.read_write import FUA
 from .commands.table import COMMANDS
 from .device_server import failure, finish
-from .limits import READ_AT_ONCE_BYTES
+from .limits import INLINE_READ_MAX_BYTES
 from .logical_unit import LogicalUnit, MappedNexus
 from .reservations import Access
 from .task import Result, Task
@@ -101,7 +101,7 @@ class FastPath:
             or control
             or blocks * lu.block_size != length
             or not length
-            or length > READ_AT_ONCE_BYTES
+            or length > INLINE_READ_MAX_BYTES
             or lba + blocks > lu.block_count
             or nexus.in_doubt
             or nexus in lu.attentions.pending

@@ -5,7 +5,7 @@ SBC-4 clause 6.6.4 says so.
 """
 
 MAXIMUM_TRANSFER_LENGTH_BYTES = 16 << 20  # bounds the memory that one command uses
-READ_AT_ONCE_BYTES = 4 << 20  # larger reads take milliseconds, so they run in threads
+INLINE_READ_MAX_BYTES = 4 << 20  # larger reads take milliseconds, so they run in threads
 OPTIMAL_TRANSFER_LENGTH_BYTES = 1 << 20  # larger transfers are not faster
 
 # The largest value that fits in byte 13 of COMPARE AND WRITE. VMware uses one block.

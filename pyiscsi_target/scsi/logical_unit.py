@@ -37,7 +37,7 @@ from .scheduling.fault_injection import Faults
 from .scheduling.range_locks import RangeLocks
 from .scheduling.rate_limits import RateLimits
 from .scheduling.slow_path import Reason
-from .scheduling.task_set import STILL_WORKS, TaskSet
+from .scheduling.task_set import IO_IN_PROGRESS, TaskSet
 from .sense import Asc, ReservationConflict, ScsiError, SenseKey, medium_not_present
 from .settings import DiskSettings
 from .storage_failures import not_ready, sense_of
@@ -110,7 +110,7 @@ class LogicalUnit:
         self.settings = settings
         self.block_size = settings.block_size
         self.maximum_transfer_blocks = limits.MAXIMUM_TRANSFER_LENGTH_BYTES // self.block_size
-        self.read_at_once_blocks = limits.READ_AT_ONCE_BYTES // self.block_size
+        self.inline_read_blocks = limits.INLINE_READ_MAX_BYTES // self.block_size
         self.read_only = settings.read_only or store.capabilities.read_only
         self.thin = settings.thin and store.capabilities.deallocate_granularity_bytes > 0
         self.anchors = self.thin and store.capabilities.anchors
@@ -131,7 +131,7 @@ class LogicalUnit:
             asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
             self.attentions.establish_for_others(asc)
         self._update_size()
-        if settings != before and self.mode.take(settings):
+        if settings != before and self.mode.apply_settings(settings):
             self.attentions.establish_for_others(Asc.MODE_PARAMETERS_CHANGED)
         elif settings != before and not returns:
             self.attentions.establish_for_others(Asc.INQUIRY_DATA_HAS_CHANGED)
@@ -146,13 +146,13 @@ class LogicalUnit:
         asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
         self.attentions.establish_for_others(asc)
 
-    def taken_from(self, nexus: Nexus) -> None:
+    def revoke(self, nexus: Nexus) -> None:
         """Revoke a nexus's access to the disk, which others may be given immediately.
 
         Its queued writes fail, and its running writes become stale.
         """
         self.tasks.outdate(nexus)
-        self.tasks.let_all_wait_for(self.tasks.select(lambda task: task.nexus is nexus))
+        self.tasks.mark_stale(self.tasks.select(lambda task: task.nexus is nexus))
 
     async def resize(self, size_bytes: int) -> None:
         """Resize the store, and notify every nexus (SBC-4 clause 4.4).
@@ -160,13 +160,13 @@ class LogicalUnit:
         The disk is quiesced meanwhile. Raises StorageError; `block_count` then matches the store.
         """
         try:
-            async with self.tasks.hold():
+            async with self.tasks.quiesce():
                 try:
                     await self.store.resize(size_bytes)
                 finally:  # after a failed flush, the new size applies but may not be durable
                     self._update_size()
         except TimeoutError:
-            raise StorageError(StorageFault.GONE, STILL_WORKS) from None
+            raise StorageError(StorageFault.GONE, IO_IN_PROGRESS) from None
 
     def _update_size(self) -> None:
         before, self.block_count = self.block_count, self.store.size_bytes // self.block_size
@@ -362,7 +362,7 @@ class LogicalUnit:
                 raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
             self._log_change(before, request.name, task.nexus.initiator_name)
             ending = self._abort_preempted(result.aborts, task) + self._forbidden_writes()
-            self.tasks.let_all_wait_for(ending)
+            self.tasks.mark_stale(ending)
         await self.tasks.stopped(ending, by=task)
         return Result()
 
@@ -378,7 +378,7 @@ class LogicalUnit:
             await self._commit(result)
             self._log_change(before, "purge", "operator")
             self._abort_preempted(result.aborts)
-            self.tasks.let_all_wait_for(self._forbidden_writes())
+            self.tasks.mark_stale(self._forbidden_writes())
         return len(result.aborts)
 
     async def clear_lost_reservations(self) -> bool:
@@ -439,7 +439,7 @@ class LogicalUnit:
         """Return the running writes that the current reservation forbids."""
         return [
             task
-            for task in self.tasks.begun()
+            for task in self.tasks.running()
             if task.row.writes and self._reservations.conflicts(task.nexus.key, Access.WRITES)
         ]
 

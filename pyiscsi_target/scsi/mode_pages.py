@@ -277,7 +277,7 @@ class ModeState:
         self.current = dict(self.defaults)
         self._update_bits()
 
-    def take(self, settings: DiskSettings) -> bool:
+    def apply_settings(self, settings: DiskSettings) -> bool:
         """Apply new settings, and return whether any value has changed.
 
         A page whose default changes is reset to it. Other pages keep the values that initiators

@@ -132,7 +132,7 @@ class TargetDevice:
         for lu in filter(None, (unit_at(nexus, lun) for lun in luns)):
             lu.attentions.establish(nexus, Asc.SOME_COMMANDS_CLEARED_BY_ISCSI_PROTOCOL_EVENT)
 
-    def doubt(self, nexus: Nexus, is_doubtful: bool) -> None:
+    def set_in_doubt(self, nexus: Nexus, is_doubtful: bool) -> None:
         """Set whether the initiator may have abandoned the nexus and retried on another path.
 
         While it is in doubt, it gets BUSY except for reads, and its running writes are stale.
@@ -141,7 +141,7 @@ class TargetDevice:
         if is_doubtful:
             for lu in self._attached.get(nexus, ()):
                 tasks = lu.tasks.select(lambda task: task.nexus is nexus)
-                lu.tasks.let_all_wait_for(tasks, rest=Status.BUSY)
+                lu.tasks.mark_stale(tasks, rest=Status.BUSY)
 
     def luns_changed(self, nexus: MappedNexus) -> set[LogicalUnit]:
         """Apply a changed LUN map of a nexus, with a unit attention on each unit (3Fh/0Eh).

@@ -78,7 +78,7 @@ class CommandInfo(Protocol):
     @property
     def is_persistent_reserve(self) -> bool: ...
     @property
-    def is_limited(self) -> bool: ...
+    def accesses_blocks(self) -> bool: ...
     @property
     def operation(self) -> str: ...
     def blocks(self, cdb: bytes) -> tuple[int, int]: ...
@@ -129,7 +129,7 @@ class Nexus:
         self.luns = luns  # its logical units, which `logical_unit.MappedNexus` gives their type
         self.lost_luns: dict[int, str] = {}  # the disks that were unmapped during the session
         self.limit: Throttle | None = None  # the initiator's own
-        self.in_doubt = False  # the initiator may have abandoned it (`TargetDevice.doubt`)
+        self.in_doubt = False  # the initiator may have abandoned it (`TargetDevice.set_in_doubt`)
         self.waited_s = 0.0  # as in `Statistics`
         self.copies: dict[int, CopyResult] = {}  # by list identifier
 

@@ -150,7 +150,7 @@ def perform(
         return TaskManagementResponse.TASK_DOES_NOT_EXIST
     if action.picks is _all_tasks:
         for lu, tasks in zip(units, picked, strict=True):
-            lu.tasks.let_all_wait_for(tasks)
+            lu.tasks.mark_stale(tasks)
     if action.reset is not None:
         for lu in units:
             lu.reset(action.reset)

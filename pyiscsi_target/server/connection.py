@@ -429,9 +429,9 @@ class Connection:
             self._fail(error)
 
     def _on_session_requested(self, event: SessionRequested) -> None:
-        agreement = event.agreement
+        login_result = event.login_result
         try:
-            session = self._owner.open_session(agreement, self)
+            session = self._owner.open_session(login_result, self)
         except LoginError as error:
             if not self.closed:
                 self._on_login_failed(self._engine.refuse_session(error))
@@ -448,14 +448,14 @@ class Connection:
             )
             self._execute = self._commands.execute
         self._engine.accept_session(session.tsih, session.protocol)
-        parameters = agreement.parameters
+        parameters = login_result.parameters
         self._log(
             logging.INFO,
             "login",
             tsih=session.tsih,
             header_digest=parameters.header_digest,
             data_digest=parameters.data_digest,
-            chap=agreement.chap_user,
+            chap=login_result.chap_user,
         )
 
     def _on_login_failed(self, event: LoginFailed) -> None:
@@ -569,7 +569,7 @@ class Connection:
             self._flush()
         is_doubtful = liveness.is_doubtful(now_s, self._heard_at_s, waits=waits)
         if is_doubtful != commands.nexus.in_doubt:
-            commands.device.doubt(commands.nexus, is_doubtful)
+            commands.device.set_in_doubt(commands.nexus, is_doubtful)
 
     # Closing
 

@@ -33,7 +33,7 @@ class ConnectionOwner(Protocol[_C]):
     time_slices: TimeSlices
     polling: Polling | None  # None if busy polling is off
 
-    def open_session(self, agreement: LoginResult, connection: _C) -> OpenSession:
+    def open_session(self, login_result: LoginResult, connection: _C) -> OpenSession:
         """Open the session that a login has negotiated. Raises LoginError."""
         ...
 

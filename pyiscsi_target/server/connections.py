@@ -25,7 +25,7 @@ from ..scsi.target_device import TargetDevice
 from ..util.memory import keep_heap, trim_heap
 from ..util.tasks import periodically
 from ..util.threads import run_in_thread
-from .access.denied_logins import ADMIT_HINT, STATUSES
+from .access.denied_logins import ALLOW_HINT, STATUSES
 from .blackhole import CutCable
 from .close_reason import CloseReason
 from .connection import Connection
@@ -35,11 +35,11 @@ from .limits.host import available_bytes
 from .limits.memory_budget import MemoryBudget, default_limit_bytes
 from .limits.time_slices import TimeSlices
 from .login_policy import REPLACED, PeerPolicy
-from .login_routing import HeldLogins
+from .login_routing import DeferredLogins
 from .portal import Peer
 from .running_config import RunningConfig
 from .sessions import Session, SessionRegistry
-from .stale_registrations import warn_of_left_registrations
+from .stale_registrations import warn_of_stale_registrations
 from .transport.busy_poll import polling_for
 
 CHECK_INTERVAL_S = 1.0
@@ -132,7 +132,7 @@ class Connections:
         self._receive_buffers = BufferPool(RECEIVE_BUFFER_LENGTH)
         self._arenas = BufferPool(ARENA_LENGTH)
         self.sessions = SessionRegistry(service)
-        self._held_logins = HeldLogins()
+        self._held_logins = DeferredLogins()
         self._cut_cables: dict[str, CutCable] = {}  # by initiator
         self.logins: Counter[str] = Counter()  # by result
         # Called with the reason when a normal session has ended without a logout
@@ -190,18 +190,20 @@ class Connections:
 
     # `ConnectionOwner`
 
-    def open_session(self, agreement: LoginResult, connection: Connection) -> Session:
-        if cable := self._cut_cables.get(agreement.initiator_name):
+    def open_session(self, login_result: LoginResult, connection: Connection) -> Session:
+        if cable := self._cut_cables.get(login_result.initiator_name):
             cable.swallow_login(connection)
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, CloseReason.INJECTED_FREEZE)
-        session = self.sessions.open(agreement, connection, connection.peer.address)
+        session = self.sessions.open(login_result, connection, connection.peer.address)
         self.logins["accepted"] += 1
         if session.nexus is not None:  # discovery is open to everybody
             self.limits.keep(connection)
             self._service.refusals.forget(
-                agreement.initiator_name, connection.peer.address, agreement.terms.name or ""
+                login_result.initiator_name,
+                connection.peer.address,
+                login_result.options.name or "",
             )
-            warn_of_left_registrations(session.nexus)
+            warn_of_stale_registrations(session.nexus)
         return session
 
     def login_held(self, event: LoginHeld, connection: Connection) -> None:
@@ -234,7 +236,7 @@ class Connections:
             peer=peer,
             status=f"{status:04x}",
             reason=event.error,
-            hint=ADMIT_HINT if status == LoginStatus.AUTHORIZATION_FAILURE else None,
+            hint=ALLOW_HINT if status == LoginStatus.AUTHORIZATION_FAILURE else None,
         )
         if status in STATUSES:
             self._service.refusals.add(
@@ -245,8 +247,8 @@ class Connections:
         session = self.sessions.by_tsih[tsih]
         self.sessions.close(session, nexus_lost=nexus_lost)
         if session.nexus is not None:
-            warn_of_left_registrations(session.nexus)  # the initiator may already have reconnected
-            is_frozen = session.agreement.initiator_name in self._cut_cables
+            warn_of_stale_registrations(session.nexus)  # the initiator may already have reconnected
+            is_frozen = session.login_result.initiator_name in self._cut_cables
             if not (session.connection.closing or is_frozen):
                 self.on_lost(session, session.connection, reason)
 
@@ -301,7 +303,7 @@ class Connections:
     def _connections_of(self, initiator: str | None) -> list[Connection]:
         """Return the connections that have a session, of one initiator or of all."""
         return self._connections_where(
-            lambda session: initiator in (None, session.agreement.initiator_name)
+            lambda session: initiator in (None, session.login_result.initiator_name)
         )
 
     def _connections_where(self, wanted: Callable[[Session], bool]) -> list[Connection]:

@@ -15,7 +15,7 @@ from ..iscsi.keys import Limits
 from ..iscsi.target.login import NO_TARGET, LoginError, LoginOptions
 from ..log import log_event
 from .access.acl import Address, credentials, engine_limits, parse_address
-from .access.denied_logins import ADMIT_HINT
+from .access.denied_logins import ALLOW_HINT
 from .local_addresses import in_container
 from .portal import Peer, Portal
 from .running_config import RunningConfig
@@ -55,7 +55,7 @@ class PeerPolicy:
         target = targets.get(target_name)
         if target is None:
             if target_name == REPLACED:
-                self._service.on_news()
+                self._service.on_takeover_notice()
             raise LoginError(LoginStatus.NOT_FOUND, "the target does not exist")
         address = self._peer.address
         if targets.rule_for(target_name, initiator_name, address) is None:
@@ -98,7 +98,7 @@ class PeerPolicy:
             initiator=initiator_name,
             peer=self._peer,
             reason=reason,
-            hint=ADMIT_HINT,
+            hint=ALLOW_HINT,
         )
         self._service.refusals.add(initiator_name, self._peer.address, NO_TARGET, reason)
 

@@ -34,7 +34,7 @@ class HeldConnection(Protocol):
     def continue_login(self, refusal: LoginError | None = None) -> None: ...
 
 
-class HeldLogins:
+class DeferredLogins:
     """The logins that are waiting for `find_target`."""
 
     def __init__(self) -> None:

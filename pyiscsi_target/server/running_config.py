@@ -12,7 +12,7 @@ from ..scsi.logical_unit import LogicalUnit
 from ..scsi.scheduling.rate_limits import RateLimit
 from ..scsi.target_device import TargetDevice
 from .access.acl import ConfiguredTargets
-from .access.denied_logins import Refusals
+from .access.denied_logins import DeniedLogins
 from .identity.lun_history import LunDisks
 from .login_routing import FindTarget
 from .portal import Portal
@@ -32,9 +32,9 @@ class RunningConfig:
         self.offline = config.offline_disks  # the disks whose targets are all disabled
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
-        self.refusals = Refusals()
+        self.refusals = DeniedLogins()
         self.find_target: FindTarget | None = None  # None if all targets are served here
-        self.on_news: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
+        self.on_takeover_notice: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
         self.twins: Mapping[int, Endpoint] = {}  # the other gateway's portals, by group tag
         self.ports: Mapping[tuple[str, int], int] = {}
         # By target and initiator. The nexuses hold the strong references.
@@ -108,7 +108,7 @@ class RunningConfig:
         self, target_name: str, initiator_name: str, address: str
     ) -> dict[int, LogicalUnit] | None:
         """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
-        luns = self.targets.admit(target_name, initiator_name, address)
+        luns = self.targets.luns_for(target_name, initiator_name, address)
         if luns is None:
             return None
         return {lun: self.units[disk] for lun, disk in luns.items()}

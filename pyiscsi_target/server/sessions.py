@@ -28,7 +28,7 @@ class Session:
     """An open session. `nexus` and `device` are None in a discovery session."""
 
     tsih: int
-    agreement: LoginResult
+    login_result: LoginResult
     connection: Connection
     address: str
     protocol: TargetSession  # its command window, keys and outstanding commands
@@ -38,23 +38,23 @@ class Session:
 
     @property
     def key(self) -> SessionKey:
-        return session_key(self.agreement)
+        return session_key(self.login_result)
 
     @property
     def log_fields(self) -> dict[str, str]:
         """The fields of log events about the session."""
-        agreement = self.agreement
+        login_result = self.login_result
         return {
-            "initiator": agreement.initiator_name,
-            "target": agreement.terms.name or NO_TARGET,
-            "isid": agreement.isid.hex(),
+            "initiator": login_result.initiator_name,
+            "target": login_result.options.name or NO_TARGET,
+            "isid": login_result.isid.hex(),
         }
 
 
-def session_key(agreement: LoginResult) -> SessionKey:
+def session_key(login_result: LoginResult) -> SessionKey:
     """Return the key of the session that a login requests."""
-    terms = agreement.terms
-    return agreement.initiator_port_name, terms.name, terms.portal_group_tag
+    options = login_result.options
+    return login_result.initiator_port_name, options.name, options.portal_group_tag
 
 
 @dataclass(slots=True)
@@ -68,44 +68,44 @@ class SessionRegistry:
 
     def count_by_target(self) -> dict[str, int]:
         """Return the number of open sessions by target name, with "" for discovery."""
-        return dict(Counter(s.agreement.terms.name or "" for s in list(self.by_key.values())))
+        return dict(Counter(s.login_result.options.name or "" for s in list(self.by_key.values())))
 
-    def open(self, agreement: LoginResult, connection: Connection, address: str) -> Session:
+    def open(self, login_result: LoginResult, connection: Connection, address: str) -> Session:
         """Open the session that a login has negotiated, and close the one that it replaces.
 
         Raises LoginError.
         """
-        key = session_key(agreement)
-        kept = self._session_to_keep(agreement, key)
+        key = session_key(login_result)
+        kept = self._session_to_keep(login_result, key)
         if (old := self.by_key.get(key)) is not None:
             old.connection.close(CloseReason.REINSTATED, nexus_lost=kept is None)
         session = Session(
-            tsih=kept.tsih if kept is not None else self._new_tsih(agreement, address),
-            agreement=agreement,
+            tsih=kept.tsih if kept is not None else self._new_tsih(login_result, address),
+            login_result=login_result,
             connection=connection,
             address=address,
-            protocol=kept.protocol if kept is not None else TargetSession(agreement.parameters),
+            protocol=kept.protocol if kept is not None else TargetSession(login_result.parameters),
         )
         self._attach(session, kept, address)
         self.by_tsih[session.tsih] = self.by_key[key] = session
         return session
 
-    def _session_to_keep(self, agreement: LoginResult, key: SessionKey) -> Session | None:
+    def _session_to_keep(self, login_result: LoginResult, key: SessionKey) -> Session | None:
         """Return the session that continues on this connection (section 6.3.4), if any."""
-        if agreement.tsih == 0:
+        if login_result.tsih == 0:
             return None
-        session = self.by_tsih.get(agreement.tsih)
+        session = self.by_tsih.get(login_result.tsih)
         if session is None or session.key != key:
-            raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session {agreement.tsih}")
-        if session.agreement.cid != agreement.cid:
+            raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, f"no session {login_result.tsih}")
+        if session.login_result.cid != login_result.cid:
             raise LoginError(LoginStatus.TOO_MANY_CONNECTIONS, "MaxConnections is 1")
         return session
 
-    def _new_tsih(self, agreement: LoginResult, address: str) -> int:
+    def _new_tsih(self, login_result: LoginResult, address: str) -> int:
         if len(self.by_tsih) >= TSIH_MAX:
             message = f"the server has {TSIH_MAX} sessions, which is the most that iSCSI allows"
             raise LoginError(LoginStatus.OUT_OF_RESOURCES, message)
-        target, initiator = agreement.terms.name, agreement.initiator_name
+        target, initiator = login_result.options.name, login_result.initiator_name
         if (reason := self.why_full(target, initiator, address)) is not None:
             raise LoginError(LoginStatus.OUT_OF_RESOURCES, reason)
         while True:
@@ -120,13 +120,13 @@ class SessionRegistry:
         the last ones are left for others. Initiators can lie about their names, so sessions are
         counted by name and by address, whichever gives more. An explicit limit has no such reserve.
         """
-        sessions = [s for s in self.by_key.values() if s.agreement.terms.name == target]
+        sessions = [s for s in self.by_key.values() if s.login_result.options.name == target]
         config = self.service.targets.get(target or "")
         limit = config.limits.max_sessions if config else TSIH_MAX  # for discovery
         is_set = config is not None and "max_sessions" in config.limits.model_fields_set
         free = limit - len(sessions)
         own = max(
-            sum(session.agreement.initiator_name == initiator for session in sessions),
+            sum(session.login_result.initiator_name == initiator for session in sessions),
             sum(session.address == address for session in sessions),
         )
         if free > (own if own >= OWN_SESSIONS and not is_set else 0):
@@ -139,20 +139,20 @@ class SessionRegistry:
 
     def _attach(self, session: Session, kept: Session | None, address: str) -> None:
         """Create the I_T nexus (section 4.4.3), or keep that of the replaced connection."""
-        agreement = session.agreement
-        name = agreement.terms.name
+        login_result = session.login_result
+        name = login_result.options.name
         if name is None:
             return
         if name not in self.service.devices and self.service.targets.get(name) is not None:
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "its disks are not available yet")
-        luns = self.service.luns_for(name, agreement.initiator_name, address)
+        luns = self.service.luns_for(name, login_result.initiator_name, address)
         if kept is not None and kept.device is not None and kept.nexus is not None:
             if luns != kept.nexus.luns:  # a reload has just changed them
                 kept.device.detach(kept.nexus, lost=True)
                 raise LoginError(LoginStatus.SESSION_DOES_NOT_EXIST, "its LUNs have changed")
             session.device, session.nexus = kept.device, kept.nexus
             return
-        tag = agreement.terms.portal_group_tag
+        tag = login_result.options.portal_group_tag
         port = self.service.ports.get((name, tag))
         if luns is None or port is None:  # or a reload has just removed the portal
             raise LoginError(
@@ -160,13 +160,15 @@ class SessionRegistry:
             )
         session.device = self.service.devices[name]
         session.nexus = MappedNexus(
-            initiator_name=agreement.initiator_name,
-            initiator_port_name=agreement.initiator_port_name,
+            initiator_name=login_result.initiator_name,
+            initiator_port_name=login_result.initiator_port_name,
             target_port_name=f"{name},t,0x{tag:04x}",
             relative_target_port=port,
             luns=luns,
         )
-        session.nexus.limit = self.service.rate_limit_for(name, agreement.initiator_name, address)
+        session.nexus.limit = self.service.rate_limit_for(
+            name, login_result.initiator_name, address
+        )
         session.device.attach(session.nexus)
 
     def close(self, session: Session, *, nexus_lost: bool) -> None:

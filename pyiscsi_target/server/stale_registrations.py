@@ -31,7 +31,7 @@ def left_registrations(unit: LogicalUnit) -> list[str]:
     return sorted({port for port, _ in left if device_name(port) in shut_out})
 
 
-def warn_of_left_registrations(nexus: MappedNexus) -> None:
+def warn_of_stale_registrations(nexus: MappedNexus) -> None:
     """Log the stale registrations of an initiator whose session has just started or ended."""
     initiator = device_name(nexus.initiator_port_name)
     for unit in set(nexus.luns.values()):

@@ -201,13 +201,13 @@ class StateStore(StateReader):
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
 
-    def alone(self, name: str) -> AbstractContextManager[object]:
+    def locked(self, name: str) -> AbstractContextManager[object]:
         """Keep other threads from loading or saving the document during the block."""
         return self._locks.setdefault(name, RLock())
 
     def load(self, name: str) -> Document | None:
         """See `StateReader.load`. Also rewrites the document if one of its files is damaged."""
-        with self.alone(name):
+        with self.locked(name):
             found = self._load(name)
             if found.document is not None and not found.complete:
                 self.save(name, found.document)
@@ -217,13 +217,13 @@ class StateStore(StateReader):
 
     def create(self, name: str, document: Document) -> None:
         """Save a document unless it exists, so that its files are allocated. Raises StateError."""
-        with self.alone(name):
+        with self.locked(name):
             if self._read_files(name).never_saved:
                 self.save(name, document)
 
     def save(self, name: str, document: Document) -> None:
         """Save a document durably. Raises StateError, leaving the old version in effect."""
-        with self.alone(name):
+        with self.locked(name):
             self._save(name, document)
 
     def _save(self, name: str, document: Document) -> None:
@@ -290,7 +290,7 @@ class DryRunStore(StateStore):
         except OSError as error:
             raise StateError(f"state_dir {self.directory}: {reason(error)}") from error
 
-    def alone(self, name: str) -> AbstractContextManager[object]:
+    def locked(self, name: str) -> AbstractContextManager[object]:
         return contextlib.nullcontext()
 
     def load(self, name: str) -> Document | None:

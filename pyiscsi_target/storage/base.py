@@ -195,7 +195,7 @@ class BackingStore(ABC):
     """False for the placeholder of a disk that cannot be opened (`unavailable`)."""
 
     @property
-    def room_for_calls(self) -> int:
+    def free_slots(self) -> int:
         """How many more calls the store can accept now; 0 or less if the disk is slow."""
         return THREADS_PER_STORE
 

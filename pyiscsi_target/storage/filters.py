@@ -27,8 +27,8 @@ class FilterStore(BackingStore):
         self.capabilities = inner.capabilities
 
     @property
-    def room_for_calls(self) -> int:
-        return self.inner.room_for_calls
+    def free_slots(self) -> int:
+        return self.inner.free_slots
 
     @property
     def locked_fd(self) -> int | None:
@@ -116,8 +116,8 @@ class DelayStore(FilterStore):
         self._workers = Workers(name)
 
     @property
-    def room_for_calls(self) -> int:
-        return min(self._workers.room_for_calls, self.inner.room_for_calls)
+    def free_slots(self) -> int:
+        return min(self._workers.free_slots, self.inner.free_slots)
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
         return False

@@ -20,8 +20,8 @@ class RawStore(BackingStore):
         self._block_size = block_size
 
     @property
-    def room_for_calls(self) -> int:
-        return self.file.room_for_calls
+    def free_slots(self) -> int:
+        return self.file.free_slots
 
     @property
     def locked_fd(self) -> int | None:

@@ -20,7 +20,7 @@ from ..admin.actions.context import ActionContext
 from ..admin.control import ControlError, Json, NotRunning
 from ..admin.handlers.faults import FaultOptions
 from ..admin.schema import StatusReport
-from ..admin.validation import first_mistake
+from ..admin.validation import describe_error
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
@@ -254,4 +254,4 @@ async def _invalid(request: Request, error: Any) -> Response:
     # Omit "body" and the action's name from the error's location.
     skipped = 2 if request.url.path == ACTIONS else 1
     errors = [{**one, "loc": one["loc"][skipped:]} for one in error.errors()]
-    return JSONResponse({"detail": first_mistake(errors)}, HTTPStatus.UNPROCESSABLE_ENTITY)
+    return JSONResponse({"detail": describe_error(errors)}, HTTPStatus.UNPROCESSABLE_ENTITY)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pyiscsi_target.admin.backup_client import instant_of
+from pyiscsi_target.admin.backup_client import point_in_time_of
 from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.backup.point_in_time import PointInTimeLost
 from pyiscsi_target.client.cdbs import read_16, write_16
@@ -73,7 +73,7 @@ class Gate:
 
     def _run(self):
         config = self.live.app.service.config
-        with instant_of(config, Path("config.toml"), self.disks) as instant:
+        with point_in_time_of(config, Path("config.toml"), self.disks) as instant:
             self._loop.call_soon_threadsafe(self.taken.set)
             self._goes_on.wait()
             return contents(instant) if self._reads else {}
@@ -140,7 +140,7 @@ async def test_what_a_restored_server_needs(tmp_path):
         config = live.app.service.config
 
         def read():
-            with instant_of(config, tmp_path / "config.toml", ["small", "gone"]) as instant:
+            with point_in_time_of(config, tmp_path / "config.toml", ["small", "gone"]) as instant:
                 assert contents(instant) == {"small": bytes(MIB)}
                 return instant
 
@@ -156,13 +156,13 @@ async def test_what_a_restored_server_needs(tmp_path):
 def test_without_a_server(tmp_path):
     config = config_of(tmp_path, disks={"disk": {"path": "disk.img", "size": MIB}})
     (tmp_path / "disk.img").write_bytes(b"data" * (MIB // 4))
-    with instant_of(config, tmp_path / "config.toml", ["disk"]) as instant:
+    with point_in_time_of(config, tmp_path / "config.toml", ["disk"]) as instant:
         assert contents(instant) == {"disk": b"data" * (MIB // 4)}
-    with instant_of(config, tmp_path / "config.toml", ["disk"]):
+    with point_in_time_of(config, tmp_path / "config.toml", ["disk"]):
         pass  # given up
     with (
         pytest.raises(ControlError, match="no server is running"),
-        instant_of(config, tmp_path / "config.toml", ["disk"], needs_server=True),
+        point_in_time_of(config, tmp_path / "config.toml", ["disk"], needs_server=True),
     ):
         pass
 

@@ -103,7 +103,7 @@ async def test_the_rounds_find_a_fault(tmp_path, monkeypatch, fault):
     async with serving(config_of(tmp_path), tmp_path) as live:
         monkeypatch.setattr(*fault)
         if fault[1] == "stopped":
-            monkeypatch.setattr(TaskSet, "let_all_wait_for", _nobody_waits)
+            monkeypatch.setattr(TaskSet, "mark_stale", _nobody_waits)
         if fault[1] == "check_state":  # also of commands that have waited
             monkeypatch.setattr(admission, "check_state", _not_checked)
         with pytest.raises(Violation):

@@ -352,7 +352,7 @@ async def test_an_abort_through_one_target_reaches_tasks_of_another(tmp_path):
         fence = asyncio.create_task(of(b).preempt(KEY_B, KEY_A, KIND, abort=True))
         unit = cluster.live.app._units["disk"]
         await cluster.live.until(lambda: len(unit.reservations.registrations) == 1)
-        assert all(task.aborted for task in unit.tasks.begun() if task.cdb[0] == 0x8A)
+        assert all(task.aborted for task in unit.tasks.running() if task.cdb[0] == 0x8A)
         assert not fence.done()
         store.gate.set()
         await fence

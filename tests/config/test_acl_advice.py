@@ -16,7 +16,7 @@ NODE = "iqn.2026-11.lab.example:node1"
 
 def admits(directory, rules, name, address="192.0.2.7"):
     config = config_of(directory, targets={TARGET: {"initiators": rules}})
-    return ConfiguredTargets(config).admit(TARGET, name, address) is not None
+    return ConfiguredTargets(config).luns_for(TARGET, name, address) is not None
 
 
 def warnings(directory, rules):

@@ -40,7 +40,7 @@ def take(folder, targets, *, images=IMAGES, **more):
 
 
 def luns_of(config, initiator, name=TARGET):
-    luns = ConfiguredTargets(config).admit(name, initiator, "192.0.2.9")
+    luns = ConfiguredTargets(config).luns_for(name, initiator, "192.0.2.9")
     return None if luns is None else dict(luns)
 
 

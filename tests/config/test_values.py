@@ -7,7 +7,6 @@ import pytest
 from pyiscsi_target.config.values import (
     Endpoint,
     Secret,
-    doubt_throughput,
     format_size,
     parse_disk_size,
     parse_endpoint,
@@ -15,6 +14,7 @@ from pyiscsi_target.config.values import (
     parse_size,
     parse_throughput,
     read_secret,
+    throughput_warning,
 )
 from pyiscsi_target.iscsi.constants import ISCSI_PORT
 
@@ -119,7 +119,7 @@ def test_throughputs():
 )
 def test_a_throughput_in_bits(text, bytes_per_second, unambiguous):
     assert parse_throughput(text) == parse_throughput(unambiguous) == bytes_per_second
-    assert f"write {unambiguous!r}" in str(doubt_throughput(text))
+    assert f"write {unambiguous!r}" in str(throughput_warning(text))
     assert parse_size("400 Mb") == 400 * 10**6  # only throughputs count bits
 
 

@@ -80,8 +80,8 @@ def test_13_12_both_directions_are_independent():
     target = Target()
     peer = EnginePeer(target)
     peer.log_in(("MaxRecvDataSegmentLength", "1024"))
-    assert target.connection.agreement is not None
-    parameters = target.connection.agreement.parameters
+    assert target.connection.login_result is not None
+    parameters = target.connection.login_result.parameters
     assert parameters.max_send_data_segment_length == 1024
     assert parameters.max_recv_data_segment_length == 262144
     assert peer.answers["MaxRecvDataSegmentLength"] == "262144"
@@ -91,16 +91,16 @@ def test_13_12_undeclared_means_8192():
     """RFC 7143 13.12: MaxRecvDataSegmentLength is 8192 until it is declared."""
     target = Target()
     EnginePeer(target).log_in()
-    assert target.connection.agreement is not None
-    assert target.connection.agreement.parameters.max_send_data_segment_length == 8192
+    assert target.connection.login_result is not None
+    assert target.connection.login_result.parameters.max_send_data_segment_length == 8192
 
 
 def test_13_14_first_burst_never_exceeds_max_burst():
     """RFC 7143 13.14: FirstBurstLength is never larger than MaxBurstLength."""
     target = Target()
     EnginePeer(target).log_in(("MaxBurstLength", "4096"))
-    assert target.connection.agreement is not None
-    parameters = target.connection.agreement.parameters
+    assert target.connection.login_result is not None
+    parameters = target.connection.login_result.parameters
     assert parameters.first_burst_length <= parameters.max_burst_length == 4096
 
 

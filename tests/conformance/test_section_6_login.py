@@ -89,8 +89,8 @@ class TestLoginPhaseStart:
         target = Target()
         peer = EnginePeer(target)
         peer.login([pair for pair in names() if pair[0] != "SessionType"])
-        assert target.connection.agreement is not None
-        assert not target.connection.agreement.discovery
+        assert target.connection.login_result is not None
+        assert not target.connection.login_result.discovery
 
     def test_11_13_5_unknown_target(self):
         """RFC 7143 11.13.5: A Login Response with a status class other than 0 closes the
@@ -160,7 +160,7 @@ class TestRedirection:
         peer = held_login(transit(1, 3))
         event = peer.target.connection.resume_login()
         assert isinstance(event, SessionRequested)
-        peer.target.connection.accept_session(TSIH, TargetSession(event.agreement.parameters))
+        peer.target.connection.accept_session(TSIH, TargetSession(event.login_result.parameters))
         assert answer_to(peer)[0].tsih == TSIH
 
     def test_the_terms_may_change_while_a_login_is_held(self):
@@ -382,5 +382,5 @@ class TestNegotiation:
         """RFC 7143 4.2.7.1: iSCSI names are compared in their normalized form."""
         target = Target()
         EnginePeer(target).login(names(TARGET_NAME.upper(), INITIATOR_NAME.upper()))
-        assert target.connection.agreement is not None
-        assert target.connection.agreement.initiator_name == INITIATOR_NAME
+        assert target.connection.login_result is not None
+        assert target.connection.login_result.initiator_name == INITIATOR_NAME

@@ -64,10 +64,10 @@ class Server:
     ):
         """A connection whose login came as far as its session."""
         connection = Connection(self.registry)
-        agreement = LoginResult(
+        login_result = LoginResult(
             initiator, isid, tsih, cid, LoginOptions(target, Limits(), group), Parameters()
         )
-        connection.session = self.registry.open(agreement, connection, "127.0.0.1")
+        connection.session = self.registry.open(login_result, connection, "127.0.0.1")
         return connection
 
 

@@ -427,7 +427,7 @@ async def test_an_osd_that_does_not_answer_stops_only_its_own_disks(tmp_path):
                     asyncio.create_task(session.read(1, number * blocks, blocks))
                     for number in range(120)
                 ]
-                begun = live.app._units["frozen"].tasks.begun
+                begun = live.app._units["frozen"].tasks.running
                 await live.until(lambda: sum(1 for _ in begun()) > 110)
                 assert await session.read(0, 0, 1) == b"here" * 128
                 assert not any(read.done() for read in reads)

@@ -11,8 +11,8 @@ from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.disks.backend import OpenOptions
 from pyiscsi_target.disks.file import File
-from pyiscsi_target.disks.file_checks import names_that_change
-from pyiscsi_target.disks.identities import DOCUMENT, identities_of, note_image
+from pyiscsi_target.disks.file_checks import unstable_device_paths
+from pyiscsi_target.disks.identities import DOCUMENT, identities_of, record_image
 from pyiscsi_target.disks.images import KnownDisks
 from pyiscsi_target.disks.records import DiskRecords
 from pyiscsi_target.state.store import StateStore
@@ -124,7 +124,7 @@ def test_a_device_that_was_detached(machine):
     machine.start("disk")
     config = config_of(machine.folder, disks={"disk": {"path": "disk"}})
     directory = config.server.state_dir
-    note_image("disk", config.disks["disk"], directory)
+    record_image("disk", config.disks["disk"], directory)
     path = machine.folder / "disk"
     assert [*KnownDisks(directory).names_of(path)] == ["disk"]
     machine.plug("disk", new)
@@ -160,7 +160,7 @@ def test_a_name_that_may_change(machine):
     paths = ["dev/sdb", "dev/vda", links["nvme0n1"], "dev/sdd", "file.img"]
     disks = {str(number): {"path": str(path)} for number, path in enumerate(paths)}
     config = config_of(machine.folder, disks=disks)
-    found = dict(names_that_change(config, machine.folder))
+    found = dict(unstable_device_paths(config, machine.folder))
     assert [key[1] for key in found] == ["0", "1"]
     assert f"use '{links['sdb']}'" in found["disks", "0", "path"]
 
@@ -205,7 +205,7 @@ def test_check_does_not_recommend_a_shared_wwn(machine):
     for path, found in ((first.node, first), (shared, first), (second.node, second)):
         machine.plug(path, found)
         config = config_of(machine.folder, disks={"disk": {"path": str(path)}})
-        ((_, message),) = names_that_change(config, machine.folder)
+        ((_, message),) = unstable_device_paths(config, machine.folder)
         assert "naa.5001 is not unique" in message
         assert message.endswith(f"use '{port}'" if found is first else "unique")
 
@@ -267,7 +267,7 @@ async def test_a_resize_does_not_record_a_device_that_is_not_served(tmp_path, lo
         redirect(tmp_path, loops[1])
         with pytest.raises(ControlError, match="the device has"):
             await request(config, "resize", size_bytes=2 * MIB)
-    note_image("disk", config.disks["disk"], config.server.state_dir)  # nor does a detach
+    record_image("disk", config.disks["disk"], config.server.state_dir)  # nor does a detach
     with pytest.raises(StorageError, match="is not the same device"):
         await asyncio.to_thread(Machine(tmp_path, None).start, "link")
 

@@ -489,7 +489,7 @@ async def test_a_disk_is_opened_again_after_a_failed_close(tmp_path, monkeypatch
             raise StorageError(StorageFault.MEDIUM, "the last flush failed")
 
         monkeypatch.setattr(store, "close", fail)
-        async with live.app._units["a"].tasks.hold():
+        async with live.app._units["a"].tasks.quiesce():
             with pytest.raises(StorageError, match="the last flush failed"):
                 await served.exchange(lambda locks: None)
         assert await read(peer, 0) == b"before"
@@ -518,7 +518,7 @@ async def test_exchanging_a_file_logs_no_errors(tmp_path, monkeypatch):
 
     disks = {"a": {"path": "a.vhdx", "size": SIZE}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
-        async with live.app._units["a"].tasks.hold():
+        async with live.app._units["a"].tasks.quiesce():
             await live.app._disks.by_name["a"].exchange(replace_and_wait)
         assert not live.events("no_space_known")
         assert not live.events("disk_file_lost")
@@ -534,7 +534,7 @@ async def test_a_disk_that_disappears_during_a_request(tmp_path):
         live.allowed_error = "disk_not_ready"
         peer = await live.log_in()
         await write(peer, 0, b"before")
-        async with live.app._units["a"].tasks.hold():
+        async with live.app._units["a"].tasks.quiesce():
             with pytest.raises(StorageError, match=r"(?i)no such file"):
                 await live.app._disks.by_name["a"].exchange(lambda locks: image.rename(aside))
         assert await not_ready(peer, 0)

@@ -6,7 +6,7 @@ import pytest
 
 from pyiscsi_target.disks.identities import DOCUMENT
 from pyiscsi_target.state.store import StateStore
-from pyiscsi_target.storage.images.snapshots import size_then, take_snapshot
+from pyiscsi_target.storage.images.snapshots import snapshot_size, take_snapshot
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of
@@ -57,7 +57,7 @@ def test_the_size_of_a_snapshot_of_a_served_disk(tmp_path):
     image = put(tmp_path / "a.vhd", made_by(b"vpc ", new_fixed(SIZE)))
     snapshot = take_snapshot(image, "one", size_bytes=SHOWN).path
     with open_image(image, read_only=False):
-        assert size_then(image, snapshot) == SHOWN
+        assert snapshot_size(image, snapshot) == SHOWN
 
 
 @pytest.mark.parametrize("new", [new_fixed, new_dynamic])

@@ -94,7 +94,7 @@ async def test_writes_that_wait_for_a_disk(tmp_path, monkeypatch):
 
     The path that is alive answers pings, so its writes wait and are not refused.
     """
-    monkeypatch.setattr(HeldStore, "room_for_calls", 0)  # a slow disk: one place for each thread
+    monkeypatch.setattr(HeldStore, "free_slots", 0)  # a slow disk: one place for each thread
     async with serving(config_of(tmp_path), tmp_path) as live:
         dead, alive = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         store = live.hold()
@@ -176,6 +176,6 @@ async def test_a_session_continues_on_a_new_connection(tmp_path):
         (session,) = live.app.connections.sessions.by_tsih.values()
         assert session.device is not None
         assert session.nexus is not None
-        session.device.doubt(session.nexus, True)
+        session.device.set_in_doubt(session.nexus, True)
         new = await (await live.connect()).log_in(tsih=old.tsih)
         assert await write(new, 0, b"n") == Status.GOOD

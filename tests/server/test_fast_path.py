@@ -113,7 +113,7 @@ async def limit(world):
 @asynccontextmanager
 async def hold(world):
     """The commands wait for the end of a hold."""
-    held = world.lu.tasks.hold()
+    held = world.lu.tasks.quiesce()
     await held.__aenter__()
     tasks = world.lu.tasks.unfinished
 

@@ -221,7 +221,7 @@ async def request(live, name, **arguments):
 
 async def test_requests_do_not_wait_for_a_disk_for_ever(tmp_path, monkeypatch):
     """Or no disk could be changed any more. Hosts can go on where the disk answers."""
-    monkeypatch.setattr(task_set, "HOLD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(task_set, "QUIESCE_TIMEOUT_S", 0.01)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold("hanging")
@@ -250,7 +250,7 @@ async def test_a_snapshot_does_not_wait_for_a_flush_for_ever(tmp_path, monkeypat
     monkeypatch.setattr(AioContext, "acquire", lambda: None)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         monkeypatch.setattr(blocking, "sync_file", sync)
-        monkeypatch.setattr(snapshots, "HOLD_TIMEOUT_S", 0.5)  # the sync must begin
+        monkeypatch.setattr(snapshots, "QUIESCE_TIMEOUT_S", 0.5)  # the sync must begin
         try:
             with pytest.raises(ControlError, match=r"hanging.* still has I/O in progress"):
                 await request(live, "snapshot", disks=["hanging"], snapshot="one")

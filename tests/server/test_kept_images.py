@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from pyiscsi_target.disks.identities import DOCUMENT, note_image
+from pyiscsi_target.disks.identities import DOCUMENT, record_image
 from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of, parse_footer
@@ -74,6 +74,6 @@ def test_a_disk_whose_geometry_was_its_size(tmp_path, was_detached):
     forget(tmp_path, "served_bytes", "image")
     if was_detached:
         config = config_of(tmp_path, disks={"disk": disk})
-        note_image("disk", config.disks["disk"], config.server.state_dir)
+        record_image("disk", config.disks["disk"], config.server.state_dir)
     for _ in range(2):
         assert serve(tmp_path, disk) == (None, geometry_of(size).size_bytes)

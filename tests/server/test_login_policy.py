@@ -161,12 +161,12 @@ def test_terms_of_a_target(tmp_path):
     }
     portals = ["192.0.2.1", "192.0.2.2"]
     rules = policy(tmp_path, portals, arrived_at="192.0.2.2", reached=1, targets=targets)
-    terms = rules.target_terms(INITIATOR, TARGET)
-    assert (terms.name, terms.alias, terms.portal_group_tag) == (TARGET, "two disks", 2)
-    assert (terms.limits.header_digest, terms.limits.data_digest) == ("CRC32C", "None")
-    assert terms.limits.first_burst_length == 128 * 1024
-    assert terms.queue_depth == 7
-    assert terms.credentials == ()
+    options = rules.target_terms(INITIATOR, TARGET)
+    assert (options.name, options.alias, options.portal_group_tag) == (TARGET, "two disks", 2)
+    assert (options.limits.header_digest, options.limits.data_digest) == ("CRC32C", "None")
+    assert options.limits.first_burst_length == 128 * 1024
+    assert options.queue_depth == 7
+    assert options.credentials == ()
 
 
 @pytest.mark.parametrize(

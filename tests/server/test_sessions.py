@@ -124,10 +124,10 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
 class FakeConnection:
     def __init__(self, registry, tsih):
         self.registry = registry
-        agreement = LoginResult(
+        login_result = LoginResult(
             INITIATOR, ISID, tsih, 0, LoginOptions(TARGET, Limits()), Parameters()
         )
-        self.session: Session | None = registry.open(agreement, self, "192.0.2.1")
+        self.session: Session | None = registry.open(login_result, self, "192.0.2.1")
 
     def close(self, reason="", *, nexus_lost=True):
         if self.session is not None:
@@ -156,7 +156,7 @@ def test_logins_and_ends_in_any_order():
             assert [*unit.attentions.nexuses] == [*device._attached]
 
 
-# Refusals
+# DeniedLogins
 
 
 async def refusal(live, **more):
@@ -185,7 +185,7 @@ async def test_sessions_of_a_target_are_limited(tmp_path):
         await (await live.connect()).log_in(second, isid=third)
         await live.log_in(None, isid=third)
         (newest,) = [
-            s for s in live.app.connections.sessions.by_key.values() if s.agreement.isid == ISID
+            s for s in live.app.connections.sessions.by_key.values() if s.login_result.isid == ISID
         ]
         assert newest.connection is not None
         assert live.app.connections.sessions.count_by_target() == {TARGET: 2, second: 1, "": 1}

@@ -21,7 +21,7 @@ DISKS = {"disk": {"path": "disk.img", "size": 16 * MIB}}
 class SubmittingStore(FilterStore):
     """Submitted requests reach the medium, and complete, only in `complete`."""
 
-    room_for_calls = THREADS_PER_STORE
+    free_slots = THREADS_PER_STORE
 
     def __init__(self, inner):
         super().__init__(inner)
@@ -171,7 +171,7 @@ async def test_a_failed_completion_is_a_medium_error(rig, writes):
 
 
 async def test_a_slow_disk_gets_no_more_requests_than_it_has_slots(rig):
-    rig.store.room_for_calls = 0
+    rig.store.free_slots = 0
     for lba in range(THREADS_PER_STORE):
         await rig.submit(rig.one, lba)
     queued = rig.two.command(write_16(100, 1, fua=True), data=bytes(BLOCK), immediate_bytes=BLOCK)

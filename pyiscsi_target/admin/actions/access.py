@@ -81,7 +81,7 @@ class Admit(Action):
                 raise config_error(context.file, key, f"{self.initiator!r} {error}") from None
             return _allow(context, edit, target, names)
 
-    def from_page(self, context: ActionContext) -> Self:
+    def for_web_ui(self, context: ActionContext) -> Self:
         """Reject a list, because an initiator that calls itself `a,b` would let two others in."""
         if len(copied_names(self.initiator)) > 1:
             raise UsageError(f"{self.initiator!r} contains several names; allow one at a time")
@@ -109,7 +109,7 @@ def initiator_entries(texts: Sequence[str], config: Config, context: ActionConte
 
 def _warn_if_unqualified(host: str, context: ActionContext) -> None:
     if "." not in host:
-        context.tell(
+        context.notify(
             logging.WARNING,
             f'Assuming that "{host}" is a Windows computer in a workgroup. For a domain member, use'
             " its fully qualified DNS name. For other systems, use the IQN.",
@@ -166,20 +166,20 @@ class Deny(Action):
 def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, name: str) -> None:
     rule = RuleIndex(config.targets[target].initiators).first(name, None)
     if rule is not None:
-        context.tell(logging.WARNING, f"The entry {str(rule)!r} still allows {name}.")
+        context.notify(logging.WARNING, f"The entry {str(rule)!r} still allows {name}.")
 
 
 def _warn_of_reservations(context: ActionContext, config: Config) -> None:
     """Warn about disks that are reserved by initiators that `config` no longer allows."""
-    from ..status.disk_problems import held_by_removed  # imports most of the server
+    from ..status.disk_problems import held_by_denied  # imports most of the server
 
     targets = ConfiguredTargets(config)
     for disk in read_reservations(config)[0]:
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
-        problem = held_by_removed(holders, disk["disk"], targets, str(context.file))
+        problem = held_by_denied(holders, disk["disk"], targets, str(context.file))
         if problem is not None:
-            context.tell(logging.WARNING, f"{problem.text} {problem.remedy}")
-            context.tell(logging.WARNING, f"  {problem.command}")
+            context.notify(logging.WARNING, f"{problem.text} {problem.remedy}")
+            context.notify(logging.WARNING, f"  {problem.command}")
 
 
 class DismissDeniedLogin(Action):

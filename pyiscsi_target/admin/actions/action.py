@@ -91,7 +91,7 @@ def requested_size(text: str, context: ActionContext) -> EnteredSize:
     except ValueError as error:
         raise UsageError(f"{text!r} {error}") from error
     if (warning := size_warning(text)) is not None:
-        context.tell(logging.WARNING, warning)
+        context.notify(logging.WARNING, warning)
     return size
 
 
@@ -141,7 +141,7 @@ class Action(BaseModel, ABC):
     def run(self, context: ActionContext, /) -> Outcome:
         """Carry out the action, or preview it in a dry run. Blocking. Raises ExpectedError."""
 
-    def from_page(self, context: ActionContext, /) -> Self:
+    def for_web_ui(self, context: ActionContext, /) -> Self:
         """Apply the web UI's restrictions, and return the action as the CLI would receive it.
 
         Raises ExpectedError if the web UI may not do this.
@@ -153,13 +153,13 @@ class Action(BaseModel, ABC):
         arguments: list[str] = []
         options: list[str] = []
         for name, field in fields_of(type(self)):
-            value, flags = getattr(self, name), marked(field, Flags)
+            value, flags = getattr(self, name), annotation_of(field, Flags)
             if (option := option_of(name, field)) is None:
                 arguments += [value] if isinstance(value, str) else value
             elif flags is not None:
                 options += [flags.options[value][0]] if value in flags.options else []
             elif value != field.default:
-                is_flag = value is True or marked(field, FromStdin) is not None
+                is_flag = value is True or annotation_of(field, FromStdin) is not None
                 for one in value if isinstance(value, tuple) else [value]:
                     options += [option] if is_flag else [option, str(one)]
         if has_config_option(type(self)):
@@ -177,13 +177,13 @@ def fields_of(action: type[Action]) -> Iterator[tuple[str, FieldInfo]]:
     return ((name, one) for name, one in action.model_fields.items() if name != "action")
 
 
-def marked(field: FieldInfo, mark: type[T]) -> T | None:
+def annotation_of(field: FieldInfo, mark: type[T]) -> T | None:
     """Return the field's annotation of type `mark`, if it has one."""
     return next((one for one in field.metadata if isinstance(one, mark)), None)
 
 
 def option_of(name: str, field: FieldInfo) -> str | None:
     """Return the field's command-line option, or None if it is a positional argument."""
-    if (secret := marked(field, FromStdin)) is not None:
+    if (secret := annotation_of(field, FromStdin)) is not None:
         return secret.flag
     return None if field.is_required() else f"--{name}"

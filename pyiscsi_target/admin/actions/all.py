@@ -6,7 +6,7 @@ from typing import Annotated, get_args
 from pydantic import Field, TypeAdapter, ValidationError
 
 from ...util.errors import UsageError
-from ..validation import first_mistake
+from ..validation import describe_error
 from .access import Admit, Allow, Deny, DismissDeniedLogin
 from .action import Action
 from .backup import BackUp
@@ -57,5 +57,5 @@ def action_of(request: Mapping[str, object]) -> Action:
         action: Action = TypeAdapter(AnyAction).validate_python(request)
     except ValidationError as error:
         errors = [{**one, "loc": one["loc"][1:]} for one in error.errors()]  # drop the action
-        raise UsageError(first_mistake(errors)) from error
+        raise UsageError(describe_error(errors)) from error
     return action

@@ -41,7 +41,7 @@ from ...storage.base import StorageError, StorageFault
 from ...storage.file.faults import open_error
 from ...storage.schemes import is_volatile
 from ...util.errors import ExpectedError, UsageError
-from ..backup_client import ServerStarting, instant_of
+from ..backup_client import ServerStarting, point_in_time_of
 from ..backup_report import known_destinations
 from ..command_line import command_line
 from ..control import ControlError
@@ -110,7 +110,7 @@ class BackUp(Action):
             require_unused(folder)
             file_system = self._check_destination(context, config, folder)
             return self._preview(context, self._plan(context, config, folder, file_system))
-        if context.page_of is None:
+        if context.web_state_dir is None:
             return self._run_and_report(context, config, folder)
 
         def run_quietly() -> None:
@@ -120,7 +120,7 @@ class BackUp(Action):
         Thread(target=run_quietly, name="backup", daemon=True).start()  # it may take hours
         return Outcome((f"Started a backup to {folder}. An alert will appear if it fails.",))
 
-    def from_page(self, context: ActionContext) -> Self:
+    def for_web_ui(self, context: ActionContext) -> Self:
         allowed = context.load().server.backup_folder
         if allowed is None or Path(self.folder) != allowed:
             raise ControlError(
@@ -170,10 +170,12 @@ class BackUp(Action):
                     f" mounted; mount it, or to start over in this directory, run `{forget}`",
                 )
             if not backups:
-                context.tell(logging.WARNING, f"{folder}: the earlier backups are no longer there")
+                context.notify(
+                    logging.WARNING, f"{folder}: the earlier backups are no longer there"
+                )
         file_system = FileSystem.probe(folder)
         if warning := file_system.secrets_warning:
-            context.tell(logging.WARNING, warning)
+            context.notify(logging.WARNING, warning)
         return file_system
 
     def _plan(
@@ -182,8 +184,8 @@ class BackUp(Action):
         earlier = backups_in(folder) if folder.is_dir() else []
         image_format = self.format or remembered_format(earlier)
         job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
-        needs_server = context.page_of is not None
-        with instant_of(
+        needs_server = context.web_state_dir is not None
+        with point_in_time_of(
             config, context.file, self.disk, needs_server=needs_server, dry_run=True
         ) as served:
             pass
@@ -200,10 +202,10 @@ class BackUp(Action):
             raise open_error(error, str(error.filename or folder)) from error
         if image_format == "raw" and not file_system.has_holes:
             text = "this file system has no sparse files, so every raw image takes the full size"
-            context.tell(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
+            context.notify(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
         elif earlier and not job.is_incremental:
             text = "every raw image is a full copy on this file system"
-            context.tell(logging.INFO, f"{folder}: {text}; --format vhdx stores only the changes")
+            context.notify(logging.INFO, f"{folder}: {text}; --format vhdx stores only the changes")
         return plan
 
     def _preview(self, context: ActionContext, plan: _Plan) -> Outcome:
@@ -230,7 +232,7 @@ class BackUp(Action):
         lines = _remove(context, plan, interrupted_removals(job.destination), errors)
         damage = [*self._recheck(context, plan)]
         for text in damage:
-            context.tell(logging.WARNING, text)
+            context.notify(logging.WARNING, text)
         if not self.full:
             job.choose_bases()
         new = self._write(context, plan)
@@ -268,10 +270,10 @@ class BackUp(Action):
                 kept = {one.entry.family for one in images if one.backup not in old}
                 due &= kept | {images[0].entry.family}
                 try:
-                    damaged = recheck(images, due, context.tell, progress)
+                    damaged = recheck(images, due, context.notify, progress)
                 except StorageError as error:  # a process has opened an image for writing
                     plan.job.unverified.add(disk)
-                    context.tell(logging.WARNING, f"{error}, so it cannot be verified")
+                    context.notify(logging.WARNING, f"{error}, so it cannot be verified")
                     continue
                 for image in damaged:
                     yield from (f"{image.backup.path}: {text}" for text in problems_of(image))
@@ -286,25 +288,27 @@ class BackUp(Action):
             try:
                 with (
                     context.progress("backing up") as progress,
-                    instant_of(
+                    point_in_time_of(
                         job.config,
                         context.file,
                         self.disk,
-                        needs_server=context.page_of is not None,
+                        needs_server=context.web_state_dir is not None,
                         skip=[*plan.unfit],
                         destination=job.destination_id if job.is_incremental else None,
                         backup=job.id,
                         since=since,
                     ) as served,
                 ):
-                    context.tell(logging.INFO, "Captured the point in time; hosts can continue.")
+                    context.notify(logging.INFO, "Captured the point in time; hosts can continue.")
                     for disk in served.disks:
                         if job.base_for(disk) is not None and not disk.only_changes:
                             text = "its changes were not tracked, so all of it is read"
-                            context.tell(logging.INFO, f'Disk "{disk.name}": {text}.')
+                            context.notify(logging.INFO, f'Disk "{disk.name}": {text}.')
                     return write_backup(job, served, plan.unfit, progress)
             except ServerStarting:
-                context.tell(logging.INFO, "A server is starting; the backup restarts through it.")
+                context.notify(
+                    logging.INFO, "A server is starting; the backup restarts through it."
+                )
 
 
 def _remove(context: ActionContext, plan: _Plan, paths: list[Path], errors: list[str]) -> list[str]:
@@ -318,7 +322,7 @@ def _remove(context: ActionContext, plan: _Plan, paths: list[Path], errors: list
                 raise StillNeeded(f'disk "{min(unverified)}" could not be verified before merging')
             remove_backup(path, children, plan.reserve_bytes)
         except StillNeeded as why:
-            context.tell(logging.WARNING, f"Kept {path}: {why}")
+            context.notify(logging.WARNING, f"Kept {path}: {why}")
         except (StorageError, OSError) as error:
             errors.append(f"{path} could not be removed: {error}")
         else:

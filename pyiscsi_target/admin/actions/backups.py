@@ -82,7 +82,7 @@ class VerifyBackups(Action):
     def run(self, context: ActionContext) -> Outcome:
         return self.verify(context, context.load())
 
-    def from_page(self, context: ActionContext) -> Self:
+    def for_web_ui(self, context: ActionContext) -> Self:
         _require_known(context, self.folder)
         return self
 
@@ -94,7 +94,7 @@ class VerifyBackups(Action):
             return Outcome(
                 changes=tuple(change("verified", f"backup {one.path}") for one in backups)
             )
-        if context.page_of is None:
+        if context.web_state_dir is None:
             return _verify(context, config, folder, backups)
 
         def run_quietly() -> None:
@@ -111,7 +111,7 @@ def _verify(
     destination = folder.parent if is_backup(folder) else folder
     images = [image for backup in backups for image in backup.images.values()]
     with holding(destination / VERIFY_LOCK), context.progress("verifying") as progress:
-        verify_images(images, context.tell, progress)
+        verify_images(images, context.notify, progress)
     lines, damaged = [], []
     for backup in reversed(backups):
         if not backup.path.exists():  # a backup with --keep has removed it meanwhile
@@ -186,7 +186,7 @@ class DeleteBackup(Action):
             backups = backups_in(path.parent)
             with context.progress("verifying") as progress:
                 verify_images(
-                    plan_removal(path, backups, configured).values(), context.tell, progress
+                    plan_removal(path, backups, configured).values(), context.notify, progress
                 )
             return plan_removal(path, backups, configured)
 
@@ -198,7 +198,7 @@ class DeleteBackup(Action):
             remove_backup(path, plan())
         return Outcome((f"Deleted {path}.",))
 
-    def from_page(self, context: ActionContext) -> Self:
+    def for_web_ui(self, context: ActionContext) -> Self:
         raise ControlError("backups can be deleted only with `pyiscsi-target backups delete`")
 
 
@@ -221,7 +221,7 @@ class RestoreDisk(Action):
         bool, Field(description="If there is no intact copy, restore the newest damaged one.")
     ] = False
 
-    def from_page(self, context: ActionContext) -> Self:
+    def for_web_ui(self, context: ActionContext) -> Self:
         raise ControlError("disks can be restored only with `pyiscsi-target backups restore`")
 
     def run(self, context: ActionContext) -> Outcome:
@@ -302,11 +302,11 @@ class RestoreDisk(Action):
     def _choose(self, context: ActionContext, images: list[Image]) -> Image:
         with context.progress("verifying") as progress:
             for image in images:
-                verify_images([image], context.tell, progress)
+                verify_images([image], context.notify, progress)
                 if image.is_good:
                     return image
                 for problem in problems_of(image):
-                    context.tell(logging.WARNING, f"{image.backup.path}: {problem}")
+                    context.notify(logging.WARNING, f"{image.backup.path}: {problem}")
         if not self.damaged:
             raise ExpectedError(
                 f'no copy of disk "{self.disk}" is intact; use --damaged to restore one anyway'
@@ -355,7 +355,7 @@ class RestoreDisk(Action):
         file.parent.mkdir(parents=True, exist_ok=True)
         with new_file(file) as temporary, context.progress("restoring") as progress:
             temporary.unlink()
-            extract(image, temporary, wanted, context.tell, progress)
+            extract(image, temporary, wanted, context.notify, progress)
             if was_good and not image.is_good:
                 raise ExpectedError(f"{image.path}: was damaged while it was being read")
             hand_over(temporary, file.parent)
@@ -376,4 +376,4 @@ class RestoreDisk(Action):
                 )
         except ExpectedError as error:
             text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
-            context.tell(logging.WARNING, text)
+            context.notify(logging.WARNING, text)

@@ -12,7 +12,7 @@ from ...config.create import name_in, new_secret_file, random_secret
 from ...config.edit import add_chap, keep_last_chap, new_content, remove_chap
 from ...config.load import config_error, load_config
 from ...config.model import ChapConfig, Config
-from ...config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, doubt
+from ...config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, likely_typo
 from ...server.access.acl import ConfiguredTargets
 from ...util.errors import UsageError
 from ...util.os_errors import reason
@@ -138,9 +138,11 @@ def _check_secret(secret: str, config: Config, context: ActionContext) -> str:
             raise UsageError("the CHAP secret must differ from the mutual CHAP secret")
     if length > MAX_WINDOWS_SECRET_BYTES:
         limit = MAX_WINDOWS_SECRET_BYTES
-        context.tell(logging.WARNING, f"Windows does not accept secrets longer than {limit} bytes.")
-    if (warning := doubt(secret, "secret")) is not None:
-        context.tell(logging.WARNING, f"The CHAP secret {warning}.")
+        context.notify(
+            logging.WARNING, f"Windows does not accept secrets longer than {limit} bytes."
+        )
+    if (warning := likely_typo(secret, "secret")) is not None:
+        context.notify(logging.WARNING, f"The CHAP secret {warning}.")
     return secret
 
 
@@ -184,7 +186,7 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
         if not edit.config.targets[target].chap:
             raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
         remove_chap(edit.document, target)
-        context.tell(
+        context.notify(
             logging.WARNING,
             "Without CHAP, anyone who can reach the server can claim the name of an allowed"
             " initiator. Turn CHAP off on the initiators too, or their next login will fail.",
@@ -206,7 +208,7 @@ def _warn_of_lockout(
         and targets.authentication(target, one["initiator"], address_of(one)) is targets.get(target)
     }
     if initiators:
-        context.tell(
+        context.notify(
             logging.WARNING,
             "Open sessions are not affected, but these initiators will need the new secret to log"
             f" in again, even after a brief interruption: {listed(sorted(initiators))}",

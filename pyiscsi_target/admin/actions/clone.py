@@ -22,10 +22,10 @@ from ...storage.blocks.buffers import all_zero
 from ...storage.create import ImageFormat, NewImage, fill_new, format_of
 from ...storage.file.new_file import new_file
 from ...storage.images.convert import copy_disk
-from ...storage.images.snapshots import existing_snapshot, list_snapshots, size_then
+from ...storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ...storage.open import open_image, require_place
 from ...storage.schemes import image_path, is_volatile
-from ..backup_client import instant_of
+from ..backup_client import point_in_time_of
 from ..compatibility import require_support
 from ..control import ControlError
 from ..inventory import current_status, list_disks
@@ -71,10 +71,10 @@ class CloneDisk(Action):
             require_place(image, context.file.absolute().parent)
             snapshot = self._check_source(context, config, source, image)
             self._add_to_config(
-                replace(context, tell=lambda level, text: None), edit, source, image
+                replace(context, notify=lambda level, text: None), edit, source, image
             )
             preview = replace(context, dry_run=True).apply(edit, "")
-        context.tell(
+        context.notify(
             logging.WARNING,
             f'The clone has the same partition and file system IDs as disk "{source}". Change them'
             " before you use both disks on one initiator.",
@@ -106,11 +106,11 @@ class CloneDisk(Action):
         if self.snapshot is not None:
             file = images_with_snapshots(config, context.file, [source])[source]
             snapshot = existing_snapshot(file, self.snapshot)
-            if any(one.path == snapshot and not one.whole for one in list_snapshots(file)):
+            if any(one.path == snapshot and not one.is_intact for one in list_snapshots(file)):
                 raise ControlError(f"{snapshot}: cannot be cloned, because it is partly deleted")
             return snapshot
         if (status := current_status(config)) is not None:
-            require_support(config.server.state_dir, "forget_changes")  # as `instant_of` does
+            require_support(config.server.state_dir, "forget_changes")  # as `point_in_time_of` does
         only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
         (info,) = list_disks(only_source, context.file, status)
         if status is None and info["supports_snapshots"] and info["allocated_bytes"] is None:
@@ -133,7 +133,7 @@ class CloneDisk(Action):
         targets = [one for one, target in config.targets.items() if source in target.disks]
         wanted = self.target or (targets[0] if len(targets) == 1 else None)
         target = require_target(config, context.file, wanted)
-        lun = free_lun(config, context.file, target, name, self.lun, context.tell)
+        lun = free_lun(config, context.file, target, name, self.lun, context.notify)
         add_disk(edit.document, name, relative_path(image, context.file), disk.block_size)
         if disk.physical_block_size is not None:
             edit.document["disks"][name]["physical_block_size"] = disk.physical_block_size
@@ -169,8 +169,8 @@ def _copy_disk(
                     await copy.write(piece.offset_bytes, (piece.data,))
                 progress(piece.offset_bytes + piece.length_bytes, size_bytes)
 
-    needs_server = context.page_of is not None
-    with instant_of(config, context.file, [source], needs_server=needs_server) as instant:
+    needs_server = context.web_state_dir is not None
+    with point_in_time_of(config, context.file, [source], needs_server=needs_server) as instant:
         if source in instant.not_ready:
             raise ControlError(f'disk "{source}" is unavailable: {instant.not_ready[source]}')
         disk, pieces = next(instant.read())
@@ -190,7 +190,9 @@ async def _copy_snapshot(
         progress(done_bytes, size_bytes)
 
     disk = config.disks[source]
-    size_bytes = size_then(images_with_snapshots(config, context.file, [source])[source], snapshot)
+    size_bytes = snapshot_size(
+        images_with_snapshots(config, context.file, [source])[source], snapshot
+    )
     directories = disk.parent_folders(config.server.parent_folders)
     async with (
         open_image(

@@ -15,7 +15,7 @@ from ..control import ControlError, Json, NotRunning
 from ..offline import change_disks
 from .secret_files import release_unused
 
-Tell = Callable[[int, str], None]
+Notify = Callable[[int, str], None]
 """Receives a `logging` level and a message for the user."""
 Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
 """Opens a progress display with a title. The display is called with (done, total)."""
@@ -61,12 +61,12 @@ class ActionContext:
     """Gives an action access to a config file and its server."""
 
     file: Path
-    page_of: Path | None = None
+    web_state_dir: Path | None = None
     """For requests from the web UI, the `state_dir` of its server, which must be running."""
     parent_folders: tuple[Path, ...] = ()
     """Additional directories that may contain parent images."""
     dry_run: bool = False
-    tell: Tell = lambda level, text: None
+    notify: Notify = lambda level, text: None
     """Receives warnings and, in a dry run, explanations."""
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
 
@@ -77,7 +77,7 @@ class ActionContext:
         return config.model_copy(update={"server": config.server.model_copy(update=folders)})
 
     def _checked(self, config: Config) -> Config:
-        if self.page_of not in (None, config.server.state_dir.absolute()):
+        if self.web_state_dir not in (None, config.server.state_dir.absolute()):
             raise ControlError(
                 f"{self.file}: state_dir has changed since the server started; restart the server"
                 " or revert the change"
@@ -87,7 +87,7 @@ class ActionContext:
     def explain(self, text: str) -> None:
         """Add an explanation to the preview. Does nothing in a real run."""
         if self.dry_run:
-            self.tell(logging.INFO, text)
+            self.notify(logging.INFO, text)
 
     @contextmanager
     def edit(self) -> Iterator[ConfigEdit]:
@@ -142,7 +142,7 @@ class ActionContext:
                 edit.config, force=force, dry_run=True, candidate=str(draft.absolute())
             )
         except NotRunning:
-            if self.page_of is not None:
+            if self.web_state_dir is not None:
                 raise
             unused = dict.fromkeys(edit.config.disks, DiskUse(None))
             plan = make_plan(edit.config, config, unused, ())
@@ -163,7 +163,7 @@ class ActionContext:
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object
     ) -> Json:
         """Send a disk request to the server, or handle it in this process. See `change_disks`."""
-        needs_server = self.page_of is not None
+        needs_server = self.web_state_dir is not None
         return change_disks(
             config, self.file, request, opens=opens, needs_server=needs_server, **arguments
         )

@@ -12,7 +12,7 @@ from ...config.fields import MAX_LUN
 from ...config.load import config_error
 from ...config.model import DiskConfig
 from ...config.values import format_size
-from ...disks.identities import note_image
+from ...disks.identities import record_image
 from ...disks.images import KnownDisks
 from ...state.store import is_in_use
 from ...storage.ceph.image import Login
@@ -80,7 +80,7 @@ class CreateDisk(Action):
             target = require_target(config, context.file, self.target)
             image = new_image_path(config, context.file, name, FORMATS[self.format])
             size = requested_size(self.size, context)
-            lun = free_lun(config, context.file, target, name, self.lun, context.tell)
+            lun = free_lun(config, context.file, target, name, self.lun, context.notify)
             path = relative_path(image, context.file)
             add_disk(edit.document, name, path, 512, size_bytes=size, kind=self.kind)
             add_lun(edit.document, target, lun, name)
@@ -133,7 +133,7 @@ class Attach(Action):
             elif self.name or self.size or self.format:
                 message = "is already in the config; --name, --size and --format are for new disks"
                 raise config_error(context.file, ("disks", disk), message)
-            lun = free_lun(config, context.file, target, disk, self.lun, context.tell)
+            lun = free_lun(config, context.file, target, disk, self.lun, context.notify)
             add_lun(edit.document, target, lun, disk)
             result = f'Attached disk "{disk}" to target {target} as LUN {lun}.'
             outcome = context.apply(edit, result)
@@ -148,19 +148,19 @@ class Attach(Action):
             raise config_error(context.file, ("disks", name), message)
         known = KnownDisks(config.server.state_dir)
         rename = "detach it and attach it again with --name {}"
-        name = name or unused_name(image, config.disks, known, rename, context.tell)
+        name = name or unused_name(image, config.disks, known, rename, context.notify)
         new = new_disk(
             image,
             requested_size(self.size, context) if self.size else None,
             context.file,
             "--size",
-            context.tell,
+            context.notify,
             format_name=self.format,
             parent_folders=config.server.parent_folders,
             login=Login(config.server.ceph_conf, config.server.ceph_user),
         )
         if self.name:
-            warn_of_known_name(name, image, known, context.tell)
+            warn_of_known_name(name, image, known, context.notify)
         add_disk(edit.document, name, new.path, new.block_size, self.format, new.size_bytes)
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
@@ -168,7 +168,7 @@ class Attach(Action):
             context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")
         return name
 
-    def from_page(self, context: ActionContext) -> Self:
+    def for_web_ui(self, context: ActionContext) -> Self:
         config = context.load()
         if self.disk in config.disks:
             return self
@@ -199,7 +199,7 @@ class Detach(Action):
             disk = edit.config.disks[name]
             explain_removal(name, disk, context)
             if not context.dry_run:
-                note_image(name, disk, edit.config.server.state_dir)
+                record_image(name, disk, edit.config.server.state_dir)
             remove_disk(edit.document, name)
             return context.apply(edit, f'Detached disk "{name}" ({disk.path}).', force=self.force)
 

@@ -11,7 +11,7 @@ from ...disks.file_checks import require_resizable
 from ...storage.base import StorageError, StorageFault
 from ...storage.file.locks import Locks
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, change_snapshots
-from ...storage.images.snapshots import existing_snapshot, size_then, supports_differencing
+from ...storage.images.snapshots import existing_snapshot, snapshot_size, supports_differencing
 from ...storage.open import open_image
 from ..control import Json
 from .context import ActionContext
@@ -62,7 +62,7 @@ class ImageFiles(ActionContext):
             store = open_image(image, read_only=True, parent_folders=self.parent_folders)
             store.close_blocking()
             before_bytes = store.size_bytes
-        size_bytes = size_then(image, existing_snapshot(image, snapshot))
+        size_bytes = snapshot_size(image, existing_snapshot(image, snapshot))
         return {"before_bytes": before_bytes, "size_bytes": size_bytes}
 
     async def _resize(self, image: Path, size_bytes: int, dry_run: bool) -> Json:

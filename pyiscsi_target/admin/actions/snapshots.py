@@ -14,7 +14,7 @@ from ...config.pipe import folder_of
 from ...config.values import format_size
 from ...storage.base import StorageError, StorageFault
 from ...storage.create import ImageFormat
-from ...storage.images.snapshots import existing_snapshot, list_snapshots, size_then
+from ...storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ...storage.schemes import image_path, is_in_ceph
 from ...util.errors import UsageError
 from ..control import Json
@@ -129,7 +129,7 @@ class Restore(_SnapshotAction):
 
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         return {
-            disk: size_then(image, existing_snapshot(image, self.snapshot))
+            disk: snapshot_size(image, existing_snapshot(image, self.snapshot))
             for disk, image in images.items()
             if config.disks[disk].size_bytes is not None
         }

@@ -9,7 +9,7 @@ from pydantic import Field
 from ...config.edit import add_target, remove_disk, remove_target, set_enabled
 from ...config.load import config_error
 from ...config.model import Config
-from ...disks.identities import note_image
+from ...disks.identities import record_image
 from ..compatibility import require_support
 from ..control import ControlError, NotRunning
 from ..inventory import current_status
@@ -137,7 +137,7 @@ class RemoveTarget(Action):
             for disk in disks:
                 explain_removal(disk, config.disks[disk], context)
                 if not context.dry_run:
-                    note_image(disk, config.disks[disk], config.server.state_dir)
+                    record_image(disk, config.disks[disk], config.server.state_dir)
                 remove_disk(edit.document, disk)
             result = f"Removed target {target}. Detached disks: {listed(disks)}."
             return context.apply(edit, result, force=self.force)

@@ -22,7 +22,7 @@ from ...backup.point_in_time import PointInTimeDisk
 from ...disks.disk import ServedDisk
 from ...disks.free_space import warning_bytes
 from ...disks.images import DOCUMENT
-from ...disks.reservations import document_name, is_of_one_disk
+from ...disks.reservations import document_name, is_per_disk
 from ...disks.served import ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import BackingStore, Buffer, StorageError
@@ -88,7 +88,7 @@ class BackupRequests:
                 "disks": [asdict(_describe(one, one in allocated, ready[one])) for one in ready],
                 "not_ready": {one.name: _why_left_out(one) for one in disks if one not in ready},
                 "state": documents,
-                "config_text": disks[0].whole.source.text,
+                "config_text": disks[0].full_config.source.text,
                 "reserves": [*reserves.items()],
             }
 
@@ -99,7 +99,7 @@ class BackupRequests:
         documents = await run_in_thread(partial(_documents, state, [*units]))
         device = (await run_in_thread(state.directory.stat)).st_dev
         async with _quiesced([disk for disk in disks if disk.unit.store.is_ready]) as quiet:
-            stale = {name for name in documents if not is_of_one_disk(name)}
+            stale = {name for name in documents if not is_per_disk(name)}
             stale |= {
                 document_name(name)
                 for name, unit in units.items()
@@ -144,7 +144,7 @@ def _begin_copy(
         assert overlay.parent is not None
         return disk.tracker.copy_of_constant(overlay.parent, scratch), False
     since, *geometry = (request.get("since") or {}).get(disk.name, [None])
-    if geometry != [disk.unit.store.size_bytes, disk.unit.block_size] or disk.used_here:
+    if geometry != [disk.unit.store.size_bytes, disk.unit.block_size] or disk.local_writer:
         since = None
     return disk.tracker.begin_copy(
         scratch, request.get("destination"), str(request.get("backup")), since
@@ -197,9 +197,9 @@ async def _quiesced(disks: Sequence[ServedDisk]) -> AsyncIterator[list[ServedDis
     """
     holds: dict[ServedDisk, tuple[asyncio.Task[None], asyncio.Future[None]]] = {}
 
-    async def hold(disk: ServedDisk, quiet: asyncio.Future[None]) -> None:
+    async def keep_quiesced(disk: ServedDisk, quiet: asyncio.Future[None]) -> None:
         with suppress(TimeoutError):
-            async with disk.unit.tasks.hold():
+            async with disk.unit.tasks.quiesce():
                 quiet.set_result(None)
                 await asyncio.Event().wait()
 
@@ -208,7 +208,7 @@ async def _quiesced(disks: Sequence[ServedDisk]) -> AsyncIterator[list[ServedDis
         for disk in some:
             if disk not in holds:
                 quiet: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-                holds[disk] = asyncio.create_task(hold(disk, quiet)), quiet
+                holds[disk] = asyncio.create_task(keep_quiesced(disk, quiet)), quiet
         if some:
             await asyncio.wait([holds[disk][1] for disk in some], timeout=timeout_s)
         return [disk for disk in some if not holds[disk][1].done()]
@@ -306,7 +306,7 @@ def _load(state: StateStore, names: Iterable[str]) -> dict[str, Document]:
         try:
             document = state.load(name)
         except StateError as error:
-            if isinstance(error, DamagedState) and is_of_one_disk(name):
+            if isinstance(error, DamagedState) and is_per_disk(name):
                 continue  # the disk has lost its reservations
             raise ControlError(str(error)) from error
         if document is not None:

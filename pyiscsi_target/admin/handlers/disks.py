@@ -11,7 +11,7 @@ from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
 from ...scsi.reservations import NexusKey, ReservationsNotSaved, ReservationType, State, purge
 from ...scsi.transport_ids import device_name
-from ...server.access.denied_logins import Refusals
+from ...server.access.denied_logins import DeniedLogins
 from ...storage.base import StorageError
 from ...storage.images.orphans import NO_IMAGES, Images
 from ...storage.images.snapshots import COPY_LIMIT_BYTES
@@ -23,7 +23,7 @@ from .snapshots import SnapshotRequests, initiators_of, quiesced, unknown_disk
 _log = logging.getLogger(__name__)
 
 
-def operator_requests(disks: ServedDisks, refusals: Refusals) -> dict[str, Handler]:
+def operator_requests(disks: ServedDisks, refusals: DeniedLogins) -> dict[str, Handler]:
     """Return the handlers for all disk and login requests, by request name."""
 
     async def refused_logins(request: Json) -> Json:

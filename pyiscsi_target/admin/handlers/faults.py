@@ -26,7 +26,7 @@ from ...scsi.task import Status
 from ...storage.base import StorageFault
 from ..control import ControlError, Handler, Json
 from ..schema import FaultReport
-from ..validation import first_mistake
+from ..validation import describe_error
 from .snapshots import unknown_disk
 
 ErrorName = Literal["medium", "hardware", "not-ready", "busy", "task-set-full", "full"]
@@ -162,7 +162,7 @@ class ActiveFaults:
         try:
             wanted = FaultOptions.model_validate(options)
         except ValidationError as error:
-            raise ControlError(first_mistake(error.errors(include_url=False))) from error
+            raise ControlError(describe_error(error.errors(include_url=False))) from error
         end = ExitStack()
         fault = None
         if wanted.freeze:

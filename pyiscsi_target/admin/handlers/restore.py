@@ -76,7 +76,7 @@ class RestoreRequests:
         if request.get("dry_run"):
             return answer
         try:
-            async with disk.unit.tasks.hold():
+            async with disk.unit.tasks.quiesce():
                 if not is_forced and (use := _use_of(disk)):
                     raise ControlError(use)
                 store = await _take_offline(disk, size_bytes)

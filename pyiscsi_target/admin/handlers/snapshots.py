@@ -17,14 +17,14 @@ from ...disks.in_parallel import for_each
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...scsi.logical_unit import LogicalUnit
-from ...scsi.scheduling.task_set import HOLD_TIMEOUT_S, STILL_WORKS, hold_together
+from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quiesce_together
 from ...scsi.transport_ids import device_name
 from ...storage.base import StorageError
 from ...storage.file.locks import Locks
 from ...storage.images.orphans import NO_IMAGES, Images
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
 from ...storage.images.snapshot_deletion import delete_snapshot, require_deletable
-from ...storage.images.snapshots import COPY_LIMIT_BYTES, size_then, snapshot_path
+from ...storage.images.snapshots import COPY_LIMIT_BYTES, snapshot_path, snapshot_size
 from ...util.threads import run_in_thread, shielded
 from ..control import ControlError, Handler, Json, one_at_a_time
 
@@ -128,7 +128,7 @@ class SnapshotRequests:
         sizes = {}
         for disk, image in images.items():
             store = units[disk].store
-            size = await _in_thread(partial(size_then, image, snapshot_path(image, name)), disk)
+            size = await _in_thread(partial(snapshot_size, image, snapshot_path(image, name)), disk)
             sizes[disk] = {
                 "before_bytes": store.size_bytes if store.is_ready else 0,
                 "size_bytes": size,
@@ -226,7 +226,7 @@ async def quiesced(
     event loop time, so that the caller's work can respect it too. Raises ControlError.
     """
     units = disks.units
-    end_s = asyncio.get_running_loop().time() + HOLD_TIMEOUT_S
+    end_s = asyncio.get_running_loop().time() + QUIESCE_TIMEOUT_S
     left = set(flushed)
 
     async def flush(name: str) -> None:
@@ -238,12 +238,12 @@ async def quiesced(
 
     async with AsyncExitStack() as stack:
         try:
-            await stack.enter_async_context(hold_together([units[name].tasks for name in names]))
+            await stack.enter_async_context(quiesce_together([units[name].tasks for name in names]))
             async with asyncio.timeout_at(end_s):
                 await for_each(flushed, flush)
         except TimeoutError:
-            slow = [name for name in names if any(units[name].tasks.begun())]
-            raise ControlError(f'disk "{[*slow, *left, *names][0]}" {STILL_WORKS}') from None
+            slow = [name for name in names if any(units[name].tasks.running())]
+            raise ControlError(f'disk "{[*slow, *left, *names][0]}" {IO_IN_PROGRESS}') from None
         yield end_s
 
 
@@ -275,7 +275,7 @@ def _name_of(request: Json) -> str:
 async def _in_thread(call: Callable[[], T], disk: str) -> T:
     """Access files in a thread, because their file system may hang. Raises ControlError."""
     try:
-        async with asyncio.timeout(HOLD_TIMEOUT_S):
+        async with asyncio.timeout(QUIESCE_TIMEOUT_S):
             return await run_in_thread(call)
     except TimeoutError:
         message = "a directory that contains disks is not responding; try again when it recovers"

@@ -142,11 +142,11 @@ class DiskProblems:
 
     def _local_writers(self, disk: ServedDisk) -> Iterator[Problem]:
         """Yield an alert if the server itself also uses the image, as with `mount -o loop`."""
-        use = disk.used_here
+        use = disk.local_writer
         if disk.why_not_ready is None and use is not None:
             advice = f" Then {use.advice}." if use.advice else ""
             yield Problem(
-                "used_here",
+                "local_writer",
                 f'Disk "{disk.name}" is also in use on the server: {use.text}.'
                 " Two writers corrupt most file systems.",
                 f"Stop the local use as root, then check the file system on the initiator.{advice}",
@@ -194,7 +194,7 @@ class DiskProblems:
         if state.reservation is None:
             return
         holders = {device_name(key[0]) for key in state.registrations if state.is_holder(key)}
-        removed = held_by_removed(holders, disk.name, self._service.targets, self._config_file)
+        removed = held_by_denied(holders, disk.name, self._service.targets, self._config_file)
         present = {nexus.initiator_name for nexus in disk.unit.attentions.nexuses}
         if removed is not None:
             yield removed
@@ -254,7 +254,7 @@ def _without_file_name(reason: str, disk: ServedDisk) -> str:
     return reason if disk.path is None else reason.replace(str(disk.path), str(disk.path.parent))
 
 
-def held_by_removed(
+def held_by_denied(
     holders: Collection[str], disk: str, targets: ConfiguredTargets, config_file: str
 ) -> Problem | None:
     """Return an alert if none of the reservation holders is allowed to use the disk any more."""

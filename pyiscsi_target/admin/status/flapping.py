@@ -136,7 +136,7 @@ class FlappingPaths:
 def _name_and_address(session: Session, connection: Connection) -> tuple[str, str]:
     """Return the initiator name and address, including the zone of a link-local address."""
     interface = "".join(connection.peer.local_address.partition("%")[1:])
-    return session.agreement.initiator_name, session.address + interface
+    return session.login_result.initiator_name, session.address + interface
 
 
 def _key(session: Session) -> Hashable:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from ...config.iscsi_names import check_form, normalise
 from ...config.model import Config
 from ...iscsi.constants import LoginStatus
-from ...iscsi.target.login import NEEDS_NO_PASSWORD, NEEDS_PASSWORD
+from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED
 from ...log import iso_time
 from ...server.access.acl import ConfiguredTargets
 from ...server.access.denied_logins import DeniedLogin
@@ -128,7 +128,7 @@ class HostProblems:
                     initiator=refusal.initiator,
                     address=refusal.address,
                     target=refusal.target if refusal.target in targets else None,
-                    needs_password=refusal.reason == NEEDS_PASSWORD,
+                    needs_password=refusal.reason == CHAP_REQUIRED,
                 )
 
     def _denial_remedy(self, refusal: DeniedLogin) -> tuple[str | None, str | None]:
@@ -163,7 +163,7 @@ def _chap_remedy(refusal: DeniedLogin, targets: ConfiguredTargets) -> str | None
     """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
     needed = targets.authentication(refusal.target, refusal.initiator, refusal.address)
     chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
-    if refusal.reason == NEEDS_NO_PASSWORD:
+    if refusal.reason == CHAP_NOT_CONFIGURED:
         return "Turn off CHAP for this target on the initiator." if chap is None else None
     if needed is None:
         return "Enter the CHAP user name and secret for discovery on the initiator."

@@ -64,7 +64,7 @@ class LostWrites:
             if disk.path and disk.unit.mode.write_cache_enabled and not disk.unit.read_only
         }
         for session in sessions:
-            initiator, nexus = session.agreement.initiator_name, session.nexus
+            initiator, nexus = session.login_result.initiator_name, session.nexus
             if initiator in self._lost_at:
                 self._returned.add(initiator)
             if cached and nexus is not None and not cached.isdisjoint(nexus.luns.values()):
@@ -89,7 +89,7 @@ class LostWrites:
 
     async def _save(self) -> None:
         def save() -> None:
-            with self._store.alone(DOCUMENT):  # so the last writer saves the newest version
+            with self._store.locked(DOCUMENT):  # so the last writer saves the newest version
                 self._store.save(DOCUMENT, self._document)
 
         try:

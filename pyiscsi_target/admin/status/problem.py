@@ -32,7 +32,7 @@ KINDS: dict[str, Kind] = {
     "disk_errors":       Kind(begins=True, spreads=True),  # disk_error
     "disk_file_lost":    Kind(begins=True),
     "image_harmed":      Kind(begins=True),
-    "used_here":         Kind(),
+    "local_writer":         Kind(),
     "two_writers":       Kind(begins=True),
     "writes_lost":       Kind(),
     "ceph_silent":       Kind(begins=True, ends=True),  # waiting_for_ceph, ceph_answers

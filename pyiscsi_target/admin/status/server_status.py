@@ -110,12 +110,12 @@ class ServerStatus:
 
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:
         for session in sessions:
-            agreement = session.agreement
-            if agreement.initiator_name in self._unused_placeholders:
-                self._unused_placeholders -= {agreement.initiator_name}
-            if agreement.initiator_alias:
-                alias = one_line(agreement.initiator_alias)[:ALIAS_LENGTH]
-                self._aliases[agreement.initiator_name] = alias
+            login_result = session.login_result
+            if login_result.initiator_name in self._unused_placeholders:
+                self._unused_placeholders -= {login_result.initiator_name}
+            if login_result.initiator_alias:
+                alias = one_line(login_result.initiator_alias)[:ALIAS_LENGTH]
+                self._aliases[login_result.initiator_name] = alias
                 if len(self._aliases) > ALIASES_KEPT:
                     del self._aliases[next(iter(self._aliases))]
 
@@ -161,7 +161,7 @@ class ServerStatus:
         sessions, problems = list(self._sessions()), self.problems.find()
         gateways = self._gateways()
         disks = [self._disk(disk, now_s) for disk in self._disks.by_name.values()]
-        connected = {session.agreement.initiator_name for session, _ in sessions}
+        connected = {session.login_result.initiator_name for session, _ in sessions}
         report: StatusReport = {
             "time": iso_time(time.time()),
             "server": {
@@ -226,18 +226,18 @@ class ServerStatus:
         }
 
     def _session(self, session: Session, connection: Connection, now_s: float) -> SessionReport:
-        agreement, peer, nexus = session.agreement, connection.peer, session.nexus
+        login_result, peer, nexus = session.login_result, connection.peer, session.nexus
         return {
-            "initiator": agreement.initiator_name,
-            "initiator_port": agreement.initiator_port_name,
-            "target": str(agreement.terms.name),
+            "initiator": login_result.initiator_name,
+            "initiator_port": login_result.initiator_port_name,
+            "target": str(login_result.options.name),
             "known_luns": [] if nexus is None else _known_luns(nexus),
             "started": iso_time(session.started_s),
             "address": str(peer),
             "portal": str(peer.portal.endpoint),
             "parameters": {
-                **{name: getattr(agreement.parameters, name) for name in _PARAMETERS},
-                "chap_user": agreement.chap_user,
+                **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
+                "chap_user": login_result.chap_user,
             },
             "in_flight": connection.commands_in_flight,
             **self._rates.describe(_key(session), connection.counters(), now_s),

@@ -12,7 +12,7 @@ from ...admin.actions.disks import Attach
 from ..actions import add_commands, command_of
 from ..group import Group
 from ..lists import disk_list
-from ..output import say
+from ..output import echo
 from .identity import new_identity
 from .images import check, compact, convert, create, info, merge, repair
 from .snapshots import snapshots
@@ -39,7 +39,7 @@ _attach = command_of(Attach)
 @click.pass_context
 def import_(context: click.Context, /, **arguments: object) -> None:
     """The deprecated name of `disk attach`."""
-    say("warning: `disk import` has been renamed to `disk attach`", err=True)
+    echo("warning: `disk import` has been renamed to `disk attach`", err=True)
     context.invoke(_attach, **arguments)
 
 

@@ -8,13 +8,13 @@ import click
 from ...admin.actions.configs import find_disk, no_such_disk
 from ...config.load import load_config
 from ...config.model import DiskConfig
-from ...disks.identities import draw_again
+from ...disks.identities import regenerate_identities
 from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import state_to_change
 from ...scsi.identifiers import Identity
 from ...state.store import StateError, is_in_use
 from ..config_file import config_option
-from ..output import say
+from ..output import echo
 
 _NOTICE = (
     "Initiators will see these as new disks. Disconnect any that are still logged in first.",
@@ -55,28 +55,30 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     reserved: list[str] = []
     if directory.is_dir():
         with state_to_change(loaded, directory) as state:
-            state.place_disks(loaded)
-            changed = draw_again(chosen, state)
+            state.locate_disks(loaded)
+            changed = regenerate_identities(chosen, state)
             known = KnownReservations(state, read_boot_id())
             reserved = [name for name in changed if known.load(name).registrations]
     for name, disk in chosen.items():
         if name not in changed:
-            say(
+            echo(
                 f'Disk "{name}" has no identity yet; one will be generated when it is first served.'
             )
             continue
         before, after = changed[name]
-        say(f'Disk "{name}": {before.logical_unit_name} is now {after.logical_unit_name}')
+        echo(f'Disk "{name}": {before.logical_unit_name} is now {after.logical_unit_name}')
         _warn_of_configured_ids(name, disk)
         if name in reserved:
             command = shlex.join(["pyiscsi-target", "reservations", str(config)])
-            say(f'Disk "{name}" keeps its reservations. To see them, run: {command}', err=True)
+            echo(f'Disk "{name}" keeps its reservations. To see them, run: {command}', err=True)
     if changed:
         for line in _NOTICE:
-            say(line)
+            echo(line)
 
 
 def _warn_of_configured_ids(name: str, disk: DiskConfig) -> None:
     for key in ("naa", "serial", "eui64", "t10_id"):
         if getattr(disk, key) is not None:
-            say(f'Disk "{name}" keeps the {key} set in the config. Change it for a copy.', err=True)
+            echo(
+                f'Disk "{name}" keeps the {key} set in the config. Change it for a copy.', err=True
+            )

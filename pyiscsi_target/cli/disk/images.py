@@ -44,7 +44,7 @@ from ..options import (
     sector_size_option,
     warn_of_name,
 )
-from ..output import json_option, progress_bar, say, say_json
+from ..output import echo, echo_json, json_option, progress_bar
 
 EXIT_DAMAGED = 1
 
@@ -115,9 +115,9 @@ def create(
         if image_format is ImageFormat.VHD and size > DYNAMIC_MAX_BYTES:
             most = DYNAMIC_MAX_BYTES >> 30
             limit = f"Hyper-V and QEMU cannot open a VHD larger than {most} GiB"
-            say(f"{path}: {limit}; use a .vhdx file", err=True)
+            echo(f"{path}: {limit}; use a .vhdx file", err=True)
     size_text = "" if size is None else f", {format_size(size)}"
-    say(f"{path}: {kind.value} {image_format.name.lower()}{size_text}")
+    echo(f"{path}: {kind.value} {image_format.name.lower()}{size_text}")
     warn_of_name(path, image_format)
     if parent is not None:
         _warn_of_folder(path, parent)
@@ -127,7 +127,7 @@ def _warn_of_folder(path: Path, parent: Path) -> None:
     """Explain what to configure if the parent is outside the child's directory."""
     folder = parent.resolve().parent
     if not folder.is_relative_to(path.resolve().parent):
-        say(
+        echo(
             f"{path}: warning: the parent is in another directory; to serve this image, add"
             f" {str(folder)!r} to parent_folders in the [server] section of the config; for disk"
             " commands, use --parent-folder",
@@ -191,7 +191,7 @@ def convert(
             raise click.UsageError(f"{options} do not apply to Ceph images")
         disk = open_source(source, source_format, _SOURCE_FORMAT, parent_folders, login)
         asyncio.run(_convert_to_ceph(disk, name, login))
-        say(f"{target}: verified copy of {source}")
+        echo(f"{target}: verified copy of {source}")
         return
     image_format = FORMATS[format_name] if format_name else format_of(target)
     wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_size)
@@ -199,9 +199,9 @@ def convert(
         require_no_orphans(target)
     disk = open_source(source, source_format, _SOURCE_FORMAT, parent_folders, login)
     if isinstance(disk, VhdDisk) and disk.may_be_incomplete:
-        say(f"{source}: warning: {FOOTER_MISSING}", err=True)
+        echo(f"{source}: warning: {FOOTER_MISSING}", err=True)
     asyncio.run(_convert(disk, target, wanted, force))
-    say(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
+    echo(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
     warn_of_name(target, image_format)
 
 
@@ -272,12 +272,12 @@ def info(
     if as_json:
         described = [_describe(image) for image in chain]
         mapped = [round(share, 4) for share in shares]
-        say_json({**described[0], "chain": described[1:], "mapped": mapped})
+        echo_json({**described[0], "chain": described[1:], "mapped": mapped})
     else:
         _print_info(chain, shares)
         is_raw = chain[0].format is ImageFormat.RAW and not is_in_ceph(str(path))
         if is_raw and (why := why_incomplete(path)) is not None:
-            say(f"{path}: warning: {why}", err=True)
+            echo(f"{path}: warning: {why}", err=True)
 
 
 async def _inspect(disk: BackingStore, cells: int) -> tuple[list[ImageDescription], list[float]]:
@@ -313,8 +313,8 @@ def _print_info(chain: list[ImageDescription], shares: list[float]) -> None:
         *(("parent", f"{parent.path}, {_allocated(parent)}") for parent in chain[1:]),
     ]
     for name, value in rows:
-        say(f"{name:<11}  {value}")
-    say(f"[{bar(shares)}] {sum(shares) / len(shares):.0%} mapped")
+        echo(f"{name:<11}  {value}")
+    echo(f"[{bar(shares)}] {sum(shares) / len(shares):.0%} mapped")
 
 
 def _allocated(image: ImageDescription) -> str:
@@ -372,7 +372,7 @@ def repair(path: Path, accept_parent: bool, parent_folders: tuple[Path, ...]) ->
             found = asyncio.run(check_image(path, parent_folders, locks=locks))
     for finding in before:
         if finding not in found:
-            say(f"{path}: repaired: {finding.text}")
+            echo(f"{path}: repaired: {finding.text}")
     _report(path, found, as_json=False)
 
 
@@ -381,14 +381,14 @@ def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
     damaged = any(finding.remedy is not Remedy.COMPACT for finding in found)
     if as_json:
         listed = [{"text": one.text, "remedy": one.remedy.value} for one in found]
-        say_json({"path": str(path), "sound": not damaged, "findings": listed})
+        echo_json({"path": str(path), "sound": not damaged, "findings": listed})
     else:
         for finding in found:
             remedy = finding.remedy.value
             hint = "" if finding.remedy is Remedy.NONE else f" (run: pyiscsi-target disk {remedy})"
-            say(f"{path}: {finding.text}{hint}")
+            echo(f"{path}: {finding.text}{hint}")
         if not found:
-            say(f"{path}: no errors found")
+            echo(f"{path}: no errors found")
     if damaged:
         sys.exit(EXIT_DAMAGED)
 
@@ -406,7 +406,7 @@ def compact(path: Path, parent_folders: tuple[Path, ...]) -> None:
     """
     with progress_bar("compacting") as progress:
         before = asyncio.run(compact_image(path, progress, parent_folders))
-    say(f"{path}: {format_size(path.stat().st_size)}, was {format_size(before)}")
+    echo(f"{path}: {format_size(path.stat().st_size)}, was {format_size(before)}")
 
 
 @click.command(short_help="Merge a differencing image into its parent.")
@@ -421,4 +421,4 @@ def merge(child: Path, parent_folders: tuple[Path, ...]) -> None:
     with progress_bar("merging") as progress:
         parent = asyncio.run(merge_image(child, progress, parent_folders=parent_folders))
         child.unlink()
-    say(f"{child}: merged into {parent} and deleted")
+    echo(f"{child}: merged into {parent} and deleted")

@@ -12,7 +12,7 @@ from ...config.values import format_size
 from ...log import iso_time
 from ...storage.images.snapshots import Snapshot, list_snapshots
 from ..config_file import config_for_disks, config_option
-from ..output import json_option, local_time, print_table, say, say_json
+from ..output import echo, echo_json, json_option, local_time, print_table
 
 
 @click.command(short_help="List the snapshots of disks.")
@@ -26,7 +26,7 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
     images = images_with_snapshots(context.load(), context.file, disks)
     found = {disk: [_describe(one) for one in list_snapshots(images[disk])] for disk in disks}
     if as_json:
-        say_json(found)
+        echo_json(found)
         return
     rows = [
         (
@@ -44,7 +44,7 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
         print_table(("Disk", "Snapshot", "Created", "Size", "Used", ""), rows)
     for disk, ones in found.items():
         if not ones:
-            say(f"{disk}: no snapshots")
+            echo(f"{disk}: no snapshots")
 
 
 def _describe(snapshot: Snapshot) -> Json:
@@ -55,5 +55,5 @@ def _describe(snapshot: Snapshot) -> Json:
         "taken_s": snapshot.taken_s,
         "size_bytes": snapshot.size_bytes,
         "file_bytes": snapshot.file_bytes,
-        "whole": snapshot.whole,
+        "whole": snapshot.is_intact,
     }

@@ -22,7 +22,7 @@ from ...util.errors import ExpectedError
 from ...util.threads import run_in_thread
 from ..config_file import config_argument
 from ..options import ImagePath
-from ..output import say
+from ..output import echo
 from . import parts
 from .secrets import Cleaner
 
@@ -74,8 +74,8 @@ def report(config: Path, output: Path | None) -> None:
     with new_file(path) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as file:
         for name, content in found.items():
             file.writestr(name, _text(name, cleaner.clean(content)))
-    say(f"Created {path} with {', '.join(found)}.")
-    say(
+    echo(f"Created {path} with {', '.join(found)}.")
+    echo(
         "It contains no secrets, but does contain names and addresses. Review it before sharing it."
     )
 

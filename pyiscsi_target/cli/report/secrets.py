@@ -28,7 +28,7 @@ from ...config.model import (
     TargetLimits,
 )
 from ...config.pipe import folder_of
-from ...server.reload.plan import SECRETIVE
+from ...server.reload.plan import SECRET_KEYS
 from ...util.os_errors import reason
 from ...util.user_text import decode_text
 
@@ -81,7 +81,7 @@ class Cleaner:
         return re.sub("|".join(map(_pattern, longest_first)), REDACTED, value)
 
     def _redacted(self, value: Any, path: KeyPath) -> Any:
-        if isinstance(value, list) and path[-1] not in SECRETIVE:
+        if isinstance(value, list) and path[-1] not in SECRET_KEYS:
             return [self._redacted(one, path) for one in value]
         if isinstance(value, dict):
             return {key: self._redacted(one, (*path, key)) for key, one in value.items()}
@@ -89,7 +89,7 @@ class Cleaner:
         table = tables[-1] if tables else None
         if table in _CHAP and key == "user":
             return value
-        if key in SECRETIVE:
+        if key in SECRET_KEYS:
             return REDACTED
         if key in _CHAP or table in _CHAP:
             self._secrets.update({str(value), *_lines(folder_of(self._config) / str(value))})

@@ -29,7 +29,7 @@ from ...config.values import Endpoint, parse_endpoint
 from ...server.limits.descriptors import raise_limit
 from ...util.event_loop import PollingEventLoop
 from ...util.os_errors import reason
-from ..output import print_table, say, say_json
+from ..output import echo, echo_json, print_table
 from .create_missing import create_missing_images
 from .ready_file import ready_file
 
@@ -79,7 +79,7 @@ def run_server(file: Path, options: ServerOptions, supervisor: Supervisor) -> in
     raise_limit()
     with contextlib.ExitStack() as logged, asyncio.Runner(loop_factory=PollingEventLoop) as runner:
         logged.enter_context(log.written_in_thread())
-        logged.enter_context(log.python_logged())
+        logged.enter_context(log.logging_unhandled_errors())
         return runner.run(_serve(config, file.absolute(), options, supervisor, logged.close))
 
 
@@ -110,7 +110,7 @@ async def _serve(
     # A closed pipe or a full disk must not stop the server; rich turns the first into SystemExit.
     with contextlib.suppress(OSError, SystemExit):
         if options.log_format == "json":
-            say_json(app.status.report(), indent=None)
+            echo_json(app.status.report(), indent=None)
         else:
             _print_overview(config, file, app.overview(), app.status.web)
     try:
@@ -206,12 +206,12 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
     if rows:
         print_table(("Target", "LUNs", "Initiators", "Login"), rows)
     portals_text = ", ".join(overview.portals)
-    say(f"Portals: {portals_text}")
+    echo(f"Portals: {portals_text}")
     if not sys.stdout.isatty():
-        say(f"portals: {portals_text}")  # scripts match this spelling
+        echo(f"portals: {portals_text}")  # scripts match this spelling
     if web is not None:
-        say(f"Web UI: {web}")
-    say("")
+        echo(f"Web UI: {web}")
+    echo("")
     if not config.targets:
         _print_first_steps(config, file, web)
         return
@@ -220,20 +220,20 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
         portals = config.server.advertise or [*map(parse_endpoint, overview.portals)]
         is_pair = bool(config.gateways)
         for line in connect_lines(name, target, portals, has_two_gateways=is_pair):
-            say(line)
-    say("# On the server, in another terminal: list the connected and the denied initiators")
+            echo(line)
+    echo("# On the server, in another terminal: list the connected and the denied initiators")
     for command in ("status", "allow"):
-        say(shlex.join(["pyiscsi-target", command, str(file)]))
+        echo(shlex.join(["pyiscsi-target", command, str(file)]))
 
 
 def _print_first_steps(config: Config, file: Path, web: str | None) -> None:
     """Explain how to set up an empty server. The admin token is shown only on a terminal."""
     if web is None:
-        say("There are no targets yet. To create one, run:")
-        say(shlex.join(["pyiscsi-target", "target", "add", str(file), "NAME"]))
+        echo("There are no targets yet. To create one, run:")
+        echo(shlex.join(["pyiscsi-target", "target", "add", str(file), "NAME"]))
     elif sys.stdout.isatty():
-        say("There are no targets yet. To create one, open this URL (keep it secret):")
-        say(url_with_token(web, config.server.state_dir, ADMIN_TOKEN_FILE))
+        echo("There are no targets yet. To create one, open this URL (keep it secret):")
+        echo(url_with_token(web, config.server.state_dir, ADMIN_TOKEN_FILE))
     else:
-        say("There are no targets yet. To create one, open the URL that this command prints:")
-        say(shlex.join(["pyiscsi-target", "web", str(file), "--admin"]))
+        echo("There are no targets yet. To create one, open the URL that this command prints:")
+        echo(shlex.join(["pyiscsi-target", "web", str(file), "--admin"]))

@@ -12,7 +12,7 @@ from ...util.errors import ExpectedError, UsageError
 from ..check import check_host
 from ..config_file import config_argument
 from ..group import Group
-from ..output import say
+from ..output import echo
 
 _NOT_WINDOWS = "services exist only on Windows; on Linux, use: pyiscsi-target systemd CONFIG"
 
@@ -64,17 +64,17 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
     check_host(loaded, config)
     steps = windows_install.install_steps(name, loaded, file, firewall=firewall)
     for warning in windows_install.warnings_about(loaded, file):
-        say(f"Warning: {warning}", err=True)
+        echo(f"Warning: {warning}", err=True)
     _perform(steps, dry_run=dry_run)
     if not firewall:
         rule, ports = windows_install.rule_name(name), windows_install.portal_ports(loaded)
-        say("To let initiators connect, add --firewall or run:")
-        say(
+        echo("To let initiators connect, add --firewall or run:")
+        echo(
             f"  New-NetFirewallRule -DisplayName {rule} -Direction Inbound"
             f" -Protocol TCP -LocalPort {ports} -Action Allow"
         )
     if not dry_run:
-        say(f"To start the service, run: Start-Service {name}")
+        echo(f"To start the service, run: Start-Service {name}")
 
 
 @service.command(short_help="Stop and remove the service.")
@@ -108,6 +108,6 @@ def _perform(steps: Sequence[tuple[str, Callable[[], object]]], *, dry_run: bool
                 perform()
             except OSError as error:
                 raise ExpectedError(f"cannot {description}: {error.strerror}") from error
-        say(f"{'Will' if dry_run else 'Done:'} {description}")
+        echo(f"{'Will' if dry_run else 'Done:'} {description}")
     if dry_run:
-        say("Dry run: nothing was changed.")
+        echo("Dry run: nothing was changed.")

@@ -91,7 +91,7 @@ from .session import TargetSession
 from .text_exchange import TextExchange
 
 CHECK_CONDITION = 0x02  # the SCSI status for transport errors
-PDUS_AT_ONCE = 32  # the most that one call of `receive` reads
+PDUS_PER_BATCH = 32  # the most that one call of `receive` reads
 IMMEDIATE_MAX = 32  # outstanding immediate commands, which the command window does not limit
 
 _READ = int(CommandFlag.READ)
@@ -135,7 +135,7 @@ class TargetConnection:
         self._text: TextExchange | None = None
         self._ping_ttt = RESERVED_TAG  # of the ping that has no reply yet
         self._ping_stat_sn = 0
-        self.agreement: LoginResult | None = None
+        self.login_result: LoginResult | None = None
         self._stopped = False
         self.unread = False  # whether `receive(0)` may find more PDUs
         # The owner calls these directly, which saves a delegating call per command.
@@ -212,7 +212,7 @@ class TargetConnection:
         if self._login.begun and self._readers is _LOGIN_READERS:
             self._events.append(self.refuse_session(error))
             return
-        if position is not None and self.agreement is not None:
+        if position is not None and self.login_result is not None:
             self._reject(error.reason, position)
         self._stopped = True
         self._events.append(ConnectionFailed(error))
@@ -257,9 +257,9 @@ class TargetConnection:
 
     def _read_login(self, position: int, data: memoryview | None, ahs: bytes) -> None:
         request = LoginRequest.unpack(self._framer.memory, position)
-        agreement = self._login.receive(request, bytes(data) if data is not None else b"")
-        if agreement is not None:
-            self._events.append(SessionRequested(agreement))
+        login_result = self._login.receive(request, bytes(data) if data is not None else b"")
+        if login_result is not None:
+            self._events.append(SessionRequested(login_result))
         elif self._login.held:
             self._events.append(LoginHeld(self._login.initiator_name, self._login.target_name))
 
@@ -273,18 +273,18 @@ class TargetConnection:
     def resume_login(self) -> SessionRequested | LoginFailed | None:
         """Continue a held login. Return its event if that ends the login."""
         try:
-            agreement = self._login.resume()
+            login_result = self._login.resume()
         except ProtocolError as error:
             return self.refuse_session(error)
-        return None if agreement is None else SessionRequested(agreement)
+        return None if login_result is None else SessionRequested(login_result)
 
     def accept_session(self, tsih: int, session: TargetSession) -> None:
         """Send the final Login Response, and begin the full feature phase of `session`."""
-        self.agreement = agreement = self._login.accept(tsih)
+        self.login_result = login_result = self._login.accept(tsih)
         self.session = session
         self._writer.commands = session.commands
-        parameters = session.attach(self._writer.window, agreement.parameters)
-        agreement.parameters = parameters
+        parameters = session.attach(self._writer.window, login_result.parameters)
+        login_result.parameters = parameters
         self._framer.max_segment_length = parameters.max_recv_data_segment_length
         self._framer.header_digest = self._writer.header_digest = parameters.header_digest
         self._framer.data_digest = parameters.data_digest
@@ -294,9 +294,9 @@ class TargetConnection:
         )
         if parameters.immediate_data:
             self._immediate_length = parameters.first_burst_length
-        self._text = TextExchange(self._policy, agreement, self._writer)
-        self._readers = _DISCOVERY_READERS if agreement.discovery else _NORMAL_READERS
-        self._frame_limit = 1 if agreement.discovery else PDUS_AT_ONCE
+        self._text = TextExchange(self._policy, login_result, self._writer)
+        self._readers = _DISCOVERY_READERS if login_result.discovery else _NORMAL_READERS
+        self._frame_limit = 1 if login_result.discovery else PDUS_PER_BATCH
 
     def refuse_session(self, error: ProtocolError) -> LoginFailed:
         """Deny the login with the status of `error`, and stop the connection."""
@@ -561,10 +561,10 @@ class TargetConnection:
 
     def _log_out(self, request: LogoutRequest) -> None:
         """Report a logout to the owner, unless error recovery level 0 does not support it."""
-        assert self.agreement is not None
+        assert self.login_result is not None
         reason = request.flags & 0x7F
         highest = LogoutReason.REMOVE_CONNECTION_FOR_RECOVERY
-        if reason > (LogoutReason.CLOSE_SESSION if self.agreement.discovery else highest):
+        if reason > (LogoutReason.CLOSE_SESSION if self.login_result.discovery else highest):
             raise ProtocolError(
                 f"this session does not support logout reason {reason}",
                 RejectReason.INVALID_PDU_FIELD,
@@ -574,7 +574,7 @@ class TargetConnection:
         if reason == LogoutReason.REMOVE_CONNECTION_FOR_RECOVERY:
             code = LogoutResponseCode.RECOVERY_NOT_SUPPORTED
             self._send_logout_response(request.itt, code)
-        elif reason == LogoutReason.CLOSE_CONNECTION and request.cid != self.agreement.cid:
+        elif reason == LogoutReason.CLOSE_CONNECTION and request.cid != self.login_result.cid:
             self._send_logout_response(request.itt, LogoutResponseCode.CID_NOT_FOUND)
         else:
             self._stopped = True
@@ -586,13 +586,13 @@ class TargetConnection:
         self._send_logout_response(event.itt, LogoutResponseCode.CLOSED)
 
     def _send_logout_response(self, itt: int, code: LogoutResponseCode) -> None:
-        assert self.agreement is not None
+        assert self.login_result is not None
         self._writer.queue(
             LogoutResponse(
                 response=code,
                 itt=itt,
                 stat_sn=self._writer.next_stat_sn(),
-                time2wait_s=self.agreement.parameters.default_time2wait_s,
+                time2wait_s=self.login_result.parameters.default_time2wait_s,
             )
         )
 
@@ -602,8 +602,8 @@ class TargetConnection:
 
     def announce_drop(self) -> None:
         """Notify the initiator that the target is dropping the connection (section 11.9.1)."""
-        assert self.agreement is not None
-        cid, time2wait_s = self.agreement.cid, self.agreement.parameters.default_time2wait_s
+        assert self.login_result is not None
+        cid, time2wait_s = self.login_result.cid, self.login_result.parameters.default_time2wait_s
         self._notify(AsyncEvent.CONNECTION_DROPPED, parameter1=cid, parameter2=time2wait_s)
 
     def _notify(self, event: AsyncEvent, **parameters: int) -> None:

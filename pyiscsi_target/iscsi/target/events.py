@@ -26,7 +26,7 @@ class LoginHeld:
 class SessionRequested:
     """A login needs a session. Call `accept_session` or `refuse_session`."""
 
-    agreement: LoginResult
+    login_result: LoginResult
 
 
 @dataclass(slots=True)

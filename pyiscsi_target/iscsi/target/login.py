@@ -49,8 +49,10 @@ AUTHENTICATION_KEYS = frozenset({"CHAP_A", "CHAP_I", "CHAP_C", "CHAP_N", "CHAP_R
 FIRST_KEYS = frozenset({"InitiatorName", "TargetName", "SessionType"})
 DISCOVERY = "Discovery"
 NO_TARGET = "discovery"  # logged instead of a target name
-NEEDS_PASSWORD = "the target requires CHAP authentication, but the initiator did not offer it"
-NEEDS_NO_PASSWORD = "the initiator requires CHAP authentication, but the target has no CHAP secret"
+CHAP_REQUIRED = "the target requires CHAP authentication, but the initiator did not offer it"
+CHAP_NOT_CONFIGURED = (
+    "the initiator requires CHAP authentication, but the target has no CHAP secret"
+)
 
 
 class LoginError(ProtocolError):
@@ -114,14 +116,14 @@ class LoginResult:
     isid: bytes
     tsih: int
     cid: int
-    terms: LoginOptions
+    options: LoginOptions
     parameters: Parameters
     chap_user: str | None = None
     initiator_alias: str | None = None  # usually the host name; arbitrary text
 
     @property
     def discovery(self) -> bool:
-        return self.terms.name is None
+        return self.options.name is None
 
     @property
     def initiator_port_name(self) -> str:
@@ -153,7 +155,7 @@ class TargetLogin:
     policy: LoginPolicy
     random_bytes: Callable[[int], bytes]
     stage: Stage = Stage.SECURITY
-    agreement: LoginResult | None = None
+    login_result: LoginResult | None = None
     initiator_name: str = ""
     target_name: str = ""  # or NO_TARGET
     held: Held | None = None
@@ -186,11 +188,11 @@ class TargetLogin:
             return Reply(self.stage << 2)
         pairs = decode_pairs(whole)
         if self._terms is None:
-            terms = self._identify(dict(pairs))
-            if terms.held:
+            options = self._identify(dict(pairs))
+            if options.held:
                 self.held = Held(request, pairs)
                 return None
-            self._accept(terms)
+            self._accept(options)
         return self._answer(request, pairs)
 
     def resume(self) -> Reply:
@@ -274,24 +276,24 @@ class TargetLogin:
         self.target_name = target = target.lower()
         return self.policy.target_terms(name, target)
 
-    def _accept(self, terms: LoginOptions) -> None:
+    def _accept(self, options: LoginOptions) -> None:
         """Start the negotiation with these options."""
         assert self._first is not None
-        self._terms = terms
-        discovery = terms.name is None
+        self._terms = options
+        discovery = options.name is None
         parameters = Parameters(max_recv_data_segment_length=LOGIN_SEGMENT_LENGTH)
         self._negotiation = Negotiation(
-            terms.limits.offers(), parameters, Sender.TARGET, discovery, not self._first.tsih
+            options.limits.offers(), parameters, Sender.TARGET, discovery, not self._first.tsih
         )
         if not discovery:
-            if terms.alias:
-                self._unannounced.append(("TargetAlias", terms.alias))
-            self._unannounced.append(("TargetPortalGroupTag", str(terms.portal_group_tag)))
+            if options.alias:
+                self._unannounced.append(("TargetAlias", options.alias))
+            self._unannounced.append(("TargetPortalGroupTag", str(options.portal_group_tag)))
 
     def _require_no_authentication(self) -> None:
         assert self._terms is not None
         if self._terms.credentials:
-            raise AuthenticationFailure(NEEDS_PASSWORD)
+            raise AuthenticationFailure(CHAP_REQUIRED)
         self._authenticated = True
 
     def _security(self, pairs: Pairs) -> tuple[Pairs, Pairs]:
@@ -322,7 +324,7 @@ class TargetLogin:
         credentials = self._terms.credentials
         wanted = "CHAP" if credentials else "None"
         if wanted not in offered:
-            raise AuthenticationFailure(NEEDS_PASSWORD if credentials else NEEDS_NO_PASSWORD)
+            raise AuthenticationFailure(CHAP_REQUIRED if credentials else CHAP_NOT_CONFIGURED)
         if credentials:
             self._chap = ChapAuthenticator(credentials, self.random_bytes)
         else:
@@ -380,12 +382,12 @@ class TargetLogin:
         assert self._first is not None
         self._negotiation.finish()
         alias = self._negotiation.declared.get("InitiatorAlias")
-        self.agreement = LoginResult(
+        self.login_result = LoginResult(
             initiator_name=self.initiator_name,
             isid=self._first.isid,
             tsih=self._first.tsih,
             cid=self._first.cid,
-            terms=self._terms,
+            options=self._terms,
             parameters=self._negotiation.parameters,
             chap_user=self._chap.user if self._chap else None,
             initiator_alias=None if alias is None else str(alias),

@@ -73,18 +73,18 @@ class LoginPhase:
     def _answer(self, reply: Reply) -> LoginResult | None:
         if reply.agreed:
             self._final = reply
-            return self._login.agreement
+            return self._login.login_result
         self._respond(reply.flags, reply.data)
         return None
 
     def accept(self, tsih: int) -> LoginResult:
         """Send the last response, which has the TSIH of the new session."""
-        agreement = self._login.agreement
+        login_result = self._login.login_result
         assert self._final is not None
-        assert agreement is not None
-        self._writer.window.widen(agreement.terms.queue_depth)
+        assert login_result is not None
+        self._writer.window.widen(login_result.options.queue_depth)
         self._respond(self._final.flags, self._final.data, tsih=tsih)
-        return agreement
+        return login_result
 
     def refuse(self, error: ProtocolError) -> None:
         """Send the response that ends the login, unless the peer has never sent a request."""

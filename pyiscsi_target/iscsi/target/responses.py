@@ -36,7 +36,7 @@ _OVERFLOW = int(DataInFlag.OVERFLOW)
 _UNDERFLOW = int(DataInFlag.UNDERFLOW)
 _PADDING = (b"", b"\0\0\0", b"\0\0", b"\0")
 
-PDUS_AT_ONCE = 512  # the most that fit into one sendmsg; encoding them takes a millisecond
+PDUS_PER_BATCH = 512  # the most that fit into one sendmsg; encoding them takes a millisecond
 
 _pack_data_in = DataIn.LAYOUT.pack
 _pack_response = ScsiResponse.LAYOUT.pack
@@ -52,7 +52,7 @@ _Residual = tuple[int, int]  # flag and count
 
 
 class LongAnswer:
-    """A response of more than `PDUS_AT_ONCE` PDUs, and the buffers queued `behind` it.
+    """A response of more than `PDUS_PER_BATCH` PDUs, and the buffers queued `behind` it.
 
     Its sequence numbers are assigned immediately, but each part is encoded only after the previous
     one has been sent.
@@ -261,7 +261,7 @@ class ResponseWriter:
         bursts, rest = divmod(len(taken), self.max_burst_length)
         segment = self.max_segment_length
         count = bursts * -(-self.max_burst_length // segment) + -(-rest // segment)
-        if count > PDUS_AT_ONCE:
+        if count > PDUS_PER_BATCH:
             answer = LongAnswer(taken, pdus, count)
             self.long_answers.append(answer)
             self._tail = answer.behind
@@ -274,10 +274,10 @@ class ResponseWriter:
         """Add the next PDUs of the first long response to `outgoing`, which must be empty."""
         answer = self.long_answers[0]
         last, self._tail = self._tail, self.outgoing
-        for header, piece in islice(answer.pdus, PDUS_AT_ONCE):
+        for header, piece in islice(answer.pdus, PDUS_PER_BATCH):
             self._append(header, piece)
         self._tail = last
-        answer.pdus_left -= PDUS_AT_ONCE
+        answer.pdus_left -= PDUS_PER_BATCH
         if answer.pdus_left <= 0:
             del self.long_answers[0]
             self.outgoing += answer.behind

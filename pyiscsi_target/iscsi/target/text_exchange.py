@@ -27,9 +27,11 @@ class TextExchange:
     or never finished changes nothing (section 7.12).
     """
 
-    def __init__(self, policy: LoginPolicy, agreement: LoginResult, writer: ResponseWriter) -> None:
+    def __init__(
+        self, policy: LoginPolicy, login_result: LoginResult, writer: ResponseWriter
+    ) -> None:
         self._policy = policy
-        self._agreement = agreement
+        self._agreement = login_result
         self._writer = writer
         self._reset()
 
@@ -77,12 +79,12 @@ class TextExchange:
             raise ProtocolError("SendTargets was sent twice")
         rest = [pair for pair in pairs if pair[0] != "SendTargets"]
         if self._negotiation is None:
-            agreement = self._agreement
+            login_result = self._agreement
             self._negotiation = Negotiation(
-                agreement.terms.limits.offers(),
-                replace(agreement.parameters),
+                login_result.options.limits.offers(),
+                replace(login_result.parameters),
                 Sender.TARGET,
-                agreement.discovery,
+                login_result.discovery,
             )
         answers = self._negotiation.answer(rest, Phase.FULL_FEATURE)
         for value in requested:
@@ -103,7 +105,7 @@ class TextExchange:
         A discovery session can ask for `All` or for one target. A normal session can ask for its
         own target only, by name or with an empty value.
         """
-        own_target = self._agreement.terms.name
+        own_target = self._agreement.options.name
         name = None if value == "All" else value.lower() or own_target
         if (own_target is not None and name != own_target) or (not value and own_target is None):
             return [("SendTargets", REJECT)]

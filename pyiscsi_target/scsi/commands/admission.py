@@ -66,7 +66,7 @@ async def run_later(lu: LogicalUnit, task: Task, row: CommandRow, faults: list[F
     """Run a QUEUED task once it is neither delayed nor blocked."""
     for fault in faults:
         await lu.faults.delay(task, fault)
-    if row.is_limited:
+    if row.accesses_blocks:
         await lu.rate_limits.acquire(task, data_length(lu, task))
     await lu.tasks.wait_until_unblocked(task)
     check_state(lu, task, row)  # the state may have changed meanwhile

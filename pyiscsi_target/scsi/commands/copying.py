@@ -90,7 +90,7 @@ async def copy(task: Task, what: Range, count: Callable[[int], None]) -> None:
         while done < what.length_bytes:
             if task.aborted:
                 raise TaskAborted
-            by_store = not (what.overlaps or reader.is_limited or writer.is_limited)
+            by_store = not (what.overlaps or reader.accesses_blocks or writer.accesses_blocks)
             length = min(what.length_bytes - done, STORE_PIECE_BYTES if by_store else PIECE_BYTES)
             await pieces.acquire(writer)
             try:
@@ -196,7 +196,7 @@ class _Side(Task):
         return Result()
 
     @property
-    def is_limited(self) -> bool:
+    def accesses_blocks(self) -> bool:
         """Whether a rate limit applies to the initiator on this disk."""
         return self.lu.rate_limits.apply_to(self)
 

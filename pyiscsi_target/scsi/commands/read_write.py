@@ -89,7 +89,7 @@ def _read(lu: LogicalUnit, task: Task, fua: int, lba: int, blocks: int) -> Outco
     length = blocks * size
     if (
         lba + blocks > lu.block_count
-        or blocks > lu.read_at_once_blocks
+        or blocks > lu.inline_read_blocks
         or length > task.data_in_limit
     ):
         check_transfer(lu, task.cdb, lba, blocks)

@@ -31,8 +31,8 @@ def reserve(lu: LogicalUnit, task: Task) -> Result:
         raise StatusError(Status.BUSY)
     assert lu.reserved_by in (None, task.nexus)
     lu.reserved_by = task.nexus
-    lu.tasks.let_all_wait_for(
-        [other for other in lu.tasks.begun() if lu.conflicts(other.nexus, Access.WRITES)]
+    lu.tasks.mark_stale(
+        [other for other in lu.tasks.running() if lu.conflicts(other.nexus, Access.WRITES)]
     )
     return Result()
 

@@ -65,7 +65,9 @@ class CommandRow:
     service_action: int | None = field(init=False)
     writes: bool = field(init=False)
     operation: str = field(init=False)  # "read", "write" or "other", for statistics
-    is_limited: bool = field(init=False)  # whether it accesses blocks, so that rate limits apply
+    accesses_blocks: bool = field(
+        init=False
+    )  # whether it accesses blocks, so that rate limits apply
     forbidden: int = field(init=False)  # the bits that must be zero, as a big-endian integer
 
     def __post_init__(self) -> None:
@@ -84,7 +86,7 @@ class CommandRow:
             "service_action": usage[1] & SERVICE_ACTION_MASK if has_service_action else None,
             "writes": self.access is Access.WRITES,
             "operation": _OPERATIONS.get(self.access, "other"),
-            "is_limited": self.access in _OPERATIONS and not self.flags & WITHOUT_MEDIUM,
+            "accesses_blocks": self.access in _OPERATIONS and not self.flags & WITHOUT_MEDIUM,
             "forbidden": int.from_bytes(allowed, "big") ^ ((1 << 8 * len(usage)) - 1),
         }
         for name, value in derived.items():

@@ -125,4 +125,4 @@ class QueueSlots:
         taken = len(self.taken)
         if store is None or taken < self._count:
             return self._count - taken
-        return min(store.room_for_calls, SLOTS_MAX - taken)
+        return min(store.free_slots, SLOTS_MAX - taken)

@@ -21,8 +21,8 @@ from ..task import PART_OF_COPY, Nexus, Status, Task, TaskAborted, TaskAttribute
 from .queue_slots import QueueSlots, stop_waiting
 from .slow_path import Reason, SlowPath
 
-HOLD_TIMEOUT_S = 15.0  # initiators time out a command after 30 s (Linux) or 60 s (Windows)
-STILL_WORKS = "still has I/O in progress; try again when its storage responds"
+QUIESCE_TIMEOUT_S = 15.0  # initiators time out a command after 30 s (Linux) or 60 s (Windows)
+IO_IN_PROGRESS = "still has I/O in progress; try again when its storage responds"
 
 
 class Waiters:
@@ -134,7 +134,7 @@ class TaskSet:
             task.aborted = True
             if task.state is TaskState.RECEIVING:
                 self.finish(task)
-            self.let_all_wait_for([task])
+            self.mark_stale([task])
             stop_waiting(task)
             if (woken := self._blocked.get(task)) is not None and not woken.done():
                 woken.set_result(None)
@@ -219,13 +219,13 @@ class TaskSet:
         finally:
             self._part.release(task)
 
-    def hold(self) -> AbstractAsyncContextManager[None]:
-        """Quiesce this disk; see `hold_together`."""
-        return hold_together([self])
+    def quiesce(self) -> AbstractAsyncContextManager[None]:
+        """Quiesce this disk; see `quiesce_together`."""
+        return quiesce_together([self])
 
     # Stale and outdated writes
 
-    def let_all_wait_for(
+    def mark_stale(
         self, tasks: Iterable[Task], *, rest: Status = Status.RESERVATION_CONFLICT
     ) -> None:
         """Mark the running writes among `tasks` as stale. Commands that overlap them wait.
@@ -251,7 +251,7 @@ class TaskSet:
         row = task.row
         if row.is_persistent_reserve:
             return any(stale.row.is_persistent_reserve for stale in self._stale)
-        if not row.is_limited:
+        if not row.accesses_blocks:
             return False
         first, end = row.blocks(task.cdb)
         return any(
@@ -279,7 +279,7 @@ class TaskSet:
         """Return the unfinished tasks for which `chosen` is true, oldest first."""
         return [task for task in self.unfinished if chosen(task)]
 
-    def begun(self) -> Iterator[Task]:
+    def running(self) -> Iterator[Task]:
         """Yield the RUNNING tasks, including aborted ones."""
         return (task for task in self.unfinished if task.state is TaskState.RUNNING)
 
@@ -310,7 +310,7 @@ class TaskSet:
 
 
 @asynccontextmanager
-async def hold_together(task_sets: Sequence[TaskSet]) -> AsyncIterator[None]:
+async def quiesce_together(task_sets: Sequence[TaskSet]) -> AsyncIterator[None]:
     """Quiesce disks during the block: wait for their running tasks, and block all others.
 
     Tasks that arrive meanwhile run afterwards, whatever their attribute. Two quiesces do not
@@ -322,9 +322,9 @@ async def hold_together(task_sets: Sequence[TaskSet]) -> AsyncIterator[None]:
         tasks.quiesces += 1
         tasks.slow_path.require(Reason.QUIESCE, quiesce)
     try:
-        async with timeout(HOLD_TIMEOUT_S):
+        async with timeout(QUIESCE_TIMEOUT_S):
             for tasks in task_sets:
-                await tasks.stopped(list(tasks.begun()))
+                await tasks.stopped(list(tasks.running()))
         yield
     finally:
         for tasks in task_sets:

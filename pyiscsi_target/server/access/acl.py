@@ -65,7 +65,7 @@ class ConfiguredTargets:
         """Return the target with this name, ignoring case."""
         return self._targets.get(iscsi_names.normalise(target_name))
 
-    def admit(self, target_name: str, initiator_name: str, address: str) -> LunMap | None:
+    def luns_for(self, target_name: str, initiator_name: str, address: str) -> LunMap | None:
         """Return the initiator's LUN map, or None if the target is unknown, disabled or denied."""
         name = iscsi_names.normalise(target_name)
         rule = self.rule_for(name, initiator_name, address)
@@ -114,7 +114,7 @@ def credentials(authentication: Authentication) -> tuple[Credentials, ...]:
             secret=chap.secret.reveal(),
             mutual_name=mutual.user if mutual else None,
             mutual_secret=mutual.secret.reveal() if mutual else None,
-            doubt=(doubt := chap.secret.doubt()) and f"{chap.secret.path} {doubt}",
+            doubt=(doubt := chap.secret.likely_typo()) and f"{chap.secret.path} {doubt}",
         )
         for chap in authentication.chap
     )

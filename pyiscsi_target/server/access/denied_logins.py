@@ -15,9 +15,9 @@ from ...iscsi.target.login import NO_TARGET
 from ...log import iso_time
 from ...util.printable import one_line
 
-REFUSALS_MAX = 64
+DENIED_LOGINS_MAX = 64
 DISMISSED_S = 24 * 3600.0  # initiators retry every few seconds, which would undo a dismissal
-ADMIT_HINT = "to allow it, run: pyiscsi-target allow CONFIG --last"
+ALLOW_HINT = "to allow it, run: pyiscsi-target allow CONFIG --last"
 # The statuses that are recorded. The others are protocol violations or transient failures.
 STATUSES = frozenset(
     {
@@ -44,7 +44,7 @@ class DeniedLogin:
     status: str  # the name of the login status: authorization_failure, ...
 
 
-class Refusals:
+class DeniedLogins:
     """The latest denied login of each initiator at each target, newest last."""
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class Refusals:
         if name == dismissed_status and time.monotonic() < until_s:
             return
         self._refusals.pop(key, None)
-        if len(self._refusals) >= REFUSALS_MAX:
+        if len(self._refusals) >= DENIED_LOGINS_MAX:
             ((busiest, _),) = Counter(one.address for one in self).most_common(1)
             del self._refusals[next(key for key in self._refusals if key[1] == busiest)]
         self._refusals[key] = DeniedLogin(
@@ -82,7 +82,7 @@ class Refusals:
             until_s = time.monotonic() + DISMISSED_S
             new = {key: (self._refusals.pop(key).status, until_s) for key in keys}
             kept = [item for item in self._dismissed.items() if item[0] not in new]
-            self._dismissed = dict(kept[-REFUSALS_MAX:]) | new
+            self._dismissed = dict(kept[-DENIED_LOGINS_MAX:]) | new
         return len(keys)
 
     def forget(self, initiator: str, address: str, target: str) -> None:

@@ -65,7 +65,8 @@ def make_plan(
     """Compare two configs, given the disks and sessions that are being served under `before`."""
     targets = ConfiguredTargets(after)
     fates = [
-        (one, fate(one, targets.admit(one.target, one.initiator, one.address))) for one in sessions
+        (one, fate(one, targets.luns_for(one.target, one.initiator, one.address)))
+        for one in sessions
     ]
     return Plan(
         changes=(
@@ -160,14 +161,14 @@ def _targets(before: Config, after: Config, fates: _Fates) -> Iterator[Change]:
             yield Change("changed", f"target {name}", details, sessions)
 
 
-SECRETIVE = {"on_problem"}  # a webhook URL is a credential
+SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential
 
 
 def differences(before: BaseModel, after: BaseModel) -> tuple[str, ...]:
     """Describe the differences between two config tables, without revealing secrets."""
     return tuple(
         f"{field.alias or key}"
-        + ("" if key in SECRETIVE else _difference(getattr(before, key), getattr(after, key)))
+        + ("" if key in SECRET_KEYS else _difference(getattr(before, key), getattr(after, key)))
         for key, field in type(before).model_fields.items()
         if getattr(before, key) != getattr(after, key)
     )

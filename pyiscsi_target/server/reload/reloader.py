@@ -170,7 +170,7 @@ class Reloader:
             )
             units = set() if luns is None else set(luns.values())
             for unit in set(nexus.luns.values()) - units:
-                unit.taken_from(nexus)
+                unit.revoke(nexus)
             if luns is None or its_fate is Fate.LOGS_IN_AGAIN:
                 # It may use its remaining disks until it has logged out.
                 nexus.luns = {lun: unit for lun, unit in nexus.luns.items() if unit in units}
@@ -190,7 +190,7 @@ def _open_session(session: Session, nexus: MappedNexus) -> OpenSession:
     return OpenSession(
         nexus.initiator_name,
         session.address,
-        session.agreement.terms.name or "",
+        session.login_result.options.name or "",
         _names(nexus.luns),
         nexus.lost_luns,
     )

@@ -9,7 +9,7 @@ from ...iscsi.target.responses import Buffer
 
 IOV_MAX = 1024  # buffers per sendmsg (the same on Linux, macOS and the BSDs)
 PLAIN_SEND_LENGTH = 64 * 1024  # bytes joined for one send on systems without sendmsg
-SENT_AT_ONCE = 4 * 1024 * 1024  # bytes after which the connection yields to others
+BUFFERS_PER_SEND = 4 * 1024 * 1024  # bytes after which the connection yields to others
 
 _MOVED = struct.Struct("=120xQQ")  # bytes_acked and bytes_received in Linux' struct tcp_info
 
@@ -42,7 +42,7 @@ def send_all_now(send: Send, buffers: list[Buffer]) -> bool:
 
     Returns False if some remain, because the socket is full or the connection should yield.
     """
-    left = SENT_AT_ONCE
+    left = BUFFERS_PER_SEND
     while buffers:
         window = buffers if len(buffers) <= IOV_MAX else buffers[:IOV_MAX]
         try:

@@ -141,8 +141,8 @@ class BlockImage(BackingStore):
         return pieces
 
     @property
-    def room_for_calls(self) -> int:
-        return self.file.room_for_calls
+    def free_slots(self) -> int:
+        return self.file.free_slots
 
     # Reading
 

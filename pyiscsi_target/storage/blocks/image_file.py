@@ -38,8 +38,8 @@ class ImageFile(Protocol):
         """The file's current length. Safe to read on the event loop."""
 
     @property
-    def room_for_calls(self) -> int:
-        """See `BackingStore.room_for_calls`."""
+    def free_slots(self) -> int:
+        """See `BackingStore.free_slots`."""
 
     @property
     def locked_fd(self) -> int | None:

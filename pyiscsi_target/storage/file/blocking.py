@@ -179,12 +179,12 @@ class BlockingFile:
         if limit_bytes is not None and size_bytes > max(limit_bytes, self.measure_blocking()):
             message = f"{self.name}: cannot grow beyond its limit of {limit_bytes} bytes"
             raise StorageError(StorageFault.OUT_OF_SPACE, message, size_bytes)
-        least_bytes = self.length.least_bytes
-        self._require_intact(0, least_bytes)
-        self.length.least_bytes = min(least_bytes, size_bytes)
+        minimum_size_bytes = self.length.minimum_size_bytes
+        self._require_intact(0, minimum_size_bytes)
+        self.length.minimum_size_bytes = min(minimum_size_bytes, size_bytes)
         try:
             set_length(self.fd, size_bytes)
-            least_bytes = size_bytes
+            minimum_size_bytes = size_bytes
         except OverflowError:  # more than an offset can hold
             error = OSError(errno.EFBIG, os.strerror(errno.EFBIG))
             raise storage_error(error, "resize", self.name) from None
@@ -194,7 +194,7 @@ class BlockingFile:
                 raise StorageError(StorageFault.INVALID, f"{self.name}: {message}") from error
             raise storage_error(error, "resize", self.name, size_bytes) from error
         finally:
-            self.length.least_bytes = least_bytes
+            self.length.minimum_size_bytes = minimum_size_bytes
             self._extent_finder.forget()
         self._resized = True
 

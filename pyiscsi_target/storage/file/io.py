@@ -138,8 +138,8 @@ class FileIo(BlockingFile):
                 self._may_write = self._freeze_probe.may_write
 
     @property
-    def room_for_calls(self) -> int:
-        return 0 if self.latency_s > SLOW_DISK_S else self.workers.room_for_calls
+    def free_slots(self) -> int:
+        return 0 if self.latency_s > SLOW_DISK_S else self.workers.free_slots
 
     @property
     def locked_fd(self) -> int | None:
@@ -231,7 +231,7 @@ class FileIo(BlockingFile):
     def has_full_length(self) -> bool:
         """Return whether this local file is still as long as it must be."""
         try:
-            return os.lseek(self._length_fd, 0, os.SEEK_END) >= self.length.least_bytes
+            return os.lseek(self._length_fd, 0, os.SEEK_END) >= self.length.minimum_size_bytes
         except OSError:
             return False
 
@@ -396,10 +396,12 @@ class FileIo(BlockingFile):
     def size_bytes(self) -> int:
         # Image formats read this on the event loop. Only they extend their files.
         is_tracked = self._may_hang and self.length.is_file
-        return self.length.least_bytes if is_tracked else self.measure_blocking()
+        return self.length.minimum_size_bytes if is_tracked else self.measure_blocking()
 
     async def set_size(self, size_bytes: int) -> None:
-        end_bytes = min(size_bytes, self.length.least_bytes)  # the kernel zeroes the last page
+        end_bytes = min(
+            size_bytes, self.length.minimum_size_bytes
+        )  # the kernel zeroes the last page
         await self._modify(end_bytes, 1, partial(self.set_size_blocking, size_bytes))
 
     async def available_bytes(self) -> int | None:

@@ -20,38 +20,38 @@ def _length(fd: int) -> int:
 
 
 class FileLength:
-    """Tracks `least_bytes`, the minimum length of an open file. It is 0 for a block device."""
+    """Tracks the minimum length of an open file. It is 0 for a block device."""
 
-    __slots__ = ("_name", "_truncated_bytes", "is_file", "least_bytes")
+    __slots__ = ("_name", "_truncated_bytes", "is_file", "minimum_size_bytes")
 
     def __init__(self, fd: int, name: str) -> None:
         status = os.fstat(fd)
         self.is_file = stat.S_ISREG(status.st_mode)
-        self.least_bytes = status.st_size if self.is_file else 0
+        self.minimum_size_bytes = status.st_size if self.is_file else 0
         self._name = name
         self._truncated_bytes: int | None = None
 
     def is_truncated(self, fd: int) -> bool:
         """Return whether the file is, or ever was, too short. Raises OSError."""
-        if self._truncated_bytes is None and (least_bytes := self.least_bytes):
+        if self._truncated_bytes is None and (minimum_size_bytes := self.minimum_size_bytes):
             size_bytes = _length(fd)
             # Another thread may extend or shrink the file meanwhile.
-            if size_bytes < min(least_bytes, self.least_bytes):
+            if size_bytes < min(minimum_size_bytes, self.minimum_size_bytes):
                 self._truncated_bytes = size_bytes
                 _log.error(
                     "%s: another program has truncated this file from %d to %d bytes, and the data"
                     " after that is lost; stop the server, restore the file from a backup, and"
                     " start the server again",
                     self._name,
-                    self.least_bytes,
+                    self.minimum_size_bytes,
                     size_bytes,
                 )
         return self._truncated_bytes is not None
 
     def grow(self, end_bytes: int) -> None:
         """Record that the file has been written up to this offset."""
-        if self.is_file and end_bytes > self.least_bytes:
-            self.least_bytes = end_bytes
+        if self.is_file and end_bytes > self.minimum_size_bytes:
+            self.minimum_size_bytes = end_bytes
 
     def require(self, start_bytes: int, end_bytes: int) -> None:
         """Raise StorageError (SHORT) if a part of the range was lost to a truncation."""

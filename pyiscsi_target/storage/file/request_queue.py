@@ -181,7 +181,7 @@ class RequestQueue:
         return not (
             not alignment
             or (offset_bytes | length_bytes) % alignment
-            or offset_bytes + length_bytes > file.length.least_bytes
+            or offset_bytes + length_bytes > file.length.minimum_size_bytes
             or (buffered and shares_folio(buffered, offset_bytes, length_bytes))
             or (keeps_cache and file.can_share_sync(len(self._in_flight)))
             or not self._reserve_device(length_bytes)

@@ -90,7 +90,7 @@ class Workers:
         self._idle: asyncio.Event | None = None
 
     @property
-    def room_for_calls(self) -> int:
+    def free_slots(self) -> int:
         """How many more calls may be made. Some are queued, so that no thread runs out of work."""
         return CALLS_PER_THREAD * self._limit - len(self._unfinished)
 

@@ -54,14 +54,14 @@ class Snapshot:
     path: Path
     taken_s: float  # seconds since the epoch
     file_bytes: int  # the space that the file occupies
-    whole: bool  # False after an interrupted deletion: it is unusable and must be deleted again
+    is_intact: bool  # False after an interrupted deletion: it is unusable and must be deleted again
     image: Path
 
     @property
     def size_bytes(self) -> int | None:
         """The size of the disk in this snapshot, or None if it cannot be opened. Blocking."""
         try:
-            return size_then(self.image, self.path)
+            return snapshot_size(self.image, self.path)
         except StorageError:
             return None
 
@@ -245,12 +245,12 @@ def restore_snapshot(image: Path, name: str, locks: Locks | None = None) -> None
         mode = stat.S_IMODE(image.stat().st_mode if image.exists() else 0o600)
         drop_unfinished(image)
         if supports_differencing(image):
-            _replace_with_child(image, snapshot, mode, locks, size_then(image, snapshot, locks))
+            _replace_with_child(image, snapshot, mode, locks, snapshot_size(image, snapshot, locks))
         else:
             copy_file(snapshot, image, mode=mode, locks=locks)
 
 
-def size_then(image: Path, snapshot: Path, locks: Locks | None = None) -> int:
+def snapshot_size(image: Path, snapshot: Path, locks: Locks | None = None) -> int:
     """Return the size of the disk when the snapshot was taken. Raises StorageError.
 
     If the snapshot is a VHD with two sizes (see `storage.vhd.sizes`), the size is read from its

@@ -58,7 +58,7 @@ class Allocator:
         """See `BlockImage._prepare`."""
         first, stop = start // SECTOR, -(-end // SECTOR)
         # Looked up again after each change: the block may have been freed before this task ran.
-        while not (place := self._tables.place_if_present(block, first, stop)):
+        while not (place := self._tables.offset_if_present(block, first, stop)):
             await self._change(block, first, stop)
         return place
 
@@ -91,7 +91,7 @@ class Allocator:
         filled: list[_Change] = []
         for change in changes:
             try:
-                await self._find_place(change)
+                await self._find_offset(change)
                 must_flush |= await self._fill(change)
                 filled.append(change)
             except Exception as error:
@@ -115,7 +115,7 @@ class Allocator:
         change.done.set_exception(error)
         change.done.exception()  # retrieved, so that asyncio does not log it if nobody is waiting
 
-    async def _find_place(self, change: _Change) -> None:
+    async def _find_offset(self, change: _Change) -> None:
         """Set the change's file offset and its current bitmap."""
         if self._tables.blocks[change.block] == ABSENT:
             change.place = await self._tables.space.take()

@@ -6,7 +6,7 @@ from ..base import Finding, Remedy
 from ..blocks.buffers import all_zero
 from ..blocks.content import CHUNK_BYTES
 from .format import FOOTER_BYTES, SECTOR, DiskType
-from .layout import free_places
+from .layout import free_offsets
 from .tables import Tables, clear_runs
 
 FOOTER_MISSING = (
@@ -26,11 +26,11 @@ async def findings(tables: Tables) -> list[Finding]:
     if not tables.layout.copy_intact:
         text = "the footer copy at the start of the file is damaged, but the footer is intact"
         found.append(Finding(text, Remedy.REPAIR))
-    unused = len(free_places(tables.layout, tables.file.size_bytes - FOOTER_BYTES))
+    unused = len(free_offsets(tables.layout, tables.file.size_bytes - FOOTER_BYTES))
     if unused:
         text = f"the file has unused space for {unused} blocks of {tables.block_bytes} bytes"
         found.append(Finding(text, Remedy.COMPACT))
-    if tables.layout.is_table_behind:
+    if tables.layout.table_follows_blocks:
         text = (
             "the block table follows data blocks, as after a resize; XenServer rejects such files"
         )

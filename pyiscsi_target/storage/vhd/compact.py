@@ -9,7 +9,7 @@ from ..blocks.image import BlockImage
 from ..blocks.table import UNKNOWN
 from .allocation import Allocator
 from .format import SECTOR
-from .layout import free_places
+from .layout import free_offsets
 from .tables import Tables
 
 MOVE_BATCH_BLOCKS = 32  # each batch costs two flushes
@@ -70,7 +70,7 @@ async def _bring_table_to_front(tables: Tables) -> None:
 def _moves(tables: Tables) -> list[tuple[int, int]]:
     """Return (block, new offset) pairs that move the last blocks into the first gaps."""
     tables.space.drain()
-    gaps = free_places(tables.layout, tables.layout.used_end_bytes())
+    gaps = free_offsets(tables.layout, tables.layout.used_end_bytes())
     last = sorted(tables.blocks_in_file(), key=tables.place, reverse=True)
     pairs = zip(last, gaps, strict=False)
     return [(block, gap) for block, gap in pairs if gap < tables.place(block)]

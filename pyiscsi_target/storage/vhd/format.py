@@ -162,7 +162,7 @@ class Footer(_Structure):
         return shown if is_rounded and 0 < shown < self.current_size else None
 
     @property
-    def least_bytes(self) -> int:
+    def minimum_size_bytes(self) -> int:
         """The smaller of the disk's possible sizes; see `geometry_bytes`."""
         return self.geometry_bytes or self.current_size
 

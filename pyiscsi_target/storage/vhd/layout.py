@@ -43,7 +43,7 @@ Read = Callable[[int, int], bytes]
 
 MAX_BLOCKS = 4 << 20  # 2040 GiB in blocks of 512 KiB; the table takes 16 MiB
 PATH_BYTES_MAX = 64 * 1024  # twice the longest Windows path
-FREE_PLACES_MAX = 64 << 10  # limits the free offsets that are tracked for a fragmented file
+FREE_OFFSETS_MAX = 64 << 10  # limits the free offsets that are tracked for a fragmented file
 # XenServer stores private data between the structures and the first block. These creators do not.
 PLAIN_CREATORS = frozenset({CREATOR_APPLICATION, b"qemu", b"qem2", b"vpc "})
 SORT_BLOCKS = 512 << 10  # entries per sorted run, which bounds the memory for Python integers
@@ -84,7 +84,7 @@ class Layout:
     size_bytes: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.size_bytes = self.footer.least_bytes
+        self.size_bytes = self.footer.minimum_size_bytes
 
     def has_room_for(self, size_bytes: int) -> bool:
         """Whether the file or the table is long enough for a disk of this size."""
@@ -107,7 +107,7 @@ class Layout:
         return max(end for start, end in self.metadata if start != table and start < first)
 
     @property
-    def is_table_behind(self) -> bool:
+    def table_follows_blocks(self) -> bool:
         """Whether any block precedes the table, as after a resize. XenServer rejects such files."""
         return min(self.table, default=UNUSED) * SECTOR < self.header.table_offset
 
@@ -212,7 +212,7 @@ class _Reader:
 
     def _check_fixed(self, layout: Layout) -> None:
         assert layout.footer_offset is not None
-        size_bytes = layout.footer.least_bytes
+        size_bytes = layout.footer.minimum_size_bytes
         if size_bytes > layout.footer_offset:
             message = f"current size {size_bytes} does not fit before the footer"
             raise self._invalid("footer", layout.footer_offset, message, 48)
@@ -230,7 +230,7 @@ class _Reader:
 
     def _table(self, footer: Footer, header: Header) -> array[int]:
         entries = header.max_table_entries
-        blocks = -(-footer.least_bytes // header.block_size)
+        blocks = -(-footer.minimum_size_bytes // header.block_size)
         if not blocks <= entries <= MAX_BLOCKS:
             message = f"{entries} table entries, expected {blocks} to {MAX_BLOCKS}"
             raise self._header_error(footer, 28, message)
@@ -341,7 +341,7 @@ class _Reader:
         )
 
 
-def free_places(layout: Layout, end_bytes: int) -> list[int]:
+def free_offsets(layout: Layout, end_bytes: int) -> list[int]:
     """Return the data offsets at which new blocks fit into the gaps before `end_bytes`."""
     bitmap, block = bitmap_bytes(layout.header.block_size), layout.header.block_size
     is_plain = layout.footer.creator_application in PLAIN_CREATORS
@@ -353,8 +353,8 @@ def free_places(layout: Layout, end_bytes: int) -> list[int]:
     offsets: list[int] = []
     position = begin
     for start, end in heapq.merge(blocks, structures, [(end_bytes, end_bytes)]):
-        while len(offsets) < FREE_PLACES_MAX:
-            data_offset = aligned_place(position, bitmap)
+        while len(offsets) < FREE_OFFSETS_MAX:
+            data_offset = aligned_offset(position, bitmap)
             if data_offset + block > start:
                 data_offset = position + bitmap  # a gap left by another tool's unaligned block
             if data_offset + block > start:
@@ -365,7 +365,7 @@ def free_places(layout: Layout, end_bytes: int) -> list[int]:
     return offsets
 
 
-def aligned_place(position: int, bitmap: int) -> int:
+def aligned_offset(position: int, bitmap: int) -> int:
     """Return the first aligned data offset for a block whose bitmap can start at `position`."""
     return -(-(position + bitmap) // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
 

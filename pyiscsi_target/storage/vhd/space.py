@@ -13,7 +13,7 @@ import asyncio
 from ..base import StorageError, StorageFault
 from ..blocks.image_file import ImageFile
 from .format import FOOTER_BYTES, SECTOR, UNUSED, Footer
-from .layout import aligned_place
+from .layout import aligned_offset
 
 FIRST_BATCH_BYTES = 64 << 20
 LARGEST_BATCH_BYTES = 1 << 30  # of holes
@@ -170,7 +170,7 @@ class Space:
         places: list[int] = []
         end = self._end_bytes
         for _ in range(count):
-            place = aligned_place(end, self._bitmap_bytes)
+            place = aligned_offset(end, self._bitmap_bytes)
             if place // SECTOR >= UNUSED:
                 break
             places.append(place)

@@ -18,7 +18,7 @@ from ..blocks.image_file import ImageFile
 from ..blocks.layout import Piece, Source
 from ..blocks.table import UNKNOWN, BlockTable
 from .format import SECTOR, UNUSED, DiskType, Footer, bitmap_bytes
-from .layout import Layout, free_places
+from .layout import Layout, free_offsets
 from .space import Space
 
 ABSENT = -1  # in `Tables.blocks`: the block is not in the file
@@ -64,7 +64,7 @@ class Tables:
             end,
             block_bytes=self.block_bytes,
             bitmap_bytes=self.bitmap_bytes,
-            free=[] if file.read_only else free_places(layout, end),
+            free=[] if file.read_only else free_offsets(layout, end),
             missing=missing,
         )
 
@@ -111,7 +111,7 @@ class Tables:
             pieces.append(Piece(high - low, source, at))
         return pieces
 
-    def place_if_present(self, block: int, first: int, end: int) -> int:
+    def offset_if_present(self, block: int, first: int, end: int) -> int:
         """Return the block's file offset if sectors [first, end) are in the file, or else 0."""
         if self.blocks[block] > 0:
             return self.blocks[block]

@@ -114,18 +114,18 @@ class Bat:
         place = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
         length = self._last_bytes if index == self._last else self.geometry.block_bytes
         if state == BlockState.FULLY_PRESENT:
-            self._require_place(index, entry, place, length)
+            self._require_valid_offset(index, entry, place, length)
             return place
         if state == BlockState.PARTIALLY_PRESENT:
             if not self.geometry.has_parent:
                 raise self.damaged(index, "PARTIALLY_PRESENT in a disk without parent")
-            self._require_place(index, entry, place, length)
+            self._require_valid_offset(index, entry, place, length)
             return ~entry
         if state == BlockState.UNMAPPED_EARLY:
             state = BlockState.UNMAPPED
         elif state not in BlockState._value2member_map_:
             raise self.damaged(index, f"there is no state {state}")
-        if state in _KEEPS_SPACE and self._is_place(entry, place, length):
+        if state in _KEEPS_SPACE and self._is_valid_offset(entry, place, length):
             return ~(place | state)
         return ~state
 
@@ -139,20 +139,20 @@ class Bat:
             raise self.damaged(index, f"there is no state {state} of sector bitmaps")
         if not self.geometry.has_parent:
             raise self.damaged(index, "a sector bitmap in a disk without parent")
-        self._require_place(index, entry, place, BITMAP_BYTES)
+        self._require_valid_offset(index, entry, place, BITMAP_BYTES)
         return place
 
-    def _is_place(self, entry: int, place: int, length: int) -> bool:
+    def _is_valid_offset(self, entry: int, place: int, length: int) -> bool:
         return (
             not entry & BAT_RESERVED_MASK
             and place >= HEADER_SECTION_BYTES
             and place + length <= min(self._file_bytes, FILE_BYTES_MAX)
         )
 
-    def _require_place(self, index: int, entry: int, place: int, length: int) -> None:
+    def _require_valid_offset(self, index: int, entry: int, place: int, length: int) -> None:
         if entry & BAT_RESERVED_MASK:
             raise self.damaged(index, f"reserved bits are set in {entry:#018x}")
-        if not self._is_place(entry, place, length):
+        if not self._is_valid_offset(entry, place, length):
             message = f"bytes {place} to {place + length} are in the headers or not in the file"
             if place + length > self._file_bytes:
                 message += f"; it has {self._file_bytes} bytes: it may have been truncated"

@@ -26,7 +26,7 @@ from .format import PARENT_LINKAGE
 from .header import read_headers
 from .metadata import Metadata, linkage_patch
 from .replay import OverlaidFile, replay
-from .resize import grow, require_no_data_behind, require_size, shrink
+from .resize import grow, require_no_data_beyond, require_size, shrink
 from .tables import Tables
 
 
@@ -123,7 +123,7 @@ class VhdxDisk(BlockImage):
         await self._require_writing()
         async with self._resizing:
             if size_bytes < self.size_bytes:
-                await require_no_data_behind(self, self.tables, size_bytes)
+                await require_no_data_beyond(self, self.tables, size_bytes)
                 await uninterrupted(shrink(self, self.tables, self._allocator, size_bytes))
             elif size_bytes > self.size_bytes:
                 await uninterrupted(grow(self, self.tables, self._allocator, size_bytes))

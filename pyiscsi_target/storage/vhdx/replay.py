@@ -264,8 +264,8 @@ class OverlaidFile:
         self._offsets = sorted(sectors)
 
     @property
-    def room_for_calls(self) -> int:
-        return self._file.room_for_calls
+    def free_slots(self) -> int:
+        return self._file.free_slots
 
     def _has_changed(self, offset_bytes: int, length_bytes: int) -> bool:
         """Whether any part of the range comes from the log or lies beyond the end of the file."""

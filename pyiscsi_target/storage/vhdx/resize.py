@@ -42,7 +42,7 @@ def require_size(name: str, size_bytes: int, sector_bytes: int) -> None:
         raise StorageError(StorageFault.INVALID, message)
 
 
-async def require_no_data_behind(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
+async def require_no_data_beyond(disk: BlockImage, tables: Tables, size_bytes: int) -> None:
     """Raise StorageError (INVALID) if the disk cannot shrink to this size."""
     if disk.parent is not None:  # parent data is visible wherever the child is unallocated
         await require_no_data(disk, disk.file.name, size_bytes, disk.size_bytes)

@@ -5,7 +5,7 @@ from typing import Literal, get_args, get_origin
 
 from pydantic.fields import FieldInfo
 
-from ...admin.actions.action import Action, FormField, fields_of, marked
+from ...admin.actions.action import Action, FormField, annotation_of, fields_of
 from ...admin.actions.all import ACTIONS
 from ...admin.control import Json
 
@@ -29,7 +29,7 @@ def _fields(action: type[Action]) -> list[Json]:
             "options": _options(field),
         }
         for name, field in fields_of(action)
-        if (form_field := marked(field, FormField)) is not None
+        if (form_field := annotation_of(field, FormField)) is not None
     ]
 
 

@@ -74,12 +74,12 @@ class Previews:
     async def _dry_run(self, action: Action) -> Preview:
         def run() -> Preview:
             notes: list[str] = []
-            site = replace(self.site, dry_run=True, tell=lambda level, text: notes.append(text))
+            site = replace(self.site, dry_run=True, notify=lambda level, text: notes.append(text))
             try:
                 config_hash = sha256(site.file.read_bytes()).hexdigest()
             except OSError as error:
                 raise ControlError(f"{site.file}: {reason(error)}") from error
-            checked = action.from_page(site)
+            checked = action.for_web_ui(site)
             outcome = checked.run(site)
             if not outcome.changes:
                 raise ControlError("nothing would change, because this is already configured")

@@ -176,9 +176,9 @@ async def test_the_web_ui_uses_only_known_destinations(tmp_path):
         context = ActionContext(tmp_path / "config.toml", config.server.state_dir)
         for action in (BackUp, VerifyBackups, DeleteBackup):
             with pytest.raises(ControlError):
-                action(folder=str(tmp_path / "other")).from_page(context)
+                action(folder=str(tmp_path / "other")).for_web_ui(context)
         for action in (BackUp, VerifyBackups):
-            allowed = action(folder=str(backups)).from_page(context)
+            allowed = action(folder=str(backups)).for_web_ui(context)
             assert "Started" in (await asyncio.to_thread(allowed.run, context)).lines[0]
             for thread in threading.enumerate():
                 if thread.name == "backup":

@@ -25,7 +25,7 @@ class Host:
             tsih=1,
             started_s=0.0,
             address=address,
-            agreement=SimpleNamespace(initiator_name=INITIATOR),
+            login_result=SimpleNamespace(initiator_name=INITIATOR),
         )
         peer = SimpleNamespace(local_address=local_address)
         self._connection: Any = SimpleNamespace(peer=peer, tcp_state=lambda: self._state)

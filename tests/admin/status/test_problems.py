@@ -423,7 +423,7 @@ async def test_an_image_that_is_mounted_while_it_is_served(live, tmp_path, monke
     with loop_device(tmp_path, image=tmp_path / "disk.img") as loop:
         await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)
         (problem,) = await problems(live)
-        assert (problem["kind"], problem["disk"]) == ("used_here", "disk")
+        assert (problem["kind"], problem["disk"]) == ("local_writer", "disk")
         assert f"{loop} can write to it" in problem["text"]
         assert problem["command"] == f"losetup --detach {loop}"
     await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)

@@ -75,9 +75,9 @@ class TestLogin:
         pair = Pair(settings(), chunk_length=chunk_length)
         (event,) = pair.log_in()
         assert isinstance(event, LoginFinished)
-        agreement = pair.target.connection.agreement
-        assert agreement is not None
-        ours, theirs = event.parameters, agreement.parameters
+        login_result = pair.target.connection.login_result
+        assert login_result is not None
+        ours, theirs = event.parameters, login_result.parameters
         assert ours.max_burst_length == theirs.max_burst_length
         assert ours.first_burst_length == theirs.first_burst_length
         assert ours.initial_r2t is theirs.initial_r2t

@@ -87,7 +87,7 @@ class TestEvents:
         peer = logged_in()
         (event,) = peer.target.events
         assert isinstance(event, SessionRequested)
-        assert event.agreement is peer.target.connection.agreement
+        assert event.login_result is peer.target.connection.login_result
 
     def test_login_failed(self):
         peer = EnginePeer()

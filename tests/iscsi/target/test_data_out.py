@@ -77,10 +77,10 @@ def shapes(draw):
 Sequence = tuple[int, int, int]  # TTT, first buffer offset, end
 
 
-def next_sequences(queue, terms):
+def next_sequences(queue, options):
     return [
         (r2t.ttt, r2t.buffer_offset, r2t.buffer_offset + r2t.desired_length)
-        for r2t in queue.due(terms)
+        for r2t in queue.due(options)
     ]
 
 
@@ -100,7 +100,7 @@ def send(queue, write, sequence, segment):
 def test_all_data_of_a_write_arrives_once_and_in_order(shape):
     """Immediate, unsolicited and solicited data together cover the buffer."""
     write = command(1, shape.wanted, shape.immediate, shape.first_burst)
-    queue, terms = TransferQueue(), parameters(shape.max_burst, shape.outstanding)
+    queue, options = TransferQueue(), parameters(shape.max_burst, shape.outstanding)
     queue.add(write)
     unsolicited_end = max(shape.immediate, shape.first_burst)
     sequences: list[Sequence] = []
@@ -109,7 +109,7 @@ def test_all_data_of_a_write_arrives_once_and_in_order(shape):
     covered = shape.immediate
     asked = 0
     while not transfer_of(write).complete:
-        solicited = next_sequences(queue, terms)
+        solicited = next_sequences(queue, options)
         asked += len(solicited)
         sequences += solicited
         assert 0 < len(sequences) <= shape.outstanding
@@ -120,7 +120,7 @@ def test_all_data_of_a_write_arrives_once_and_in_order(shape):
         covered = end
     assert covered == max(shape.wanted, unsolicited_end)
     assert transfer_of(write).next_r2t_sn == asked
-    assert next_sequences(queue, terms) == []
+    assert next_sequences(queue, options) == []
 
 
 class TestTransfer:
@@ -238,25 +238,25 @@ class TestQueue:
         assert len(set(tags)) == len(tags) == 20
 
     def test_outstanding_data_is_limited(self):
-        queue, terms = TransferQueue(), parameters(SOLICITED_LENGTH_MAX // 4, 4)
+        queue, options = TransferQueue(), parameters(SOLICITED_LENGTH_MAX // 4, 4)
         writes = [command(itt, SOLICITED_LENGTH_MAX) for itt in (1, 2)]
         for write in writes:
             queue.add(write)
-        first = next_sequences(queue, terms)
+        first = next_sequences(queue, options)
         assert sum(end - start for _, start, end in first) == SOLICITED_LENGTH_MAX
-        assert next_sequences(queue, terms) == []
+        assert next_sequences(queue, options) == []
         send(queue, writes[0], first[0], SOLICITED_LENGTH_MAX)
-        (more,) = queue.due(terms)
+        (more,) = queue.due(options)
         assert more.itt == 2
 
     def test_an_ended_transfer_makes_room(self):
-        queue, terms = TransferQueue(), parameters(SOLICITED_LENGTH_MAX)
+        queue, options = TransferQueue(), parameters(SOLICITED_LENGTH_MAX)
         ended, waiting = (command(itt, SOLICITED_LENGTH_MAX) for itt in (1, 2))
         queue.add(ended)
         queue.add(waiting)
-        assert [r2t.itt for r2t in queue.due(terms)] == [1]
+        assert [r2t.itt for r2t in queue.due(options)] == [1]
         queue.remove(ended)
-        assert [r2t.itt for r2t in queue.due(terms)] == [2]
+        assert [r2t.itt for r2t in queue.due(options)] == [2]
 
     def test_an_ended_command_gets_no_r2t(self):
         queue = TransferQueue()

@@ -67,7 +67,7 @@ class WatchedPeer(EnginePeer):
         ):
             self.exp_stat_sn = (self.exp_stat_sn + 1) % (1 << 32)
         if pdu.opcode != Opcode.LOGIN_RESPONSE:
-            depth = self.target.connection.agreement.terms.queue_depth
+            depth = self.target.connection.login_result.options.queue_depth
             assert serial_distance(pdu.max_cmd_sn + 1, pdu.exp_cmd_sn) <= depth
 
     def _check_bounds(self):

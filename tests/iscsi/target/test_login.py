@@ -66,7 +66,7 @@ class Subject:
     def refused(self, flags, pairs=b"", **header):
         with pytest.raises(ProtocolError) as caught:
             self.send(flags, pairs, **header)
-        assert self.login.agreement is None
+        assert self.login.login_result is None
         return caught.value.status
 
     def chap(self, **changes):
@@ -143,13 +143,13 @@ class TestIdentity:
     def test_the_agreement_has_all_that_a_session_needs(self):
         subject = Subject()
         subject.send(TO_FULL_FEATURE, names(), tsih=5, cid=6)
-        agreement = subject.login.agreement
-        assert agreement is not None
-        assert (agreement.isid, agreement.tsih, agreement.cid) == (ISID, 5, 6)
-        assert agreement.initiator_name == INITIATOR_NAME
-        assert agreement.terms.name == TARGET_NAME
-        assert not agreement.discovery
-        assert agreement.initiator_port_name == f"{INITIATOR_NAME},i,0x{ISID.hex()}"
+        login_result = subject.login.login_result
+        assert login_result is not None
+        assert (login_result.isid, login_result.tsih, login_result.cid) == (ISID, 5, 6)
+        assert login_result.initiator_name == INITIATOR_NAME
+        assert login_result.options.name == TARGET_NAME
+        assert not login_result.discovery
+        assert login_result.initiator_port_name == f"{INITIATOR_NAME},i,0x{ISID.hex()}"
 
 
 class TestRefusals:
@@ -272,14 +272,14 @@ class TestAnnouncements:
         assert "MaxRecvDataSegmentLength" not in keys_of(subject.send(TO_OPERATIONAL, names()))
         reply = subject.send(TO_FULL_FEATURE)
         assert keys_of(reply)["MaxRecvDataSegmentLength"] == "65536"
-        assert subject.login.agreement is not None
-        assert subject.login.agreement.parameters.max_recv_data_segment_length == 65536
+        assert subject.login.login_result is not None
+        assert subject.login.login_result.parameters.max_recv_data_segment_length == 65536
 
     def test_without_a_declaration_the_default_length_applies(self):
         subject = Subject(limits=Limits(max_recv_data_segment_length=65536))
         assert "MaxRecvDataSegmentLength" not in keys_of(subject.send(AT_ONCE, names()))
-        assert subject.login.agreement is not None
-        assert subject.login.agreement.parameters.max_recv_data_segment_length == 8192
+        assert subject.login.login_result is not None
+        assert subject.login.login_result.parameters.max_recv_data_segment_length == 8192
 
 
 class TestDiscovery:
@@ -288,14 +288,14 @@ class TestDiscovery:
         reply = subject.send(TO_FULL_FEATURE, DISCOVERY_NAMES)
         assert reply.agreed
         assert keys_of(reply).keys() == {"MaxRecvDataSegmentLength"}
-        assert subject.login.agreement is not None
-        assert subject.login.agreement.discovery
+        assert subject.login.login_result is not None
+        assert subject.login.login_result.discovery
 
     def test_a_target_name_is_ignored(self):
         subject = Subject()
         assert subject.send(TO_FULL_FEATURE, [*DISCOVERY_NAMES, names()[2]]).agreed
-        assert subject.login.agreement is not None
-        assert subject.login.agreement.terms.name is None
+        assert subject.login.login_result is not None
+        assert subject.login.login_result.options.name is None
 
     def test_it_has_its_own_credentials(self):
         subject = Subject(discovery_credentials=CREDENTIALS)
@@ -361,7 +361,7 @@ class TestAuthentication:
     def test_no_secret_is_in_the_representation(self):
         subject = self.secured()
         subject.chap()
-        for shown in (subject.login, subject.login.agreement):
+        for shown in (subject.login, subject.login.login_result):
             for text in (repr(shown), str(shown)):
                 assert SECRET.decode() not in text
                 assert SECRET.hex() not in text

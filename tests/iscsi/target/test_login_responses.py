@@ -22,7 +22,7 @@ class Subject:
 
     def send(self, flags, data=b"", **header):
         request = LoginRequest(flags=flags, isid=ISID, itt=4, cid=1, cmd_sn=50, **header)
-        self.agreement = self.phase.receive(request, data)
+        self.login_result = self.phase.receive(request, data)
         return self.sent()
 
     def sent(self):
@@ -53,8 +53,8 @@ def test_each_request_gets_one_numbered_response():
 def test_the_last_response_waits_for_accept():
     subject = Subject(queue_depth=9)
     assert subject.send(FINISH, NAMES) == []
-    assert subject.agreement is not None
-    assert subject.phase.accept(77) is subject.agreement
+    assert subject.login_result is not None
+    assert subject.phase.accept(77) is subject.login_result
     response = response_of(subject.sent())
     assert (response.flags, response.tsih, response.status) == (FINISH, 77, 0)
     assert (response.exp_cmd_sn, response.max_cmd_sn) == (50, 58)

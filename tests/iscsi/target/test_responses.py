@@ -83,7 +83,7 @@ class TestDataIn:
         """It keeps its place between other answers, and its numbers."""
         streams = []
         for at_once in (4, 1 << 20):
-            monkeypatch.setattr(responses, "PDUS_AT_ONCE", at_once)
+            monkeypatch.setattr(responses, "PDUS_PER_BATCH", at_once)
             subject, data = Subject(512, 1024, header_digest=True, data_digest=True), pattern(7000)
             writer = subject.writer
             for length in (512, 7000, 512, 6000, 512):

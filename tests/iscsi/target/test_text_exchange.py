@@ -33,9 +33,9 @@ class Subject:
         self.writer.limit_lengths(segment, 262144)
         self.policy = Policy(targets=TARGETS)
         self.parameters = Parameters(max_send_data_segment_length=segment)
-        terms = LoginOptions(target, self.policy.limits)
-        agreement = LoginResult(INITIATOR_NAME, ISID, 0, 1, terms, self.parameters)
-        self.exchange = TextExchange(self.policy, agreement, self.writer)
+        options = LoginOptions(target, self.policy.limits)
+        login_result = LoginResult(INITIATOR_NAME, ISID, 0, 1, options, self.parameters)
+        self.exchange = TextExchange(self.policy, login_result, self.writer)
 
     def send(self, pairs=b"", flags=FINAL, ttt=RESERVED_TAG, **fields):
         text = pairs if isinstance(pairs, bytes) else encode_pairs(pairs)

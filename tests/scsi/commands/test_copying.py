@@ -144,7 +144,7 @@ async def test_a_reload_that_holds_both_disks(operation):
     copying = start(execute(disks[1], copy(disks)))
     await settle()
     asyncio.get_running_loop().call_soon(gate.set)
-    async with disks[0].tasks.hold(), disks[1].tasks.hold():
+    async with disks[0].tasks.quiesce(), disks[1].tasks.quiesce():
         done = len(store_of(disks[0]).log), len(store_of(disks[1]).log)
         await settle()
         assert (len(store_of(disks[0]).log), len(store_of(disks[1]).log)) == done
@@ -159,7 +159,7 @@ async def test_a_disk_that_hangs_does_not_hold_up_the_other(operation):
     gate = slow(disks[0], operation)
     copying = start(execute(disks[1], copy(disks)))
     await settle()
-    async with disks[1].tasks.hold():
+    async with disks[1].tasks.quiesce():
         pass
     gate.set()
     assert (await copying).status == Status.GOOD
@@ -172,7 +172,7 @@ async def test_a_snapshot_that_is_restored_ends_the_copy(replaced):
     gate = slow(disks[1 - replaced], "write" if replaced == 0 else "read")
     copying = start(execute(disks[1], copy(disks)))
     await settle()
-    async with disks[replaced].tasks.hold():
+    async with disks[replaced].tasks.quiesce():
         disks[replaced].content_replaced()
     gate.set()
     assert (await copying).status == Status.CHECK_CONDITION
@@ -216,7 +216,7 @@ async def test_a_disk_that_is_taken_from_the_host():
     gate = slow(disks[0], "read")
     copying = start(execute(disks[0], copy(disks)))
     await settle()
-    disks[1].taken_from(HOST)
+    disks[1].revoke(HOST)
     gate.set()
     assert sense_of(await copying) == FAILED
     assert not store_of(disks[1]).asked("write")

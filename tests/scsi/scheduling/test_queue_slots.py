@@ -24,7 +24,7 @@ PREEMPT = "5f 04 05 0000 00000018"
 class SlowStore(MemoryStore):
     """Its writes end one by one, when the test says so."""
 
-    room_for_calls = 0
+    free_slots = 0
 
     def __init__(self):
         super().__init__(1 << 20)
@@ -138,7 +138,7 @@ async def test_a_disk_that_shrinks_meanwhile():
 async def test_commands_that_need_no_thread(idle):
     """A fast disk works on many of them, and still not on any number."""
     lu, store = slow_disk()
-    store.room_for_calls = idle
+    store.free_slots = idle
     queue = [write(lu, BUSY, lba) for lba in range(200)]
     await settle()
     assert len(store.written) == (128 if idle else 8)

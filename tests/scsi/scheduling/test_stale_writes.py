@@ -143,7 +143,7 @@ async def test_an_initiator_that_may_have_given_up_its_path():
     write_same = "41 00 00000010 00 0002 00"
     long = [start(execute(lu, command(OLD, write_same, [b"x" * 512]))) for _ in range(2)]
     await settle()
-    device.doubt(OLD, True)
+    device.set_in_doubt(OLD, True)
     refused = execute(lu, write(OLD, b"x"))
     assert isinstance(refused, Result)
     assert refused.status == Status.BUSY
@@ -156,7 +156,7 @@ async def test_an_initiator_that_may_have_given_up_its_path():
     assert store.asked("write")[-1] == (0, 512)
     assert len(store.asked("write")) == begun + 1
     assert [(await one).status for one in long] == [Status.GOOD, Status.BUSY]
-    device.doubt(OLD, False)
+    device.set_in_doubt(OLD, False)
     assert (await start(execute(lu, write(OLD, b"a")))).status == Status.GOOD
     assert not lu.slow_path
     for nexus in (OLD, NEW):

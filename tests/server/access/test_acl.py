@@ -61,20 +61,20 @@ def targets(tmp_path):
     ],
 )
 def test_the_first_matching_rule_decides(targets, initiator, address, luns):
-    assert targets.admit(NAMED, initiator, address) == luns
+    assert targets.luns_for(NAMED, initiator, address) == luns
 
 
 def test_without_rules_nobody_is_admitted(targets):
-    assert targets.admit(CLOSED, "iqn.1991-05.com.microsoft:node1.lab", "127.0.0.1") is None
+    assert targets.luns_for(CLOSED, "iqn.1991-05.com.microsoft:node1.lab", "127.0.0.1") is None
 
 
 def test_an_unknown_target_admits_nobody(targets):
-    assert targets.admit("iqn.2026-11.lab.example:none", "iqn.x", "127.0.0.1") is None
+    assert targets.luns_for("iqn.2026-11.lab.example:none", "iqn.x", "127.0.0.1") is None
     assert targets.get("iqn.2026-11.lab.example:none") is None
 
 
 def test_target_names_in_upper_case(targets):
-    assert targets.admit(OPEN.upper(), "iqn.x", "127.0.0.1") == {0: "b"}
+    assert targets.luns_for(OPEN.upper(), "iqn.x", "127.0.0.1") == {0: "b"}
     assert targets.get(OPEN.upper()) is targets.get(OPEN) is not None
 
 

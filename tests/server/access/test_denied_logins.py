@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.client import LoginRefused
-from pyiscsi_target.server.access.denied_logins import REFUSALS_MAX, Refusals
+from pyiscsi_target.server.access.denied_logins import DENIED_LOGINS_MAX, DeniedLogins
 from pyiscsi_target.server.login_policy import REPLACED
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
@@ -89,10 +89,10 @@ async def test_a_host_that_may_use_only_one_of_its_targets(tmp_path):
 
 
 def test_a_flood_from_one_address_leaves_the_others():
-    refusals = Refusals()
+    refusals = DeniedLogins()
     refusals.add("iqn.node", "192.0.2.1", TARGET, "")
-    for number in range(3 * REFUSALS_MAX):
+    for number in range(3 * DENIED_LOGINS_MAX):
         refusals.add(f"iqn.{number}", "192.0.2.66", TARGET, "")
     found = [refusal.initiator for refusal in refusals]
-    assert len(found) == REFUSALS_MAX
-    assert (found[0], found[-1]) == ("iqn.node", f"iqn.{3 * REFUSALS_MAX - 1}")
+    assert len(found) == DENIED_LOGINS_MAX
+    assert (found[0], found[-1]) == ("iqn.node", f"iqn.{3 * DENIED_LOGINS_MAX - 1}")

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.config.model import DiskConfig
-from pyiscsi_target.disks.identities import draw_again, identities_of
+from pyiscsi_target.disks.identities import identities_of, regenerate_identities
 from pyiscsi_target.server.identity.clone_detection import this_machine, why_copied
 from pyiscsi_target.state.store import StateStore
 from tests.support.servers.live import config_of, serving
@@ -40,14 +40,14 @@ def test_a_copy_beside_the_original(start, tmp_path):
         assert start("copy") == f"the disks recorded in {tmp_path / 'lab'} have the same identities"
     store = StateStore(tmp_path / "copy")
     before = identities_of(DISKS, store)
-    drawn = draw_again({"a": DISKS["a"]}, store)
+    drawn = regenerate_identities({"a": DISKS["a"]}, store)
     assert drawn == {"a": (before["a"], identities_of(DISKS, store)["a"])}
     assert drawn["a"][0].naa != drawn["a"][1].naa
     assert drawn["a"][0].serial != drawn["a"][1].serial
     store.close()
     assert start("copy") is not None  # the other disk
     store = StateStore(tmp_path / "copy")
-    draw_again(DISKS, store)
+    regenerate_identities(DISKS, store)
     store.close()
     assert start("copy") is None
     assert start("lab") is None

@@ -6,9 +6,9 @@ import socket
 import pytest
 
 from pyiscsi_target.server.transport.sendmsg import (
+    BUFFERS_PER_SEND,
     IOV_MAX,
     PLAIN_SEND_LENGTH,
-    SENT_AT_ONCE,
     send_all_now,
     sender_of,
 )
@@ -135,13 +135,13 @@ def test_partial_sends_of_every_length(limit):
 
 def test_a_fast_reader_does_not_occupy_the_server():
     """Other connections have their turn even if the socket never becomes full."""
-    buffers: list[bytes | bytearray | memoryview] = [bytes(SENT_AT_ONCE)] * 3
+    buffers: list[bytes | bytearray | memoryview] = [bytes(BUFFERS_PER_SEND)] * 3
     sent = 0
 
     def take_half(window):
         nonlocal sent
-        sent += SENT_AT_ONCE // 2
-        return SENT_AT_ONCE // 2
+        sent += BUFFERS_PER_SEND // 2
+        return BUFFERS_PER_SEND // 2
 
     assert not send_all_now(take_half, buffers)
-    assert sent == SENT_AT_ONCE
+    assert sent == BUFFERS_PER_SEND

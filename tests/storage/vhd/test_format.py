@@ -107,7 +107,7 @@ def test_a_long_parent_name_is_cut_between_characters():
 )
 def test_who_made_a_disk_says_whether_its_geometry_is_a_size(creator, geometry, size):
     footer = replace(FOOTER, creator_application=creator, **geometry._asdict())
-    assert footer.least_bytes == size
+    assert footer.minimum_size_bytes == size
 
 
 @pytest.mark.parametrize(

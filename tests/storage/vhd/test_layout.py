@@ -12,7 +12,7 @@ from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.blocks.chain import ParentPaths
 from pyiscsi_target.storage.vhd.create import ParentOfNew, new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import Footer, Header, checksum, parse_footer
-from pyiscsi_target.storage.vhd.layout import MAX_BLOCKS, free_places, read_layout, sorted_entries
+from pyiscsi_target.storage.vhd.layout import MAX_BLOCKS, free_offsets, read_layout, sorted_entries
 from pyiscsi_target.storage.vhd.open import open_vhd
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhd_files import (
@@ -301,14 +301,14 @@ async def test_free_places_lie_where_nothing_is(creator, before):
     raw = with_footer(await filled(), 28, creator)
     layout = read_layout(lambda offset, length: raw[offset : offset + length], len(raw), "d")
     assert layout.footer_offset is not None
-    assert free_places(layout, layout.footer_offset) == []
+    assert free_offsets(layout, layout.footer_offset) == []
     first, second, third = sorted(entry for entry in layout.table if entry != 0xFFFFFFFF)
     layout.table[layout.table.index(second)] = 0xFFFFFFFF
-    assert free_places(layout, layout.footer_offset) == [(second + 1) * 512]
+    assert free_offsets(layout, layout.footer_offset) == [(second + 1) * 512]
     layout.table[layout.table.index(third)] = 0xFFFFFFFF
-    assert len(free_places(layout, layout.footer_offset)) == 2
+    assert len(free_offsets(layout, layout.footer_offset)) == 2
     layout.table[layout.table.index(first)] = 0xFFFFFFFF
-    assert len(free_places(layout, layout.footer_offset)) == 3 * before
+    assert len(free_offsets(layout, layout.footer_offset)) == 3 * before
 
 
 def test_a_child_without_any_path():

@@ -239,7 +239,7 @@ class Target:
             self._handle(self.connection.refuse_session(self.session_error))
         else:
             self.connection.accept_session(
-                event.agreement.tsih or TSIH, TargetSession(event.agreement.parameters)
+                event.login_result.tsih or TSIH, TargetSession(event.login_result.parameters)
             )
 
     def _solicit(self, command: Command) -> None:

@@ -43,7 +43,7 @@ class RecordingFile:
     """
 
     anchors = False
-    room_for_calls = 8
+    free_slots = 8
 
     def __init__(
         self, content: bytes = b"", name: str = "recorded", *, read_only: bool = False

@@ -29,15 +29,17 @@ def refuse(suffix):
 
 
 def one_session_for_all(breaker):
-    breaker.patch.setattr(sessions, "session_key", lambda agreement: ("", agreement.terms.name, 1))
+    breaker.patch.setattr(
+        sessions, "session_key", lambda login_result: ("", login_result.terms.name, 1)
+    )
 
 
 def sessions_stay_for_ever(breaker):
     count = itertools.count()
     keys: dict[int, tuple[str, str | None, int]] = {}
 
-    def key(agreement):
-        return keys.setdefault(id(agreement), (str(next(count)), "", 1))
+    def key(login_result):
+        return keys.setdefault(id(login_result), (str(next(count)), "", 1))
 
     breaker.patch.setattr(sessions, "session_key", key)
 
@@ -57,7 +59,7 @@ def one_session_for_a_name(breaker):
     breaker.patch.setattr(
         sessions,
         "session_key",
-        lambda agreement: (agreement.initiator_name, agreement.terms.name, 1),
+        lambda login_result: (login_result.initiator_name, login_result.terms.name, 1),
     )
 
 
