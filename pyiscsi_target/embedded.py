@@ -80,7 +80,7 @@ class Target:
             raise ValueError("actions require portals, state_dir and drain_timeout_s in the config")
         warnings: list[str] = []
         context = ActionContext(
-            self._config, dry_run=dry_run, notify=lambda level, text: warnings.append(text)
+            self._config, dry_run=dry_run, inform=lambda level, text: warnings.append(text)
         )
         try:
             outcome = action_of({"action": action, **arguments}).run(context)

@@ -1,6 +1,5 @@
 """Files that a backup writes, and what their file system can do."""
 
-import ctypes
 import errno
 import os
 import shutil
@@ -25,7 +24,6 @@ from .manifest import private
 _WINDOW_BYTES, _WINDOW_WRITES = 128 << 20, 4096  # are read back together
 _WRITES_PER_SPACE_CHECK, _SMALL_BYTES = 8, 64 << 10  # larger writes are always checked
 _PROBE_BYTES = 4 << 20
-_FILE_PERSISTENT_ACLS = 0x8
 
 
 class OutputFile:
@@ -147,7 +145,10 @@ class FileSystem:
             with _temporary(existing) as first, _temporary(existing) as second:
                 has_reflinks = share_blocks(first.fileno(), second.fileno())
                 if sys.platform == "win32":
-                    has_holes, has_permissions = _probe_windows(first.fileno())
+                    from ..storage.file import windows
+
+                    has_holes = windows.set_sparse(first.fileno())
+                    has_permissions = windows.has_acls(first.fileno())
                 else:
                     first.truncate(_PROBE_BYTES)
                     status = os.fstat(first.fileno())
@@ -184,16 +185,3 @@ class FileSystem:
 
 def _temporary(directory: Path) -> FileIO:
     return tempfile.TemporaryFile(buffering=0, prefix=".probe-", dir=directory)
-
-
-if sys.platform == "win32":
-    import msvcrt
-
-    from ..storage.file.windows import set_sparse
-
-    def _probe_windows(fd: int) -> tuple[bool, bool]:
-        """Return whether a file can be sparse, and whether its volume has access control lists."""
-        handle, flags = ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_uint32()
-        query = ctypes.windll.kernel32.GetVolumeInformationByHandleW
-        is_known = query(handle, None, 0, None, None, ctypes.byref(flags), None, 0)
-        return set_sparse(fd), not is_known or bool(flags.value & _FILE_PERSISTENT_ACLS)

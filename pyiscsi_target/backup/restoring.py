@@ -59,7 +59,7 @@ from .output_file import FileSystem, unreliable
 from .portable import LOCAL_DOCUMENTS, persistent_disks, remove_keys, set_image, with_new_images
 from .pruning import StillNeeded, require_unlocked
 from .reading import drop_caches, read_image
-from .verification import Notify, Progress, changed_files, problems_of, record, verify_images
+from .verification import Inform, Progress, changed_files, problems_of, record, verify_images
 
 _REPLACED = "config.replaced"
 _COPY_PORT = 3261
@@ -89,37 +89,37 @@ class Restored:
     problems: Sequence[str] = ()
 
 
-def restore(source: Path, options: RestoreOptions, notify: Notify, progress: Progress) -> Restored:
+def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Progress) -> Restored:
     """Restore the backup `source`, or the newest intact backup in that destination.
 
     If none is intact, the one with the most intact disks is restored as far as possible. A dry run
     reads the same data, but writes no images. Raises ExpectedError, and then nothing has changed.
     """
-    candidates = _candidates(source, options, notify)
+    candidates = _candidates(source, options, inform)
     if warning := FileSystem.probe(options.into).secrets_warning:
-        notify(logging.WARNING, warning)
+        inform(logging.WARNING, warning)
     _in_the_way(options, source)
     if options.dry_run:
         require_unused(options.into)
         with TemporaryDirectory(prefix="pyiscsi-target-") as temporary:
-            return _restore_best(candidates, Path(temporary) / "new", options, notify, progress)
+            return _restore_best(candidates, Path(temporary) / "new", options, inform, progress)
     with locked(options.into):
         new = options.into / UNFINISHED
         try:
-            restored = _restore_best(candidates, new, options, notify, progress)
-            _move_into_place(new, _in_the_way(options, source), notify)
+            restored = _restore_best(candidates, new, options, inform, progress)
+            _move_into_place(new, _in_the_way(options, source), inform)
         finally:
             remove_tree(new)
     return restored
 
 
-def _candidates(source: Path, options: RestoreOptions, notify: Notify) -> list[Backup]:
+def _candidates(source: Path, options: RestoreOptions, inform: Inform) -> list[Backup]:
     backups = backups_in(source)
     if not backups:
         raise UsageError(f"{source}: contains no backup")
     readable = [backup for backup in backups if backup.manifest is not None]
     for backup in backups[: backups.index(readable[0])] if readable else backups[:-1]:
-        notify(logging.WARNING, str(backup.error))
+        inform(logging.WARNING, str(backup.error))
     if not readable:
         raise ExpectedError(str(backups[-1].error))
     known = {name: None for backup in readable for name in backup.images}
@@ -152,20 +152,20 @@ def _problems(
 
 
 def _restore_best(
-    candidates: list[Backup], new: Path, options: RestoreOptions, notify: Notify, progress: Progress
+    candidates: list[Backup], new: Path, options: RestoreOptions, inform: Inform, progress: Progress
 ) -> Restored:
     best = candidates[0]
     if len(candidates) > 1:
         for backup in candidates:
             problems = [*_problems(backup, options, known_damage=False)]
-            if not problems and _restore(backup, new, options, notify, progress, strict=True):
+            if not problems and _restore(backup, new, options, inform, progress, strict=True):
                 return Restored(backup.path)
             for problem in problems or _problems(backup, options):
-                notify(logging.WARNING, f"{backup.path}: skipped, because {problem}")
+                inform(logging.WARNING, f"{backup.path}: skipped, because {problem}")
         images = {backup: _selected(backup, options) for backup in candidates}
-        verify_images((one for some in images.values() for one in some), notify, progress)
+        verify_images((one for some in images.values() for one in some), inform, progress)
         best = max(images, key=lambda one: (sum(i.is_good for i in images[one]), len(images[one])))
-    _restore(best, new, options, notify, progress, strict=False)
+    _restore(best, new, options, inform, progress, strict=False)
     problems = [*_problems(best, options)]
     if not options.includes_damaged and not all(one.is_good for one in _selected(best, options)):
         problems.append("damaged and incomplete disks are restored only with --damaged")
@@ -178,7 +178,7 @@ def _restore(
     backup: Backup,
     new: Path,
     options: RestoreOptions,
-    notify: Notify,
+    inform: Inform,
     progress: Progress,
     *,
     strict: bool,
@@ -205,16 +205,16 @@ def _restore(
             progress(before + position, total_bytes)
 
         if options.dry_run:
-            verify_images([image], notify, advance)
+            verify_images([image], inform, advance)
         else:
-            extract(image, path, wanted, notify, advance)
+            extract(image, path, wanted, inform, advance)
         done_bytes += entry.size_bytes
         if not image.is_good and strict:
             return False
         if not image.is_good and not options.includes_damaged:
             path.unlink(missing_ok=True)
     for message in messages:
-        notify(*message)
+        inform(*message)
     return True
 
 
@@ -222,12 +222,12 @@ def _format_of(image: Image, options: RestoreOptions) -> ImageFormat:
     return ImageFormat[image.entry.original_format.upper() if options.original_format else "RAW"]
 
 
-def extract(image: Image, path: Path, wanted: NewImage, notify: Notify, progress: Progress) -> None:
+def extract(image: Image, path: Path, wanted: NewImage, inform: Inform, progress: Progress) -> None:
     """Copy an image from a backup to a new file, and record any damage. Raises StorageError."""
     create_image(path, wanted)
     check = Check(time_s=time.time())
     asyncio.run(_copy(image, check, path, wanted.format, progress))
-    record(image, check, notify)
+    record(image, check, inform)
 
 
 async def _copy(
@@ -306,7 +306,7 @@ def _state_dirs(directory: Path) -> Iterator[Path]:
                     )
 
 
-def _move_into_place(new: Path, in_the_way: Sequence[Path], notify: Notify) -> None:
+def _move_into_place(new: Path, in_the_way: Sequence[Path], inform: Inform) -> None:
     into = new.parent
     hand_over(new, into)
     if in_the_way:
@@ -315,7 +315,7 @@ def _move_into_place(new: Path, in_the_way: Sequence[Path], notify: Notify) -> N
         old.mkdir(mode=0o700)
         for path in in_the_way:
             path.rename(old / path.name)
-        notify(logging.INFO, f"Moved the previous config, state and disks to {old}")
+        inform(logging.INFO, f"Moved the previous config, state and disks to {old}")
     for name in (DISKS, SECRETS, STATE, CONFIG):  # the config comes last
         if (new / name).exists():
             (new / name).rename(into / name)
@@ -325,7 +325,7 @@ def _move_into_place(new: Path, in_the_way: Sequence[Path], notify: Notify) -> N
 # The config and the state
 
 
-def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, notify: Notify) -> None:
+def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, inform: Inform) -> None:
     manifest = backup.manifest
     assert manifest is not None
     for name in manifest.files:
@@ -334,13 +334,13 @@ def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, notif
         with suppress(FileNotFoundError):  # it is reported as changed
             write_private(new / name, read_small(backup.path / name))
     for name in changed_files(backup) if manifest.files else ():
-        notify(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
+        inform(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
     if manifest.excluded and not options.disks:
         names = ", ".join(f'"{name}"' for name in manifest.excluded)
-        notify(logging.WARNING, f"{backup.path}: these disks were not selected for it: {names}")
+        inform(logging.WARNING, f"{backup.path}: these disks were not selected for it: {names}")
     for name in LOCAL_DOCUMENTS:
         (new / STATE / f"{name}.json").unlink(missing_ok=True)
-    records = _adapt_config(new / CONFIG, backup.images, options, notify)
+    records = _adapt_config(new / CONFIG, backup.images, options, inform)
     identities = new / STATE / f"{DOCUMENT}.json"
     if options.as_copy:
         remove_tree(new / STATE)  # so that the server generates new identities
@@ -352,7 +352,7 @@ def _write_small_files(backup: Backup, new: Path, options: RestoreOptions, notif
 
 
 def _adapt_config(
-    file: Path, images: Mapping[str, Image], options: RestoreOptions, notify: Notify
+    file: Path, images: Mapping[str, Image], options: RestoreOptions, inform: Inform
 ) -> dict[str, DiskRecord]:
     """Adapt the config to this machine and to the options. Returns the new record of each disk."""
     config = load_config(file)
@@ -381,14 +381,14 @@ def _adapt_config(
         remove_keys(document["server"], ("metrics", "on_problem"))
         for table in tables.values():
             remove_keys(table, _IDENTITY_KEYS)
-    if portals := options.portals or _default_portals(config, notify, as_copy=options.as_copy):
+    if portals := options.portals or _default_portals(config, inform, as_copy=options.as_copy):
         set_portals(document, portals)
         remove_keys(document["server"], ("advertise",))
     write_private(file, tomlkit.dumps(document).encode())
     return records
 
 
-def _default_portals(config: Config, notify: Notify, *, as_copy: bool) -> list[str]:
+def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[str]:
     """Return the portals to use without --portal. Empty: those of the config."""
     old = config.server.portals
     hosts = dict.fromkeys(portal.host for portal in old if has_address(portal.host))
@@ -398,7 +398,7 @@ def _default_portals(config: Config, notify: Notify, *, as_copy: bool) -> list[s
             port += 1
         if not hosts:
             text = "the copy listens on 127.0.0.1 only; use --portal for another address"
-            notify(logging.WARNING, f"This machine has none of the old addresses, so {text}")
+            inform(logging.WARNING, f"This machine has none of the old addresses, so {text}")
         return [str(Endpoint(host, port)) for host in hosts or ["127.0.0.1"]]
     if hosts:
         for address in config.server.advertise:
@@ -406,11 +406,11 @@ def _default_portals(config: Config, notify: Notify, *, as_copy: bool) -> list[s
                 text = (
                     f"advertise lists {address}; change it if hosts cannot reach the server there"
                 )
-                notify(logging.WARNING, f"{CONFIG}: {text}")
+                inform(logging.WARNING, f"{CONFIG}: {text}")
         return []
     known = ", ".join(map(str, old))
     text = f"This machine has none of the old addresses ({known}), so the server listens on all"
-    notify(logging.WARNING, text)
+    inform(logging.WARNING, text)
     return [f"0.0.0.0:{old[0].port}", f"[::]:{old[0].port}"]
 
 

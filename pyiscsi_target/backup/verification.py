@@ -23,22 +23,22 @@ from .manifest import (
 )
 from .reading import file_digest, has_all_records, open_backup_image, parent_of, read_image
 
-Notify = Callable[[int, str], None]
+Inform = Callable[[int, str], None]
 """Receives a message for the operator, with its `logging` level."""
 Progress = Callable[[int, int], None]
 """Receives the bytes that are done, and the total."""
 
 
-def verify_images(images: Iterable[Image], notify: Notify, progress: Progress) -> None:
+def verify_images(images: Iterable[Image], inform: Inform, progress: Progress) -> None:
     """Verify images and record the results.
 
     A VHDX chain is read once, not once for each of its images. Raises StorageError (BUSY).
     """
     oldest_first = sorted(images, key=lambda image: image.path)
-    asyncio.run(_verify(oldest_first, notify, progress))
+    asyncio.run(_verify(oldest_first, inform, progress))
 
 
-async def _verify(images: Sequence[Image], notify: Notify, progress: Progress) -> None:
+async def _verify(images: Sequence[Image], inform: Inform, progress: Progress) -> None:
     time_s, done_bytes = time.time(), 0
     total_bytes = sum(image.entry.size_bytes for image in images)
     verified: dict[Path | None, Image] = {}
@@ -50,12 +50,12 @@ async def _verify(images: Sequence[Image], notify: Notify, progress: Progress) -
         async for piece in read_image(image, check, parent):
             progress(done_bytes + piece.offset_bytes, total_bytes)
         done_bytes += image.entry.size_bytes
-        record(image, check, notify)
+        record(image, check, inform)
         if check.problem is None:
             verified[image.path] = image
 
 
-def record(image: Image, check: Check, notify: Notify) -> None:
+def record(image: Image, check: Check, inform: Inform) -> None:
     """Store the result for an image. Warns if that fails and there is damage to remember."""
     backup = image.backup
     backup.verification.disks[image.disk] = check
@@ -66,11 +66,11 @@ def record(image: Image, check: Check, notify: Notify) -> None:
     except OSError as error:
         if check.is_damaged:
             text = f"the damage cannot be recorded ({reason(error)}); back up with --full"
-            notify(logging.WARNING, f"{backup.path}: {text}")
+            inform(logging.WARNING, f"{backup.path}: {text}")
 
 
 def recheck(
-    images: Sequence[Image], due: Collection[str], notify: Notify, progress: Progress
+    images: Sequence[Image], due: Collection[str], inform: Inform, progress: Progress
 ) -> list[Image]:
     """Verify the doubtful images of one disk, newest first. Returns those newly found damaged.
 
@@ -83,7 +83,7 @@ def recheck(
     ]
     if images[0] in good and images[0] not in doubtful and not _can_be_base(images[0]):
         doubtful.append(images[0])
-    verify_images(doubtful, notify, progress)
+    verify_images(doubtful, inform, progress)
     found_s: dict[str, float] = {}
     for image in images:
         if image.entry.family and image.check is not None and image.check.is_damaged:
@@ -97,7 +97,7 @@ def recheck(
         and max(image.manifest.time_s, image.check.time_s if image.check else 0)
         < found_s.get(image.entry.family, 0)
     ]
-    verify_images(relatives, notify, progress)
+    verify_images(relatives, inform, progress)
     return [image for image in good if not image.is_good]
 
 

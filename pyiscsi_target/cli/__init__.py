@@ -17,7 +17,7 @@ from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
 from .group import Group
-from .output import notify, prepare_output
+from .output import inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
 # order, starting with those that a new user needs.
@@ -73,12 +73,12 @@ class _Main(Group):
             return super().invoke(ctx)
         except ExpectedError as error:
             for line in error.lines:
-                notify(ERROR, line)
+                inform(ERROR, line)
             sys.exit(error.exit_status)
         except (OSError, UnicodeError) as error:
             if (why := why_unusable(error)) is None:
                 raise
-            notify(ERROR, why)
+            inform(ERROR, why)
             sys.exit(UsageError.exit_status)
 
 

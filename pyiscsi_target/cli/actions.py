@@ -29,7 +29,7 @@ from ..config.values import MAX_SECRET_FILE_BYTES
 from ..util.user_text import TextFileError, decode_text, nonblank_lines
 from .config_file import config_argument, config_for_disks, config_option
 from .options import Parsed, parent_folders_option
-from .output import echo, notify, on_terminal, print_table, progress_bar
+from .output import echo, inform, on_terminal, print_table, progress_bar
 
 EXIT_REFUSED = 1
 
@@ -50,9 +50,9 @@ def command_of(action: type[Action]) -> click.Command:
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
         if (config := config or config_for_disks(disks)) is not None:
-            context = ActionContext(config, None, parent_folders, dry_run, notify, progress_bar)
+            context = ActionContext(config, None, parent_folders, dry_run, inform, progress_bar)
         else:
-            context = ImageFiles(Path(), None, parent_folders, dry_run, notify, names=disks)
+            context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
         run_action(wanted, context)
 
     arguments: list[Decorator] = []

@@ -16,7 +16,7 @@ from ..server.access.acl import ConfiguredTargets
 from ..util.printable import one_line
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
-from .output import echo, echo_json, json_option, local_time, notify, print_table
+from .output import echo, echo_json, inform, json_option, local_time, print_table
 
 _NONE_DENIED = "there are no recent denied logins"
 
@@ -49,7 +49,7 @@ def allow(
     """
     if initiators and last:
         raise click.UsageError("INITIATOR and --last cannot be used together")
-    context = ActionContext(config, dry_run=dry_run, notify=notify)
+    context = ActionContext(config, dry_run=dry_run, inform=inform)
     if initiators:
         run_action(make(Allow, {"initiators": initiators, "target": target}), context)
     elif last:

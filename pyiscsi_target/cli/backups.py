@@ -17,7 +17,7 @@ from ..util.errors import ExpectedError
 from .actions import add_commands, dry_run_option, make, print_changes
 from .config_file import DEFAULT_CONFIG, default_config, names_config
 from .group import Group
-from .output import echo, echo_json, notify, print_table, progress_bar
+from .output import echo, echo_json, inform, print_table, progress_bar
 
 # Without a handler, Python would print log events that repeat the commands' own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
@@ -98,7 +98,7 @@ def verify(words: Sequence[str], dry_run: bool) -> None:
     config, folder = _config_and_folder(words)
     if folder is None:
         raise click.UsageError("Missing argument 'FOLDER'.")
-    context = ActionContext(config or Path(), None, (), dry_run, notify, progress_bar)
+    context = ActionContext(config or Path(), None, (), dry_run, inform, progress_bar)
     outcome = make(VerifyBackups, {"folder": folder}).verify(
         context, context.load() if config else None
     )

@@ -13,7 +13,7 @@ from ..config.values import format_size
 from ..speed.disk import NotMeasured, ProbeResult, probe
 from ..speed.load import LOADS, Load, Measured, run
 from .login_options import chap_file_option, credentials_of, target_url, timeout_option
-from .output import echo_json, json_option, notify, print_table
+from .output import echo_json, inform, json_option, print_table
 
 ROUNDS = 3  # a comparison alternates between the disks, because system load may vary over time
 _PERCENTILES = (50.0, 99.0, 99.9)
@@ -82,9 +82,9 @@ def bench(
         ]
         for url, disk in zip(urls, disks, strict=True):
             if disk.info.portal != url.portal:
-                notify(logging.WARNING, f"{url}: redirected; measuring {disk.info.portal}")
+                inform(logging.WARNING, f"{url}: redirected; measuring {disk.info.portal}")
             if disk.warning:
-                notify(logging.WARNING, disk.warning)
+                inform(logging.WARNING, disk.warning)
         urls = [replace(url, lun=disk.info.lun) for url, disk in zip(urls, disks, strict=True)]
         measured = [(load, _measure(disks, load, seconds, timeout_s)) for load in loads]
     except ClientError as error:
@@ -148,7 +148,7 @@ def _print(measured: Sequence[tuple[Load, list[Measured]]], urls: Sequence[Targe
             rows.append(cells)
     if len(urls) > 1:
         for number, url in enumerate(urls):
-            notify(logging.INFO, f"{chr(ord('A') + number)}: {url}")
+            inform(logging.INFO, f"{chr(ord('A') + number)}: {url}")
         titles[1:1], titles[len(titles) + 1 :] = ["Disk"], ["vs. A"]
     print_table(titles, rows, borders=False)
 

@@ -11,7 +11,7 @@ from ..config.ceph_iscsi import MAX_BYTES, Gateways, parse_gateways, read_gatewa
 from ..config.ceph_iscsi_import import take_over
 from ..config.create import require_unused
 from ..config.values import MIN_SECRET_BYTES
-from .output import echo, notify, on_terminal
+from .output import echo, inform, on_terminal
 
 _OBJECT = "gateway.conf"
 _IN_CEPH = "rbd:"
@@ -28,9 +28,9 @@ def import_from(source: str, config: Path, portals: Sequence[str]) -> None:
     done = take_over(gateways, config, portals)
     echo(f"{config}: written, with the disks and targets of ceph-iscsi")
     for note in done.notes:
-        notify(logging.WARNING, f"- {note}")
+        inform(logging.WARNING, f"- {note}")
     for file, user in done.missing.items():
-        notify(
+        inform(
             logging.WARNING,
             f'- the CHAP secret of "{user}" is encrypted; write it to {file}, and run:'
             f" {shlex.join(['chmod', '600', str(file)])}",

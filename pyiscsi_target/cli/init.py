@@ -21,7 +21,7 @@ from ..disks.images import KnownDisks
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import import_from
 from .options import DISK_SIZE, allow_option, initiators_in, portal_option
-from .output import echo, notify, on_terminal
+from .output import echo, inform, on_terminal
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
@@ -152,6 +152,6 @@ def _entries(disks: Sequence[tuple[Path, int | None]], config: Path) -> dict[str
     known = KnownDisks(state_dir_for(config).absolute())
     entries: dict[str, NewDisk] = {}
     for image, size_bytes in disks:
-        name = unused_name(image, entries, known, f"rename it to {{}} in {config}", notify)
-        entries[name] = new_disk(image, size_bytes, config, "--disk PATH=SIZE", notify)
+        name = unused_name(image, entries, known, f"rename it to {{}} in {config}", inform)
+        entries[name] = new_disk(image, size_bytes, config, "--disk PATH=SIZE", inform)
     return entries

@@ -102,7 +102,7 @@ def echo(line: object, *, err: bool = False) -> None:
     _echo(one_line(line), err=err)
 
 
-def notify(level: int, line: object) -> None:
+def inform(level: int, line: object) -> None:
     """Print INFO messages to stdout and others to stderr, or log them if the log is JSON."""
     import logging
 

@@ -22,7 +22,7 @@ from ..state.store import require_state_dir
 from ..util.printable import one_line
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
-from .output import echo, echo_json, json_option, notify, plain, print_table
+from .output import echo, echo_json, inform, json_option, plain, print_table
 
 _QUESTION = """\
 The reservations of disk "{disk}" are lost, so it is not known which initiator owns it.
@@ -67,7 +67,7 @@ def reservations(
     loaded = load_config(config)
     log.configure("kv", logging.WARNING)  # damaged files are reported in the log
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
-    context = ActionContext(config, dry_run=dry_run, notify=notify)
+    context = ActionContext(config, dry_run=dry_run, inform=inform)
     if purged is not None:
         free = make(Free, {"initiator": purged})
         if as_json and not dry_run:

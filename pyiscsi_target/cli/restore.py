@@ -13,7 +13,7 @@ from ..backup.restoring import RestoreOptions
 from ..backup.restoring import restore as restore_server
 from ..util.errors import ExpectedError
 from .options import PORTAL
-from .output import echo, notify, progress_bar
+from .output import echo, inform, progress_bar
 
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
@@ -81,9 +81,9 @@ def restore(
         directory, as_copy, portals, force, disks, original_format, damaged, dry_run
     )
     with progress_bar("restoring") as progress:
-        restored = restore_server(source, options, notify, progress)
+        restored = restore_server(source, options, inform, progress)
     for problem in restored.problems:
-        notify(logging.ERROR, f"{restored.backup}: {problem}")
+        inform(logging.ERROR, f"{restored.backup}: {problem}")
     if dry_run:
         echo(f"{directory / CONFIG} will be restored from {restored.backup}.")
         echo("This was a dry run; nothing was changed.")

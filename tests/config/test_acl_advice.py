@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from pyiscsi_target.config.load import load_config, warnings_of
 from pyiscsi_target.config.name_patterns import can_match
-from pyiscsi_target.config.values import doubt
+from pyiscsi_target.config.values import likely_typo
 from pyiscsi_target.server.access.acl import ConfiguredTargets
 from tests.support.servers.live import config_of
 from tests.support.servers.server import TARGET
@@ -112,7 +112,7 @@ def test_names_of_chap_users(tmp_path, user, why):
     rule = {"name": NODE, "chap": {"user": user, "secret_file": "secret"}}
     found = warnings(tmp_path, [rule])
     assert len(found) == (why is not None)
-    assert (doubt(user, "name") or "") in "".join(found)
+    assert (likely_typo(user, "name") or "") in "".join(found)
     assert (why or "") in "".join(found)
 
 

@@ -59,5 +59,5 @@ async def test_a_refusal_for_another_reason(nexus, breaker):
 
 async def test_an_answer_without_sense(nexus, breaker):
     breaker.answer(0x5E, lambda *_: Result(data=b"\1"))
-    with pytest.raises(Failed, match="READ KEYS by node 1: READ KEYS: 1 bytes"):
+    with pytest.raises(Failed, match=r"READ KEYS by node 1: READ KEYS: short response \(1 bytes\)"):
         await pr.read_keys(nexus)

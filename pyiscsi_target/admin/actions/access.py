@@ -109,7 +109,7 @@ def initiator_entries(texts: Sequence[str], config: Config, context: ActionConte
 
 def _warn_if_unqualified(host: str, context: ActionContext) -> None:
     if "." not in host:
-        context.notify(
+        context.inform(
             logging.WARNING,
             f'Assuming that "{host}" is a Windows computer in a workgroup. For a domain member, use'
             " its fully qualified DNS name. For other systems, use the IQN.",
@@ -166,7 +166,7 @@ class Deny(Action):
 def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, name: str) -> None:
     rule = RuleIndex(config.targets[target].initiators).first(name, None)
     if rule is not None:
-        context.notify(logging.WARNING, f"The entry {str(rule)!r} still allows {name}.")
+        context.inform(logging.WARNING, f"The entry {str(rule)!r} still allows {name}.")
 
 
 def _warn_of_reservations(context: ActionContext, config: Config) -> None:
@@ -178,8 +178,8 @@ def _warn_of_reservations(context: ActionContext, config: Config) -> None:
         holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
         problem = held_by_denied(holders, disk["disk"], targets, str(context.file))
         if problem is not None:
-            context.notify(logging.WARNING, f"{problem.text} {problem.remedy}")
-            context.notify(logging.WARNING, f"  {problem.command}")
+            context.inform(logging.WARNING, f"{problem.text} {problem.remedy}")
+            context.inform(logging.WARNING, f"  {problem.command}")
 
 
 class DismissDeniedLogin(Action):

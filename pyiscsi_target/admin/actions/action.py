@@ -91,7 +91,7 @@ def requested_size(text: str, context: ActionContext) -> EnteredSize:
     except ValueError as error:
         raise UsageError(f"{text!r} {error}") from error
     if (warning := size_warning(text)) is not None:
-        context.notify(logging.WARNING, warning)
+        context.inform(logging.WARNING, warning)
     return size
 
 

@@ -170,12 +170,12 @@ class BackUp(Action):
                     f" mounted; mount it, or to start over in this directory, run `{forget}`",
                 )
             if not backups:
-                context.notify(
+                context.inform(
                     logging.WARNING, f"{folder}: the earlier backups are no longer there"
                 )
         file_system = FileSystem.probe(folder)
         if warning := file_system.secrets_warning:
-            context.notify(logging.WARNING, warning)
+            context.inform(logging.WARNING, warning)
         return file_system
 
     def _plan(
@@ -202,10 +202,10 @@ class BackUp(Action):
             raise open_error(error, str(error.filename or folder)) from error
         if image_format == "raw" and not file_system.has_holes:
             text = "this file system has no sparse files, so every raw image takes the full size"
-            context.notify(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
+            context.inform(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
         elif earlier and not job.is_incremental:
             text = "every raw image is a full copy on this file system"
-            context.notify(logging.INFO, f"{folder}: {text}; --format vhdx stores only the changes")
+            context.inform(logging.INFO, f"{folder}: {text}; --format vhdx stores only the changes")
         return plan
 
     def _preview(self, context: ActionContext, plan: _Plan) -> Outcome:
@@ -232,7 +232,7 @@ class BackUp(Action):
         lines = _remove(context, plan, interrupted_removals(job.destination), errors)
         damage = [*self._recheck(context, plan)]
         for text in damage:
-            context.notify(logging.WARNING, text)
+            context.inform(logging.WARNING, text)
         if not self.full:
             job.choose_bases()
         new = self._write(context, plan)
@@ -270,10 +270,10 @@ class BackUp(Action):
                 kept = {one.entry.family for one in images if one.backup not in old}
                 due &= kept | {images[0].entry.family}
                 try:
-                    damaged = recheck(images, due, context.notify, progress)
+                    damaged = recheck(images, due, context.inform, progress)
                 except StorageError as error:  # a process has opened an image for writing
                     plan.job.unverified.add(disk)
-                    context.notify(logging.WARNING, f"{error}, so it cannot be verified")
+                    context.inform(logging.WARNING, f"{error}, so it cannot be verified")
                     continue
                 for image in damaged:
                     yield from (f"{image.backup.path}: {text}" for text in problems_of(image))
@@ -299,14 +299,14 @@ class BackUp(Action):
                         since=since,
                     ) as served,
                 ):
-                    context.notify(logging.INFO, "Captured the point in time; hosts can continue.")
+                    context.inform(logging.INFO, "Captured the point in time; hosts can continue.")
                     for disk in served.disks:
                         if job.base_for(disk) is not None and not disk.only_changes:
                             text = "its changes were not tracked, so all of it is read"
-                            context.notify(logging.INFO, f'Disk "{disk.name}": {text}.')
+                            context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
                     return write_backup(job, served, plan.unfit, progress)
             except ServerStarting:
-                context.notify(
+                context.inform(
                     logging.INFO, "A server is starting; the backup restarts through it."
                 )
 
@@ -322,7 +322,7 @@ def _remove(context: ActionContext, plan: _Plan, paths: list[Path], errors: list
                 raise StillNeeded(f'disk "{min(unverified)}" could not be verified before merging')
             remove_backup(path, children, plan.reserve_bytes)
         except StillNeeded as why:
-            context.notify(logging.WARNING, f"Kept {path}: {why}")
+            context.inform(logging.WARNING, f"Kept {path}: {why}")
         except (StorageError, OSError) as error:
             errors.append(f"{path} could not be removed: {error}")
         else:

@@ -111,7 +111,7 @@ def _verify(
     destination = folder.parent if is_backup(folder) else folder
     images = [image for backup in backups for image in backup.images.values()]
     with holding(destination / VERIFY_LOCK), context.progress("verifying") as progress:
-        verify_images(images, context.notify, progress)
+        verify_images(images, context.inform, progress)
     lines, damaged = [], []
     for backup in reversed(backups):
         if not backup.path.exists():  # a backup with --keep has removed it meanwhile
@@ -186,7 +186,7 @@ class DeleteBackup(Action):
             backups = backups_in(path.parent)
             with context.progress("verifying") as progress:
                 verify_images(
-                    plan_removal(path, backups, configured).values(), context.notify, progress
+                    plan_removal(path, backups, configured).values(), context.inform, progress
                 )
             return plan_removal(path, backups, configured)
 
@@ -302,11 +302,11 @@ class RestoreDisk(Action):
     def _choose(self, context: ActionContext, images: list[Image]) -> Image:
         with context.progress("verifying") as progress:
             for image in images:
-                verify_images([image], context.notify, progress)
+                verify_images([image], context.inform, progress)
                 if image.is_good:
                     return image
                 for problem in problems_of(image):
-                    context.notify(logging.WARNING, f"{image.backup.path}: {problem}")
+                    context.inform(logging.WARNING, f"{image.backup.path}: {problem}")
         if not self.damaged:
             raise ExpectedError(
                 f'no copy of disk "{self.disk}" is intact; use --damaged to restore one anyway'
@@ -355,7 +355,7 @@ class RestoreDisk(Action):
         file.parent.mkdir(parents=True, exist_ok=True)
         with new_file(file) as temporary, context.progress("restoring") as progress:
             temporary.unlink()
-            extract(image, temporary, wanted, context.notify, progress)
+            extract(image, temporary, wanted, context.inform, progress)
             if was_good and not image.is_good:
                 raise ExpectedError(f"{image.path}: was damaged while it was being read")
             hand_over(temporary, file.parent)
@@ -376,4 +376,4 @@ class RestoreDisk(Action):
                 )
         except ExpectedError as error:
             text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
-            context.notify(logging.WARNING, text)
+            context.inform(logging.WARNING, text)

@@ -138,11 +138,11 @@ def _check_secret(secret: str, config: Config, context: ActionContext) -> str:
             raise UsageError("the CHAP secret must differ from the mutual CHAP secret")
     if length > MAX_WINDOWS_SECRET_BYTES:
         limit = MAX_WINDOWS_SECRET_BYTES
-        context.notify(
+        context.inform(
             logging.WARNING, f"Windows does not accept secrets longer than {limit} bytes."
         )
     if (warning := likely_typo(secret, "secret")) is not None:
-        context.notify(logging.WARNING, f"The CHAP secret {warning}.")
+        context.inform(logging.WARNING, f"The CHAP secret {warning}.")
     return secret
 
 
@@ -186,7 +186,7 @@ def _turn_off(context: ActionContext, target: str) -> Outcome:
         if not edit.config.targets[target].chap:
             raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
         remove_chap(edit.document, target)
-        context.notify(
+        context.inform(
             logging.WARNING,
             "Without CHAP, anyone who can reach the server can claim the name of an allowed"
             " initiator. Turn CHAP off on the initiators too, or their next login will fail.",
@@ -208,7 +208,7 @@ def _warn_of_lockout(
         and targets.authentication(target, one["initiator"], address_of(one)) is targets.get(target)
     }
     if initiators:
-        context.notify(
+        context.inform(
             logging.WARNING,
             "Open sessions are not affected, but these initiators will need the new secret to log"
             f" in again, even after a brief interruption: {listed(sorted(initiators))}",

@@ -71,10 +71,10 @@ class CloneDisk(Action):
             require_place(image, context.file.absolute().parent)
             snapshot = self._check_source(context, config, source, image)
             self._add_to_config(
-                replace(context, notify=lambda level, text: None), edit, source, image
+                replace(context, inform=lambda level, text: None), edit, source, image
             )
             preview = replace(context, dry_run=True).apply(edit, "")
-        context.notify(
+        context.inform(
             logging.WARNING,
             f'The clone has the same partition and file system IDs as disk "{source}". Change them'
             " before you use both disks on one initiator.",
@@ -133,7 +133,7 @@ class CloneDisk(Action):
         targets = [one for one, target in config.targets.items() if source in target.disks]
         wanted = self.target or (targets[0] if len(targets) == 1 else None)
         target = require_target(config, context.file, wanted)
-        lun = free_lun(config, context.file, target, name, self.lun, context.notify)
+        lun = free_lun(config, context.file, target, name, self.lun, context.inform)
         add_disk(edit.document, name, relative_path(image, context.file), disk.block_size)
         if disk.physical_block_size is not None:
             edit.document["disks"][name]["physical_block_size"] = disk.physical_block_size

@@ -15,7 +15,7 @@ from ..control import ControlError, Json, NotRunning
 from ..offline import change_disks
 from .secret_files import release_unused
 
-Notify = Callable[[int, str], None]
+Inform = Callable[[int, str], None]
 """Receives a `logging` level and a message for the user."""
 Progress = Callable[[str], AbstractContextManager[Callable[[int, int], None]]]
 """Opens a progress display with a title. The display is called with (done, total)."""
@@ -66,7 +66,7 @@ class ActionContext:
     parent_folders: tuple[Path, ...] = ()
     """Additional directories that may contain parent images."""
     dry_run: bool = False
-    notify: Notify = lambda level, text: None
+    inform: Inform = lambda level, text: None
     """Receives warnings and, in a dry run, explanations."""
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
 
@@ -87,7 +87,7 @@ class ActionContext:
     def explain(self, text: str) -> None:
         """Add an explanation to the preview. Does nothing in a real run."""
         if self.dry_run:
-            self.notify(logging.INFO, text)
+            self.inform(logging.INFO, text)
 
     @contextmanager
     def edit(self) -> Iterator[ConfigEdit]:

@@ -80,7 +80,7 @@ class CreateDisk(Action):
             target = require_target(config, context.file, self.target)
             image = new_image_path(config, context.file, name, FORMATS[self.format])
             size = requested_size(self.size, context)
-            lun = free_lun(config, context.file, target, name, self.lun, context.notify)
+            lun = free_lun(config, context.file, target, name, self.lun, context.inform)
             path = relative_path(image, context.file)
             add_disk(edit.document, name, path, 512, size_bytes=size, kind=self.kind)
             add_lun(edit.document, target, lun, name)
@@ -133,7 +133,7 @@ class Attach(Action):
             elif self.name or self.size or self.format:
                 message = "is already in the config; --name, --size and --format are for new disks"
                 raise config_error(context.file, ("disks", disk), message)
-            lun = free_lun(config, context.file, target, disk, self.lun, context.notify)
+            lun = free_lun(config, context.file, target, disk, self.lun, context.inform)
             add_lun(edit.document, target, lun, disk)
             result = f'Attached disk "{disk}" to target {target} as LUN {lun}.'
             outcome = context.apply(edit, result)
@@ -148,19 +148,19 @@ class Attach(Action):
             raise config_error(context.file, ("disks", name), message)
         known = KnownDisks(config.server.state_dir)
         rename = "detach it and attach it again with --name {}"
-        name = name or unused_name(image, config.disks, known, rename, context.notify)
+        name = name or unused_name(image, config.disks, known, rename, context.inform)
         new = new_disk(
             image,
             requested_size(self.size, context) if self.size else None,
             context.file,
             "--size",
-            context.notify,
+            context.inform,
             format_name=self.format,
             parent_folders=config.server.parent_folders,
             login=Login(config.server.ceph_conf, config.server.ceph_user),
         )
         if self.name:
-            warn_of_known_name(name, image, known, context.notify)
+            warn_of_known_name(name, image, known, context.inform)
         add_disk(edit.document, name, new.path, new.block_size, self.format, new.size_bytes)
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start

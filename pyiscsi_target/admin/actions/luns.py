@@ -8,13 +8,13 @@ from ...config.model import Config
 from ...server.identity.lun_history import known_luns
 from ...state.store import StateReader
 from ..control import ControlError, ask
-from .context import Notify
+from .context import Inform
 
 _MAX_AUTOMATIC_LUN = 255  # Windows ignores higher LUNs
 
 
 def free_lun(
-    config: Config, path: Path, target: str, disk: str, wanted: int | None, notify: Notify
+    config: Config, path: Path, target: str, disk: str, wanted: int | None, inform: Inform
 ) -> int:
     """Return the `wanted` LUN, or a free one that no initiator associates with another disk.
 
@@ -39,7 +39,7 @@ def free_lun(
     before = known_luns(target, StateReader(config.server.state_dir)).get(wanted, [])
     if before and disk not in before:
         names = ", ".join(f'"{name}"' for name in before)
-        notify(
+        inform(
             logging.WARNING,
             f"LUN {wanted} of {target} was previously disk {names}. Initiators that used it must"
             " log out and in again, or they may mistake the new disk for the old one.",

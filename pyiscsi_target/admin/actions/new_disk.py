@@ -28,7 +28,7 @@ from ...util.similar_names import SimilarNames
 from ..command_line import command_line
 from ..config_detection import configs_with
 from .configs import relative_path
-from .context import Notify
+from .context import Inform
 
 _BLOCK_BYTES = 512
 _DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -39,7 +39,7 @@ def new_disk(
     size_bytes: int | None,
     config: Path,
     size_option: str,
-    notify: Notify,
+    inform: Inform,
     *,
     format_name: str | None = None,
     parent_folders: Sequence[Path] = (),
@@ -54,7 +54,7 @@ def new_disk(
     check_scheme(text)
     file = image_path(text, Path())
     if file is None:
-        return _without_file(image, size_bytes, size_option, login, notify)
+        return _without_file(image, size_bytes, size_option, login, inform)
     image, filters = file, text.removesuffix(without_filters(text))
     path = filters + relative_path(image, config)
     if not image.exists():
@@ -70,26 +70,26 @@ def new_disk(
             f"{image}: not a disk image: its size of {store.size_bytes} bytes is not a positive"
             f" multiple of {_BLOCK_BYTES}"
         )
-    _warn_of_ignored_size(image, store.size_bytes, size_bytes, notify)
+    _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
     block_size = store.capabilities.logical_block_bytes
     if (FORMATS[format_name] if format_name else format_of(image)) is ImageFormat.RAW:
         found = partitioned_block_size(image)
         if found is not None and found > block_size:
-            notify(logging.INFO, f"{image}: using {found}-byte blocks to match its partition table")
+            inform(logging.INFO, f"{image}: using {found}-byte blocks to match its partition table")
             block_size = found
         if (why := why_incomplete(image, block_size)) is not None:
-            notify(logging.WARNING, f"{image}: {why}")
+            inform(logging.WARNING, f"{image}: {why}")
     return NewDisk(path, block_size=block_size)
 
 
-def _warn_of_ignored_size(image: Path, size_bytes: int, wanted: int | None, notify: Notify) -> None:
+def _warn_of_ignored_size(image: Path, size_bytes: int, wanted: int | None, inform: Inform) -> None:
     if wanted not in (None, size_bytes):
         size = format_size(size_bytes)
-        notify(logging.WARNING, f"{image}: already exists, so it keeps its size of {size}")
+        inform(logging.WARNING, f"{image}: already exists, so it keeps its size of {size}")
 
 
 def _without_file(
-    image: Path, size_bytes: int | None, size_option: str, login: Login, notify: Notify
+    image: Path, size_bytes: int | None, size_option: str, login: Login, inform: Inform
 ) -> NewDisk:
     """Return the entry for a Ceph image or a RAM disk."""
     name = name_in_ceph(Path(without_filters(str(image))))
@@ -101,7 +101,7 @@ def _without_file(
                 raise UsageError(f"{error}; to create it, use {size_option}") from error
             return NewDisk(str(image), size_bytes)
         store.close_blocking()
-        _warn_of_ignored_size(image, store.size_bytes, size_bytes, notify)
+        _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
         return NewDisk(str(image))
     if size_bytes is None:
         raise UsageError(f"{image}: a RAM disk needs a size; use {size_option}")
@@ -182,7 +182,7 @@ def new_image_path(config: Config, file: Path, name: str, image_format: ImageFor
 
 
 def unused_name(
-    image: Path, taken: Collection[str], known: KnownDisks, rename: str, notify: Notify
+    image: Path, taken: Collection[str], known: KnownDisks, rename: str, inform: Inform
 ) -> str:
     """Return the image's previous disk name, or else a name that no disk has ever had.
 
@@ -191,7 +191,7 @@ def unused_name(
     for name in known.names_of(image):
         if name not in taken:
             if known.image_of(name) is None:
-                notify(
+                inform(
                     logging.INFO,
                     f'{image}: assuming that this is disk "{name}", which an older version served;'
                     f" if it is a different disk, {rename.format('NEW')}",
@@ -203,7 +203,7 @@ def unused_name(
             break
         previous = previous or (name if name not in taken else None)
     if previous is not None:
-        notify(
+        inform(
             logging.WARNING,
             f'{image}: using the new name "{name}", because disk "{previous}" was'
             f" {_previous_image(previous, known)}; if this is the same disk after a move,"
@@ -212,10 +212,10 @@ def unused_name(
     return name
 
 
-def warn_of_known_name(name: str, image: Path, known: KnownDisks, notify: Notify) -> None:
+def warn_of_known_name(name: str, image: Path, known: KnownDisks, inform: Inform) -> None:
     """Warn if initiators would mistake the image for an earlier disk with the same name."""
     if name in known and name not in known.names_of(image):
-        notify(
+        inform(
             logging.WARNING,
             f'{image}: inherits the serial number, WWN and reservations of disk "{name}", which was'
             f" {_previous_image(name, known)}; if this is a different disk, detach it and use"

@@ -34,7 +34,7 @@ from ...server.local_addresses import in_container, private_networks
 from ...state.store import is_in_use
 from ...storage.schemes import image_path
 from ..config_file import DEFAULT_CONFIG
-from ..output import notify
+from ..output import inform
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ def default_or_empty_config(options: Options) -> Path:
     path = DEFAULT_CONFIG
     if not os.path.lexists(path):
         create_empty_config(path, portals=options.portals, web=options.web)
-        notify(logging.INFO, f"Created {path} without targets or disks.")
+        inform(logging.INFO, f"Created {path} without targets or disks.")
     elif options.portals or options.web is not None:
         if is_in_use(load_config(path).server.state_dir):
             raise ControlError(f"{path}: its server is already running")
@@ -69,7 +69,7 @@ def default_or_empty_config(options: Options) -> Path:
             _set_addresses(edit, options)
             if edit.document.as_string() != before:
                 edit.write()
-                notify(logging.INFO, f"Saved the new addresses in {path}.")
+                inform(logging.INFO, f"Saved the new addresses in {path}.")
     return path
 
 
@@ -128,11 +128,11 @@ def _create(path: Path, images: Sequence[Path], options: Options) -> None:
         portals=options.portals,
         web=options.web,
     )
-    notify(
+    inform(
         logging.INFO, f"Created {path}. It will be reused for these images, and you can edit it."
     )
     if not options.allow:
-        notify(
+        inform(
             logging.INFO,
             f"Allowing the server's private networks (see --allow): {', '.join(initiators)}",
         )
@@ -146,8 +146,8 @@ def _new_disks(
     disks: dict[str, NewDisk] = {}
     for image in images:
         rename = f"stop the server and rename it to {{}} in {path}"
-        name = unused_name(image, {*taken, *disks}, known, rename, notify)
-        disks[name] = new_disk(image, options.size_bytes, path, "--size", notify)
+        name = unused_name(image, {*taken, *disks}, known, rename, inform)
+        disks[name] = new_disk(image, options.size_bytes, path, "--size", inform)
     return disks
 
 

@@ -15,7 +15,7 @@ from .file_system import EXT4, XFS, file_system_type, has_plain_extents
 
 MISSES_PER_REVIEW = 128
 HITS_PER_REVIEW = 16  # a cache that serves fewer reads than this per review is of little use
-FILL_INTERVAL = 8  # reads fill the cache during one review period in this many
+FILL_INTERVAL = 4  # reads fill the cache during one review period in this many
 DEEP_QUEUE = 4  # with fewer requests in flight, the event loop is not the bottleneck
 WRITES_PER_REVIEW = 64
 

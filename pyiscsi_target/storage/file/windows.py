@@ -17,6 +17,7 @@ _NOT_SUPPORTED = frozenset({1, 50})  # ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORT
 _ERROR_HANDLE_EOF, _ERROR_IO_PENDING = 38, 997
 _GENERIC_READ, _GENERIC_WRITE = 0x8000_0000, 0x4000_0000
 _FILE_SHARE_ALL, _FILE_FLAG_OVERLAPPED = 7, 0x4000_0000
+_FILE_PERSISTENT_ACLS = 0x8
 _FSCTL_SET_SPARSE = 0x0009_00C4
 _FILE_END_OF_FILE_INFO = 6
 _INVALID_HANDLE_VALUE = HANDLE(-1).value
@@ -57,6 +58,9 @@ _control = _function(
 )
 _set_information = _function("SetFileInformationByHandle", BOOL, HANDLE, DWORD, LPVOID, DWORD)
 _final_path = _function("GetFinalPathNameByHandleW", DWORD, HANDLE, wintypes.LPWSTR, DWORD, DWORD)
+_volume_information = _function(
+    "GetVolumeInformationByHandleW", BOOL, HANDLE, LPVOID, DWORD, *[_COUNT] * 3, LPVOID, DWORD
+)
 _stored_size = _function("GetCompressedFileSizeW", DWORD, wintypes.LPCWSTR, _COUNT)
 
 
@@ -88,6 +92,13 @@ def set_sparse(fd: int) -> bool:
     """Mark the file as sparse. Returns False if that fails, as it does on FAT and exFAT."""
     handle = msvcrt.get_osfhandle(fd)
     return bool(_control(handle, _FSCTL_SET_SPARSE, None, 0, None, 0, DWORD(), None))
+
+
+def has_acls(fd: int) -> bool:
+    """Return whether the file's volume has access control lists, or True if that is unknown."""
+    flags = DWORD()
+    is_known = _volume_information(msvcrt.get_osfhandle(fd), None, 0, None, None, flags, None, 0)
+    return not is_known or bool(flags.value & _FILE_PERSISTENT_ACLS)
 
 
 def set_end_of_file(fd: int, size_bytes: int) -> None:

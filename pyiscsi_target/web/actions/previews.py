@@ -74,7 +74,7 @@ class Previews:
     async def _dry_run(self, action: Action) -> Preview:
         def run() -> Preview:
             notes: list[str] = []
-            site = replace(self.site, dry_run=True, notify=lambda level, text: notes.append(text))
+            site = replace(self.site, dry_run=True, inform=lambda level, text: notes.append(text))
             try:
                 config_hash = sha256(site.file.read_bytes()).hexdigest()
             except OSError as error:

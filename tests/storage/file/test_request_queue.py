@@ -148,7 +148,8 @@ async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file
     await asyncio.gather(
         *(submit_write(direct_file, at, bytes(PAGE), durable=True) for at in offsets)
     )
-    assert batches[0] == (request_queue.MAX_BATCH, direct_file.direct_fd, aio.DSYNC | aio.NOWAIT)
+    how = direct_file.direct_fd, aio.DSYNC | aio.NOWAIT
+    assert batches[:2] == [(1, *how), (request_queue.MAX_BATCH, *how)]  # an idle disk starts first
 
 
 async def test_an_io_error_of_a_direct_write_is_never_forgotten(direct_file, monkeypatch):
@@ -251,6 +252,9 @@ async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp
                 for at in offsets
             ]
             start_submitted()
+            # A full queue would block the readahead that a cache miss starts.
+            assert 2 * sum(len(file.exclusion.direct) for file in files) <= files[0].device[1]
+            assert not files[0].read_now(SIZE - 8 * PAGE, memoryview(bytearray(PAGE)))
             work.append(asyncio.ensure_future(files[0].punch(SIZE - PAGE, PAGE)))
             await asyncio.sleep(0)
             assert not files[0].write_now(SIZE - 2 * PAGE, [bytes(PAGE)])
