@@ -28,7 +28,8 @@ from tests.support.servers.server import ROOT
 from tests.support.storage.images import GIB
 
 ALL_FIGURES = (
-    UNCACHED_FIGURES
+    BACKUP_FIGURES
+    | UNCACHED_FIGURES
     | FIGURES
     | LIMIT_FIGURES
     | FORMAT_FIGURES
@@ -38,7 +39,6 @@ ALL_FIGURES = (
     | FIO_FIGURES
     | DISK_FIGURES
     | COPY_FIGURES
-    | BACKUP_FIGURES
 )
 RESULTS = ROOT / "bench" / "RESULTS.md"
 

@@ -103,9 +103,13 @@ def reader(tmp_path):
     reader.stop_server()
 
 
+WITH_COMMANDS = [name for name, blocks in PAGES.items() if "sh" in dict(blocks)]
+WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short page for `make test`
+
+
 @pytest.mark.slow(after=1)
 @pytest.mark.timeout(2 * TIMEOUT_S)
-@pytest.mark.parametrize("page", [name for name, blocks in PAGES.items() if "sh" in dict(blocks)])
+@pytest.mark.parametrize("page", WITH_COMMANDS)
 def test_the_commands_of_a_page(reader, page):
     if EXAMPLE_CONFIG_LINK in " ".join(TEXTS[page].split()):
         reader.write("config.toml", EXAMPLE_CONFIG)

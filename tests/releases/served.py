@@ -35,7 +35,7 @@ DISKS: dict[str, dict[str, Any]] = {
 PORTALS = ["127.0.0.1:0", "127.0.0.1:0"]
 
 
-def record(source, release):
+def record(source, release, *, with_backup=False):
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
         config = write_config(folder)
@@ -50,7 +50,7 @@ def record(source, release):
             disk = ["vhdx", "--config", config]
             run_tool([*program, "disk", "snapshot", "before", *disk], env=env)
             seen = asyncio.run(look(portals))
-            if (source / "pyiscsi_target/backup").is_dir():
+            if with_backup:
                 with tempfile.TemporaryDirectory() as backups:
                     run_tool([*program, "backup", config, Path(backups, "backups")], env=env)
                     _pack(Path(backups, "backups"), release / "backup.tar.xz")
@@ -77,7 +77,7 @@ def write_config(folder):
 
 
 def _pack(folder, file):
-    with tarfile.open(file, "w:xz", preset=6) as archive:
+    with tarfile.open(file, "w:xz", preset=1) as archive:
         archive.add(folder, ".", filter=_plain)
 
 
@@ -160,4 +160,4 @@ def _designators(page):
 if __name__ == "__main__":
     checkout = Path(sys.argv[1]).resolve()
     sys.path.insert(0, str(checkout))
-    record(checkout, Path(sys.argv[2]))
+    record(checkout, Path(sys.argv[2]), with_backup=True)

@@ -171,6 +171,7 @@ async def test_a_problem_comes_with_its_remedy(tmp_path, browser):
             await node.session.close()
 
 
+@pytest.mark.slow
 async def test_the_lines_that_connect_a_host(calm, browser):
     options = {"permissions": ["clipboard-read"]}
     server, url, _ = calm
@@ -182,6 +183,7 @@ async def test_the_lines_that_connect_a_host(calm, browser):
         assert copied.endswith(f"iscsiadm -m node -T {TARGET} -p {server.portal} --login")
 
 
+@pytest.mark.slow
 async def test_a_host_without_the_password(tmp_path, browser):
     """What needs somebody has the steps that help."""
     (tmp_path / "secret").write_text("never-shown-16-b")
@@ -198,6 +200,7 @@ async def test_a_host_without_the_password(tmp_path, browser):
             assert "never-shown" not in await page.content()
 
 
+@pytest.mark.slow
 async def test_hosts_with_random_names(calm, browser):
     """They are called as their machine is, unless another host has that name."""
     own = {"01:5f2b3c8a9d1": "web1", "01:6f2b3c8a9d1": "node1", "node1": "x", "node2": "web2"}
@@ -215,6 +218,7 @@ async def test_hosts_with_random_names(calm, browser):
     assert shown == ["web1", "01:6f2b3c8a9d1", "node1", "node2"]
 
 
+@pytest.mark.slow
 async def test_a_hidden_page_leaves_its_connection_to_others(calm, browser):
     hide = """(hidden) => {
         Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
@@ -229,6 +233,7 @@ async def test_a_hidden_page_leaves_its_connection_to_others(calm, browser):
             await page.evaluate(hide, False)
 
 
+@pytest.mark.slow
 async def test_a_server_that_comes_back(tmp_path, browser):
     with served(tmp_path) as (server, url):
         web = url.removeprefix("http://").rstrip("/")

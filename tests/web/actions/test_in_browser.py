@@ -39,6 +39,7 @@ def served(directory, web="127.0.0.1:0", count=1, **target):
         yield server, url_with_token(url, directory / "state", ADMIN_TOKEN_FILE)
 
 
+@pytest.mark.slow
 async def test_first_shown_then_done(tmp_path, browser):
     """With the keyboard alone, and a page that had no token."""
     with served(tmp_path) as (server, url):
@@ -73,6 +74,7 @@ async def test_first_shown_then_done(tmp_path, browser):
     assert load_config(tmp_path / "config.toml").disks["data"].size_bytes == 16 * MIB
 
 
+@pytest.mark.slow
 async def test_everybody_can_read_it(tmp_path, browser):
     """Also on a phone."""
     with served(tmp_path) as (_, url):
@@ -104,6 +106,7 @@ async def test_everybody_can_read_it(tmp_path, browser):
             await check()
 
 
+@pytest.mark.slow
 async def test_a_refused_node_and_a_dead_one(tmp_path, browser):
     """Their problems have the buttons that solve them."""
     with served(tmp_path, initiators=[FIRST]) as (server, url):
