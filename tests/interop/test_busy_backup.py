@@ -140,12 +140,12 @@ def back_up_and_restore(config, into, taken):
     """Return the disks of a server that was restored from a new, incremental backup."""
     folder = config.parent / "backups"
 
-    def tell(level, text):
+    def inform(level, text):
         if "Captured the point in time" in text:
             taken()
 
     assert (
-        not BackUp(folder=str(folder), format="vhdx").run(ActionContext(config, tell=tell)).errors
+        not BackUp(folder=str(folder), format="vhdx").run(ActionContext(config, inform=inform)).errors
     )
     restore(folder, RestoreOptions(into), lambda level, text: None, lambda done, total: None)
     return {path.stem: path.read_bytes() for path in (into / "config.disks").iterdir()}

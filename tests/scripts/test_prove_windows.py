@@ -173,7 +173,8 @@ def test_a_step_fails(tmp_path, broken, step, next_step):
     proof = Proof(tmp_path, broken)
     failed = [name for name, outcome in proof.outcomes.items() if outcome == "fail"]
     assert failed[0] == step
-    if next_step is None and broken != "Disconnect-IscsiTarget":  # others are needed again later
+    is_needed_again = broken in ("Disconnect-IscsiTarget", "pyiscsi-target status")
+    if next_step is None and not is_needed_again:
         assert failed == [step]
     assert f"| {step} | fail | {proof.remarks[step]} |" in proof.report
     assert proof.remarks[step].endswith(WORDS.get(broken, f"{broken} is broken"))
