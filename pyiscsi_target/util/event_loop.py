@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 
+_yield_processor: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
+
 
 class _PollingSelector(selectors.DefaultSelector):
     def __init__(self) -> None:
@@ -24,6 +26,9 @@ class _PollingSelector(selectors.DefaultSelector):
             while monotonic() < self.poll_until_s:
                 if ready := super().select(0):
                     return ready
+                # Linux completes AIO syncs and writes in a worker that is bound to one processor,
+                # often this one. Without yielding, a write plus flush takes 50% longer.
+                _yield_processor()
         return super().select(timeout)
 
 
