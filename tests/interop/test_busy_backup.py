@@ -145,7 +145,9 @@ def back_up_and_restore(config, into, taken):
             taken()
 
     assert (
-        not BackUp(folder=str(folder), format="vhdx").run(ActionContext(config, inform=inform)).errors
+        not BackUp(folder=str(folder), format="vhdx")
+        .run(ActionContext(config, inform=inform))
+        .errors
     )
     restore(folder, RestoreOptions(into), lambda level, text: None, lambda done, total: None)
     return {path.stem: path.read_bytes() for path in (into / "config.disks").iterdir()}
