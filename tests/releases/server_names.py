@@ -176,6 +176,8 @@ def _page(address):
     except HTTPError:  # this address has only the metrics
         return
     for name, schema in api.get("components", {}).get("schemas", {}).items():
+        if name.endswith("ValidationError"):
+            continue  # FastAPI defines these, and its versions differ
         yield f"schema {name}: "
         yield from (f"schema {name}: {key}" for key in schema.get("properties", ()))
     for path, methods in api["paths"].items():

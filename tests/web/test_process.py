@@ -240,7 +240,8 @@ def test_a_stop_does_not_wait_for_clients(tmp_path):
             assert stream.readline()
             web = page.process()
             assert server.process.stop() == 0
-            assert not _runs(web)
+            # The server does not wait for SIGKILL to take effect.
+            assert any(not _runs(web) for _ in range(1000))
 
 
 def test_it_ends_with_a_killed_server(tmp_path):
