@@ -55,8 +55,9 @@ class ProblemLog:
             if seen.is_logged:
                 ended.append(seen.problem)
             if seen.is_logged and not kind.ends:
-                fields = {"kind": name, "disk": disk, "initiator": initiator}
-                log_event(_log, logging.INFO, "problem_ended", exc=None, **fields)
+                log_event(
+                    _log, logging.INFO, "problem_ended", kind=name, disk=disk, initiator=initiator
+                )
         return begun, ended
 
 
