@@ -38,6 +38,7 @@ def archive(tmp_path_factory):
     return folder / "source"
 
 
+@pytest.mark.slow
 def test_a_wheel_from_a_source_archive(archive, tmp_path):
     wheel = build(archive, tmp_path)
     version = wheel.name.split("-")[1]

@@ -30,6 +30,7 @@ SMALL_REST_LENGTH = 16 * 1024  # bytes; up to this, an unfinished PDU is copied 
 BAD_DIGEST = memoryview(b"")
 
 _NO_MEMORY = memoryview(b"")
+_unpack_lengths = LENGTHS.unpack_from
 
 # Offset of the header in the receive buffer, data segment, additional header segments.
 Frame = tuple[int, memoryview | None, bytes]
@@ -112,24 +113,31 @@ class Framer:
         """Return up to `limit` complete PDUs, in order."""
         frames: list[Frame] = []
         memory, position, end = self.memory, self._start, self._end
-        header_digest = self.header_digest
-        fixed_length = BHS_LENGTH + DIGEST_LENGTH if header_digest else BHS_LENGTH
-        while end - position >= fixed_length and len(frames) < limit and self.broken is None:
-            (lengths,) = LENGTHS.unpack_from(memory, position)
-            if lengths or header_digest:
-                following = self._frame(frames, position, lengths)
-                if not following:
+        has_digests = self.header_digest or self.data_digest
+        for _ in range(limit if self.broken is None else 0):
+            if (data_start := position + BHS_LENGTH) > end:
+                break
+            (lengths,) = _unpack_lengths(memory, position)
+            if has_digests or lengths > self.max_segment_length:  # which it is if there is an AHS
+                if not (following := self._frame(frames, position, lengths)):
                     break
                 position = following
-            else:
+            elif not lengths:
                 frames.append((position, None, b""))
-                position += BHS_LENGTH
+                position = data_start
+            elif (following := data_start + (lengths + 3 & ~3)) <= end:
+                frames.append((position, memory[data_start : data_start + lengths], b""))
+                position = following
+            else:
+                break
         self._start = position
         return frames
 
     def _frame(self, frames: list[Frame], position: int, lengths: int) -> int:
         """Add the PDU at `position` to `frames`. Return the position after it, 0 if incomplete."""
         memory = self.memory
+        if self.header_digest and position + BHS_LENGTH + DIGEST_LENGTH > self._end:
+            return 0
         data_length = lengths & DATA_SEGMENT_LENGTH_MASK
         if data_length > self.max_segment_length:
             self.broken = ProtocolError(

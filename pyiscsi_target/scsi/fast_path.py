@@ -22,11 +22,13 @@ from .device_server import failure, finish
 from .limits import INLINE_READ_MAX_BYTES
 from .logical_unit import LogicalUnit, MappedNexus
 from .reservations import Access
-from .task import Result, Task
+from .task import Result, Task, TaskAttribute, TaskState
 
 _READ_10, _READ_16, _WRITE_10, _WRITE_16 = 0x28, 0x88, 0x2A, 0x8A
 _ROWS = {row.opcode: row for row in COMMANDS if row.service_action is None}
 _NOT_PERIPHERAL = 0xFF00_FFFF_FFFF_FFFF  # LUN bits that are zero in peripheral device addressing
+_RUNNING = TaskState.RUNNING  # looking up an enum member is slow
+_new = object.__new__
 
 # CDBs: operation code, flags (FUA and others), LBA, blocks, group number and control
 _decode_10 = Struct(">BBIBHB").unpack_from
@@ -47,22 +49,40 @@ class DataInMemory(Protocol):
 
 @final
 class SubmittedTask(Task):
-    """A READ or WRITE that has been submitted to the store. It is the token of the request."""
+    """A READ or WRITE that has been submitted to the store. It is the token of the request.
+
+    To start the I/O sooner, it is created empty, and `start` fills it in afterwards. Constants
+    stand in for the attributes that only the slow path changes.
+    """
 
     __slots__ = ("length", "lu")
 
+    attribute = TaskAttribute.SIMPLE
+    on_abort = None
     length: int  # in bytes
     lu: LogicalUnit
 
-    def complete(self, result: bytes | StorageError | None) -> Result | None:
-        """End the task with the store's result. Return its Result if it failed, otherwise None."""
+    def start(
+        self, nexus: MappedNexus, lu: LogicalUnit, lun: int, cdb: bytes, lba: int, blocks: int
+    ) -> None:
+        """Make this a RUNNING task with a queue slot and a shared range lock."""
+        self.nexus, self.lu, self.lun = nexus, lu, lun
+        self.cdb, self.row, self.length = cdb, _ROWS[cdb[0]], blocks * lu.block_size
+        self.aborted = self.answer_aborted = False
+        self.state = _RUNNING
+        lu.tasks.unfinished[self] = None
+        lu.tasks.slots.taken[self] = monotonic()
+        lu.ranges.share(self, lba, lba + blocks)
+
+    def fail(self, error: StorageError) -> Result:
+        """Record the store's error, and return the result for the initiator."""
+        return failure(self.lu, self, error)
+
+    def finish(self) -> None:
+        """End the task, which the store has completed."""
         lu = self.lu
-        slots = lu.tasks.slots
-        began_s = slots.taken[self]
         lu.ranges.release(self)
-        slots.release(self, lu.store)
-        finish(lu, self, began_s)
-        return failure(lu, self, result) if isinstance(result, StorageError) else None
+        finish(lu, self, lu.tasks.slots.release(self, lu.store))
 
 
 class FastPath:
@@ -155,20 +175,16 @@ class FastPath:
         durable: bool = False,
     ) -> SubmittedTask | None:
         """Submit a read or a write. Return None if the disk has no room or the store declines."""
-        tasks, store, size = lu.tasks, lu.store, lu.block_size
-        if not tasks.slots.has_room(store):
+        if lu.tasks.slots.is_contended():
             return None
-        task = SubmittedTask(self._nexus, lun, cdb)
+        task, size = _new(SubmittedTask), lu.block_size
         if not (
-            store.submit_write(lba * size, data, durable, self._on_complete, task)
+            lu.store.submit_write(lba * size, data, durable, self._on_complete, task)
             if data
-            else store.submit_read(lba * size, blocks * size, self._on_complete, task)
+            else lu.store.submit_read(lba * size, blocks * size, self._on_complete, task)
         ):
             return None
-        task.lu, task.row, task.length = lu, _ROWS[cdb[0]], blocks * size
-        tasks.enter(task, executing=True)
-        tasks.slots.taken[task] = monotonic()
-        lu.ranges.share(task, lba, lba + blocks)
+        task.start(self._nexus, lu, lun, cdb, lba, blocks)
         return task
 
 

@@ -18,10 +18,9 @@ from ..scsi.target_device import TargetDevice
 from ..scsi.task import Result, Status, Task
 from ..scsi.task_management import TaskManagementFunction, TaskManagementResponse
 from ..storage.base import Completion, StorageError
-from ..util.event_loop import has_more_to_do
+from ..util.event_loop import running_reactor
 from .limits.backlog import length_of
 from .limits.connection_memory import ConnectionMemory
-from .transport.busy_poll import Polling
 
 # The flags that the fast path accepts. Ignoring bit 0 makes UNTAGGED the same as SIMPLE.
 _IGNORED_FLAGS = FINAL | 1
@@ -58,7 +57,7 @@ class Commands:
         "_loop",
         "_memory",
         "_owner",
-        "_polling",
+        "_reactor",
         "device",
         "nexus",
         "submitted",
@@ -70,7 +69,6 @@ class Commands:
         device: TargetDevice,
         engine: TargetConnection,
         memory: ConnectionMemory,
-        polling: Polling | None,
         owner: CommandOwner,
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -78,7 +76,7 @@ class Commands:
         self.device = device
         self._engine = engine
         self._memory = memory
-        self._polling = polling
+        self._reactor = running_reactor()
         self._owner = owner
         self._fast_path = FastPath(nexus, memory, self._complete_submitted)
         self.submitted = 0  # the number of `SubmittedTask`s, including aborted ones
@@ -122,7 +120,7 @@ class Commands:
         is_open = not (owner.closed or owner.closing)
         for task, result in completions:
             assert type(task) is SubmittedTask
-            failed = task.complete(result)
+            failed = task.fail(result) if isinstance(result, StorageError) else None
             memory.pending_length -= task.length
             command = commands.get(task.tag)
             if command is None or command.task is not task:
@@ -139,15 +137,17 @@ class Commands:
             elif result is None:
                 engine.succeed(command)
             else:
-                assert not isinstance(result, StorageError)
+                assert isinstance(result, bytes)
                 memory.unsent_length += task.length
                 engine.succeed(command, result)
-        self.submitted -= len(completions)
         if is_open:
             owner.resume()
-            if self._polling is not None:
-                self._polling.answered()
-        elif self._idle is not None and not self.submitted:
+            self._reactor.answered()
+        for task, _ in completions:  # this can wait until the responses are on their way
+            assert type(task) is SubmittedTask
+            task.finish()
+        self.submitted -= len(completions)
+        if self._idle is not None and not self.submitted:
             self._idle.set_result(None)
 
     async def wait_for_submitted(self) -> None:
@@ -212,12 +212,11 @@ class Commands:
             if result.data is not None:
                 self._memory.hold_until_sent(len(result.data), task.borrowed)
             self._respond(command, result)
-        if has_more_to_do(self._loop):  # Ceph completes many commands together: batch the responses
+        if self._reactor.has_more_to_do():  # Ceph completes many commands together
             self._owner.schedule_turn()
         else:
             self._owner.resume()
-        if self._polling is not None:
-            self._polling.answered()
+        self._reactor.answered()
 
     def _respond(self, command: Command, result: Result) -> None:
         self._engine.respond(

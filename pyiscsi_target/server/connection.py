@@ -40,8 +40,7 @@ from ..log import log_event
 from ..scsi.task import Nexus
 from ..scsi.task_management import TaskManagementFunction as Function
 from ..scsi.task_management import TaskManagementResponse as Response
-from ..storage.submission import start_submitted
-from ..util.event_loop import has_more_to_do
+from ..util.event_loop import running_reactor
 from .close_reason import CloseReason, reason_for
 from .commands import Commands
 from .connection_owner import ConnectionOwner, OpenSession
@@ -104,7 +103,7 @@ class Connection:
         self._liveness = PathLiveness(self._opened_at_s)
         self._pinged_at_s: float | None = None
         self._stalls = StallWatch(self._opened_at_s)
-        self._loop.add_reader(accepted, self._wait_for_turn)
+        running_reactor().add_reader(accepted.fileno(), self._wait_for_turn)
 
     # The socket
 
@@ -113,12 +112,8 @@ class Connection:
         self._stop_reading()
         self._owner.time_slices.wait(self._socket, self._receive)
 
-    def _on_readable(self) -> None:
-        if self._receive() and (polling := self._owner.polling) is not None:
-            polling.continue_reading(self._socket.fileno(), self._turn_began_s, self._receive)
-
-    def _receive(self) -> bool:
-        """Read once and handle the PDUs. Return True if the caller may busy-poll."""
+    def _receive(self) -> None:
+        """Read once and handle the PDUs."""
         memory = self._engine.writable()
         if self._memory.budget.short:
             memory = memory[:OWN_LENGTH]
@@ -126,25 +121,19 @@ class Connection:
             length = self._socket.recv_into(memory)
         except (BlockingIOError, InterruptedError):
             self.resume()
-            return False
+            return
         except OSError as error:
             self.close(reason_for(error))
-            return False
+            return
         if not length:
             self.close(CloseReason.CLOSED_BY_INITIATOR)
-            return False
+            return
         now_s = self._turn_began_s = self._loop.time()
         was_silent = now_s - self._heard_at_s > DOUBT_S
         self._heard_at_s = now_s
         if was_silent:
             self._check_liveness(now_s)
         self._process(length)
-        return self._reading and not (
-            self._running
-            or self._next_turn
-            or self._memory.pending_length
-            or has_more_to_do(self._loop)
-        )
 
     def _process(self, length: int) -> None:
         """Handle the buffered PDUs, including `length` new bytes, until the time slice ends."""
@@ -154,8 +143,6 @@ class Connection:
             while engine.unread and not (self.closed or self._turn_is_over()):
                 self._handle(engine.receive(0))
             self._memory.received_length = engine.settle()
-            if not has_more_to_do(self._loop):  # otherwise other connections join the batch
-                start_submitted()
             self._advance()
         except Exception as error:
             self._fail(error)
@@ -241,9 +228,11 @@ class Connection:
 
     def _advance(self) -> None:
         """Send the responses, resume the backlog, and decide whether to keep reading."""
-        self._flush()
-        memory = self._memory
-        engine = self._engine
+        memory, engine = self._memory, self._engine
+        if engine.outgoing or engine.long_answers or self.closing:
+            self._flush()
+        else:
+            memory.all_sent()
         if self._reading and not (
             memory.unsent_length
             or memory.pending_length + memory.received_length > memory.share.room
@@ -287,7 +276,7 @@ class Connection:
     def _stop_reading(self) -> None:
         if self._reading:
             self._reading = False
-            self._loop.remove_reader(self._socket)
+            running_reactor().remove_reader(self._socket.fileno())
 
     def _leave_unread(self) -> None:
         """Stop reading, possibly for a long time."""
@@ -301,8 +290,8 @@ class Connection:
         self._heard_at_s = self._loop.time()
         if self._pinged_at_s is not None:
             self._pinged_at_s = self._heard_at_s
-        on_readable = self._wait_for_turn if self._session is None else self._on_readable
-        self._loop.add_reader(self._socket, on_readable)
+        on_readable = self._wait_for_turn if self._session is None else self._receive
+        running_reactor().add_reader(self._socket.fileno(), on_readable)
         self._check_liveness(self._heard_at_s)
 
     def _dispatch(self, event: Event) -> None:
@@ -405,7 +394,7 @@ class Connection:
         self._backlog.remove_aborted()
         self._engine.task_management_response(event, ResponseCode(response.value))
         if function is Function.TARGET_COLD_RESET and response is Response.FUNCTION_COMPLETE:
-            # Scheduled as the next time slice, which keeps this connection from busy-polling.
+            # Scheduled as the next time slice, so that no buffered command runs before it.
             self._next_turn = self._loop.call_soon(
                 self._owner.close_sessions, commands.device, CloseReason.TARGET_COLD_RESET
             )
@@ -439,12 +428,7 @@ class Connection:
         self._session, self._nexus = session, session.nexus
         if session.nexus is not None and session.device is not None:
             self._commands = Commands(
-                session.nexus,
-                session.device,
-                self._engine,
-                self._memory,
-                self._owner.polling,
-                self,
+                session.nexus, session.device, self._engine, self._memory, self
             )
             self._execute = self._commands.execute
         self._engine.accept_session(session.tsih, session.protocol)

@@ -10,7 +10,6 @@ from ..scsi.target_device import TargetDevice
 from .close_reason import CloseReason
 from .limits.time_slices import TimeSlices
 from .portal import Peer
-from .transport.busy_poll import Polling
 
 _C = TypeVar("_C", contravariant=True)  # the connection, which this module must not import
 
@@ -31,7 +30,6 @@ class ConnectionOwner(Protocol[_C]):
     """The server, as a connection sees it."""
 
     time_slices: TimeSlices
-    polling: Polling | None  # None if busy polling is off
 
     def open_session(self, login_result: LoginResult, connection: _C) -> OpenSession:
         """Open the session that a login has negotiated. Raises LoginError."""

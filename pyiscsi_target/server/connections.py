@@ -22,6 +22,7 @@ from ..iscsi.target.login import LoginError, LoginResult, TargetMoved
 from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.target_device import TargetDevice
+from ..util.event_loop import running_reactor
 from ..util.memory import keep_heap, trim_heap
 from ..util.tasks import periodically
 from ..util.threads import run_in_thread
@@ -31,7 +32,7 @@ from .close_reason import CloseReason
 from .connection import Connection
 from .limits.connection_memory import ARENA_LENGTH
 from .limits.descriptors import CONNECTIONS_MAX, room_for_connections
-from .limits.host import available_bytes
+from .limits.host import available_bytes, available_processors
 from .limits.memory_budget import MemoryBudget, default_limit_bytes
 from .limits.time_slices import TimeSlices
 from .login_policy import REPLACED, PeerPolicy
@@ -40,7 +41,6 @@ from .portal import Peer
 from .running_config import RunningConfig
 from .sessions import Session, SessionRegistry
 from .stale_registrations import warn_of_stale_registrations
-from .transport.busy_poll import polling_for
 
 CHECK_INTERVAL_S = 1.0
 FEW_CONNECTIONS = 256  # the server warns if it can have fewer
@@ -124,7 +124,8 @@ class Connections:
         self.limits = ConnectionLimits()
         self._update_limits()
         self.time_slices = TimeSlices()
-        self.polling = polling_for(service.config.server.poll_us / 1e6)
+        if available_processors() >= 2:  # otherwise polling delays what it is waiting for
+            running_reactor().set_polling(service.config.server.poll_us / 1e6)
         self.memory = MemoryBudget(
             service.config.server.memory_limit or default_limit_bytes(available_bytes())
         )

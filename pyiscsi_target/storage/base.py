@@ -239,7 +239,7 @@ class BackingStore(ABC):
 
         Returns False, and does nothing, if the caller must use `read` instead. Otherwise
         `on_complete` receives `(token, result)` exactly once, on the event loop, and never during
-        this call or `start_submitted`. The request cannot be cancelled. Does not raise.
+        this call. The request cannot be cancelled. Does not raise.
 
         By default, nothing can be submitted, so a store that wraps another one cannot be bypassed
         by accident.

@@ -1,7 +1,15 @@
-"""An event loop that can busy-poll for an imminent event, because sleeping would take longer.
+"""The data path's event loop: direct callbacks, batching and busy polling.
 
-It handles whichever event comes first, so polling delays nothing. `server.transport.busy_poll`
-enables it.
+An iteration of asyncio's loop costs as much as executing a command. `PollingEventLoop` therefore
+runs the data path inside its selector, in rounds: it calls the readers of all ready sessions and
+completion queues, and then what they have deferred, such as submitting their I/O in one batch. It
+returns to asyncio as soon as there is anything else to do, so this delays nothing.
+
+An initiator with a low queue depth sends the next command as soon as it has a response, and waking
+up takes longer than executing that command. The loop therefore polls for a short window before it
+sleeps. After an event that arrived late, it does not, so an idle or lightly used server never
+polls. A window that grows gradually, like KVM's `halt_poll_ns`, gives a fifth less throughput: each
+step starts with a sleep, which makes the next command late.
 """
 
 import asyncio
@@ -10,54 +18,193 @@ import select
 import selectors
 import sys
 from collections.abc import Callable
-from functools import partial
+from contextlib import suppress
 from time import monotonic
 
-_yield_processor: Callable[[], None] = getattr(os, "sched_yield", lambda: None)
+LATE = 2  # windows; this includes the wake-up time, which is about one window
+PATIENCE = 5  # windows; how long to poll for a disk, and for an initiator that has waited for one
+COMMITS_S = 0.002  # the longest gap between the responses to consecutive commits
+LONGEST_SLEEP_S = 3600.0
+
+_READABLE, _WRITABLE = 1, 4  # EPOLLIN and EPOLLOUT
+_MAX_EVENTS = 64  # per round
+
+Callback = Callable[[], object]
 
 
-class _PollingSelector(selectors.DefaultSelector):
-    def __init__(self) -> None:
-        super().__init__()
-        self.poll_until_s = 0.0
+class Reactor:
+    """How the data path uses an event loop. Get it with `running_reactor`.
+
+    This class works with any loop, and never polls. `defer(callback)` runs the callback after the
+    readers that are ready now.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self.defer: Callable[[Callback], object] = loop.call_soon
+        self.patience_s = 0.0  # how long to poll for an expected event
+        self._poll_until_s = 0.0
+        self._answered_at_s = 0.0
+        self._is_polling = False  # whether a window follows this round
+
+    def add_reader(self, fd: int, read: Callback) -> None:
+        """Call `read` whenever `fd` is readable."""
+        self._loop.add_reader(fd, read)
+
+    def add_eventfd(self, fd: int, signalled: Callback) -> None:
+        """Call `signalled` after each signal of a non-blocking eventfd; signals may be merged."""
+
+        def read() -> None:
+            with suppress(BlockingIOError):
+                os.eventfd_read(fd)
+            signalled()
+
+        self.add_reader(fd, read)
+
+    def remove_reader(self, fd: int) -> None:
+        """Undo `add_reader` or `add_eventfd`."""
+        self._loop.remove_reader(fd)
+
+    def set_polling(self, window_s: float) -> None:
+        """Poll for this long before sleeping, if the loop can."""
+
+    def expect_soon(self) -> None:
+        """Poll for the next event even if it takes longer than one window."""
+        self._poll_until_s = monotonic() + self.patience_s
+
+    def stop_polling(self) -> None:
+        """Sleep until the next event, because it comes from a thread that needs the processor."""
+        self._poll_until_s, self._is_polling = 0.0, False
+
+    def answered(self) -> None:
+        """Record a response that had to wait for a disk. In a series, the next command is near."""
+        now_s = monotonic()
+        if now_s - self._answered_at_s < COMMITS_S:
+            self._poll_until_s = now_s + self.patience_s
+        self._answered_at_s = now_s
+
+    def has_more_to_do(self) -> bool:
+        """Return whether other callbacks are known to be ready to run."""
+        return False
+
+
+class _PollingReactor(Reactor, selectors.DefaultSelector):
+    """The selector of a `PollingEventLoop`."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        Reactor.__init__(self, loop)
+        selectors.DefaultSelector.__init__(self)
+        self._direct_readers: dict[int, Callback] = {}
+        self._deferred: list[Callback] = []
+        self.defer = self._deferred.append
+        self._window_s = self._worked_at_s = 0.0
+        self._poll: Callable[[float, int], list[tuple[int, int]]] = self._poll_portably
+        if sys.platform == "linux":  # avoids the objects that `select` creates for each event
+            self._epoll = select.epoll.fromfd(os.dup(self.fileno()))
+            self._poll = self._epoll.poll
+
+    def close(self) -> None:
+        super().close()
+        if sys.platform == "linux":
+            self._epoll.close()
+
+    def add_reader(self, fd: int, read: Callback) -> None:
+        super().add_reader(fd, read)
+        self._direct_readers[fd] = read
+
+    def add_eventfd(self, fd: int, signalled: Callback) -> None:
+        self.add_reader(fd, signalled)
+        if sys.platform == "linux":  # edge-triggered, so that it never has to be read
+            self._epoll.modify(fd, select.EPOLLIN | select.EPOLLET)
+
+    def remove_reader(self, fd: int) -> None:
+        self._direct_readers.pop(fd, None)
+        super().remove_reader(fd)
+
+    def set_polling(self, window_s: float) -> None:
+        self._window_s, self.patience_s = window_s, PATIENCE * window_s
+
+    def has_more_to_do(self) -> bool:
+        return bool(self._loop._ready)  # type: ignore[attr-defined]
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if timeout != 0:  # the event loop has nothing else to do
-            while monotonic() < self.poll_until_s:
-                if ready := super().select(0):
-                    return ready
-                # Linux completes AIO syncs and writes in a worker that is bound to one processor,
-                # often this one. Without yielding, a write plus flush takes 50% longer.
-                _yield_processor()
-        return super().select(timeout)
+        """Run rounds until asyncio has work, and return the events that are asyncio's."""
+        if timeout == 0:  # callbacks that are already scheduled run before any reader
+            if self._deferred:
+                self._loop.call_soon(self._run_deferred)
+            return super().select(0)
+        return self._with_keys(self._run_rounds(LONGEST_SLEEP_S if timeout is None else timeout))
 
+    def _run_rounds(self, timeout_s: float) -> list[tuple[int, int]]:
+        poll, readers, deferred = self._poll, self._direct_readers, self._deferred
+        # asyncio has no public way to tell whether a callback or an earlier timer has been added.
+        callbacks, timers = self._loop._ready, self._loop._scheduled  # type: ignore[attr-defined]
+        timer_count, window_s = len(timers), self._window_s
+        now_s = monotonic()
+        deadline_s = now_s + timeout_s
+        others: list[tuple[int, int]] = []
+        while True:
+            if deferred or now_s < self._poll_until_s:
+                events, is_prompt = poll(0, _MAX_EVENTS), True
+            else:
+                events = poll(deadline_s - now_s, _MAX_EVENTS)
+                is_prompt = monotonic() < self._worked_at_s + LATE * window_s
+            self._is_polling = is_prompt
+            for fd, flags in events:
+                if flags != _READABLE or fd not in readers:
+                    others.append((fd, flags))
+                    continue
+                try:
+                    readers[fd]()
+                except Exception as error:
+                    self._report(error)
+            if deferred:
+                self._run_deferred()
+            now_s = monotonic()
+            if events:
+                self._worked_at_s = now_s
+                if self._is_polling and self._poll_until_s < now_s + window_s:
+                    self._poll_until_s = now_s + window_s
+            if others or callbacks or now_s >= deadline_s or len(timers) != timer_count:
+                return others
 
-def poller_of(selector: selectors.BaseSelector) -> Callable[[], list[tuple[int, int]]]:
-    """Return a function that returns up to two ready descriptors and events, without blocking.
+    def _run_deferred(self) -> None:
+        """Run what has been deferred so far. What that defers waits for the next round."""
+        callbacks = self._deferred.copy()
+        self._deferred.clear()
+        for callback in callbacks:
+            try:
+                callback()
+            except Exception as error:
+                self._report(error)
 
-    On Linux, it calls epoll directly, which avoids the objects that `select` creates per event.
-    """
-    if sys.platform == "linux" and isinstance(selector, selectors.EpollSelector):
-        return partial(select.epoll.fromfd(os.dup(selector.fileno())).poll, 0, 2)
-    return lambda: [(key.fd, events) for key, events in selector.select(0)]
+    def _report(self, error: Exception) -> None:
+        self._loop.call_exception_handler({"message": "a callback failed", "exception": error})
 
+    def _poll_portably(self, timeout_s: float, limit: int) -> list[tuple[int, int]]:
+        ready = super().select(timeout_s)
+        return [(key.fd, mask & selectors.EVENT_READ | mask >> 1 << 2) for key, mask in ready]
 
-def has_more_to_do(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether the event loop has other callbacks ready to run."""
-    return isinstance(loop, PollingEventLoop) and bool(loop._ready)  # type: ignore[attr-defined]
+    def _with_keys(self, events: list[tuple[int, int]]) -> list[tuple[selectors.SelectorKey, int]]:
+        """Convert events as `selectors` does: an error makes a descriptor readable and writable."""
+        ready, keys = [], self.get_map()
+        for fd, flags in events:
+            if (key := keys.get(fd)) is not None:
+                mask = selectors.EVENT_READ if flags & ~_WRITABLE else 0
+                mask |= selectors.EVENT_WRITE if flags & ~_READABLE else 0
+                ready.append((key, mask & key.events))
+        return ready
 
 
 class PollingEventLoop(asyncio.SelectorEventLoop):
-    """An event loop that exposes its selector for polling, and has `add_reader` on all systems.
-
-    `patience_s` is how long it polls for an expected event. 0 disables polling.
-    """
+    """The server's event loop. Unlike the default loop of Windows, it has `add_reader`."""
 
     def __init__(self) -> None:
-        self.selector = _PollingSelector()
-        self.patience_s = 0.0
-        super().__init__(self.selector)
+        self.reactor = _PollingReactor(self)
+        super().__init__(self.reactor)
 
-    def expect_soon(self) -> None:
-        """Poll for the next event before the event loop sleeps."""
-        self.selector.poll_until_s = monotonic() + self.patience_s
+
+def running_reactor() -> Reactor:
+    """Return the reactor of the running event loop."""
+    loop = asyncio.get_running_loop()
+    return loop.reactor if isinstance(loop, PollingEventLoop) else Reactor(loop)

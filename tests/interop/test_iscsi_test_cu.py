@@ -124,7 +124,7 @@ def assert_as_listed(said, allowed):
     assert sorted(said) == sorted(allowed), "a listed test did not do what the list says"
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", DISKS)
 def test_all_suites(tmp_path, kind):
     report = run_all_suites(kind, tmp_path)

@@ -22,6 +22,7 @@ def test_discovery_leads_to_the_disk(linux, tmp_path):
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")
 
 
+@pytest.mark.slow
 def test_chap_in_both_directions(linux, tmp_path):
     settings = {
         f"{CHAP}authmethod": "CHAP",
@@ -45,6 +46,7 @@ def test_chap_in_both_directions(linux, tmp_path):
         linux.run(f"dd if={disk(linux)} of=/dev/null bs=1M count=1")
 
 
+@pytest.mark.slow
 def test_digests_protect_headers_and_data(linux, tmp_path):
     with serving_to(linux, Setup(DISK), tmp_path) as server:
         log_in(linux, DIGESTS)

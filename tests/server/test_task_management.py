@@ -2,7 +2,6 @@
 
 import asyncio
 from dataclasses import dataclass
-from unittest.mock import Mock
 
 import pytest
 
@@ -180,15 +179,6 @@ async def test_with_tas_a_command_without_r2t_is_answered(tmp_path):
         cleared = asyncio.create_task(peer.manage(TaskManagement.CLEAR_TASK_SET))
         assert (await other.finish(writes[16][0])).status == TASK_ABORTED
         assert await cleared == COMPLETE
-
-
-async def test_no_command_comes_between_a_cold_reset_and_the_end_of_the_session(tmp_path):
-    async with serving(config_of(tmp_path), tmp_path) as live:
-        peer = await live.log_in()
-        polling = live.app.connections.polling = Mock()
-        assert await peer.manage(TaskManagement.TARGET_COLD_RESET) == COMPLETE
-        await peer.ended()
-        polling.continue_reading.assert_not_called()
 
 
 async def test_target_cold_reset_with_running_commands(tmp_path):

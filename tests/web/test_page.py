@@ -120,6 +120,7 @@ async def test_everybody_can_read_it(tmp_path, browser):
                 assert await page.evaluate("document.documentElement.scrollWidth") == width
 
 
+@pytest.mark.slow
 async def test_a_fault_needs_the_token(calm, browser):
     _, url, folder = calm
     async with showing(browser, url) as page:

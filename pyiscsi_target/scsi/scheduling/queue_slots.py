@@ -93,6 +93,10 @@ class QueueSlots:
         """Return whether a slot is free and no task is waiting for it."""
         return not self._queue.waiters and self._free(store) > 0
 
+    def is_contended(self) -> bool:
+        """Return whether a submitted command may not take a slot. Its store limits it further."""
+        return len(self.taken) >= SLOTS_MAX or len(self._queue.waiters) > 0
+
     def try_acquire(self, task: Task, store: BackingStore | None = None) -> bool:
         """Take a slot if that requires no waiting."""
         if not self.has_room(store):
@@ -113,13 +117,14 @@ class QueueSlots:
             self.release(task, store)  # it may have been given one just before the abort
             raise
 
-    def release(self, task: Task, store: BackingStore | None = None) -> None:
-        """Release the task's slot, if it has one, and pass free slots to waiting tasks."""
-        self.taken.pop(task, None)
+    def release(self, task: Task, store: BackingStore | None = None) -> float:
+        """Release the task's slot and pass free slots on. Return when it was taken, or else 0."""
+        taken_s = self.taken.pop(task, 0.0)
         if self._queue.waiters:
             for _ in range(self._free(store)):
                 if self._queue.waiters:
                     self.taken[self._queue.next()[0]] = monotonic()
+        return taken_s
 
     def _free(self, store: BackingStore | None) -> int:
         taken = len(self.taken)

@@ -1,1 +1,1 @@
-"""Socket-level helpers: sending, busy polling and path liveness."""
+"""Socket-level helpers: sending, TCP statistics and path liveness."""

@@ -16,20 +16,28 @@ import os
 import sys
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
+from struct import Struct
 from typing import Any, ClassVar, TypeVar
 
+from ...util.event_loop import running_reactor
 from ...util.memory import page_aligned
 
 READ, WRITE, DATA_SYNC = 0, 1, 3  # linux/aio_abi.h: IOCB_CMD_PREAD, _PWRITE, _FDSYNC
 DSYNC, NOWAIT = 0x02, 0x08  # linux/fs.h: RWF_DSYNC, RWF_NOWAIT
 CAPACITY = 1024  # operations in flight, for all files together
 
-_IOCB_WORDS, _EVENT_WORDS = 8, 4  # 64-bit words in struct iocb and struct io_event
+# struct iocb: tag, RWF flags, opcode, fd, address, length, offset, IOCB flags, eventfd
+_IOCB = Struct("=Q4xIH2xIQQQ8xII")
+_EVENT = Struct("=Q8xq8x")  # struct io_event: tag, result
+_IOCB_BYTES, _EVENT_BYTES, _POINTER_BYTES = _IOCB.size, _EVENT.size, 8
+# struct aio_ring (fs/aio.c), in 32-bit words. The events follow it, and its address is the context.
+_SIZE, _HEAD, _TAIL, _MAGIC, _INCOMPATIBLE = 1, 2, 3, 4, 6
+_RING_HEADER_BYTES, _RING_MAGIC = 32, 0xA10A_10A1
 _SIGNAL_EVENTFD = 1  # IOCB_FLAG_RESFD
-_IDLE_BUFFER_BYTES = 4 << 20
+_IDLE_BUFFER_BYTES = 2 << 20  # of each size, which is a power of two
 
 # The numbers of io_setup, io_submit and io_getevents. The structures above are laid out for these
 # little-endian, 64-bit architectures.
@@ -47,17 +55,34 @@ if sys.platform == "linux":
 
 @cache
 def _system_call(*, blocking: bool) -> Callable[..., int]:
-    """Return syscall(2) for five arguments. It releases the interpreter lock if `blocking`."""
-    function = (ctypes.CDLL if blocking else ctypes.PyDLL)(None, use_errno=True).syscall
-    function.argtypes, function.restype = (ctypes.c_long,) * 6, ctypes.c_long
-    return function
+    """Return syscall(2). It releases the interpreter lock if `blocking`.
+
+    It has no `argtypes`, which would triple its cost, so plain integers must fit into 31 bits.
+    """
+    return (ctypes.CDLL if blocking else ctypes.PyDLL)(None, use_errno=True).syscall
+
+
+def _memory_at(address: int, length_bytes: int) -> memoryview:
+    return memoryview((ctypes.c_char * length_bytes).from_address(address)).cast("B")
+
+
+class _Iocbs:
+    """Memory for `count` iocbs, and the array of pointers to them that io_submit takes."""
+
+    __slots__ = ("memory", "pointers")
+
+    def __init__(self, count: int) -> None:
+        self.memory = array("B", bytes(count * _IOCB_BYTES))
+        start, length = self.memory.buffer_info()
+        self.pointers = array("Q", range(start, start + length, _IOCB_BYTES)).tobytes()
 
 
 class Operation:
     """A range of a file, with page-aligned memory for its data."""
 
-    __slots__ = ("buffer", "length_bytes", "offset_bytes", "result")
+    __slots__ = ("buffer", "length_bytes", "offset_bytes", "opcode", "result")
 
+    opcode: int
     offset_bytes: int
     length_bytes: int
     buffer: tuple[memoryview, int]
@@ -66,42 +91,64 @@ class Operation:
     """The number of bytes transferred, or a negative errno."""
 
 
+class DeviceQueue:
+    """`room` is the number of block layer requests that may still be submitted to a device."""
+
+    __slots__ = ("room",)
+
+    def __init__(self, room: int) -> None:
+        self.room = room
+
+
 T = TypeVar("T", bound=Operation)
+OnEnded = Callable[[list[T]], None]
 
 
 class AioContext:
     """The AIO context of one event loop. Get it with `acquire`.
 
-    `free` is the number of operations that can still be submitted. `device_load` is the number of
-    block layer requests that the context's users have in flight, by device number.
+    `free` is the number of operations that can still be submitted.
     """
 
     _by_loop: ClassVar[dict[asyncio.AbstractEventLoop, "AioContext"]] = {}
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         is_supported = sys.platform == "linux" and sys.maxsize > 1 << 32
-        numbers = _SYSTEM_CALLS.get(os.uname().machine) if is_supported else None
+        machine = os.uname().machine if is_supported else ""
+        numbers = _SYSTEM_CALLS.get(machine)
         if numbers is None:
             raise OSError(errno.ENOSYS, "Linux AIO is not available")
-        setup, self._io_submit, self._io_getevents = numbers
+        setup, self._io_submit, get_events = numbers
         self._call = _system_call(blocking=False)
         if not _idle_contexts:
             created = ctypes.c_long()
-            if self._call(setup, CAPACITY, ctypes.addressof(created), 0, 0, 0):
+            if self._call(setup, CAPACITY, ctypes.byref(created)):
                 raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
             _idle_contexts.append(created.value)
         self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._id = _idle_contexts.pop()
+        self._context = ctypes.c_long(_idle_contexts.pop())
         self._loop = loop
         self._users = 0
-        self._last_tag = 0
-        self._in_flight: dict[int, tuple[Any, Callable[[list[Any]], None]]] = {}
-        self._events = array("q", bytes(8 * _EVENT_WORDS * CAPACITY))
+        self._in_flight: dict[int, tuple[Any, OnEnded[Any]]] = {}
+        self._iocbs = _Iocbs(CAPACITY)  # the kernel copies them during io_submit
+        address = self._context.value
+        self._ring_header = header = _memory_at(address, _RING_HEADER_BYTES).cast("I")
+        # Other processors reorder loads, and Python has no memory barrier.
+        if machine == "x86_64" and header[_MAGIC] == _RING_MAGIC and not header[_INCOMPATIBLE]:
+            self._events = _memory_at(address + _RING_HEADER_BYTES, header[_SIZE] * _EVENT_BYTES)
+            reap = self._reap_from_ring
+        else:
+            events = ctypes.create_string_buffer(CAPACITY * _EVENT_BYTES)
+            self._events = memoryview(events).cast("B")
+            self._get_events = partial(
+                self._call, get_events, self._context, 0, CAPACITY, events, None
+            )
+            reap = self._reap_by_system_call
         self._idle_buffers: defaultdict[int, list[tuple[memoryview, int]]] = defaultdict(list)
-        self._idle_bytes = 0
         self.free = CAPACITY
-        self.device_load: defaultdict[int, int] = defaultdict(int)
-        loop.add_reader(self._eventfd, self._reap)
+        self.devices: dict[int, DeviceQueue] = {}  # by device number
+        self._reactor = running_reactor()
+        self._reactor.add_eventfd(self._eventfd, reap)
 
     @classmethod
     def acquire(cls) -> "AioContext | None":
@@ -121,92 +168,100 @@ class AioContext:
         self._users -= 1
         if not self._users:
             del self._by_loop[self._loop]
-            self._loop.remove_reader(self._eventfd)
+            self._reactor.remove_reader(self._eventfd)
             os.close(self._eventfd)
             if self.free == CAPACITY:
-                _idle_contexts.append(self._id)
+                _idle_contexts.append(self._context.value)
 
     def take_buffer(self, length_bytes: int) -> tuple[memoryview, int]:
         """Return page-aligned memory of at least this length, and its address."""
-        size_bytes = 1 << (length_bytes - 1 | 4095).bit_length()
-        if idle := self._idle_buffers[size_bytes]:
-            self._idle_bytes -= size_bytes
+        if idle := self._idle_buffers[size_bytes := 1 << (length_bytes - 1 | 4095).bit_length()]:
             return idle.pop()
-        if self._idle_bytes >= _IDLE_BUFFER_BYTES:  # the pool is full of other sizes
-            self._idle_buffers.clear()
-            self._idle_bytes = 0
         memory = page_aligned(size_bytes)
         return memory, ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
-    def return_buffer(self, buffer: tuple[memoryview, int]) -> None:
-        """Keep a buffer from `take_buffer` for reuse."""
-        if self._idle_bytes < _IDLE_BUFFER_BYTES:
-            self._idle_bytes += (size_bytes := len(buffer[0]))
-            self._idle_buffers[size_bytes].append(buffer)
+    def return_buffers(self, operations: Iterable[Operation]) -> None:
+        """Keep the buffers of completed operations for reuse."""
+        for operation in operations:
+            idle = self._idle_buffers[size_bytes := len(operation.buffer[0])]
+            if len(idle) * size_bytes < _IDLE_BUFFER_BYTES:
+                idle.append(operation.buffer)
 
-    def prepare(
-        self,
-        operations: Sequence[T],
-        opcode: int,
-        fd: int,
-        flags: int,
-        on_complete: Callable[[list[T]], None],
-    ) -> Callable[..., None]:
-        """Return a function that submits the operations; the caller must call it exactly once.
+    def submit(self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]) -> None:
+        """Submit operations that cannot block, with one system call.
 
-        Call it in a thread with `blocking=True`, or on the event loop without arguments.
         `on_complete` receives operations as they complete, including those that the kernel rejects.
         """
-        command, signal = opcode | fd << 32, _SIGNAL_EVENTFD | self._eventfd << 32
-        words: list[int] = []
-        tag, flags = self._last_tag, flags << 32
+        iocbs = self._iocbs
+        self._register(iocbs, operations, fd, flags, on_complete)
+        accepted = self._call(self._io_submit, self._context, len(operations), iocbs.pointers)
+        if accepted != len(operations):
+            self._submit_from(self._call, iocbs, max(accepted, 0), len(operations))
+
+    def prepare(
+        self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]
+    ) -> Callable[[], None]:
+        """Like `submit`, but return a function for a thread, which must be called exactly once."""
+        iocbs = _Iocbs(len(operations))
+        self._register(iocbs, operations, fd, flags, on_complete)
+        return partial(self._submit_from, _system_call(blocking=True), iocbs, 0, len(operations))
+
+    def _register(
+        self, iocbs: _Iocbs, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]
+    ) -> None:
+        self.free -= len(operations)
+        at = 0
         for operation in operations:
-            tag += 1
-            self._in_flight[tag] = operation, on_complete
-            address, length, at = (
+            self._in_flight[tag := id(operation)] = operation, on_complete
+            _IOCB.pack_into(
+                iocbs.memory,
+                at,
+                tag,
+                flags,
+                operation.opcode,
+                fd,
                 operation.buffer[1],
                 operation.length_bytes,
                 operation.offset_bytes,
+                _SIGNAL_EVENTFD,
+                self._eventfd,
             )
-            words += tag, flags, command, address, length, at, 0, signal
-        self._last_tag = tag
-        self.free -= len(operations)
-        return partial(self._submit, array("Q", words))
+            at += _IOCB_BYTES
 
-    def _submit(self, iocbs: "array[int]", *, blocking: bool = False) -> None:
-        call = _system_call(blocking=True) if blocking else self._call
-        start, words = iocbs.buffer_info()
-        pointers = array("Q", range(start, start + 8 * words, 8 * _IOCB_WORDS))
-        address, count = pointers.buffer_info()
-        done = 0
+    def _submit_from(self, call: Callable[..., int], iocbs: _Iocbs, done: int, count: int) -> None:
         while done < count:
-            accepted = call(self._io_submit, self._id, count - done, address + 8 * done, 0, 0)
+            rest = iocbs.pointers[_POINTER_BYTES * done :]
+            accepted = call(self._io_submit, self._context, count - done, rest)
             if accepted <= 0:  # the error belongs to the first operation
-                failure = iocbs[done * _IOCB_WORDS], -(ctypes.get_errno() or errno.EIO)
+                tag = _IOCB.unpack_from(iocbs.memory, done * _IOCB_BYTES)[0]
+                failure = tag, -(ctypes.get_errno() or errno.EIO)
                 with suppress(RuntimeError):  # the event loop is closed
                     self._loop.call_soon_threadsafe(self._complete, [failure])
                 accepted = 1
             done += accepted
 
-    def _reap(self) -> None:
-        try:
-            os.eventfd_read(self._eventfd)
-        except BlockingIOError:
-            return
-        events = self._events
-        address = events.buffer_info()[0]
-        end = _EVENT_WORDS * self._call(self._io_getevents, self._id, 0, CAPACITY, address, 0)
-        if end > 0:
-            tags, results = events[0:end:_EVENT_WORDS], events[2:end:_EVENT_WORDS]
-            self._complete(list(zip(tags, results, strict=True)))
+    def _reap_by_system_call(self) -> None:
+        if (count := self._get_events()) > 0:
+            self._complete(_EVENT.iter_unpack(self._events[: count * _EVENT_BYTES]))
 
-    def _complete(self, results: list[tuple[int, int]]) -> None:
+    def _reap_from_ring(self) -> None:
+        """Take the completions from the ring that the kernel shares, as libaio and fio can."""
+        header, events = self._ring_header, self._events
+        head, tail = header[_HEAD], header[_TAIL]
+        if head <= tail:
+            completed = events[head * _EVENT_BYTES : tail * _EVENT_BYTES].tobytes()
+        else:
+            completed = b"".join((events[head * _EVENT_BYTES :], events[: tail * _EVENT_BYTES]))
+        header[_HEAD] = tail
+        self._complete(_EVENT.iter_unpack(completed))
+
+    def _complete(self, results: Iterable[tuple[int, int]]) -> None:
         """Deliver (tag, result) pairs."""
-        self.free += len(results)
-        batches: defaultdict[Callable[[list[Any]], None], list[Operation]] = defaultdict(list)
+        batches: dict[OnEnded[Any], list[Operation]] = {}
         for tag, result in results:
             operation, on_complete = self._in_flight.pop(tag)
             operation.result = result
-            batches[on_complete].append(operation)
+            batches.setdefault(on_complete, []).append(operation)
         for on_complete, operations in batches.items():
+            self.free += len(operations)
             on_complete(operations)

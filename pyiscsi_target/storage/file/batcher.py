@@ -23,7 +23,7 @@ class Batcher(Generic[T]):
         self._next: asyncio.Task[None] | None = None
 
     async def join(self, item: T, *, alone: bool = False) -> None:
-        """Wait for a call that includes `item`, and no other item if `locked`.
+        """Wait for a call that includes `item`, and no other item if `alone`.
 
         Raises what the call raises.
         """

@@ -10,11 +10,10 @@ earlier cached write.
 import asyncio
 import errno
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
 
 from ..base import FlushFailed, StorageError
-from .batcher import Batcher
 from .faults import storage_error
 
 try:
@@ -74,44 +73,74 @@ def sync_directory(directory: Path) -> None:
         os.close(descriptor)
 
 
+OnSynced = Callable[[BaseException | None], None]
+"""Receives None, or the reason for a failure. It is called on the event loop, and never raises."""
+
+
 class Durability:
     """The flushes of one file, and whether one has failed."""
 
-    __slots__ = ("_failure", "_name", "_sync", "_syncs")
+    __slots__ = ("_failure", "_name", "_served", "_start_sync", "_waiting", "has_failed")
 
-    def __init__(self, sync: Callable[[], Awaitable[None]], name: str) -> None:
-        """`sync` puts all completed writes on the medium, and raises OSError."""
-        self._sync = sync
-        self._syncs = Batcher(self._sync_once)
+    def __init__(self, start_sync: Callable[[OnSynced], None], name: str) -> None:
+        """`start_sync` starts to put all completed writes on the medium, and calls back later.
+
+        It may raise instead of calling back. Only an OSError is a permanent failure.
+        """
+        self._start_sync = start_sync
         self._name = name
+        self._served: list[OnSynced] = []  # by the sync that is running
+        self._waiting: list[OnSynced] = []  # for the next one
         self._failure: StorageError | None = None
+        self.has_failed = False  # if so, every flush fails from now on
 
-    @property
-    def has_failed(self) -> bool:
-        """Whether every flush fails from now on."""
-        return self._failure is not None
+    def request_flush(self, on_flushed: OnSynced) -> None:
+        """Call back, never during this call, once everything written before is on the medium.
+
+        Flushes that are requested while a sync runs share the next one.
+        """
+        self._waiting.append(on_flushed)
+        if not self._served:
+            self._start_next()
 
     async def flush(self) -> None:
-        """Wait until everything written before this call is on the medium.
-
-        Flushes that are requested while a sync runs share the next one. Raises StorageError.
-        """
-        if self._failure is None:
-            await self._syncs.join(None)
+        """Wait as for `request_flush`. Raises StorageError. Cancelling does not stop the sync."""
         if self._failure is not None:
             raise FlushFailed(self._failure.fault, str(self._failure))
+        if (error := await self._result_of(self.request_flush)) is not None:
+            raise error
 
-    async def _sync_once(self, waiting: list[None]) -> None:
-        if self._failure is not None:
-            return
+    async def wait_until_idle(self) -> None:
+        """Wait until no sync is running, including those of cancelled flushes."""
+        while self._served:
+            await self._result_of(self._served.append)
+
+    @staticmethod
+    def _result_of(register: Callable[[OnSynced], None]) -> asyncio.Future[BaseException | None]:
+        result: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        register(lambda error: None if result.done() else result.set_result(error))
+        return result
+
+    def _start_next(self) -> None:
+        self._served, self._waiting = self._waiting, []
         try:
-            await self._sync()
-        except OSError as error:
+            if self._failure is None:
+                self._start_sync(self._synced)
+            else:
+                asyncio.get_running_loop().call_soon(self._synced, None)
+        except Exception as error:
+            asyncio.get_running_loop().call_soon(self._synced, error)
+
+    def _synced(self, error: BaseException | None) -> None:
+        if isinstance(error, OSError):
             self.fail_from_now_on(error)
-        except asyncio.CancelledError as cancelled:
-            if isinstance(cancelled.__cause__, OSError):  # the sync had begun, and failed
-                self.fail_from_now_on(cancelled.__cause__)
-            raise
+        if self._failure is not None:
+            error = FlushFailed(self._failure.fault, str(self._failure))
+        served, self._served = self._served, []
+        if self._waiting:
+            self._start_next()
+        for on_flushed in served:
+            on_flushed(error)
 
     def fail_from_now_on(self, error: OSError) -> StorageError:
         """Record a failed sync, and return the error that every flush raises from now on."""
@@ -120,4 +149,5 @@ class Durability:
             failure.fault,
             f"{failure} (cached writes may be lost; flushes fail until the disk is opened again)",
         )
+        self.has_failed = True
         return self._failure

@@ -25,7 +25,7 @@ from .file_system import TMPFS, file_system_type
 from .freeze_hints import FreezeHints
 from .io_uring import io_uring_probe
 
-TRUST_S = 0.001
+TRUST_S = 0.002
 IMMINENT_S = 0.25  # writes stopped at most 27 ms after the root was opened, on a busy machine
 RECENT_S = 1.0
 

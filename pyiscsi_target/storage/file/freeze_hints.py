@@ -8,29 +8,33 @@ in the root count too, except those in `/`, because programs open /tmp and /etc 
 import ctypes
 import math
 import os
+import select
 import struct
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 _OPENED = 0x20  # IN_OPEN
 _OF_DIRECTORY = 0x4000_0000  # IN_ISDIR
 _EVENT = struct.Struct("=iIII")  # watch, events, cookie, length of the name that follows
 _EVENTS_BYTES = 1 << 16
-POLL_S = 0.001  # the interval between reads of the inotify events
 
 
 class FreezeHints:
     """One instance serves all files of the process, because inotify instances are limited."""
 
-    __slots__ = ("_fd", "_library", "_next_poll_s", "_of_system", "_opened_s")
+    __slots__ = ("_fd", "_library", "_of_system", "_opened_s", "_poller")
 
     def __init__(self) -> None:
         self._fd = -1
         self._of_system = -1  # the watch of "/"
-        self._next_poll_s = self._opened_s = -math.inf  # the next poll, and the last hint
+        self._opened_s = -math.inf  # the last hint
         if sys.platform == "linux":
             self._library = ctypes.CDLL(None)
             self._fd = self._library.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+            self._poller = select.epoll()  # much faster than a read that raises an exception
+            if self._fd >= 0:
+                self._poller.register(self._fd, select.EPOLLIN)
 
     def watch(self, fd: int) -> bool:
         """Watch the root of an open file's file system. Returns False if it is not watched.
@@ -52,14 +56,9 @@ class FreezeHints:
 
     def elapsed_s(self, now_s: float) -> float:
         """Return the time since a watched root was last opened."""
-        if now_s >= self._next_poll_s:
-            self._next_poll_s = now_s + POLL_S
-            try:
-                events = os.read(self._fd, _EVENTS_BYTES)
-            except BlockingIOError:
-                pass
-            else:
-                if self._has_hint(events):
+        if self._poller.poll(0, 1):
+            with suppress(BlockingIOError):  # another thread has read the events
+                if self._has_hint(os.read(self._fd, _EVENTS_BYTES)):
                     self._opened_s = now_s
         return now_s - self._opened_s
 

@@ -24,6 +24,7 @@ failure, each write is repeated on its own, and fails only if it fails twice.
 """
 
 import asyncio
+import errno
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -38,13 +39,13 @@ from .blocking import BlockingFile, remaining
 from .blocking_budget import SLOW_S, BlockingBudget
 from .calls import reopen, takes_nowait
 from .copy_range import copy_range
-from .durability import Durability
+from .durability import Durability, OnSynced
 from .faults import storage_error
 from .file_system import device_queue, is_remote
 from .freeze import FreezeProbe, always, freeze_probe, never
-from .page_cache import CachePolicy, WriteExclusion, cache_probe, direct_alignment, shares_folio
+from .page_cache import CachePolicy, WriteExclusion, direct_alignment, shares_folio
 from .request_queue import SLOW_DISK_S, RequestQueue
-from .workers import Workers
+from .workers import Job, Workers
 
 LITTLE_BYTES = 256 * 1024  # dirty data that is cheaper to write back than one more sync
 WRITTEN_BACK_S = 60.0  # after this time, the kernel has written dirty data back automatically
@@ -84,7 +85,7 @@ class FileIo(BlockingFile):
         self.read_budget = read_budget or BlockingBudget()
         self.write_budget = write_budget or BlockingBudget()
         self.workers = Workers(name)
-        self.durability = Durability(self._sync_all, name)
+        self.durability = Durability(self._start_sync, name)
         self.exclusion = WriteExclusion()
         self.uses_aio = False
         self.reads_nowait = False  # whether reads support RWF_NOWAIT
@@ -132,7 +133,6 @@ class FileIo(BlockingFile):
             if self.direct_fd >= 0:
                 self.direct_alignment_bytes, self._length_fd = alignment_bytes, self.direct_fd
                 self.device = device_queue(self.fd)
-                self.cache.is_cached = cache_probe(self.fd)
             self._freeze_probe = freeze_probe(self.fd, self.direct_fd)
             if self._freeze_probe is not None:
                 self._may_write = self._freeze_probe.may_write
@@ -192,10 +192,9 @@ class FileIo(BlockingFile):
     def _read_cached(self, offset_bytes: int, into: memoryview) -> bool:
         """Read from the page cache. A miss starts loading the range, unless reads go direct."""
         cache = self.cache
-        if cache.hits < cache.bypass_until_hits:
-            assert cache.is_cached is not None
-            if not cache.is_cached(offset_bytes, len(into)):
-                return False
+        if cache.bypasses:
+            cache.bypasses -= 1
+            return False
         try:
             if os.preadv(self._inline_fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
                 cache.hits += 1
@@ -374,13 +373,30 @@ class FileIo(BlockingFile):
         if not (self._memory or self.read_only):
             await self.durability.flush()
 
-    async def _sync_all(self) -> None:
-        """Sync through AIO if possible, and otherwise in a thread. Raises OSError."""
+    def _start_sync(self, on_synced: OnSynced) -> None:
+        """Sync through AIO if possible, and otherwise in a thread. See `Durability`."""
         dirty_bytes = self.dirty_bytes
+
+        def ended(error: BaseException | None) -> None:
+            if error is None:
+                self.dirty_bytes = max(0, self.dirty_bytes - dirty_bytes)
+            on_synced(error)
+
+        def start_in_thread() -> None:
+            self.workers.start(Job(self._sync, lambda jobs: ended(jobs[0].error)))
+
+        def aio_ended(code: int) -> None:
+            if code not in (errno.EINVAL, errno.EAGAIN):  # EINVAL before Linux 4.18
+                ended(OSError(code, os.strerror(code)) if code else None)
+                return
+            try:
+                start_in_thread()
+            except StorageError as error:
+                ended(error)
+
         is_plain = self.uses_aio and not (self._resized or self.is_truncated())
-        if not (is_plain and await self._request_queue().sync()):
-            await self.workers.run(self._sync)
-        self.dirty_bytes = max(0, self.dirty_bytes - dirty_bytes)
+        if not (is_plain and self._request_queue().submit_sync(aio_ended)):
+            start_in_thread()
 
     def flush_blocking(self) -> None:
         if self._memory or self.read_only:
@@ -486,8 +502,10 @@ class FileIo(BlockingFile):
         finally:
             self.uses_aio = False
             try:
+                await self.drain()
+                await self.durability.wait_until_idle()
                 if self._queue is not None:
-                    await self._queue.close()
+                    self._queue.close()
                 await self.workers.close(self._release)  # waits while the file system is frozen
             finally:
                 self._release()

@@ -1,25 +1,21 @@
 """When to bypass Linux's page cache with O_DIRECT, and how to mix the two safely."""
 
 import asyncio
-import ctypes
 import mmap
 import os
 import stat
-from array import array
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
-from functools import partial
 
 from .aio import Operation
 from .file_system import EXT4, XFS, file_system_type, has_plain_extents
 
 MISSES_PER_REVIEW = 128
 HITS_PER_REVIEW = 16  # a cache that serves fewer reads than this per review is of little use
-FILL_INTERVAL = 4  # reads fill the cache during one review period in this many
+BYPASSES_PER_REVIEW = 3 * MISSES_PER_REVIEW
 DEEP_QUEUE = 4  # with fewer requests in flight, the event loop is not the bottleneck
 WRITES_PER_REVIEW = 64
 
-_CACHESTAT = 451  # Linux 6.5; the same number on all architectures but Alpha and MIPS
 _PAGE_SHIFT = mmap.PAGESIZE.bit_length() - 1
 _FOLIO_SHIFT = 2 * _PAGE_SHIFT - 3  # the largest unit of the page cache: 2 MiB with 4 KiB pages
 
@@ -37,24 +33,19 @@ class CachePolicy:
 
     def __init__(self) -> None:
         self.hits = 0
-        self.is_cached: Callable[[int, int], bool] | None = None  # see `cache_probe`
-        self.bypass_until_hits = 0  # reads go direct while `hits` is below this
+        self.bypasses = 0  # the number of reads that go direct next, without trying the cache
         self._misses = self._writes = 0
         self._hits_at_read_review = self._hits_at_write_review = self._misses_at_write_review = 0
         self._keeps_writes = False
 
-    def count_miss(self, depth: int, is_aligned: bool) -> bool:
-        """Count a read that missed the cache, and return whether it should bypass it."""
-        bypasses = self.hits < self.bypass_until_hits
+    def count_miss(self, depth: int) -> None:
+        """Count a cache miss. `depth` is the queue depth, or 0 if the read cannot go direct."""
         self._misses += 1
         if not self._misses % MISSES_PER_REVIEW:
             is_useless = self.hits - self._hits_at_read_review < HITS_PER_REVIEW
-            fills = not self._misses // MISSES_PER_REVIEW % FILL_INTERVAL
-            is_possible = is_aligned and self.is_cached is not None
-            goes_direct = is_possible and is_useless and depth >= DEEP_QUEUE and not fills
-            self.bypass_until_hits = self.hits + HITS_PER_REVIEW if goes_direct else 0
+            if is_useless and depth >= DEEP_QUEUE:
+                self.bypasses = BYPASSES_PER_REVIEW
             self._hits_at_read_review = self.hits
-        return bypasses and is_aligned
 
     def count_durable_write(self) -> bool:
         """Count a durable write, and return whether it should stay in the cache."""
@@ -65,26 +56,6 @@ class CachePolicy:
             self._keeps_writes = hits > max(misses, HITS_PER_REVIEW)
             self._hits_at_write_review, self._misses_at_write_review = self.hits, self._misses
         return self._keeps_writes
-
-
-def cache_probe(fd: int) -> Callable[[int, int], bool] | None:
-    """Return a function that reports whether (offset, length) is cached, or None if unsupported.
-
-    Unlike a read with RWF_NOWAIT, it does not start loading a range that is missing.
-    """
-    call = ctypes.PyDLL(None).syscall
-    words = array("Q", [0, 1, 0, 0, 0, 0, 0])  # struct cachestat_range, then struct cachestat
-    query = words.buffer_info()[0]
-    cachestat = partial(call, *map(ctypes.c_long, (_CACHESTAT, fd, query, query + 16, 0)))
-    if cachestat():
-        return None
-
-    def is_cached(offset_bytes: int, length_bytes: int) -> bool:
-        words[0], words[1] = offset_bytes, length_bytes
-        failed = cachestat()
-        return bool(failed) or words[2] << _PAGE_SHIFT >= length_bytes
-
-    return is_cached
 
 
 def direct_alignment(fd: int) -> int:

@@ -113,6 +113,14 @@ class Workers:
             else:
                 self._threads.append(thread)
 
+    def has_thread(self) -> bool:
+        """Like `require_thread`, but return whether it succeeded."""
+        try:
+            self.require_thread()
+        except StorageError:
+            return False
+        return True
+
     def start(self, job: Job) -> None:
         """Queue the job. Raises StorageError as `require_thread` does; the job never runs then."""
         self.require_thread()

@@ -9,7 +9,7 @@ import pytest
 from pyiscsi_target.storage.base import FlushFailed, StorageError, StorageFault
 from pyiscsi_target.storage.file import durability as durability_module
 from pyiscsi_target.storage.file.durability import Durability, sync_directory, sync_file
-from pyiscsi_target.storage.file.workers import Workers
+from pyiscsi_target.storage.file.workers import Job, Workers
 
 
 class Medium:
@@ -38,7 +38,9 @@ def medium():
 @pytest.fixture
 async def durability(medium):
     workers = Workers("disk", limit=2)
-    yield Durability(lambda: workers.run(medium), "/a/disk")
+    yield Durability(
+        lambda synced: workers.start(Job(medium, lambda jobs: synced(jobs[0].error))), "/a/disk"
+    )
     medium.may_end.set()
     await workers.close()
 
@@ -90,6 +92,7 @@ async def test_the_failure_of_a_cancelled_flush_is_not_forgotten(durability, med
     medium.may_end.set()
     with pytest.raises(asyncio.CancelledError):
         await flush
+    await durability.wait_until_idle()
     medium.error = None
     with pytest.raises(StorageError):
         await durability.flush()

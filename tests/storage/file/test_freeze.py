@@ -10,7 +10,7 @@ import pytest
 
 from pyiscsi_target.storage.file import file_system, freeze, io_uring
 from pyiscsi_target.storage.file.freeze import freeze_probe
-from pyiscsi_target.storage.file.freeze_hints import POLL_S, FreezeHints
+from pyiscsi_target.storage.file.freeze_hints import FreezeHints
 from pyiscsi_target.storage.file.io import FileIo
 from tests.support.system.small_file_system import frozen, small_file_system
 
@@ -172,13 +172,13 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
     assert may_write()
     assert may_write()
     assert asked == 1
-    now_s += max(POLL_S, freeze.TRUST_S)
+    now_s += 1.5 * freeze.TRUST_S
     os.listdir(mounted)
     assert not may_write()  # the freeze may begin at any moment
-    now_s += freeze.IMMINENT_S - POLL_S
+    now_s += freeze.IMMINENT_S - freeze.TRUST_S
     assert not may_write()
     assert asked == 1
-    now_s += POLL_S
+    now_s += 2 * freeze.TRUST_S
     for count in range(2, 5):
         assert may_write()
         assert asked == count
@@ -200,8 +200,7 @@ def test_folders_can_be_frozen_and_files_are_only_used(mounted, opened):
     (mounted / "file").write_bytes(b"")
     assert openings.elapsed_s(0.0) == math.inf
     os.listdir(mounted / opened)
-    assert openings.elapsed_s(POLL_S / 2) == math.inf
-    assert openings.elapsed_s(POLL_S) == 0
+    assert openings.elapsed_s(1.0) == 0
     os.close(fd)
 
 
@@ -215,7 +214,7 @@ def test_folders_of_the_system_are_only_used(mounted):
     os.listdir(folder)
     assert openings.elapsed_s(0.0) == math.inf
     os.listdir(mounted)
-    assert openings.elapsed_s(POLL_S) == 0
+    assert openings.elapsed_s(1.0) == 0
     os.close(fd)
 
 

@@ -8,13 +8,15 @@ from pyiscsi_target.storage.file.page_cache import CachePolicy
 def simulate(blocks, reads, depth):
     """Read random blocks. Returns the number of direct reads, and of cached blocks."""
     policy, cached, source, direct = CachePolicy(), set(), random.Random(1), 0
-    policy.is_cached = lambda offset, length: offset in cached
     for _ in range(reads):
-        if (block := source.randrange(blocks)) in cached:
-            policy.hits += 1
-        elif policy.count_miss(depth, True):
+        block = source.randrange(blocks)
+        if policy.bypasses:
+            policy.bypasses -= 1
             direct += 1
+        elif block in cached:
+            policy.hits += 1
         else:
+            policy.count_miss(depth)
             cached.add(block)
     return direct, len(cached)
 

@@ -10,11 +10,11 @@ import pytest
 
 from pyiscsi_target.storage.base import FlushFailed, ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.file import aio, page_cache, request_queue
+from pyiscsi_target.storage.file import aio, direct_io, page_cache, request_queue
+from pyiscsi_target.storage.file.buffered_reads import BufferedReads
 from pyiscsi_target.storage.file.io import FileIo
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
-from pyiscsi_target.storage.submission import start_submitted
 from pyiscsi_target.util.event_loop import PollingEventLoop
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.submitted import submit_read, submit_write, submitted
@@ -57,7 +57,7 @@ async def direct_file(tmp_path):
 
 def run_polling(main):
     with asyncio.Runner(loop_factory=PollingEventLoop) as runner:
-        runner.get_loop().patience_s = 250e-6
+        runner.get_loop().reactor.set_polling(50e-6)
         runner.run(main)
 
 
@@ -67,7 +67,6 @@ async def test_requests_complete_once_and_never_reentrantly(file):
     assert file.submit_write(PAGE, [data], True, completions.extend, "durable")
     assert file.submit_write(SIZE - PAGE, [data[:512], data[512:]], False, completions.extend, "")
     data[:] = b"x" * PAGE  # the caller reuses its receive buffer
-    start_submitted()
     assert not completions
     await file.drain()
     assert sorted(completions) == [("", None), ("durable", None), ("read", b"a" * PAGE)]
@@ -135,15 +134,15 @@ async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, i
 
 
 async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file, monkeypatch):
-    monkeypatch.setattr(request_queue, "STALL_S", 60.0)
+    monkeypatch.setattr(direct_io, "STALL_S", 60.0)
     monkeypatch.setattr(direct_file, "can_write_inline", lambda: True)
-    batches, prepare = [], aio.AioContext.prepare
+    batches, submit = [], aio.AioContext.submit
 
-    def recording(context, operations, opcode, fd, flags, on_complete):
+    def recording(context, operations, fd, flags, on_complete):
         batches.append((len(operations), fd, flags))
-        return prepare(context, operations, opcode, fd, flags, on_complete)
+        submit(context, operations, fd, flags, on_complete)
 
-    monkeypatch.setattr(aio.AioContext, "prepare", recording)
+    monkeypatch.setattr(aio.AioContext, "submit", recording)
     offsets = range(0, 16 * PAGE, PAGE)
     await asyncio.gather(
         *(submit_write(direct_file, at, bytes(PAGE), durable=True) for at in offsets)
@@ -194,13 +193,10 @@ def test_misses_fill_the_page_cache(tmp_path, io_engine):
     run_polling(main())
 
 
-async def test_a_direct_read_bypasses_the_cache_but_sees_dirty_data(direct_file):
-    cache = direct_file.cache
-    if cache.is_cached is None:
-        pytest.skip("this kernel has no cachestat")
-    cache.bypass_until_hits = 1
+async def test_a_direct_read_bypasses_the_cache_but_sees_dirty_data(direct_file, monkeypatch):
+    monkeypatch.delattr(BufferedReads, "start")
+    direct_file.cache.bypasses = 10
     assert await submit_read(direct_file, MIB, PAGE) == b"a" * PAGE
-    assert not cache.is_cached(MIB, PAGE)
     direct_file.write_blocking(MIB, b"b" * PAGE)
     assert await submit_read(direct_file, MIB, 2 * PAGE) == b"b" * PAGE + b"a" * PAGE
 
@@ -251,7 +247,7 @@ async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp
                 for file in files
                 for at in offsets
             ]
-            start_submitted()
+            await asyncio.sleep(0)  # starts the last batches
             # A full queue would block the readahead that a cache miss starts.
             assert 2 * sum(len(file.exclusion.direct) for file in files) <= files[0].device[1]
             assert not files[0].read_now(SIZE - 8 * PAGE, memoryview(bytearray(PAGE)))
@@ -263,11 +259,29 @@ async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp
 
 
 async def test_large_buffers_do_not_keep_small_ones_from_being_reused():
-    context = aio.AioContext.acquire()
-    for buffer in [context.take_buffer(MIB) for _ in range(8)]:
-        context.return_buffer(buffer)
-    context.return_buffer(small := context.take_buffer(PAGE))
-    assert context.take_buffer(PAGE) is small
+    context, operations = aio.AioContext.acquire(), [aio.Operation() for _ in range(9)]
+    for operation, length in zip(operations, [MIB] * 8 + [PAGE], strict=True):
+        operation.buffer = context.take_buffer(length)
+    context.return_buffers(operations)
+    assert context.take_buffer(PAGE) is operations[-1].buffer
+    context.release()
+
+
+@pytest.mark.parametrize("from_ring", [True, False])
+async def test_more_completions_than_the_ring_holds(tmp_path, monkeypatch, from_ring):
+    if not from_ring:  # as on ARM
+        monkeypatch.setattr(aio, "_RING_MAGIC", 0)
+    context, ended = aio.AioContext.acquire(), asyncio.Queue()
+    (tmp_path / "file").write_bytes(bytes(100))
+    reads = [aio.Operation() for _ in range(100)]
+    for at, read in enumerate(reads):
+        read.opcode, read.offset_bytes, read.length_bytes = aio.READ, at, PAGE
+        read.buffer = context.take_buffer(PAGE)
+    with (tmp_path / "file").open("rb") as file:
+        for _ in range(context._ring_header[aio._SIZE] // 40):
+            context.submit(reads, file.fileno(), 0, ended.put_nowait)
+            assert [read.result for read in await ended.get()] == [*range(100, 0, -1)]
+    assert context.free == aio.CAPACITY
     context.release()
 
 

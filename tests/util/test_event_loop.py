@@ -1,0 +1,203 @@
+"""The data path's rounds, on real descriptors."""
+
+import asyncio
+import os
+import socket
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from pyiscsi_target.util import event_loop
+from pyiscsi_target.util.event_loop import PollingEventLoop, running_reactor
+
+WINDOW_S = 0.001
+
+
+@pytest.fixture(params=["polling", "portable", "asyncio"])
+def run(request, monkeypatch):
+    """Run a coroutine on each kind of loop. Windows and macOS use the portable selector."""
+    factory = None if request.param == "asyncio" else PollingEventLoop
+    with asyncio.Runner(loop_factory=factory) as runner:
+        if request.param == "portable":
+            reactor = runner.get_loop().reactor
+            monkeypatch.setattr(reactor, "_poll", reactor._poll_portably)
+        yield lambda main: runner.run(asyncio.wait_for(main, 30))
+
+
+@pytest.fixture
+def add_reader():
+    """Return a function that registers `on_byte` for a new socket, and returns its peer."""
+    with ExitStack() as opened:
+
+        def add(on_byte):
+            near, far = map(opened.enter_context, socket.socketpair())
+            running_reactor().add_reader(near.fileno(), lambda: on_byte(near.recv(1)))
+            return far
+
+        yield add
+
+
+def test_deferred_work_follows_all_ready_readers(run, add_reader):
+    seen = []
+
+    async def main():
+        done = asyncio.Event()
+
+        def on_byte(byte):
+            seen.append("read")
+            running_reactor().defer(lambda: (seen.append("deferred"), done.set()))
+
+        for _ in range(2):
+            add_reader(on_byte).send(b"x")
+        await done.wait()
+
+    run(main())
+    assert seen == ["read", "read", "deferred", "deferred"]
+
+
+def test_a_scheduled_callback_runs_before_the_next_read(run, add_reader):
+    """A target cold reset relies on this to close its sessions before they get a response."""
+    seen = []
+
+    async def main():
+        done = asyncio.Event()
+
+        def on_byte(byte):
+            seen.append(byte)
+            callback = done.set if byte == b"b" else lambda: seen.append("scheduled")
+            asyncio.get_running_loop().call_soon(callback)
+
+        add_reader(on_byte).send(b"ab")
+        await done.wait()
+
+    run(main())
+    assert seen == [b"a", "scheduled", b"b"]
+
+
+def test_a_timer_that_a_reader_sets_ends_the_sleep(run, add_reader):
+    async def main():
+        loop = asyncio.get_running_loop()
+        fired = loop.create_future()
+        add_reader(lambda byte: loop.call_later(0.001, fired.set_result, byte)).send(b"x")
+        return await fired
+
+    assert run(main()) == b"x"
+
+
+def test_timers_threads_and_writers_are_served_amid_steady_work(run, add_reader):
+    async def main():
+        loop, reactor = asyncio.get_running_loop(), running_reactor()
+        reactor.set_polling(WINDOW_S)
+        peer = add_reader(lambda byte: peer.send(byte))
+        peer.send(b"x")
+
+        def again():
+            reactor.defer(again)
+
+        again()
+        await asyncio.sleep(0.01)
+        writable = asyncio.Event()
+        loop.add_writer(peer, writable.set)
+        await writable.wait()
+        loop.remove_writer(peer)
+        return await asyncio.to_thread(int, "7")
+
+    assert run(main()) == 7
+
+
+def test_a_failing_callback_loses_no_other(run, add_reader):
+    errors = []
+
+    async def main():
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        loop.set_exception_handler(lambda _, context: errors.append(context["exception"]))
+
+        def on_byte(byte):
+            running_reactor().defer(lambda: 1 / 0)
+            running_reactor().defer(done.set)
+            raise KeyError
+
+        add_reader(on_byte).send(b"x")
+        await done.wait()
+
+    run(main())
+    assert [type(error) for error in errors] == [KeyError, ZeroDivisionError]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has eventfd")
+def test_each_signal_of_an_eventfd_is_reported_once(run):
+    async def main():
+        fd, signals = os.eventfd(0, os.EFD_NONBLOCK), asyncio.Queue()
+        running_reactor().add_eventfd(fd, lambda: signals.put_nowait(None))
+        for _ in range(3):
+            os.eventfd_write(fd, 1)
+            await signals.get()
+        await asyncio.sleep(0.01)
+        running_reactor().remove_reader(fd)
+        os.close(fd)
+        return signals.qsize()
+
+    assert run(main()) == 0
+
+
+def polls_after(gaps_s, monkeypatch, work=lambda reactor: None):
+    """Return how long the loop polls after each event, with a simulated clock and selector."""
+    loop, now_s, polled_s, gaps_s = PollingEventLoop(), 1.0, [], list(gaps_s)
+    reactor, due_s = loop.reactor, now_s + gaps_s.pop(0)
+
+    def poll(timeout_s, limit):
+        nonlocal now_s, due_s
+        if timeout_s:
+            now_s = min(due_s, now_s + timeout_s)
+        else:
+            now_s += WINDOW_S / 100
+            polled_s[-1] += WINDOW_S / 100
+        if now_s < due_s:
+            return []
+        due_s = now_s + (gaps_s.pop(0) if gaps_s else 1e6)
+        polled_s.append(0.0)
+        return [(-1, 1)]
+
+    monkeypatch.setattr(event_loop, "monotonic", lambda: now_s)
+    reactor._poll, reactor._direct_readers[-1] = poll, lambda: work(reactor)
+    reactor.set_polling(WINDOW_S)
+    reactor.select(100)
+    loop.close()
+    return [round(seconds / WINDOW_S, 1) for seconds in polled_s]
+
+
+def test_only_a_prompt_event_is_followed_by_polling(monkeypatch):
+    gaps_s = (1, 1, 1.5 * WINDOW_S, 0.5 * WINDOW_S, 1)
+    assert polls_after(gaps_s, monkeypatch) == [0, 0, 0.5, 1, 0]
+
+
+def test_a_series_of_commits_is_polled_for_longer(monkeypatch):
+    polled = polls_after((1, WINDOW_S, 1), monkeypatch, lambda reactor: reactor.answered())
+    assert polled == [0, event_loop.PATIENCE, 0]
+
+
+def test_waiting_for_a_thread_is_not_polled_for(monkeypatch):
+    gaps_s = (1, WINDOW_S, WINDOW_S)
+    assert polls_after(gaps_s, monkeypatch, lambda reactor: reactor.stop_polling()) == [0, 0, 0]
+
+
+def test_the_reactor_reports_whether_other_callbacks_follow():
+    """If so, a connection sends its responses together with those that follow."""
+    seen = []
+
+    async def two_callbacks():
+        loop, done = asyncio.get_running_loop(), asyncio.Event()
+
+        def record():
+            seen.append(running_reactor().has_more_to_do())
+            if len(seen) == 2:
+                done.set()
+
+        loop.call_soon(record)
+        loop.call_soon(record)
+        await done.wait()
+
+    with asyncio.Runner(loop_factory=PollingEventLoop) as runner:
+        runner.run(two_callbacks())
+    assert seen == [True, False]
