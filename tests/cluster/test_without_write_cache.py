@@ -80,6 +80,8 @@ def test_a_power_cut_loses_no_answered_write(tmp_path, suffix, kind):
                     if sense_of(result)[0] is SenseKey.ILLEGAL_REQUEST:
                         break  # a fixed image that cannot unmap
                     return
+                if len(answered) == ANSWERS:  # ext4 can confirm a sync that its shutdown interrupts
+                    return
                 answered[place] = then
                 if len(answered) == ANSWERS:
                     cut_power(mounted)

@@ -135,8 +135,13 @@ def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
     ],
 )
 def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine):
-    """The power goes while durable writes, flushes and cached writes are on their way."""
+    """The power goes while durable writes, flushes and cached writes are on their way.
+
+    Later confirmations do not count: a real power cut allows none, but ext4 can report success for
+    an fdatasync that its shutdown interrupts.
+    """
     confirmed: dict[int, bytes] = {}
+    before_cut: dict[int, bytes] = {}
 
     async def write_one_by_one(disk, places):
         for at in places:
@@ -147,7 +152,8 @@ def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine)
                 await disk.write(at * 32 * KIB, [data], durable=True)
             confirmed[at * 32 * KIB] = data
             await disk.write(at * 32 * KIB + 16 * KIB, [data * (at % 4)])
-            if len(confirmed) == 100:
+            if len(confirmed) >= 100 and not before_cut:
+                before_cut.update(confirmed)
                 cut_power(mounted)
 
     async def work(disk):
@@ -161,8 +167,8 @@ def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine)
             with_disk(image, work)
         remount(mounted)
         content = content_of(image)
-        assert len(confirmed) >= 100
-        lost = [at for at, data in confirmed.items() if content[at : at + 4 * KIB] != data]
+        assert before_cut
+        lost = [at for at, data in before_cut.items() if content[at : at + 4 * KIB] != data]
         assert lost == []
 
 
