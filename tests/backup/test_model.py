@@ -205,6 +205,7 @@ class Simulation:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("kind", "file_system"), [("raw", "xfs"), ("vhdx", "ext4")])
 def test_months_of_nightly_backups(tmp_path, kind, file_system):
     """BACKUP_SEED and BACKUP_NIGHTS select other and longer histories."""
