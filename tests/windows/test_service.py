@@ -45,7 +45,11 @@ def installation(windows):
         shutil.copytree(ROOT / "pyiscsi_target", home / "Lib/site-packages/pyiscsi_target")
         environment = {**windows.environment, "PYTHONPATH": ""}
         python = ["wine", rf"{inside}\Scripts\python.exe"]
-        yield home, replace(windows, command=python, environment=environment)
+        installed = replace(windows, command=python, environment=environment)
+        # Wine gives a service only 10 s to start. Like pip, compile its modules beforehand.
+        imported = run_inside(installed, "-I", "-c", "import pyiscsi_target.cli.service.host")
+        assert imported.returncode == 0, imported.stdout
+        yield home, installed
 
 
 def sc(windows, *arguments):
