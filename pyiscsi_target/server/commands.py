@@ -142,7 +142,7 @@ class Commands:
                 engine.succeed(command, result)
         if is_open:
             owner.resume()
-            self._reactor.answered()
+            self._reactor.record_response()
         for task, _ in completions:  # this can wait until the responses are on their way
             assert type(task) is SubmittedTask
             task.finish()
@@ -212,11 +212,11 @@ class Commands:
             if result.data is not None:
                 self._memory.hold_until_sent(len(result.data), task.borrowed)
             self._respond(command, result)
-        if self._reactor.has_more_to_do():  # Ceph completes many commands together
+        if self._reactor.has_ready_callbacks():  # Ceph completes many commands together
             self._owner.schedule_turn()
         else:
             self._owner.resume()
-        self._reactor.answered()
+        self._reactor.record_response()
 
     def _respond(self, command: Command, result: Result) -> None:
         self._engine.respond(

@@ -44,8 +44,8 @@ class Reactor:
         self.defer: Callable[[Callback], object] = loop.call_soon
         self.patience_s = 0.0  # how long to poll for an expected event
         self._poll_until_s = 0.0
-        self._answered_at_s = 0.0
-        self._is_polling = False  # whether a window follows this round
+        self._responded_at_s = 0.0
+        self._is_polling = False  # whether to poll after this round
 
     def add_reader(self, fd: int, read: Callback) -> None:
         """Call `read` whenever `fd` is readable."""
@@ -76,14 +76,14 @@ class Reactor:
         """Sleep until the next event, because it comes from a thread that needs the processor."""
         self._poll_until_s, self._is_polling = 0.0, False
 
-    def answered(self) -> None:
-        """Record a response that had to wait for a disk. In a series, the next command is near."""
+    def record_response(self) -> None:
+        """Record a response that waited for a disk. Poll for longer if these are frequent."""
         now_s = monotonic()
-        if now_s - self._answered_at_s < COMMITS_S:
+        if now_s - self._responded_at_s < COMMITS_S:
             self._poll_until_s = now_s + self.patience_s
-        self._answered_at_s = now_s
+        self._responded_at_s = now_s
 
-    def has_more_to_do(self) -> bool:
+    def has_ready_callbacks(self) -> bool:
         """Return whether other callbacks are known to be ready to run."""
         return False
 
@@ -124,7 +124,7 @@ class _PollingReactor(Reactor, selectors.DefaultSelector):
     def set_polling(self, window_s: float) -> None:
         self._window_s, self.patience_s = window_s, PATIENCE * window_s
 
-    def has_more_to_do(self) -> bool:
+    def has_ready_callbacks(self) -> bool:
         return bool(self._loop._ready)  # type: ignore[attr-defined]
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:

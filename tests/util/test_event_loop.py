@@ -173,7 +173,7 @@ def test_only_a_prompt_event_is_followed_by_polling(monkeypatch):
 
 
 def test_a_series_of_commits_is_polled_for_longer(monkeypatch):
-    polled = polls_after((1, WINDOW_S, 1), monkeypatch, lambda reactor: reactor.answered())
+    polled = polls_after((1, WINDOW_S, 1), monkeypatch, lambda reactor: reactor.record_response())
     assert polled == [0, event_loop.PATIENCE, 0]
 
 
@@ -190,7 +190,7 @@ def test_the_reactor_reports_whether_other_callbacks_follow():
         loop, done = asyncio.get_running_loop(), asyncio.Event()
 
         def record():
-            seen.append(running_reactor().has_more_to_do())
+            seen.append(running_reactor().has_ready_callbacks())
             if len(seen) == 2:
                 done.set()
 

@@ -94,7 +94,7 @@ class QueueSlots:
         return not self._queue.waiters and self._free(store) > 0
 
     def is_contended(self) -> bool:
-        """Return whether a submitted command may not take a slot. Its store limits it further."""
+        """Return whether all slots are taken or a task is waiting, regardless of the store."""
         return len(self.taken) >= SLOTS_MAX or len(self._queue.waiters) > 0
 
     def try_acquire(self, task: Task, store: BackingStore | None = None) -> bool:

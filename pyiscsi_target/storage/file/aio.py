@@ -57,7 +57,7 @@ if sys.platform == "linux":
 def _system_call(*, blocking: bool) -> Callable[..., int]:
     """Return syscall(2). It releases the interpreter lock if `blocking`.
 
-    It has no `argtypes`, which would triple its cost, so plain integers must fit into 31 bits.
+    `argtypes` would slow each call. Without it, plain integers must fit into 31 bits.
     """
     return (ctypes.CDLL if blocking else ctypes.PyDLL)(None, use_errno=True).syscall
 
@@ -245,7 +245,7 @@ class AioContext:
             self._complete(_EVENT.iter_unpack(self._events[: count * _EVENT_BYTES]))
 
     def _reap_from_ring(self) -> None:
-        """Take the completions from the ring that the kernel shares, as libaio and fio can."""
+        """Read the completion ring in user space, which saves a system call."""
         header, events = self._ring_header, self._events
         head, tail = header[_HEAD], header[_TAIL]
         if head <= tail:

@@ -80,7 +80,7 @@ OnSynced = Callable[[BaseException | None], None]
 class Durability:
     """The flushes of one file, and whether one has failed."""
 
-    __slots__ = ("_failure", "_name", "_served", "_start_sync", "_waiting", "has_failed")
+    __slots__ = ("_failure", "_name", "_served", "_start_sync", "_waiting")
 
     def __init__(self, start_sync: Callable[[OnSynced], None], name: str) -> None:
         """`start_sync` starts to put all completed writes on the medium, and calls back later.
@@ -92,7 +92,11 @@ class Durability:
         self._served: list[OnSynced] = []  # by the sync that is running
         self._waiting: list[OnSynced] = []  # for the next one
         self._failure: StorageError | None = None
-        self.has_failed = False  # if so, every flush fails from now on
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether every flush fails from now on."""
+        return self._failure is not None
 
     def request_flush(self, on_flushed: OnSynced) -> None:
         """Call back, never during this call, once everything written before is on the medium.
@@ -149,5 +153,4 @@ class Durability:
             failure.fault,
             f"{failure} (cached writes may be lost; flushes fail until the disk is opened again)",
         )
-        self.has_failed = True
         return self._failure

@@ -13,7 +13,7 @@ from .workers import Workers
 
 
 class Request(Operation):
-    """A read, or a write if it has `data`. It has no constructor, which would double its cost."""
+    """A read, or a write if it has `data`. It has no constructor, to save a call per request."""
 
     __slots__ = ("data", "durable", "load", "on_complete", "outcome", "started_s", "token")
 
