@@ -231,8 +231,13 @@ async def test_no_inline_write_waits_for_a_direct_one_on_a_hung_device(tmp_path,
         await file.close()
 
 
-async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp_path):
-    """`frozen` fails if the event loop is stuck until the automatic thaw."""
+async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp_path, monkeypatch):
+    """`frozen` fails if the event loop is stuck until the automatic thaw.
+
+    Only direct requests are limited. The write-back of a sync can still fill the queue (see
+    docs/design-decisions.md), so group commit starts after the read.
+    """
+    monkeypatch.setattr(request_queue.RequestQueue, "_commit_group", lambda queue: None)
     with (
         small_file_system(tmp_path, size_bytes=128 * MIB) as outer,
         small_file_system(outer) as mounted,
@@ -251,6 +256,9 @@ async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp
             # A full queue would block the readahead that a cache miss starts.
             assert 2 * sum(len(file.exclusion.direct) for file in files) <= files[0].device[1]
             assert not files[0].read_now(SIZE - 8 * PAGE, memoryview(bytearray(PAGE)))
+            monkeypatch.undo()
+            for file in files:
+                file._queue._commit_group()
             work.append(asyncio.ensure_future(files[0].punch(SIZE - PAGE, PAGE)))
             await asyncio.sleep(0)
             assert not files[0].write_now(SIZE - 2 * PAGE, [bytes(PAGE)])
