@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import settings
 
-from pyiscsi_target.storage.file import freeze
+from pyiscsi_target.storage.file import device_queue, freeze
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.io_engines import ENGINES
 
@@ -33,6 +33,15 @@ def unwatched_roots():
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(freeze, "_hints", SimpleNamespace(watch=lambda fd: False))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def uncongested_devices():
+    """Otherwise the I/O of other tests, or of a busy machine, would send reads to threads."""
+    device_queue._queues.clear()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(device_queue, "_count_in_flight", lambda path: 0)
         yield
 
 

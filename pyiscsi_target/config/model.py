@@ -150,7 +150,7 @@ class ServerConfig(Section):
         le=1000,
         description="Microseconds to busy-poll for the next command before sleeping. This reduces"
         " latency at low queue depths, and uses no CPU on an idle server. The server polls up to"
-        " five times as long for an uncached read, and between back-to-back disk operations. `0`"
+        " five times as long for a fast disk, and between back-to-back disk operations. `0`"
         " disables polling, which is always off with fewer than two CPUs.",
     )
     login_timeout_s: float = Field(

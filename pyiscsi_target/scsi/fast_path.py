@@ -132,36 +132,36 @@ class FastPath:
             )
         ):
             return None
-        statistics = lu.statistics
+        store, offset = lu.store, lba * lu.block_size
         outcome: Buffer | SubmittedTask | None
         try:
             if not data:
                 outcome = into = self._memory.allocate(length)
-                if not lu.store.read_now(lba * lu.block_size, into):
+                if not store.read_now(offset, into):
                     self._memory.take_back(length)
-                    if (outcome := self._submit(lu, lun, cdb, lba, blocks, data)) is None:
-                        return None
-                statistics.read_commands += 1
-                statistics.read_bytes += length
+                    outcome = self._submit(lu, lun, cdb, lba, blocks, data)
+            elif lu.read_only or lu.mode.software_write_protect:
+                return None
             else:
-                if lu.read_only or lu.mode.software_write_protect:
-                    return None
-                if nexus.initiator_name is not lu.writing_hosts.last:
-                    lu.notice_writer(nexus.initiator_name)
-                lu.failover_watch.last_write_s = time()
-                durable = flags == FUA or not lu.mode.write_cache_enabled
-                store, offset, outcome = lu.store, lba * lu.block_size, b""
-                if (durable and not store.capabilities.volatile) or not store.write_now(
-                    offset, data
-                ):
+                durable, outcome = flags == FUA or not lu.mode.write_cache_enabled, b""
+                must_wait = durable and not store.capabilities.volatile
+                if must_wait or not store.write_now(offset, data):
                     outcome = self._submit(lu, lun, cdb, lba, blocks, data, durable)
-                    if outcome is None:
-                        return None
-                statistics.write_commands += 1
-                statistics.write_bytes += length
         except Exception:
             return None  # the slow path repeats the operation, and reports its error
+        if outcome is None:
+            return None
+        statistics = lu.statistics
         statistics.commands += 1
+        if not data:
+            statistics.read_commands += 1
+            statistics.read_bytes += length
+            return outcome
+        statistics.write_commands += 1
+        statistics.write_bytes += length
+        if nexus.initiator_name is not lu.writing_hosts.last:
+            lu.notice_writer(nexus.initiator_name)
+        lu.failover_watch.last_write_s = time()
         return outcome
 
     def _submit(

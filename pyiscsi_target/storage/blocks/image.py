@@ -239,7 +239,8 @@ class BlockImage(BackingStore):
         on_complete: OnComplete,
         token: object,
     ) -> bool:
-        position = self._writable_position(offset_bytes, sum(map(len, data)))
+        length_bytes = len(data[0]) if len(data) == 1 else sum(map(len, data))
+        position = self._writable_position(offset_bytes, length_bytes)
         if not position or (durable and not self._metadata_is_durable()):
             return False
         return self.file.submit_write(position, data, durable, on_complete, token)

@@ -5,12 +5,17 @@ because a read must not block on that. The probe reads an empty, unnamed file, a
 access time. This takes 6 us and needs no privileges.
 """
 
+import ctypes
 import errno
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
 
+from .file_system import c_library
+
 _NEVER_READ = (0, 0)  # access and modification time
+_AT_EMPTY_PATH, _STATX_ATIME = 0x1000, 0x20
+_STATX_BYTES, _ATIME_SECONDS = 256, slice(64, 72)  # struct statx
 
 
 def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
@@ -29,7 +34,7 @@ def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
     def may_write() -> bool:
         try:
             os.pread(file, 1, 0)
-            if not os.fstat(file).st_atime_ns:
+            if not _was_read(file):
                 return False
             os.utime(file, ns=_NEVER_READ)
         except OSError:  # the write in a thread reports the error
@@ -39,3 +44,16 @@ def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
     if not may_write():
         raise OSError(errno.EOPNOTSUPP, "access times are not updated")
     return may_write
+
+
+def _was_read(fd: int) -> bool:
+    """Return whether the access time is set.
+
+    `fstat` also queries the change time, so `utime` would then take a fine-grained timestamp. That
+    changes the next modification time of every file, and the next durable write must sync an inode.
+    """
+    statx = getattr(c_library(), "statx", None)
+    status = ctypes.create_string_buffer(_STATX_BYTES)
+    if statx is None or statx(fd, b"", _AT_EMPTY_PATH, _STATX_ATIME, status):
+        return os.fstat(fd).st_atime_ns != 0
+    return any(status.raw[_ATIME_SECONDS])

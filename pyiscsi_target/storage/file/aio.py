@@ -32,6 +32,7 @@ CAPACITY = 1024  # operations in flight, for all files together
 # struct iocb: tag, RWF flags, opcode, fd, address, length, offset, IOCB flags, eventfd
 _IOCB = Struct("=Q4xIH2xIQQQ8xII")
 _EVENT = Struct("=Q8xq8x")  # struct io_event: tag, result
+_pack_iocb = _IOCB.pack_into
 _IOCB_BYTES, _EVENT_BYTES, _POINTER_BYTES = _IOCB.size, _EVENT.size, 8
 # struct aio_ring (fs/aio.c), in 32-bit words. The events follow it, and its address is the context.
 _SIZE, _HEAD, _TAIL, _MAGIC, _INCOMPATIBLE = 1, 2, 3, 4, 6
@@ -91,15 +92,6 @@ class Operation:
     """The number of bytes transferred, or a negative errno."""
 
 
-class DeviceQueue:
-    """`room` is the number of block layer requests that may still be submitted to a device."""
-
-    __slots__ = ("room",)
-
-    def __init__(self, room: int) -> None:
-        self.room = room
-
-
 T = TypeVar("T", bound=Operation)
 OnEnded = Callable[[list[T]], None]
 
@@ -146,7 +138,6 @@ class AioContext:
             reap = self._reap_by_system_call
         self._idle_buffers: defaultdict[int, list[tuple[memoryview, int]]] = defaultdict(list)
         self.free = CAPACITY
-        self.devices: dict[int, DeviceQueue] = {}  # by device number
         self._reactor = running_reactor()
         self._reactor.add_eventfd(self._eventfd, reap)
 
@@ -193,8 +184,9 @@ class AioContext:
         `on_complete` receives operations as they complete, including those that the kernel rejects.
         """
         iocbs = self._iocbs
-        self._register(iocbs, operations, fd, flags, on_complete)
+        self._pack(iocbs, operations, fd, flags)
         accepted = self._call(self._io_submit, self._context, len(operations), iocbs.pointers)
+        self._register(operations, on_complete)
         if accepted != len(operations):
             self._submit_from(self._call, iocbs, max(accepted, 0), len(operations))
 
@@ -203,20 +195,22 @@ class AioContext:
     ) -> Callable[[], None]:
         """Like `submit`, but return a function for a thread, which must be called exactly once."""
         iocbs = _Iocbs(len(operations))
-        self._register(iocbs, operations, fd, flags, on_complete)
+        self._pack(iocbs, operations, fd, flags)
+        self._register(operations, on_complete)
         return partial(self._submit_from, _system_call(blocking=True), iocbs, 0, len(operations))
 
-    def _register(
-        self, iocbs: _Iocbs, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]
-    ) -> None:
+    def _register(self, operations: list[T], on_complete: OnEnded[T]) -> None:
         self.free -= len(operations)
+        for operation in operations:
+            self._in_flight[id(operation)] = operation, on_complete
+
+    def _pack(self, iocbs: _Iocbs, operations: list[T], fd: int, flags: int) -> None:
         at = 0
         for operation in operations:
-            self._in_flight[tag := id(operation)] = operation, on_complete
-            _IOCB.pack_into(
+            _pack_iocb(
                 iocbs.memory,
                 at,
-                tag,
+                id(operation),
                 flags,
                 operation.opcode,
                 fd,

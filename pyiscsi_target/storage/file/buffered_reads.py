@@ -3,6 +3,9 @@
 `read_now` has already started readahead. Waking a thread, and being woken by it, takes longer than
 a read from an SSD, so the page cache is polled. If the data is late, a thread waits for it, with
 one AIO call per batch where that is available.
+
+On a congested device, `read_now` does nothing. A thread then first tries the whole batch with
+RWF_NOWAIT, which serves the hits and starts all readahead at once.
 """
 
 import os
@@ -48,7 +51,9 @@ class BufferedReads:
 
     def start(self, reads: list[Request]) -> None:
         """Wait for the data of these reads."""
-        if any(read.length_bytes > SCRATCH_BYTES for read in reads):
+        if self._file.device.is_congested():
+            self._read_in_threads(reads, NOWAIT)
+        elif any(read.length_bytes > SCRATCH_BYTES for read in reads):
             self._read_in_threads(reads)
         elif self._polled:
             self._polled += reads
@@ -66,8 +71,9 @@ class BufferedReads:
         """Complete the reads whose data has arrived, once in each round of the event loop."""
         polled, fd, scratch = self._polled, self._file.fd, _scratch.memory
         done: list[Request] = []
+        is_congested = self._file.device.is_congested()
         try:
-            while polled:
+            while polled and not is_congested:
                 into = scratch[: polled[0].length_bytes]
                 if os.preadv(fd, (into,), polled[0].offset_bytes, NOWAIT) != len(into):
                     break
@@ -90,26 +96,37 @@ class BufferedReads:
         if done:
             self._complete(done)
 
-    def _read_in_threads(self, reads: list[Request]) -> None:
+    def _read_in_threads(self, reads: list[Request], flags: int = 0) -> None:
         file, aio = self._file, self._aio
         if not file.workers.has_thread():
             self._repeat(reads)
         elif aio is not None and file.reads_nowait and aio.free >= len(reads):
             for read in reads:
                 read.buffer = aio.take_buffer(read.length_bytes)
-            file.workers.start(Job(aio.prepare(reads, file.fd, 0, self._aio_reads_ended)))
+            ended = self._attempts_ended if flags else self._aio_reads_ended
+            file.workers.start(Job(aio.prepare(reads, file.fd, flags, ended)))
         else:
             for read in reads:
                 file.workers.start(Job(partial(self._read, read), self._thread_reads_ended, read))
 
+    def _attempts_ended(self, reads: list[Request]) -> None:
+        misses = self._complete_successful(reads)
+        self._file.cache.hits += len(reads) - len(misses)
+        if misses:
+            self._read_in_threads(misses)
+
     def _aio_reads_ended(self, reads: list[Request]) -> None:
+        self._repeat(self._complete_successful(reads))
+
+    def _complete_successful(self, reads: list[Request]) -> list[Request]:
+        """Complete the reads that have all their data, and return the others."""
         assert self._aio is not None
         done = [read for read in reads if read.result == read.length_bytes]
         for read in done:
             read.outcome = read.buffer[0][: read.result].tobytes()
         self._aio.return_buffers(reads)
-        self._repeat([read for read in reads if read.result != read.length_bytes])
         self._complete(done)
+        return [read for read in reads if read.result != read.length_bytes]
 
     def _read(self, read: Request) -> tuple[bytes, float]:
         data = bytearray(read.length_bytes)

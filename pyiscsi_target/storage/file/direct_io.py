@@ -8,22 +8,25 @@ import errno
 import os
 from collections.abc import Callable
 from functools import partial
+from time import monotonic
 
 from ...util.event_loop import running_reactor
-from .aio import DSYNC, NOWAIT, READ, WRITE, AioContext, DeviceQueue
+from .aio import DSYNC, NOWAIT, READ, WRITE, AioContext
+from .blocking_budget import SLOW_S
 from .request import Handler, QueuedFile, Request
+from .sequential_writes import SequentialWrites
 from .workers import Job
 
-STALL_S = 0.02  # above this latency, the device's queue may be full, so submitting may block
-SPLIT_BYTES = 128 * 1024  # the block layer may split a request into parts of this size
+STALL_S = 0.02  # above this latency, a queue below the file's device may be full
 
+_DURABLY = DSYNC | NOWAIT
 _WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP  # on cached pages, holes and contended locks
 
 
 class DirectIo:
     """The direct requests of `file`. Each is passed to either `complete` or `repeat`."""
 
-    __slots__ = ("_aio", "_complete", "_device", "_file", "_reactor", "_repeat")
+    __slots__ = ("_aio", "_complete", "_file", "_reactor", "_repeat", "_sequential")
 
     def __init__(
         self, file: QueuedFile, aio: AioContext, complete: Handler, repeat: Handler
@@ -33,41 +36,41 @@ class DirectIo:
         self._complete = complete
         self._repeat = repeat
         self._reactor = running_reactor()
-        # RWF_NOWAIT keeps neither a submit nor readahead from sleeping on a full device queue. The
-        # direct requests of all files on a device therefore share half of its queue.
-        number, depth = file.device
-        self._device = aio.devices.setdefault(number, DeviceQueue(depth // 2))
+        self._sequential = SequentialWrites(file)
 
-    def reserve(self, request: Request) -> bool:
-        """Count a request as in flight, and give it a buffer. Return False if there is no room."""
-        request.load = load = 1 + request.length_bytes // SPLIT_BYTES
-        if load > self._device.room:
-            return False
-        self._device.room -= load
-        request.buffer = self._aio.take_buffer(request.length_bytes)
-        return True
+    def start(self, requests: list[Request], oldest: Request | None) -> None:
+        """Submit requests that have a buffer.
 
-    def start(self, requests: list[Request], oldest: Request) -> None:
-        """Submit reserved requests. `oldest` is the file's oldest request in flight."""
+        `oldest` is the file's oldest request in flight, or None if the file was idle.
+        """
         file, aio = self._file, self._aio
+        device, now_s = file.device, requests[-1].started_s
+        if writes := file.exclusion.direct:  # reads ignore RWF_DSYNC, and can share the call
+            budget, flags = file.write_budget, _DURABLY
+        else:
+            budget, flags = file.read_budget, NOWAIT
         if (
             aio.free < len(requests)
             or file.latency_s > STALL_S
-            or requests[-1].started_s - oldest.started_s > STALL_S
+            or (oldest is not None and now_s - oldest.started_s > STALL_S)
+            or ((device.room < 0 or now_s > device.clear_until_s) and device.is_congested())
+            or (budget.wary and budget.is_paused)
+            or (writes and not (file.has_full_length() and file.may_write()))
         ):
             self._start_in_thread(requests)
-        elif file.exclusion.direct and file.can_write_inline():
-            # Reads ignore RWF_DSYNC, so they can share the system call.
-            file.write_budget.charge(
-                aio.submit, requests, file.direct_fd, DSYNC | NOWAIT, self._ended
-            )
-            self._reactor.stop_polling()  # a kernel worker completes durable writes
-        elif file.exclusion.direct or file.read_budget.is_paused:
-            self._start_in_thread(requests)
+            return
+        if budget.wary:
+            budget.charge(aio.submit, requests, file.direct_fd, flags, self._ended)
         else:
-            file.read_budget.charge(aio.submit, requests, file.direct_fd, NOWAIT, self._ended)
-            if file.latency_s < 2 * self._reactor.patience_s:
-                self._reactor.expect_soon()
+            aio.submit(requests, file.direct_fd, flags, self._ended)
+            if monotonic() - now_s > SLOW_S:
+                budget.slow_call()
+        if not writes:
+            self._reactor.expect_interrupt(file.latency_s)
+            return
+        self._reactor.expect_worker(file.latency_s)
+        if oldest is None and file.freeze_probe is not None:
+            file.freeze_probe.renew()  # while the disk works, instead of before the next write
 
     def _start_in_thread(self, requests: list[Request]) -> None:
         """Submit reads and writes separately, because only writes wait for a thaw."""
@@ -102,12 +105,13 @@ class DirectIo:
                 done.append(request)
             elif was_inline and result in _WOULD_BLOCK:
                 blocked.append(request)
-                continue
             else:
                 self._failed(request)
-            self._device.room += request.load
         if blocked:
-            self._start_in_thread(blocked)
+            retry = partial(self._start_in_thread, blocked)
+            is_one_write = len(blocked) == 1 and blocked[0].opcode == WRITE
+            if not (is_one_write and self._sequential.prepare(blocked[0], retry)):
+                retry()
         self._complete(done)
         file.exclusion.direct_ended(done)
         self._aio.return_buffers(done)

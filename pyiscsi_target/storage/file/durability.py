@@ -80,7 +80,7 @@ OnSynced = Callable[[BaseException | None], None]
 class Durability:
     """The flushes of one file, and whether one has failed."""
 
-    __slots__ = ("_failure", "_name", "_served", "_start_sync", "_waiting")
+    __slots__ = ("_name", "_served", "_start_sync", "_waiting", "failure")
 
     def __init__(self, start_sync: Callable[[OnSynced], None], name: str) -> None:
         """`start_sync` starts to put all completed writes on the medium, and calls back later.
@@ -91,12 +91,7 @@ class Durability:
         self._name = name
         self._served: list[OnSynced] = []  # by the sync that is running
         self._waiting: list[OnSynced] = []  # for the next one
-        self._failure: StorageError | None = None
-
-    @property
-    def has_failed(self) -> bool:
-        """Whether every flush fails from now on."""
-        return self._failure is not None
+        self.failure: StorageError | None = None  # of every flush from now on
 
     def request_flush(self, on_flushed: OnSynced) -> None:
         """Call back, never during this call, once everything written before is on the medium.
@@ -109,8 +104,8 @@ class Durability:
 
     async def flush(self) -> None:
         """Wait as for `request_flush`. Raises StorageError. Cancelling does not stop the sync."""
-        if self._failure is not None:
-            raise FlushFailed(self._failure.fault, str(self._failure))
+        if self.failure is not None:
+            raise FlushFailed(self.failure.fault, str(self.failure))
         if (error := await self._result_of(self.request_flush)) is not None:
             raise error
 
@@ -128,7 +123,7 @@ class Durability:
     def _start_next(self) -> None:
         self._served, self._waiting = self._waiting, []
         try:
-            if self._failure is None:
+            if self.failure is None:
                 self._start_sync(self._synced)
             else:
                 asyncio.get_running_loop().call_soon(self._synced, None)
@@ -138,8 +133,8 @@ class Durability:
     def _synced(self, error: BaseException | None) -> None:
         if isinstance(error, OSError):
             self.fail_from_now_on(error)
-        if self._failure is not None:
-            error = FlushFailed(self._failure.fault, str(self._failure))
+        if self.failure is not None:
+            error = FlushFailed(self.failure.fault, str(self.failure))
         served, self._served = self._served, []
         if self._waiting:
             self._start_next()
@@ -149,8 +144,8 @@ class Durability:
     def fail_from_now_on(self, error: OSError) -> StorageError:
         """Record a failed sync, and return the error that every flush raises from now on."""
         failure = storage_error(error, "flush", self._name)
-        self._failure = FlushFailed(
+        self.failure = FlushFailed(
             failure.fault,
             f"{failure} (cached writes may be lost; flushes fail until the disk is opened again)",
         )
-        return self._failure
+        return self.failure

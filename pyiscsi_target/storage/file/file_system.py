@@ -1,11 +1,8 @@
 """Identifies the file system of an open file, and what may be assumed about it."""
 
 import ctypes
-import os
 import sys
-from contextlib import suppress
 from functools import cache
-from pathlib import Path
 
 try:
     import fcntl
@@ -24,7 +21,6 @@ _REMOTE = frozenset({NFS, CIFS, SMB2, SMB, FUSE, V9FS, CEPH, AFS, LUSTRE})
 _RELIABLE_HOLES = frozenset(
     {EXT4, XFS, BTRFS, BCACHEFS, F2FS, ZFS, TMPFS, OVERLAY, OCFS2, GFS2, NFS, CIFS, SMB2}
 )
-_DEFAULT_QUEUE_DEPTH = 64  # of SATA disks
 _STATFS_BYTES = 512  # struct statfs has about 120, and begins with the type
 
 # linux/fs.h: FS_IOC_GETFLAGS and FS_IOC_SETFLAGS of 64-bit Linux, and inode flags
@@ -70,16 +66,6 @@ def reports_holes_reliably(fd: int) -> bool:
     yet. Only file systems that are known to be correct are trusted.
     """
     return file_system_type(fd) in _RELIABLE_HOLES
-
-
-def device_queue(fd: int) -> tuple[int, int]:
-    """Return the number of the device that holds the file, and the depth of its request queue."""
-    number = os.fstat(fd).st_dev
-    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
-    for disk in (device, device / ".."):  # a partition uses the queue of its disk
-        with suppress(OSError, ValueError):
-            return number, int((disk / "queue/nr_requests").read_text()) or _DEFAULT_QUEUE_DEPTH
-    return number, _DEFAULT_QUEUE_DEPTH
 
 
 def inode_flags(fd: int) -> int:

@@ -15,10 +15,9 @@ write probes.
 import logging
 import os
 import sys
-import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache
+from time import monotonic
 
 from .access_time import access_time_probe
 from .file_system import TMPFS, file_system_type
@@ -38,7 +37,7 @@ class FreezeProbe:
     Only one thread at a time may use it.
     """
 
-    __slots__ = ("_opened", "may_write")
+    __slots__ = ("_opened", "_probe", "_trusted_until_s", "may_write")
 
     def __init__(self, fd: int, direct_fd: int) -> None:
         """See `freeze_probe`. Raises OSError if there is no way to probe."""
@@ -47,8 +46,26 @@ class FreezeProbe:
                 probe = io_uring_probe(fd, direct_fd, opened)
             except OSError:
                 probe = access_time_probe(fd, opened)
-            self.may_write = _cached(probe) if _hints.watch(fd) else probe
+            self._probe, self._trusted_until_s = probe, 0.0
+            self.may_write = self._may_write_cached if _hints.watch(fd) else probe
             self._opened = opened.pop_all()
+
+    def _may_write_cached(self) -> bool:
+        now_s = monotonic()
+        if now_s < self._trusted_until_s:
+            return True
+        elapsed_s = _hints.elapsed_s(now_s)
+        if elapsed_s < IMMINENT_S or not self._probe():
+            return False
+        if elapsed_s >= RECENT_S:
+            self._trusted_until_s = now_s + TRUST_S
+        return True
+
+    def renew(self) -> None:
+        """Probe now if the last result is about to expire. Call this when there is time for it."""
+        if 0 < self._trusted_until_s - monotonic() < TRUST_S / 4:
+            self._trusted_until_s = 0.0
+            self.may_write()
 
     def close(self) -> None:
         """Close the descriptors. `may_write` returns False from now on."""
@@ -57,26 +74,6 @@ class FreezeProbe:
 
 
 _hints = FreezeHints()
-
-
-def _cached(probe: Callable[[], bool]) -> Callable[[], bool]:
-    """Wrap `probe` so that it is called only when its last result can no longer be trusted."""
-    clock, since_hint_s = time.monotonic, _hints.elapsed_s
-    trusted_until_s = 0.0
-
-    def may_write() -> bool:
-        nonlocal trusted_until_s
-        now_s = clock()
-        if now_s < trusted_until_s:
-            return True
-        elapsed_s = since_hint_s(now_s)
-        if elapsed_s < IMMINENT_S or not probe():
-            return False
-        if elapsed_s >= RECENT_S:
-            trusted_until_s = now_s + TRUST_S
-        return True
-
-    return may_write
 
 
 def never() -> bool:

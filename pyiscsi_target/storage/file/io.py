@@ -7,11 +7,12 @@ slow disk can exhaust only its own.
 
 Inline reads:
   memory          plain reads, which never block
-  RWF_NOWAIT      from the page cache or not at all (Linux files and block devices)
+  RWF_NOWAIT      from the page cache or not at all (Linux), unless congested (`device_queue`)
   otherwise       plain reads while the file has been fast (`blocking_budget`)
 
 Most file systems do not support buffered writes with RWF_NOWAIT. Inline writes are therefore plain
 writes: to memory, or to a file that has been fast and whose file system is not frozen (`freeze`).
+A write to a part of a page runs inline only if that page is cached.
 
 Nothing runs inline on Windows, network file systems or FUSE, where any call may hang.
 
@@ -26,10 +27,11 @@ failure, each write is repeated on its own, and fails only if it fails twice.
 import asyncio
 import errno
 import os
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from mmap import PAGESIZE
+from time import monotonic
 from typing import TypeVar
 
 from ..base import BackingStore, Buffer, Extent, OnComplete, StorageError
@@ -39,9 +41,10 @@ from .blocking import BlockingFile, remaining
 from .blocking_budget import SLOW_S, BlockingBudget
 from .calls import reopen, takes_nowait
 from .copy_range import copy_range
+from .device_queue import DeviceQueue, device_queue
 from .durability import Durability, OnSynced
 from .faults import storage_error
-from .file_system import device_queue, is_remote
+from .file_system import is_remote
 from .freeze import FreezeProbe, always, freeze_probe, never
 from .page_cache import CachePolicy, WriteExclusion, direct_alignment, shares_folio
 from .request_queue import SLOW_DISK_S, RequestQueue
@@ -91,7 +94,6 @@ class FileIo(BlockingFile):
         self.reads_nowait = False  # whether reads support RWF_NOWAIT
         self.direct_fd = -1  # the same file, opened with O_DIRECT
         self.direct_alignment_bytes = 0  # 0 if there are no direct I/O
-        self.device = 0, 0  # see `device_queue`
         self.latency_s = 0.0  # of recent calls; a peak decays by half with each call
         self.cache = CachePolicy()
         self.dirty_bytes = 0  # written since the last sync, except by durable writes
@@ -102,8 +104,8 @@ class FileIo(BlockingFile):
         self._inline_fd = fd  # for `read_now`; -1 once all reads must use threads
         # For SEEK_END. A thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
         self._length_fd = fd
-        self._freeze_probe: FreezeProbe | None = None
-        self._may_write = always
+        self.freeze_probe: FreezeProbe | None = None
+        self.may_write = always  # returns whether a write may start on the event loop now
         self._running_copies = 0
         self._range_sync_fd: int | None = None  # the same file again; -1 if it cannot be opened
         self._opening_range_sync_fd = asyncio.Lock()
@@ -111,6 +113,8 @@ class FileIo(BlockingFile):
         self._durable_writes = 0  # in flight
         is_file = self.length.is_file
         self._may_hang = not self._calls.runs_inline or (is_file and is_remote(fd))
+        is_local = not (self._may_hang or memory)
+        self.device = device_queue(fd) if is_local else DeviceQueue()
         self.read_now: Callable[[int, memoryview], bool] = self._read_within_budget
         self.write_now: Callable[[int, Sequence[Buffer]], bool] = self._write_within_budget
         if self._may_hang:
@@ -132,10 +136,9 @@ class FileIo(BlockingFile):
                 self.direct_fd = reopen(self.fd, direct=True)
             if self.direct_fd >= 0:
                 self.direct_alignment_bytes, self._length_fd = alignment_bytes, self.direct_fd
-                self.device = device_queue(self.fd)
-            self._freeze_probe = freeze_probe(self.fd, self.direct_fd)
-            if self._freeze_probe is not None:
-                self._may_write = self._freeze_probe.may_write
+            self.freeze_probe = freeze_probe(self.fd, self.direct_fd)
+            if self.freeze_probe is not None:
+                self.may_write = self.freeze_probe.may_write
 
     @property
     def free_slots(self) -> int:
@@ -151,7 +154,7 @@ class FileIo(BlockingFile):
     def is_truncated(self) -> bool:
         if not self.length.is_truncated(self._length_fd):
             return False
-        self._inline_fd, self._may_write = -1, never  # from now on, threads check each range
+        self._inline_fd, self.may_write = -1, never  # from now on, threads check each range
         self.reads_nowait, self.direct_alignment_bytes = False, 0
         return True
 
@@ -191,9 +194,11 @@ class FileIo(BlockingFile):
 
     def _read_cached(self, offset_bytes: int, into: memoryview) -> bool:
         """Read from the page cache. A miss starts loading the range, unless reads go direct."""
-        cache = self.cache
+        cache, device = self.cache, self.device
         if cache.bypasses:
             cache.bypasses -= 1
+            return False
+        if (device.room < 0 or monotonic() > device.clear_until_s) and device.is_congested():
             return False
         try:
             if os.preadv(self._inline_fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
@@ -223,10 +228,6 @@ class FileIo(BlockingFile):
 
     # Writes
 
-    def can_write_inline(self) -> bool:
-        """Return whether a write to this regular file may be submitted on the event loop now."""
-        return not self.write_budget.is_paused and self.has_full_length() and self._may_write()
-
     def has_full_length(self) -> bool:
         """Return whether this local file is still as long as it must be."""
         try:
@@ -236,12 +237,29 @@ class FileIo(BlockingFile):
 
     def _write_to_file(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         exclusion = self.exclusion
+        length_bytes = len(data[0]) if len(data) == 1 else sum(map(len, data))
         if exclusion.blocking_submits or (exclusion.direct and exclusion.buffered):
             return False
-        if exclusion.direct and shares_folio(exclusion.direct, offset_bytes, sum(map(len, data))):
+        if exclusion.direct and shares_folio(exclusion.direct, offset_bytes, length_bytes):
+            return False
+        if (offset_bytes | length_bytes) % PAGESIZE and self._must_read(offset_bytes, length_bytes):
             return False
         # If the file was truncated, the write in a thread reports the error.
         return self.has_full_length() and self._write_within_budget(offset_bytes, data)
+
+    def _must_read(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether a write may have to wait for the rest of a page to be read."""
+        if not self.reads_nowait:
+            return False
+        if self.device.is_congested():
+            return True
+        try:
+            for edge in (offset_bytes, offset_bytes + length_bytes):
+                if edge % PAGESIZE:
+                    os.preadv(self.fd, (bytearray(1),), edge - edge % PAGESIZE, os.RWF_NOWAIT)
+        except OSError:
+            return True
+        return False
 
     def _write_within_budget(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         budget = self.write_budget  # `attempt` is inlined, because this is the hot path
@@ -256,7 +274,7 @@ class FileIo(BlockingFile):
 
     def _write_plainly(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
         try:
-            if not self._may_write():  # checked last, because a freeze can begin at any time
+            if not self.may_write():  # checked last, because a freeze can begin at any time
                 return False
             count = self._calls.write(self.fd, data, offset_bytes)
         except OSError as error:
@@ -293,7 +311,7 @@ class FileIo(BlockingFile):
                 self._durable_writes -= 1
             return
         # Waiting for a thaw does not make a disk slow. A slow disk is not probed: that may block.
-        counts = self.write_budget.is_paused or self._may_write()
+        counts = self.write_budget.is_paused or self.may_write()
         elapsed_s = await self._write_in_thread(offset_bytes, data)
         self.dirty_bytes += sum(map(len, data))
         if counts:
@@ -306,7 +324,7 @@ class FileIo(BlockingFile):
             if not self.can_share_sync(self._durable_writes) and await self._open_range_sync_fd():
                 await self._range_syncs.join((offset_bytes, data))
                 return
-            if not self.durability.has_failed:
+            if self.durability.failure is None:
                 if not self.write_before_sync(offset_bytes, data):
                     await self._write_in_thread(offset_bytes, data)
                 await self.durability.flush()
@@ -318,7 +336,7 @@ class FileIo(BlockingFile):
         """Return whether one sync of the file serves this many writes faster than range syncs."""
         if not self._calls.durable_writes or self.dirty_bytes <= LITTLE_BYTES * max(writes, 1):
             return True
-        now_s = time.monotonic()
+        now_s = monotonic()
         if self.dirty_bytes != self._dirty_seen_bytes:
             self._dirty_seen_bytes, self._dirty_since_s = self.dirty_bytes, now_s
         elif now_s - self._dirty_since_s > WRITTEN_BACK_S:
@@ -342,7 +360,7 @@ class FileIo(BlockingFile):
     async def _write_and_sync_all(self, writes: list[_Write]) -> None:
         """Write the ranges and sync only them. If one fails, all do."""
         if len(writes) == 1:
-            had_failed = self.durability.has_failed
+            had_failed = self.durability.failure is not None
             try:
                 await self._write_and_sync(*writes[0])
             except StorageError:
@@ -376,8 +394,10 @@ class FileIo(BlockingFile):
     def _start_sync(self, on_synced: OnSynced) -> None:
         """Sync through AIO if possible, and otherwise in a thread. See `Durability`."""
         dirty_bytes = self.dirty_bytes
+        load = dirty_bytes // PAGESIZE  # at worst, each page is written back separately
 
         def ended(error: BaseException | None) -> None:
+            self.device.room += load
             if error is None:
                 self.dirty_bytes = max(0, self.dirty_bytes - dirty_bytes)
             on_synced(error)
@@ -397,6 +417,7 @@ class FileIo(BlockingFile):
         is_plain = self.uses_aio and not (self._resized or self.is_truncated())
         if not (is_plain and self._request_queue().submit_sync(aio_ended)):
             start_in_thread()
+        self.device.room -= load
 
     def flush_blocking(self) -> None:
         if self._memory or self.read_only:
@@ -452,14 +473,14 @@ class FileIo(BlockingFile):
     def _copying(self) -> Iterator[None]:
         """Send writes to threads, because the kernel locks both files while it shares blocks."""
         self._running_copies += 1
-        self._may_write = never
+        self.may_write = never
         try:
             yield
         finally:
             self._running_copies -= 1
             if not self._running_copies and self._inline_fd >= 0:
-                probe = self._freeze_probe
-                self._may_write = always if probe is None else probe.may_write
+                probe = self.freeze_probe
+                self.may_write = always if probe is None else probe.may_write
 
     async def send(
         self, offset_bytes: int, length_bytes: int, target: BackingStore, at_bytes: int
@@ -517,12 +538,12 @@ class FileIo(BlockingFile):
 
     def _release(self) -> None:
         """Close all descriptors, which unlocks the file. Idempotent."""
-        fd, self.fd, self._inline_fd, self._may_write = self.fd, -1, -1, never
+        fd, self.fd, self._inline_fd, self.may_write = self.fd, -1, -1, never
         if fd < 0:
             return
         self.uses_aio = self.reads_nowait = False
-        if self._freeze_probe is not None:
-            self._freeze_probe.close()
+        if self.freeze_probe is not None:
+            self.freeze_probe.close()
         for other in (self._range_sync_fd, self.direct_fd):
             if other is not None and other >= 0:
                 os.close(other)

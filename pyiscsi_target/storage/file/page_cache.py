@@ -19,6 +19,9 @@ WRITES_PER_REVIEW = 64
 _PAGE_SHIFT = mmap.PAGESIZE.bit_length() - 1
 _FOLIO_SHIFT = 2 * _PAGE_SHIFT - 3  # the largest unit of the page cache: 2 MiB with 4 KiB pages
 
+_WHOLE_FILE = Operation()
+_WHOLE_FILE.offset_bytes, _WHOLE_FILE.length_bytes = 0, 1 << 63
+
 
 class CachePolicy:
     """Decides from a file's recent hit ratio whether its requests bypass the page cache.
@@ -36,7 +39,7 @@ class CachePolicy:
         self.bypasses = 0  # the number of reads that go direct next, without trying the cache
         self._misses = self._writes = 0
         self._hits_at_read_review = self._hits_at_write_review = self._misses_at_write_review = 0
-        self._keeps_writes = False
+        self.keeps_writes = False  # whether durable writes stay in the cache
 
     def count_miss(self, depth: int) -> None:
         """Count a cache miss. `depth` is the queue depth, or 0 if the read cannot go direct."""
@@ -47,15 +50,14 @@ class CachePolicy:
                 self.bypasses = BYPASSES_PER_REVIEW
             self._hits_at_read_review = self.hits
 
-    def count_durable_write(self) -> bool:
-        """Count a durable write, and return whether it should stay in the cache."""
+    def count_durable_write(self) -> None:
+        """Count a durable write."""
         self._writes += 1
         if not self._writes % WRITES_PER_REVIEW:
             hits = self.hits - self._hits_at_write_review
             misses = self._misses - self._misses_at_write_review
-            self._keeps_writes = hits > max(misses, HITS_PER_REVIEW)
+            self.keeps_writes = hits > max(misses, HITS_PER_REVIEW)
             self._hits_at_write_review, self._misses_at_write_review = self.hits, self._misses
-        return self._keeps_writes
 
 
 def direct_alignment(fd: int) -> int:
@@ -97,6 +99,19 @@ class WriteExclusion:
         if self._changed is not None:
             self._changed.set()
             self._changed = None
+
+    def lock_file(self, write: Operation) -> bool:
+        """Keep new writes out of the whole file. Return False unless `write` is the only one."""
+        if self.buffered or self.direct != {write}:
+            return False
+        self.direct.add(_WHOLE_FILE)  # buffered writes wait for it
+        self.buffered.add(_WHOLE_FILE)  # no write goes direct
+        return True
+
+    def unlock_file(self) -> None:
+        """Undo `lock_file`."""
+        self.buffered.remove(_WHOLE_FILE)
+        self.direct_ended((_WHOLE_FILE,))
 
     @asynccontextmanager
     async def buffered_write(self, offset_bytes: int, length_bytes: int) -> AsyncIterator[None]:

@@ -6,7 +6,9 @@ from typing import Protocol
 from ..base import Buffer, OnComplete, StorageError, StorageFault
 from .aio import Operation
 from .blocking_budget import BlockingBudget
+from .device_queue import DeviceQueue
 from .durability import Durability
+from .freeze import FreezeProbe
 from .length import FileLength
 from .page_cache import CachePolicy, WriteExclusion
 from .workers import Workers
@@ -19,7 +21,7 @@ class Request(Operation):
 
     data: Buffer | None
     durable: bool  # of a write
-    load: int  # of a direct request: its part of `DeviceQueue.room`
+    load: int  # its part of `DeviceQueue.room`
     on_complete: OnComplete
     outcome: bytes | StorageError | None  # once it is complete
     started_s: float
@@ -36,7 +38,7 @@ class QueuedFile(Protocol):
     fd: int
     direct_fd: int
     direct_alignment_bytes: int
-    device: tuple[int, int]
+    device: DeviceQueue
     uses_aio: bool
     reads_nowait: bool
     cache: CachePolicy
@@ -48,8 +50,9 @@ class QueuedFile(Protocol):
     read_budget: BlockingBudget
     write_budget: BlockingBudget
     dirty_bytes: int
+    freeze_probe: FreezeProbe | None
+    may_write: Callable[[], bool]
 
-    def can_write_inline(self) -> bool: ...
     def can_share_sync(self, writes: int) -> bool: ...
     def write_before_sync(self, offset_bytes: int, data: Sequence[Buffer]) -> bool: ...
     def read_all(self, offset_bytes: int, into: memoryview) -> float: ...

@@ -21,6 +21,7 @@ from ...util.event_loop import running_reactor
 from ..base import THREADS_PER_STORE, Buffer, Completion, OnComplete, StorageError
 from .aio import DATA_SYNC, READ, WRITE, AioContext, Operation
 from .buffered_reads import BufferedReads
+from .device_queue import SPLIT_BYTES
 from .direct_io import DirectIo
 from .page_cache import shares_folio
 from .request import QueuedFile, Request, as_storage_error
@@ -51,6 +52,7 @@ class RequestQueue:
         self._buffered_writes: list[Request] = []
         self._unsynced: list[Request] = []  # written, and waiting for the next shared sync
         self._syncing: list[Request] = []
+        self._sync_latency_s = 0.0  # of the last one
         self._tasks: set[asyncio.Task[None]] = set()
         self._progress: asyncio.Event | None = None
 
@@ -63,14 +65,16 @@ class RequestQueue:
         file, read = self._file, Request()
         read.opcode, read.offset_bytes, read.length_bytes = READ, offset_bytes, length_bytes
         read.data, read.on_complete, read.token = None, on_complete, token
-        alignment, direct_io = file.direct_alignment_bytes, self._direct_io
-        if not (alignment and direct_io) or (offset_bytes | length_bytes) % alignment:
+        alignment, aio, waiting = file.direct_alignment_bytes, self._aio, self._reads
+        if not (alignment and aio) or (offset_bytes | length_bytes) % alignment:
             file.cache.count_miss(0)
         elif not file.cache.bypasses:
             file.cache.count_miss(depth)
-        elif direct_io.reserve(read):
-            return self._enqueue(self._direct, read)
-        return self._enqueue(self._reads, read)
+        else:
+            read.buffer = aio.take_buffer(length_bytes)
+            waiting = self._direct
+        self._enqueue(waiting, read)
+        return True
 
     def submit_write(
         self,
@@ -82,43 +86,55 @@ class RequestQueue:
     ) -> bool:
         """See `BackingStore.submit_write`."""
         file, depth = self._file, len(self._in_flight)
-        if depth >= self._depth or (durable and file.durability.has_failed):
+        if depth >= self._depth or (durable and file.durability.failure is not None):
             return False
         source = data[0] if len(data) == 1 else b"".join(data)
         length_bytes, write = len(source), Request()
         write.opcode, write.offset_bytes, write.length_bytes = WRITE, offset_bytes, length_bytes
+        alignment, exclusion, aio = file.direct_alignment_bytes, file.exclusion, self._aio
+        if (
+            durable
+            and alignment
+            and aio is not None
+            and not (offset_bytes | length_bytes) % alignment
+            and offset_bytes + length_bytes <= file.length.minimum_size_bytes
+            and not (
+                exclusion.buffered and shares_folio(exclusion.buffered, offset_bytes, length_bytes)
+            )
+            and not (file.cache.keeps_writes and file.can_share_sync(depth))
+        ):
+            write.buffer = aio.take_buffer(length_bytes)
+            write.data = copy = write.buffer[0][:length_bytes]
+            copy[:] = source
+            exclusion.direct.add(write)
+            self._enqueue(self._direct, write)
+        elif durable and not file.can_share_sync(depth):
+            return False
+        else:
+            write.data, write.durable = bytes(source), durable
+            self._enqueue(self._buffered_writes, write)
         write.on_complete, write.token, write.outcome = on_complete, token, None
-        write.durable = durable
         if durable:
-            alignment, buffered = file.direct_alignment_bytes, file.exclusion.buffered
-            if (
-                alignment
-                and not (offset_bytes | length_bytes) % alignment
-                and offset_bytes + length_bytes <= file.length.minimum_size_bytes
-                and not (buffered and shares_folio(buffered, offset_bytes, length_bytes))
-                and not (file.cache.count_durable_write() and file.can_share_sync(depth))
-                and self._direct_io is not None
-                and self._direct_io.reserve(write)
-            ):
-                write.data = copy = write.buffer[0][:length_bytes]
-                copy[:] = source
-                file.exclusion.direct.add(write)
-                return self._enqueue(self._direct, write)
-            if not file.can_share_sync(depth):
-                return False
-        write.data = bytes(source)
-        return self._enqueue(self._buffered_writes, write)
+            write.durable = True
+            file.cache.count_durable_write()
+        return True
 
-    def _enqueue(self, waiting: list[Request], request: Request) -> bool:
+    def _enqueue(self, waiting: list[Request], request: Request) -> None:
         request.started_s = monotonic()
+        is_idle = not self._in_flight
+        if is_idle and waiting is self._direct:  # a log waits for this, so the accounting follows
+            assert self._direct_io is not None
+            self._direct_io.start([request], None)
+        else:
+            waiting.append(request)
+        request.load = 1 + request.length_bytes // SPLIT_BYTES
+        self._file.device.room -= request.load
         self._in_flight[request] = None
-        waiting.append(request)
-        if len(self._in_flight) == 1 or len(waiting) == MAX_BATCH:
+        if is_idle or len(waiting) == MAX_BATCH:
             self._start_waiting()
         elif not self._is_scheduled:
             self._is_scheduled = True
             self._reactor.defer(self._start)
-        return True
 
     def _start(self) -> None:
         self._is_scheduled = False
@@ -188,7 +204,7 @@ class RequestQueue:
         else:  # possibly because of another write, so each is synced on its own
             self._repeat(group)
         if self._syncing:  # the responses have restarted the polling
-            self._reactor.stop_polling()
+            self._reactor.expect_worker(self._sync_latency_s)
 
     def submit_sync(self, on_result: Callable[[int], None]) -> bool:
         """Sync the file's data without a thread. Return False if that is not possible now.
@@ -199,8 +215,14 @@ class RequestQueue:
             return False
         sync = Operation()
         sync.opcode, sync.buffer, sync.offset_bytes, sync.length_bytes = DATA_SYNC, _NO_BUFFER, 0, 0
-        self._aio.submit([sync], self._file.fd, 0, lambda _: on_result(-sync.result))
-        self._reactor.stop_polling()  # a kernel worker carries it out
+        started_s = monotonic()
+
+        def ended(_: list[Operation]) -> None:
+            self._sync_latency_s = monotonic() - started_s
+            on_result(-sync.result)
+
+        self._aio.submit([sync], self._file.fd, 0, ended)
+        self._reactor.expect_worker(self._sync_latency_s)
         return True
 
     # Completion
@@ -228,9 +250,11 @@ class RequestQueue:
     def _complete(self, requests: list[Request]) -> None:
         if not requests:
             return
+        file = self._file
         batches: dict[OnComplete, list[Completion]] = {}
         for request in requests:
             del self._in_flight[request]
+            file.device.room += request.load
             batches.setdefault(request.on_complete, []).append((request.token, request.outcome))
         for on_complete, completions in batches.items():
             try:
@@ -238,7 +262,6 @@ class RequestQueue:
             except Exception as error:  # a bug in one connection must not stall the others
                 message = "a completion callback failed"
                 self._loop.call_exception_handler({"message": message, "exception": error})
-        file = self._file
         file.latency_s = max(monotonic() - requests[0].started_s, file.latency_s / 2)
         self._depth = THREADS_PER_STORE if file.latency_s > SLOW_DISK_S else QUEUE_DEPTH
         if self._progress is not None:

@@ -3,7 +3,6 @@ import errno
 import math
 import os
 import subprocess
-import time
 from contextlib import ExitStack
 
 import pytest
@@ -167,8 +166,10 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
     fd = file_in(folder)
     assert openings.watch(fd)
     monkeypatch.setattr(freeze, "_hints", openings)
-    monkeypatch.setattr(time, "monotonic", lambda: now_s)
-    may_write = freeze._cached(ask)
+    monkeypatch.setattr(freeze, "monotonic", lambda: now_s)
+    monkeypatch.setattr(freeze, "io_uring_probe", lambda *arguments: ask)
+    probe = freeze_probe(fd)
+    may_write = probe.may_write
     assert may_write()
     assert may_write()
     assert asked == 1
@@ -185,7 +186,14 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
     now_s += freeze.RECENT_S
     assert may_write()
     assert may_write()
+    probe.renew()
     assert asked == 5
+    now_s += 0.9 * freeze.TRUST_S
+    probe.renew()
+    assert asked == 6
+    now_s += 0.9 * freeze.TRUST_S
+    assert may_write()
+    assert asked == 6
     os.close(fd)
 
 

@@ -216,7 +216,7 @@ async def test_a_slow_file_is_not_asked_whether_it_is_frozen(make, clock):
     def ask():
         raise AssertionError
 
-    io._may_write = ask
+    io.may_write = ask
     assert not io.write_now(0, [b"c" * 512])
     await io.write(0, [b"c" * 512])
 

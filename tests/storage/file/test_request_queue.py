@@ -16,27 +16,11 @@ from pyiscsi_target.storage.file.io import FileIo
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.util.event_loop import PollingEventLoop
-from tests.support.storage.images import KIB, MIB
+from tests.support.storage.cold_file import PAGE, SIZE, cold_file, evict
+from tests.support.storage.images import MIB
 from tests.support.storage.submitted import submit_read, submit_write, submitted
 from tests.support.system.loop_device import loop_device
 from tests.support.system.small_file_system import fill_up, frozen, small_file_system
-
-SIZE = 4 * MIB
-PAGE = 4 * KIB
-
-
-def evict(path):
-    with path.open("rb") as file:
-        os.fsync(file.fileno())
-        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def cold_file(directory):
-    """A file full of `a` that is not in the page cache."""
-    path = directory / "disk.img"
-    path.write_bytes(b"a" * SIZE)
-    evict(path)
-    return FileIo(os.open(path, os.O_RDWR), str(path))
 
 
 @pytest.fixture
@@ -44,15 +28,6 @@ async def file(tmp_path, io_engine):
     opened = cold_file(tmp_path)
     yield opened
     await opened.close()
-
-
-@pytest.fixture
-async def direct_file(tmp_path):
-    with small_file_system(tmp_path) as mounted:
-        opened = cold_file(mounted)
-        assert opened.direct_alignment_bytes == PAGE
-        yield opened
-        await asyncio.gather(opened.close(), return_exceptions=True)
 
 
 def run_polling(main):
@@ -135,7 +110,7 @@ async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, i
 
 async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file, monkeypatch):
     monkeypatch.setattr(direct_io, "STALL_S", 60.0)
-    monkeypatch.setattr(direct_file, "can_write_inline", lambda: True)
+    monkeypatch.setattr(direct_file, "may_write", lambda: True)
     batches, submit = [], aio.AioContext.submit
 
     def recording(context, operations, fd, flags, on_complete):
@@ -229,41 +204,6 @@ async def test_no_inline_write_waits_for_a_direct_one_on_a_hung_device(tmp_path,
             assert not file.write_now(SIZE - PAGE, [b"d" * PAGE])
         await write
         await file.close()
-
-
-async def test_a_hung_device_with_a_full_queue_does_not_stall_the_event_loop(tmp_path, monkeypatch):
-    """`frozen` fails if the event loop is stuck until the automatic thaw.
-
-    Only direct requests are limited. The write-back of a sync can still fill the queue (see
-    docs/design-decisions.md), so group commit starts after the read.
-    """
-    monkeypatch.setattr(request_queue.RequestQueue, "_commit_group", lambda queue: None)
-    with (
-        small_file_system(tmp_path, size_bytes=128 * MIB) as outer,
-        small_file_system(outer) as mounted,
-    ):
-        for name in "abc":
-            (mounted / name).mkdir()
-        files = [cold_file(mounted / name) for name in "abc"]
-        with frozen(outer):
-            offsets = range(0, 200 * PAGE, 2 * PAGE)  # with gaps, so that they are not merged
-            work = [
-                submitted(file.submit_write, at, [b"b" * PAGE], True)
-                for file in files
-                for at in offsets
-            ]
-            await asyncio.sleep(0)  # starts the last batches
-            # A full queue would block the readahead that a cache miss starts.
-            assert 2 * sum(len(file.exclusion.direct) for file in files) <= files[0].device[1]
-            assert not files[0].read_now(SIZE - 8 * PAGE, memoryview(bytearray(PAGE)))
-            monkeypatch.undo()
-            for file in files:
-                file._queue._commit_group()
-            work.append(asyncio.ensure_future(files[0].punch(SIZE - PAGE, PAGE)))
-            await asyncio.sleep(0)
-            assert not files[0].write_now(SIZE - 2 * PAGE, [bytes(PAGE)])
-        await asyncio.gather(*work)
-        await asyncio.gather(*(file.close() for file in files))
 
 
 async def test_large_buffers_do_not_keep_small_ones_from_being_reused():
