@@ -91,21 +91,22 @@ async def test_every_other_write_waits_for_the_fill(thin_file, monkeypatch):
         return count
 
     monkeypatch.setattr(os, "preadv", held)
-    log = asyncio.ensure_future(append(thin_file, 0, RUN))
+    end = 2 * MIB  # so that the log's own write is in another folio
+    log = asyncio.ensure_future(append(thin_file, end - RUN, end))
     await has_read.wait()
     writes = [
-        submit_write(thin_file, RUN, b"a" * PAGE, durable=True),
-        submit_write(thin_file, RUN + PAGE, b"b" * PAGE, durable=False),
-        thin_file.write(RUN + 2 * PAGE, [b"c" * PAGE], durable=True),
-        thin_file.set_size(RUN + 4 * PAGE),
+        submit_write(thin_file, end, b"a" * PAGE, durable=True),
+        submit_write(thin_file, end + PAGE, b"b" * PAGE, durable=False),
+        thin_file.write(end + 2 * PAGE, [b"c" * PAGE], durable=True),
+        thin_file.set_size(end + 4 * PAGE),
     ]
     done, pending = await asyncio.wait(map(asyncio.ensure_future, writes), timeout=0.1)
     may_write.set()
     await asyncio.gather(log, *pending)
     assert not done
-    assert thin_file.measure_blocking() == RUN + 4 * PAGE
+    assert thin_file.measure_blocking() == end + 4 * PAGE
     expected = b"".join(letter * PAGE for letter in (b"L", b"a", b"b", b"c", b"\0"))
-    assert await submit_read(thin_file, RUN - PAGE, 5 * PAGE) == expected
+    assert await submit_read(thin_file, end - PAGE, 5 * PAGE) == expected
 
 
 async def test_a_fill_that_finds_no_space_fails_no_write(thin_file):
