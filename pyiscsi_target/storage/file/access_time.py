@@ -2,7 +2,7 @@
 
 Linux updates the access time of a file that is read, except while the file system is frozen,
 because a read must not block on that. The probe reads an empty, unnamed file, and then resets its
-access time. This takes 6 us and needs no privileges.
+access time. This takes three system calls and needs no privileges.
 """
 
 import ctypes

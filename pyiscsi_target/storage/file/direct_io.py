@@ -1,7 +1,8 @@
 """Reads and durable writes with O_DIRECT and Linux AIO.
 
 They are submitted on the event loop with RWF_NOWAIT, in one system call per batch. If that may
-block, or the kernel says that it would, a thread submits them instead.
+block, or the kernel says that it would, a thread submits them instead. `sequential_writes` makes
+that rare for a log.
 """
 
 import errno

@@ -91,6 +91,8 @@ class RequestQueue:
         source = data[0] if len(data) == 1 else b"".join(data)
         length_bytes, write = len(source), Request()
         write.opcode, write.offset_bytes, write.length_bytes = WRITE, offset_bytes, length_bytes
+        write.on_complete, write.token, write.outcome = on_complete, token, None
+        write.durable = durable
         alignment, exclusion, aio = file.direct_alignment_bytes, file.exclusion, self._aio
         if (
             durable
@@ -111,11 +113,9 @@ class RequestQueue:
         elif durable and not file.can_share_sync(depth):
             return False
         else:
-            write.data, write.durable = bytes(source), durable
+            write.data = bytes(source)
             self._enqueue(self._buffered_writes, write)
-        write.on_complete, write.token, write.outcome = on_complete, token, None
         if durable:
-            write.durable = True
             file.cache.count_durable_write()
         return True
 
