@@ -5,7 +5,7 @@ a read from an SSD, so the page cache is polled. If the data is late, a thread w
 one AIO call per batch where that is available.
 
 On a congested device, `read_now` does nothing. A thread then first tries the whole batch with
-RWF_NOWAIT, which serves the hits and starts all readahead at once.
+RWF_NOWAIT, which serves the hits and starts readahead for all misses.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The event loop never waits for a hung device, whatever has filled its queue.
+"""The event loop does not block on a hung device whose queue is full.
 
 The device is a loop device whose file is frozen. `frozen` fails if the event loop is stuck until
 the automatic thaw.
