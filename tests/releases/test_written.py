@@ -52,7 +52,7 @@ async def test_the_example_runs(written, tmp_path, capsys):
     async with serving(config_of(tmp_path), tmp_path) as live:
         host, port = live.address()
         await runpy.run_path(str(written))["main"](f"iscsi://{host}:{port}/{TARGET}")
-    assert re.search(r"\bb holds .*HeldReservation\(", capsys.readouterr().out)
+    assert re.search(r"(?m)^b .*: HeldReservation\(", capsys.readouterr().out)
 
 
 def test_the_old_name_of_a_method_says_the_new_one():
