@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.access import Admit, Allow
+from ..admin.actions.access import Allow, AllowExactName
 from ..admin.actions.configs import require_target
 from ..admin.actions.context import ActionContext
 from ..admin.command_line import command_line
@@ -65,10 +65,11 @@ def _allow_last(context: ActionContext, target: str | None, *, confirmed: bool) 
         target = login["target"]
     target = require_target(config, context.file, target)
     # The initiator chose this name, so the web UI's restrictions apply here too.
-    admit = make(Admit, {"initiator": login["initiator"], "target": target}).for_web_ui(context)
+    action = make(AllowExactName, {"initiator": login["initiator"], "target": target})
+    action = action.for_web_ui(context)
     if not confirmed:
         click.confirm(f"{_describe(login)}\nAllow it on {target}?", abort=True, err=True)
-    run_action(admit, context)
+    run_action(action, context)
 
 
 def _denied_logins(config: Config) -> list[Json]:

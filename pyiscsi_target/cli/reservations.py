@@ -12,7 +12,7 @@ from rich.console import Console
 from .. import log
 from ..admin.actions.configs import listed
 from ..admin.actions.context import ActionContext
-from ..admin.actions.reservations import Free, read_reservations
+from ..admin.actions.reservations import PurgeRegistrations, read_reservations
 from ..admin.compatibility import ask_if_supported
 from ..admin.control import ControlError, NotRunning
 from ..admin.schema import ReservationReport
@@ -69,13 +69,13 @@ def reservations(
     require_state_dir(loaded.server.state_dir, config.absolute().parent)
     context = ActionContext(config, dry_run=dry_run, inform=inform)
     if purged is not None:
-        free = make(Free, {"initiator": purged})
+        purge = make(PurgeRegistrations, {"initiator": purged})
         if as_json and not dry_run:
-            found = free.ask(context)["purged"]
+            found = purge.ask(context)["purged"]
             echo_json({"purged": found})
             if found:
                 return
-        run_action(free, context)
+        run_action(purge, context)
     elif lost is not None and lost not in loaded.disks and _clear_lost_writes(loaded, lost):
         if as_json:
             echo_json({"cleared": lost})

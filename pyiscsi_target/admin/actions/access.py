@@ -54,7 +54,7 @@ class Allow(Action):
             return _allow(context, edit, target, entries)
 
 
-class Admit(Action):
+class AllowExactName(Action):
     """Allow INITIATOR, whose login was denied, to connect to a target.
 
     INITIATOR must be an iSCSI name. Initiators choose their own names, so one that calls itself

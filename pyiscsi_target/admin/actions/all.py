@@ -7,15 +7,15 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from ...util.errors import UsageError
 from ..validation import describe_error
-from .access import Admit, Allow, Deny, DismissDeniedLogin
+from .access import Allow, AllowExactName, Deny, DismissDeniedLogin
 from .action import Action
 from .backup import BackUp
 from .backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
-from .chap import ChangePassword
+from .chap import SetChapSecret
 from .clone import CloneDisk
 from .disks import AcceptDevice, Attach, CreateDisk, Detach
 from .rename import Rename
-from .reservations import Free
+from .reservations import PurgeRegistrations
 from .resize import Resize
 from .snapshots import DeleteSnapshot, Restore, TakeSnapshot
 from .targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
@@ -32,11 +32,11 @@ AnyAction = Annotated[
     | Detach
     | AcceptDevice
     | Allow
-    | Admit
+    | AllowExactName
     | Deny
     | DismissDeniedLogin
-    | Free
-    | ChangePassword
+    | PurgeRegistrations
+    | SetChapSecret
     | AddTarget
     | DisableTarget
     | EnableTarget

@@ -25,7 +25,7 @@ from .secret_files import authentication_tables
 MAX_SECRET_BYTES = 255
 
 
-class ChangePassword(Action):
+class SetChapSecret(Action):
     """Set a target's CHAP secret. It is generated randomly unless you use --stdin.
 
     Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs

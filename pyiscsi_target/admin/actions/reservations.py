@@ -27,7 +27,7 @@ def read_reservations(config: Config) -> tuple[list[ReservationReport], bool]:
             return [report(disk, known.load(disk)) for disk in config.disks], False
 
 
-class Free(Action):
+class PurgeRegistrations(Action):
     """Remove an initiator's registrations from all disks, and abort its running commands.
 
     INITIATOR is a full or short initiator name, or an initiator port name (IQN,i,0xISID).
