@@ -10,8 +10,8 @@ import click
 
 from ..client import ClientError, Initiator, TargetUrl
 from ..config.values import format_size
-from ..speed.disk import NotMeasured, ProbeResult, probe
-from ..speed.load import LOADS, Load, Measured, run
+from ..load_generator.load import LOADS, Load, Measured, run
+from ..load_generator.probe import NotMeasured, ProbeResult, probe
 from .login_options import chap_file_option, credentials_of, target_url, timeout_option
 from .output import echo_json, inform, json_option, print_table
 

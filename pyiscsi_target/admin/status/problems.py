@@ -11,10 +11,10 @@ from ...server.portal import Portals
 from ...server.reload.deferred_targets import DeferredTargets
 from ...server.running_config import RunningConfig
 from ..command_line import command_line
-from .alerts import Notifier
 from .disk_problems import DiskProblems
 from .host_problems import HostProblems
 from .last_backups import LastBackups
+from .notifier import Notifier
 from .problem import KINDS, Problem
 
 _ORDER = {kind: index for index, kind in enumerate(KINDS)}

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.client import Initiator, parse_url
-from pyiscsi_target.speed.disk import NotMeasured, probe, serial_in
+from pyiscsi_target.load_generator.probe import NotMeasured, probe, serial_in
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.status import alerts
-from pyiscsi_target.admin.status.alerts import Notifier
+from pyiscsi_target.admin.status import notifier
+from pyiscsi_target.admin.status.notifier import Notifier
 from pyiscsi_target.admin.status.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
@@ -32,7 +32,7 @@ HOST = "iqn.2026-11.lab.example:$(touch harm)"
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(alerts, "COLLECT_S", 0)
+    monkeypatch.setattr(notifier, "COLLECT_S", 0)
 
 
 def gone(disk):
@@ -74,7 +74,7 @@ async def test_it_can_be_tried(tmp_path):
 
 async def test_a_program_that_hangs_is_ended(monkeypatch):
     """With what it has started. The server goes on meanwhile."""
-    monkeypatch.setattr(alerts, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(notifier, "TIMEOUT_S", 0.2)
     program = ["sh", "-c", "sleep 1000 & sleep 1000"]
     answer = await Notifier(lambda: program).answer_test({"program": program})
     assert answer["status"]
@@ -90,7 +90,7 @@ async def test_a_program_that_is_missing():
 
 async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
     """The child outlives the program, and may still write to the inherited pipe."""
-    monkeypatch.setattr(alerts, "TIMEOUT_S", 20)
+    monkeypatch.setattr(notifier, "TIMEOUT_S", 20)
     gate, done = tmp_path / "gate", tmp_path / "done"
     os.mkfifo(gate)
     os.mkfifo(done)
@@ -103,8 +103,8 @@ async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
 
 async def test_a_failed_notification_is_an_alert_and_is_retried(tmp_path, monkeypatch):
     """The program is next to the config, not in the working directory."""
-    monkeypatch.setattr(alerts, "INTERVAL_S", 0.01)
-    monkeypatch.setattr(alerts, "RETRY_MAX_S", 0.05)
+    monkeypatch.setattr(notifier, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(notifier, "RETRY_MAX_S", 0.05)
     script, mail = tmp_path / "notify", tmp_path / "mail"
     script.write_text(f"#!/bin/sh\ntest -e {tmp_path}/up && cat >> {mail}\n")
     script.chmod(0o755)

@@ -1,6 +1,6 @@
 import pytest
 
-from pyiscsi_target.speed.load import Latencies
+from pyiscsi_target.load_generator.load import Latencies
 
 
 def test_percentiles_are_right_to_one_percent():

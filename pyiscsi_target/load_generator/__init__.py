@@ -1,0 +1,1 @@
+"""The load generator of `pyiscsi-target bench`, which works with any iSCSI target."""

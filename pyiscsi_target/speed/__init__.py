@@ -1,1 +1,0 @@
-"""The benchmark behind `pyiscsi-target bench`, which works with any iSCSI target."""
