@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-FSTAB, MOUNTED = Path("/etc/fstab"), Path("/proc/self/mountinfo")
+from ..util.mount_table import mount_table, table_rows
+
+FSTAB = Path("/etc/fstab")
 
 # systemd mounts these types, and anything with `_netdev`, after the network (systemd.mount(5)).
 # fmt: off
@@ -44,7 +46,8 @@ def _escape(character: str) -> str:
 def mounts() -> list[Mount]:
     """Return the file systems that are in fstab or currently mounted, except the root."""
     found: dict[Path, Mount] = {}
-    for point, kind, options in (*mounted(), *_in_fstab()):
+    mounted = [(Path(entry.point), entry.fs_type, entry.options) for entry in mount_table()]
+    for point, kind, options in (*mounted, *_in_fstab()):
         network = "_netdev" in options.split(",") or kind.removeprefix("fuse.") in _NETWORK
         before = found.get(point)
         if point != Path("/"):
@@ -60,26 +63,6 @@ def mount_of(path: Path, known: list[Mount]) -> Mount | None:
 
 
 def _in_fstab() -> Iterator[tuple[Path, str, str]]:
-    for line in _lines(FSTAB):
-        fields = line.split()
+    for fields in table_rows(FSTAB):
         if len(fields) >= 4 and not fields[0].startswith("#") and fields[1].startswith("/"):
-            yield _path(fields[1]), fields[2], fields[3]
-
-
-def mounted() -> Iterator[tuple[Path, str, str]]:
-    """Yield the mount point, type and options of each mounted file system."""
-    for line in _lines(MOUNTED):
-        place, _, source = line.partition(" - ")
-        yield _path(place.split()[4]), source.split()[0], place.split()[5]
-
-
-def _lines(file: Path) -> list[str]:
-    try:
-        return file.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
-    except OSError:  # the file does not exist on macOS, for example
-        return []
-
-
-def _path(text: str) -> Path:
-    r"""Decode a mount point. Both files escape a space as `\040`."""
-    return Path(re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), text))
+            yield Path(fields[1]), fields[2], fields[3]

@@ -25,8 +25,8 @@ from ...storage.images.check import check_image
 from ...storage.images.inspect import ImageDescription, describe_chain
 from ...storage.open import open_image
 from ...storage.schemes import image_path
+from ...util.mount_table import MountEntry, mount_table
 from ..check import HostError, check_host
-from ..mounts import mounted
 
 _UNIT = "pyiscsi-target"  # the service name in docs/installation.md
 _LOG_LINES = 2000
@@ -102,18 +102,18 @@ def journal() -> list[str]:
 def file_systems(config: Config, path: Path) -> list[str]:
     """Describe the file systems that contain the disks and the state directory."""
     files = {name: image_path(disk.path, folder_of(path)) for name, disk in config.disks.items()}
-    places = {"state_dir": config.server.state_dir, **files}
-    known = list(mounted())
-    return [f"{name}: {_file_system(file, known)}" for name, file in places.items() if file]
+    paths = {"state_dir": config.server.state_dir, **files}
+    known = mount_table()
+    return [f"{name}: {_file_system(file, known)}" for name, file in paths.items() if file]
 
 
-def _file_system(file: Path, known: list[tuple[Path, str, str]]) -> str:
+def _file_system(file: Path, known: list[MountEntry]) -> str:
     real = Path(os.path.realpath(file))
-    around = [mount for mount in known if real.is_relative_to(mount[0])]
+    around = [mount for mount in reversed(known) if real.is_relative_to(mount.point)]
     if not around:
         return "unknown"
-    point, kind, options = max(around, key=lambda mount: len(mount[0].parts))
-    return f"{kind} at {point} ({options})"
+    mount = max(around, key=lambda mount: len(mount.point))
+    return f"{mount.fs_type} at {mount.point} ({mount.options})"
 
 
 def image(config: Config, name: str, path: Path) -> Json:

@@ -5,17 +5,16 @@ device. The last often happens unintentionally, because LVM activates the volume
 initiators have created on their disks.
 """
 
-import os
 import re
 import shlex
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...util.mount_table import mount_table, table_rows
 from .device import ROOT, Device
 from .identity import persistent_link
 
-_ESCAPE = re.compile(rb"\\([0-7]{3})")  # octal escapes in /proc files
 _OWN_SYSTEM = re.compile(r"/|/usr|/var|/(boot|etc)(/.*)?")  # in a container, parts of /etc
 _SERVE_ANOTHER = "the server's operating system runs from it, so choose another device"
 _FIRST_PART = re.compile(r"((?:[^-]|--)+)-(?!-)")  # the volume group in a device-mapper name
@@ -103,27 +102,16 @@ def _hide_from_lvm(served: Device) -> str:
 
 def _mounted_at(device: Device) -> Iterator[str]:
     number = device.read("dev")
-    for fields in proc_fields("proc/self/mountinfo"):
-        source = fields[fields.index("-") + 2]  # btrfs reports an anonymous device number
-        if fields[2] == number or _is_node_of(source, device):
-            yield fields[4]
+    for mount in mount_table(ROOT):
+        # btrfs reports an anonymous device number.
+        if mount.device_number == number or _is_node_of(mount.source, device):
+            yield mount.point
 
 
 def swap_spaces() -> list[Path]:
     """Return the active swap devices and files. Blocking."""
-    return [(ROOT / fields[0].lstrip("/")).resolve() for fields in proc_fields("proc/swaps")]
+    return [(ROOT / fields[0].lstrip("/")).resolve() for fields in table_rows(ROOT / "proc/swaps")]
 
 
 def _is_node_of(path: str, device: Device) -> bool:
     return path.startswith("/dev/") and (ROOT / path.lstrip("/")).resolve() == device.node
-
-
-def proc_fields(file: str) -> Iterator[list[str]]:
-    """Yield the unescaped fields of each line of a /proc file, where a space is \\040."""
-    try:
-        lines = (ROOT / file).read_bytes().splitlines()
-    except OSError:
-        return
-    for line in lines:
-        words = (_ESCAPE.sub(lambda code: bytes([int(code[1], 8)]), one) for one in line.split())
-        yield [os.fsdecode(word) for word in words]

@@ -12,8 +12,9 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
+from ...util.mount_table import mount_table
 from .device import ROOT, Device
-from .uses import Use, proc_fields, swap_spaces, together, uses_of
+from .uses import Use, swap_spaces, together, uses_of
 
 _RECENT_S = 1.0
 
@@ -55,9 +56,9 @@ def _is_same(path: str, image: Path) -> bool:
     """Return whether the kernel's `path` is the image, which a container may mount elsewhere."""
     candidates = [path]
     if not os.path.lexists(path):
-        for _, _, _, folder, mount_point, *_ in proc_fields("proc/self/mountinfo"):
-            if folder != "/" and f"{folder}/" in path:
-                candidates.append(f"{mount_point}/{path.partition(f'{folder}/')[2]}")
+        for mount in mount_table(ROOT):
+            if mount.root != "/" and f"{mount.root}/" in path:
+                candidates.append(f"{mount.point}/{path.partition(f'{mount.root}/')[2]}")
     for candidate in candidates:
         with suppress(OSError, ValueError):  # deleted, or not visible in this mount namespace
             if image.samefile(candidate):
