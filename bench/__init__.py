@@ -1,1 +1,1 @@
-"""Compare the server's speed with that of a second server (`make bench`)."""
+"""The benchmark, which compares this server with tgtd or an earlier version (`make bench`)."""

@@ -9,43 +9,53 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from bench import cluster
+from bench import cached, cluster
 from bench.backup import BACKUP_FIGURES
-from bench.ceph import CEPH_FIGURES
-from bench.copies import COPY_FIGURES
-from bench.disks import DISK_FIGURES
-from bench.fio import FIO_FIGURES
-from bench.formats import FORMAT_FIGURES
-from bench.limit import LIMIT_FIGURES
-from bench.machine import python_warning
-from bench.operators import OPERATOR_FIGURES
+from bench.cached import CachedWorkload
+from bench.measurements import (
+    ceph,
+    copy_offload,
+    fio,
+    group_commit,
+    image_formats,
+    many_disks,
+    null_responder,
+    reload_latency,
+    sessions,
+    web_ui,
+)
 from bench.report import Paired, document, figure_table, paired_table
-from bench.scenarios import FIGURES, SCENARIOS, Figure, RunOptions, Sample, Scenario, measure
-from bench.subjects import Subject, checked_out, tgtd_server, this_server
-from bench.uncached import UNCACHED_FIGURES
-from bench.web_page import WEB_FIGURES
+from bench.sampling import Figure, RunOptions, Sample, measure
+from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import GIB
+from tests.support.system.machine import python_warning
 
-ALL_FIGURES = (
-    BACKUP_FIGURES
-    | UNCACHED_FIGURES
-    | FIGURES
-    | LIMIT_FIGURES
-    | FORMAT_FIGURES
-    | OPERATOR_FIGURES
-    | WEB_FIGURES
-    | CEPH_FIGURES
-    | FIO_FIGURES
-    | DISK_FIGURES
-    | COPY_FIGURES
-)
+ALL_FIGURES = {
+    **BACKUP_FIGURES,
+    "group-commit": group_commit.group_commit,
+    "digests": sessions.digests,
+    "two-sessions": sessions.two_sessions,
+    "idle-sessions": sessions.idle_sessions,
+    "slow-initiator": sessions.slow_initiator,
+    "slow-lun": sessions.slow_lun,
+    "null-responder": null_responder.compare_with_null_responder,
+    "image-formats": image_formats.image_formats,
+    "first-writes": image_formats.first_writes,
+    "qemu-nbd": image_formats.compare_with_qemu_nbd,
+    "reload-latency": reload_latency.reload_latency,
+    "web-ui": web_ui.web_ui,
+    "ceph": ceph.compare_with_rbd_bench,
+    "fio": fio.fio_in_a_guest,
+    "many-disks": many_disks.many_disks,
+    "copy-offload": copy_offload.copy_offload,
+}
 RESULTS = ROOT / "bench" / "RESULTS.md"
 
 
 def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     workloads = [workload.name for workload in cluster.WORKLOADS]
-    loads = [scenario.name for scenario in SCENARIOS]
+    loads = [workload.name for workload in cached.WORKLOADS]
     names = [*workloads, *loads, *ALL_FIGURES]
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("--against", metavar="GIT_REF", help="compare with this version, not tgtd")
@@ -72,12 +82,12 @@ def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     return options
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
 def cluster_sections(
-    options: argparse.Namespace, run: RunOptions, home: Path, against: Path | None
+    options: argparse.Namespace, run: RunOptions, directory: Path, against: Path | None
 ) -> dict[str, str]:
     workloads = [workload for workload in cluster.WORKLOADS if workload.name in options.wanted]
     if not workloads:
@@ -89,11 +99,11 @@ def cluster_sections(
             workloads,
             engines,
             run,
-            home,
+            directory,
             image_bytes=image_bytes,
             against=against,
             server_pin=options.server_cpus,
-            report=say,
+            report=log,
         )
     )
     reference = options.against or "tgtd"
@@ -110,45 +120,49 @@ def cluster_sections(
     }
 
 
-def pair(scenario: Scenario, subjects: tuple[Subject, Subject], run: RunOptions) -> Paired:
+def pair(
+    workload: CachedWorkload, targets: tuple[TargetUnderTest, TargetUnderTest], run: RunOptions
+) -> Paired:
     """Run the load on both servers alternately."""
-    load = scenario.load(run.duration_s, run.client_pin)
+    load = workload.load(run.duration_s, run.client_pin)
     rounds: list[tuple[Sample, Sample]] = []
     for _ in range(run.rounds):
-        ours, theirs = (
-            measure(subject, scenario.client, load, scenario.disk) for subject in subjects
-        )
+        ours, theirs = (measure(target, workload.client, load, workload.disk) for target in targets)
         rounds.append((ours, theirs))
-    result = Paired(scenario, rounds)
-    say(f"{scenario.name}: {result.ratio:.2f}x")
+    result = Paired(workload, rounds)
+    log(f"{workload.name}: {result.ratio:.2f}x")
     return result
 
 
-def figures_of(subjects: Sequence[Subject], name: str, run: RunOptions) -> Iterator[Figure]:
-    for subject in subjects:
-        for figure in ALL_FIGURES[name](subject, run):
-            say(f"{name} of {subject.name}: {figure.value}")
-            title = figure.title if len(subjects) == 1 else f"{subject.name}: {figure.title}"
+def figures_of(targets: Sequence[TargetUnderTest], name: str, run: RunOptions) -> Iterator[Figure]:
+    for target in targets:
+        for figure in ALL_FIGURES[name](target, run):
+            log(f"{name} of {target.name}: {figure.value}")
+            title = figure.title if len(targets) == 1 else f"{target.name}: {figure.title}"
             yield replace(figure, title=title)
 
 
 def cached_sections(
-    options: argparse.Namespace, run: RunOptions, home: Path, against: Path | None, ends_s: float
+    options: argparse.Namespace,
+    run: RunOptions,
+    directory: Path,
+    against: Path | None,
+    ends_s: float,
 ) -> dict[str, str]:
-    scenarios = [scenario for scenario in SCENARIOS if scenario.name in options.wanted]
+    workloads = [workload for workload in cached.WORKLOADS if workload.name in options.wanted]
     names = [name for name in ALL_FIGURES if name in options.wanted]
-    if not scenarios and not names:
+    if not workloads and not names:
         return {}
     if against:  # the goals are relative to tgtd
-        scenarios = [replace(scenario, goal=None) for scenario in scenarios]
+        workloads = [replace(workload, goal=None) for workload in workloads]
     pin, sections = options.server_cpus, {}
     with (
-        this_server("this", home / "this", source=ROOT, pin=pin) as ours,
-        this_server(options.against, home / "other", source=against, pin=pin)
+        this_server("this", directory / "this", source=ROOT, pin=pin) as ours,
+        this_server(options.against, directory / "other", source=against, pin=pin)
         if against
-        else tgtd_server(home / "other", pin=pin) as theirs,
+        else tgtd_server(directory / "other", pin=pin) as theirs,
     ):
-        if paired := [pair(scenario, (ours, theirs), run) for scenario in scenarios]:
+        if paired := [pair(workload, (ours, theirs), run) for workload in workloads]:
             sections[f"Cached workloads compared with {theirs.name}"] = (
                 "Raw images of 1 GiB in the page cache.\n\n"
                 + paired_table((ours.name, theirs.name), paired)
@@ -177,18 +191,18 @@ def main() -> None:
     options = arguments()
     ends_s = time.monotonic() + 60 * options.minutes
     if warning := python_warning():
-        say(f"warning: {warning}")
+        log(f"warning: {warning}")
     run = RunOptions(options.rounds, options.seconds, options.client_cpus)
     with ExitStack() as stack:
         temporary = tempfile.TemporaryDirectory(prefix="bench-", dir=options.directory)
-        home = Path(stack.enter_context(temporary))
+        directory = Path(stack.enter_context(temporary))
         against = None
         if options.against:
-            against = stack.enter_context(checked_out(options.against, home / "source"))
-        sections = cluster_sections(options, run, home, against)
-        sections |= cached_sections(options, run, home, against, ends_s)
+            against = stack.enter_context(checked_out(options.against, directory / "source"))
+        sections = cluster_sections(options, run, directory, against)
+        sections |= cached_sections(options, run, directory, against, ends_s)
         if options.output is not None:
-            options.output.write_text(document(conditions(options), home, sections), "utf-8")
+            options.output.write_text(document(conditions(options), directory, sections), "utf-8")
     print("\n\n".join(f"{title}\n\n{text}" for title, text in sections.items()))
 
 

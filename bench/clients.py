@@ -1,4 +1,4 @@
-"""Programs that read or write one LUN for some time, and report how much they moved."""
+"""Programs that read or write one LUN for some time, and report their throughput."""
 
 import json
 import re
@@ -16,7 +16,7 @@ MAX_COUNT = 2**31 - 1
 
 @dataclass(frozen=True)
 class Load:
-    """A kind of load. `pin` is a CPU list for `taskset`, if it is not empty."""
+    """The shape and duration of a load. `pin` is a CPU list for `taskset`, if it is not empty."""
 
     block_bytes: int
     depth: int
@@ -28,17 +28,17 @@ class Load:
 
 
 @dataclass(frozen=True)
-class Moved:
-    """What a client moved. `total_bytes` is for the whole run."""
+class Throughput:
+    """The result of a client. `total_bytes` includes its calibration runs."""
 
     operations_per_s: float
     total_bytes: int
 
 
-Client = Callable[[str, Load], Moved]
+Client = Callable[[str, Load], Throughput]
 
 
-def _perf(url: str, load: Load, *options: str) -> Moved:
+def _perf(url: str, load: Load, *options: str) -> Throughput:
     blocks = load.block_bytes // 512
     seconds = max(1, round(load.duration_s))
     size = ["-m", str(load.depth), "-b", str(blocks), "-t", str(seconds)]
@@ -46,15 +46,15 @@ def _perf(url: str, load: Load, *options: str) -> Moved:
     output = run_tool(command, timeout_s=seconds + MARGIN_S).stdout
     # The last line is the average since the start.
     operations_per_s = float(re.findall(r"iops average (\d+)", output)[-1])
-    return Moved(operations_per_s, round(operations_per_s * seconds) * load.block_bytes)
+    return Throughput(operations_per_s, round(operations_per_s * seconds) * load.block_bytes)
 
 
-def perf_sequential(url: str, load: Load) -> Moved:
+def perf_sequential(url: str, load: Load) -> Throughput:
     """Read sequentially with iscsi-perf."""
     return _perf(url, load)
 
 
-def perf_random(url: str, load: Load) -> Moved:
+def perf_random(url: str, load: Load) -> Throughput:
     """Read at random with iscsi-perf."""
     return _perf(url, load, "--random")
 
@@ -73,66 +73,71 @@ def qemu_count(url: str, load: Load, count: int, *options: str) -> float:
 _rates_per_s: dict[tuple[object, ...], float] = {}
 
 
-def _qemu(url: str, load: Load, *options: str) -> Moved:
-    """Run qemu-img bench. It needs a number of requests, so short runs find it the first time."""
+def _qemu(url: str, load: Load, *options: str) -> Throughput:
+    """Run qemu-img bench. It takes a request count, which short runs calibrate on first use."""
     kind = url, load, options
     if kind in _rates_per_s:
         count = min(round(_rates_per_s[kind] * load.duration_s) + 1, MAX_COUNT)
-        took_s = qemu_count(url, load, count, *options)
-        return Moved(count / took_s, count * load.block_bytes)
+        elapsed_s = qemu_count(url, load, count, *options)
+        return Throughput(count / elapsed_s, count * load.block_bytes)
     count = max(load.depth * 4, 64)
-    took_s = qemu_count(url, load, count, *options)
+    elapsed_s = qemu_count(url, load, count, *options)
     total = count
-    while took_s < CALIBRATION_S:
-        count = round(count * min(CALIBRATION_S / took_s * 1.2, 32)) + 1
-        took_s = qemu_count(url, load, count, *options)
+    while elapsed_s < CALIBRATION_S:
+        count = round(count * min(CALIBRATION_S / elapsed_s * 1.2, 32)) + 1
+        elapsed_s = qemu_count(url, load, count, *options)
         total += count
-    _rates_per_s[kind] = count / took_s
-    count = min(round(count / took_s * load.duration_s) + 1, MAX_COUNT)
-    took_s = qemu_count(url, load, count, *options)
-    return Moved(count / took_s, (total + count) * load.block_bytes)
+    _rates_per_s[kind] = count / elapsed_s
+    count = min(round(count / elapsed_s * load.duration_s) + 1, MAX_COUNT)
+    elapsed_s = qemu_count(url, load, count, *options)
+    return Throughput(count / elapsed_s, (total + count) * load.block_bytes)
 
 
-def qemu_write(url: str, load: Load) -> Moved:
+def qemu_write(url: str, load: Load) -> Throughput:
     """Write sequentially with qemu-img."""
     return _qemu(url, load, "-w")
 
 
-def qemu_read(url: str, load: Load) -> Moved:
+def qemu_read(url: str, load: Load) -> Throughput:
     """Read sequentially with qemu-img."""
     return _qemu(url, load)
 
 
-def qemu_write_fua(url: str, load: Load) -> Moved:
+def qemu_write_fua(url: str, load: Load) -> Throughput:
     """Write sequentially with qemu-img. Each write has the FUA bit."""
     return _qemu(url, load, "-w", "-t", "writethrough")
 
 
-def qemu_write_flush(url: str, load: Load) -> Moved:
+def qemu_write_flush(url: str, load: Load) -> Throughput:
     """Write sequentially with qemu-img. SYNCHRONIZE CACHE follows each write."""
     return _qemu(url, load, "-w", "--flush-interval=1")
 
 
 def generator_command(url: str, load: Load, *options: str) -> list[str]:
-    """Return the command of `bench.generator`, which supports both digests."""
+    """Return the command of `bench.load_generator`, which supports both digests."""
     shape = ["--block", str(load.block_bytes), "--depth", str(load.depth)]
     seconds = ["--seconds", str(load.duration_s)]
-    return load.pinned(sys.executable, "-m", "bench.generator", *shape, *seconds, *options, url)
+    return load.pinned(
+        sys.executable, "-m", "bench.load_generator", *shape, *seconds, *options, url
+    )
 
 
 GENERATOR_ENV = {"PYTHONPATH": str(ROOT)}
 
 
-def generator_result(output: str) -> Moved:
-    return Moved(**json.loads(output.splitlines()[-1]))
+def generator_result(output: str) -> Throughput:
+    return Throughput(**json.loads(output.splitlines()[-1]))
 
 
-def own_client(*options: str) -> Client:
+def generator_client(*options: str) -> Client:
     """Make a client that runs the generator."""
 
-    def run(url: str, load: Load) -> Moved:
+    def run(url: str, load: Load) -> Throughput:
         command = generator_command(url, load, *options)
         timeout_s = load.duration_s + MARGIN_S
         return generator_result(run_tool(command, timeout_s=timeout_s, env=GENERATOR_ENV).stdout)
 
     return run
+
+
+own_client = generator_client

@@ -16,10 +16,11 @@ from enum import Enum, auto
 from pathlib import Path
 
 from bench.clients import MARGIN_S
-from bench.formats import disk_command
-from bench.report import MARK, table
-from bench.scenarios import RunOptions
-from bench.subjects import filled_image, pinned
+from bench.measurements.image_formats import disk_command
+from bench.report import MARK
+from bench.sampling import RunOptions
+from bench.targets import filled_image, pinned
+from tests.support.markdown import table
 from tests.support.servers.server import ROOT, TARGET, Server, Setup, serving
 from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import GIB, MIB, sparse_image
@@ -106,7 +107,7 @@ class Comparison:
         return statistics.median(self.ratios)
 
     @property
-    def holds(self) -> bool:
+    def goal_met(self) -> bool:
         return self.ratio >= self.workload.goal
 
 
@@ -137,9 +138,9 @@ def _measure(generator: Path, workload: Workload, luns: Luns, options: RunOption
     return Run(float(iops), meter.cost.cpu_s * 1e6 / float(commands))
 
 
-def _filled_images(home: Path, suffixes: Sequence[str], size_bytes: int) -> list[Path]:
-    home.mkdir()
-    raw = filled_image(home / "filled.img", size_bytes)
+def _filled_images(directory: Path, suffixes: Sequence[str], size_bytes: int) -> list[Path]:
+    directory.mkdir()
+    raw = filled_image(directory / "filled.img", size_bytes)
     for suffix in {*suffixes} - {raw.suffix}:
         disk_command(ROOT, "convert", raw, raw.with_suffix(suffix))
     return [raw.with_suffix(suffix) for suffix in suffixes]
@@ -150,10 +151,10 @@ def _this_server(
     filled: Sequence[Path], empty_count: int, source: Path, prefix: Sequence[str]
 ) -> Iterator[list[Luns]]:
     """Serve the filled images, and for each of them `empty_count` new ones in its format."""
-    with tempfile.TemporaryDirectory(dir=filled[0].parent) as directory:
-        home = Path(directory)
+    with tempfile.TemporaryDirectory(dir=filled[0].parent) as temporary:
+        directory = Path(temporary)
         groups = [
-            [image, *(home / f"new{number}{image.suffix}" for number in range(empty_count))]
+            [image, *(directory / f"new{number}{image.suffix}" for number in range(empty_count))]
             for image in filled
         ]
         images = [image for group in groups for image in group]
@@ -161,15 +162,17 @@ def _this_server(
             f"disk{lun}": {"path": path} | ({} if path in filled else {"size": IMAGE_BYTES})
             for lun, path in enumerate(images)
         }
-        with serving(Setup(disks), home, command=prefix, source=source) as server:
+        with serving(Setup(disks), directory, command=prefix, source=source) as server:
             numbered = [[(images.index(image), image) for image in group] for group in groups]
             yield [Luns(server, first, rest) for first, *rest in numbered]
 
 
 @contextmanager
 def _tgtd(filled: Path, empty_count: int, prefix: Sequence[str]) -> Iterator[list[Luns]]:
-    with tempfile.TemporaryDirectory(dir=filled.parent) as home:
-        new = (sparse_image(Path(home, f"new{n}.img"), IMAGE_BYTES) for n in range(empty_count))
+    with tempfile.TemporaryDirectory(dir=filled.parent) as temporary:
+        new = (
+            sparse_image(Path(temporary, f"new{n}.img"), IMAGE_BYTES) for n in range(empty_count)
+        )
         images = [filled, *new]
         with tgtd(images, command=prefix) as server:
             first, *rest = enumerate(images, 1)
@@ -180,7 +183,7 @@ def compare(
     workloads: Sequence[Workload],
     engines: Sequence[str],
     options: RunOptions,
-    home: Path,
+    directory: Path,
     *,
     image_bytes: int,
     against: Path | None,
@@ -188,12 +191,12 @@ def compare(
     report: Callable[[str], None],
 ) -> Iterator[Comparison]:
     """Compare this server with tgtd, or with the checkout `against` if there is one."""
-    generator = home / "cluster_load"
+    generator = directory / "cluster_load"
     run_tool(["cc", "-O2", "-o", generator, Path(__file__).with_name("cluster_load.c")])
     suffixes = list(FORMATS.values())
-    our_images = _filled_images(home / "cluster-this", suffixes, image_bytes)
+    our_images = _filled_images(directory / "cluster-this", suffixes, image_bytes)
     their_images = _filled_images(
-        home / "cluster-other", suffixes if against else suffixes[:1], image_bytes
+        directory / "cluster-other", suffixes if against else suffixes[:1], image_bytes
     )
     empty_count = options.rounds * sum(workload.disk is Disk.EMPTY for workload in workloads)
     pin = pinned(server_pin)
@@ -228,10 +231,10 @@ def summary_table(results: Sequence[Comparison], *, with_goals: bool) -> str:
     rows = []
     for workload in dict.fromkeys(result.workload for result in results):
         own = [result for result in results if result.workload == workload]
-        goal = [f"{workload.goal}x", MARK[all(result.holds for result in own)]]
+        goal = [f"{workload.goal}x", MARK[all(result.goal_met for result in own)]]
         ratios = [f"{result.ratio:.2f}x" for result in own]
         rows.append([workload.title, *ratios, *(goal if with_goals else ())])
-    return table(["workload", *columns, *(("goal", "reached") if with_goals else ())], rows)
+    return table(["workload", *columns, *(("goal", "met") if with_goals else ())], rows)
 
 
 def detail_table(reference: str, results: Sequence[Comparison]) -> str:

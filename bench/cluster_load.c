@@ -49,7 +49,7 @@ static uint32_t get32(const uint8_t *p) { uint32_t v; memcpy(&v, p, 4); return b
 static uint32_t data_length(const uint8_t *h) { return get32(h + 4) & 0xFFFFFF; }
 static uint32_t padded(uint32_t n) { return (n + 3) & ~3u; }
 static uint32_t smaller(uint32_t a, uint32_t b) { return a < b ? a : b; }
-static uint64_t draw(void) { seed ^= seed << 13; seed ^= seed >> 7; return seed ^= seed << 17; }
+static uint64_t next_random(void) { seed ^= seed << 13; seed ^= seed >> 7; return seed ^= seed << 17; }
 static double now(void) { struct timespec t; clock_gettime(CLOCK_MONOTONIC, &t); return t.tv_sec + t.tv_nsec / 1e9; }
 
 static void note_numbers(struct node *n, const uint8_t *h, int has_status) {
@@ -92,7 +92,7 @@ static void log_in(struct node *n, int port, const char *target) {
         uint32_t length = strlen(text[stage]);
         for (char *c = text[stage]; (c = strchr(c, ' '));) *c++ = 0;
         length = exchange(n, h, text[stage], length);
-        if (h[36] || !(h[1] & 0x80)) die("login refused");
+        if (h[36] || !(h[1] & 0x80)) die("login rejected");
         for (char *key = (char *)input; key < (char *)input + length; key += strlen(key) + 1) {
             sscanf(key, "FirstBurstLength=%u", &n->first_burst);
             sscanf(key, "MaxRecvDataSegmentLength=%u", &n->segment);
@@ -101,7 +101,7 @@ static void log_in(struct node *n, int port, const char *target) {
     }
 }
 
-/* Runs a command with at most 32 bytes of data, again after unit attentions. */
+/* Runs a command with at most 32 bytes of data, and retries after unit attentions. */
 static void run(struct node *n, const uint8_t cdb[16], uint8_t *data, uint32_t length, int writes) {
     for (int attempt = 0; attempt < 8; attempt++) {
         uint8_t h[BHS] = {0x01, 0x81 | (writes ? 0x20 : 0x40), [9] = lun};
@@ -138,9 +138,9 @@ static uint8_t *queue_pdu(struct node *n, uint8_t opcode, uint8_t flags, uint32_
 }
 
 static void queue_command(struct node *n, int tag) {
-    int writes = (int)(draw() % 100) < write_percent;
+    int writes = (int)(next_random() % 100) < write_percent;
     uint32_t count = size / block_size;
-    uint64_t lba = draw() % (blocks / count) * count;
+    uint64_t lba = next_random() % (blocks / count) * count;
     if (sequential) lba = n->next_lba + count > blocks ? 0 : n->next_lba, n->next_lba = lba + count;
     uint32_t immediate = writes && n->immediate_data ? smaller(size, smaller(n->first_burst, n->segment)) : 0;
     uint8_t *h = queue_pdu(n, 0x01, writes ? 0xA1 : 0xC1, tag, 0, immediate);
@@ -212,7 +212,7 @@ int main(int argc, char **argv) {
     if (argc - optind != 3 || depth < 1 || depth > MAX_DEPTH || node_count < 1 || node_count > MAX_NODES
         || size < 512 || size > (int)sizeof payload) die("see the top of cluster_load.c");
     lun = atoi(argv[optind + 2]), seed = (uint64_t)(now() * 1e9) | 1;
-    for (size_t i = 0; i < sizeof payload; i++) payload[i] = draw();
+    for (size_t i = 0; i < sizeof payload; i++) payload[i] = next_random();
     for (struct node *n = nodes; n < nodes + node_count; n++) log_in(n, atoi(argv[optind]), argv[optind + 1]), prepare(n);
 
     double began = now();
@@ -227,7 +227,7 @@ int main(int argc, char **argv) {
             waits[n - nodes] = (struct pollfd){n->fd, POLLIN | (n->queued ? POLLOUT : 0), 0};
             busy |= n->in_flight || running;
         }
-        if (busy && poll(waits, node_count, 30000) <= 0) die("no answer for 30 s");
+        if (busy && poll(waits, node_count, 30000) <= 0) die("no response for 30 s");
         for (int i = 0; busy && i < node_count; i++)
             if (waits[i].revents & ~POLLOUT) receive(nodes + i);
     }

@@ -5,18 +5,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.machine import machine
-from bench.scenarios import Figure, Sample, Scenario
+from bench.cached import CachedWorkload
+from bench.sampling import Figure, Sample
+from tests.support.markdown import table
 from tests.support.storage.images import GIB, MIB
+from tests.support.system.machine import machine
 
 MARK = {True: "yes", False: "**no**", None: ""}
 
 
 @dataclass(frozen=True)
 class Paired:
-    """The samples of a scenario: for each round, that of this server and that of the other."""
+    """The samples of a workload: for each round, that of this server and that of the other."""
 
-    scenario: Scenario
+    workload: CachedWorkload
     rounds: Sequence[tuple[Sample, Sample]]
 
     @property
@@ -28,25 +30,14 @@ class Paired:
         return statistics.median(self.ratios)
 
     @property
-    def holds(self) -> bool | None:
-        return None if self.scenario.goal is None else self.ratio >= self.scenario.goal
+    def goal_met(self) -> bool | None:
+        return None if self.workload.goal is None else self.ratio >= self.workload.goal
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Make a Markdown table with aligned columns."""
-    lines = [head, ["---" for _ in head], *rows]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
-    padded = (
-        " | ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True))
-        for line in lines
-    )
-    return "\n".join(f"| {line} |" for line in padded)
-
-
-def _throughput(scenario: Scenario, operations_per_s: float) -> str:
-    if scenario.block_bytes < MIB // 4:
-        return f"{operations_per_s / 1000:.1f} k/s"
-    return f"{operations_per_s * scenario.block_bytes / GIB:.2f} GiB/s"
+def _throughput(workload: CachedWorkload, operations_per_s: float) -> str:
+    if workload.block_bytes < MIB // 4:
+        return f"{operations_per_s / 1000:.1f}k IOPS"
+    return f"{operations_per_s * workload.block_bytes / GIB:.2f} GiB/s"
 
 
 def _median(samples: Sequence[Sample], name: str) -> float:
@@ -57,27 +48,27 @@ def _median(samples: Sequence[Sample], name: str) -> float:
 def paired_table(names: tuple[str, str], results: Sequence[Paired]) -> str:
     """Make the table of throughput, CPU time and memory of both servers."""
     a, b = names
-    head = ["load", a, b, "ratio", "each round", "goal", "reached"]
-    head += [f"CPU us each, {a}", b, f"peak MiB {a}", b]
+    head = ["workload", a, b, "ratio", "each round", "goal", "met"]
+    head += [f"CPU us per command, {a}", b, f"peak MiB {a}", b]
     return table(head, [_paired_row(result) for result in results])
 
 
 def _paired_row(result: Paired) -> list[str]:
-    scenario = result.scenario
+    workload = result.workload
     sides = list(zip(*result.rounds, strict=True))
-    goal = "" if scenario.goal is None else f"{scenario.goal}x"
-    row = [scenario.title]
-    row += [_throughput(scenario, _median(side, "operations_per_s")) for side in sides]
+    goal = "" if workload.goal is None else f"{workload.goal}x"
+    row = [workload.title]
+    row += [_throughput(workload, _median(side, "operations_per_s")) for side in sides]
     row += [f"{result.ratio:.2f}x", " ".join(f"{ratio:.2f}" for ratio in result.ratios)]
-    row += [goal, MARK[result.holds]]
+    row += [goal, MARK[result.goal_met]]
     row += [f"{_median(side, 'cpu_us'):.0f}" for side in sides]
     row += [f"{_median(side, 'peak_bytes') / MIB:.0f}" for side in sides]
     return row
 
 
 def figure_table(figures: Sequence[Figure]) -> str:
-    rows = [[f.title, f.value, f.goal, MARK[f.holds]] for f in figures]
-    return table(["figure", "value", "goal", "reached"], rows)
+    rows = [[f.title, f.value, f.goal, MARK[f.goal_met]] for f in figures]
+    return table(["figure", "value", "goal", "met"], rows)
 
 
 def document(conditions: str, images: Path, sections: Mapping[str, str]) -> str:

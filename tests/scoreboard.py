@@ -11,7 +11,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from bench.report import table
+from tests.support.markdown import table
 from tests.support.servers.lio import lio
 from tests.support.servers.server import PROGRAM, ROOT, TARGET, Setup, serving
 from tests.support.servers.tgtd import tgtd

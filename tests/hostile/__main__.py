@@ -15,12 +15,13 @@ import tempfile
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-from bench.report import machine, table
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.play import play_alone
+from tests.support.markdown import table
 from tests.support.scenarios.siege import besieged
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB
+from tests.support.system.machine import machine
 
 WORST_S = 0.25  # the limit for a command of the correct client, on a machine without other load
 RESULTS = ROOT / "bench" / "ATTACKS.md"

@@ -1,7 +1,7 @@
-"""Load the web page: `python -m bench.browsers HOST:PORT`, until killed.
+"""Load the web UI until killed: `python -m bench.measurements.http_clients HOST:PORT`.
 
 Ten pages are open, and Prometheus scrapes 1,000 times a minute. Of the hostile clients, some never
-finish a request, some do not read their answer, and one sends garbage.
+finish a request, some do not read their response, and one sends garbage.
 """
 
 import asyncio
@@ -11,14 +11,14 @@ import random
 import sys
 from collections.abc import Awaitable, Callable
 
-from bench.generator import RUNNING
+from bench.load_generator import RUNNING
 
-PAGES, SLOW, DEAF = 10, 20, 5
+PAGES, SLOW, NOT_READING = 10, 20, 5
 SCRAPE_INTERVAL_S = 60 / 1000
 GARBAGE_INTERVAL_S = 0.1
 PAUSE_S = 0.5
 
-_Visit = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+_Client = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
 def _request(path: str) -> bytes:
@@ -56,28 +56,28 @@ async def _send_garbage(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     await reader.read()
 
 
-async def _visit(address: str, visit: _Visit) -> None:
-    """Connect and do it. That the server closes the connection is no error."""
+async def _connect(address: str, client: _Client) -> None:
+    """Run one client on a new connection. The server is allowed to close it."""
     host, _, port = address.rpartition(":")
     with contextlib.suppress(OSError):
         reader, writer = await asyncio.open_connection(host, int(port))
         try:
-            await visit(reader, writer)
+            await client(reader, writer)
         finally:
             writer.transport.abort()
 
 
-async def _again_and_again(address: str, visit: _Visit) -> None:
+async def _repeat(address: str, client: _Client) -> None:
     while True:
-        await _visit(address, visit)
+        await _connect(address, client)
         await asyncio.sleep(PAUSE_S)
 
 
-async def _every(interval_s: float, address: str, visit: _Visit) -> None:
-    """Do not wait until the last visit is over."""
-    async with asyncio.TaskGroup() as visits:
+async def _every(interval_s: float, address: str, client: _Client) -> None:
+    """Start a client at each interval, even if the previous one is still running."""
+    async with asyncio.TaskGroup() as clients:
         while True:
-            visits.create_task(_visit(address, visit))
+            clients.create_task(_connect(address, client))
             await asyncio.sleep(interval_s)
 
 
@@ -85,9 +85,13 @@ async def main(address: str) -> None:
     async with asyncio.TaskGroup() as load:
         load.create_task(_every(SCRAPE_INTERVAL_S, address, _scrape))
         load.create_task(_every(GARBAGE_INTERVAL_S, address, _send_garbage))
-        for count, visit in ((PAGES, _open_page), (SLOW, _never_finish), (DEAF, _never_read)):
+        for count, client in (
+            (PAGES, _open_page),
+            (SLOW, _never_finish),
+            (NOT_READING, _never_read),
+        ):
             for _ in range(count):
-                load.create_task(_again_and_again(address, visit))
+                load.create_task(_repeat(address, client))
         print(RUNNING, file=sys.stderr, flush=True)
 
 

@@ -1,4 +1,4 @@
-"""The facts about this machine that the figures depend on."""
+"""Describe the hardware and software that measured figures depend on."""
 
 import datetime
 import os
@@ -21,7 +21,7 @@ def _first_match(path: str, pattern: str) -> str:
     return match[1].strip() if match else ""
 
 
-def _said(*command: str) -> str:
+def _output(*command: str) -> str:
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
     except OSError:
@@ -30,17 +30,17 @@ def _said(*command: str) -> str:
 
 
 def _packages(*names: str) -> str:
-    return _said("dpkg-query", "-W", "-f", "${Package} ${Version}, ", *names).rstrip(", ")
+    return _output("dpkg-query", "-W", "-f", "${Package} ${Version}, ", *names).rstrip(", ")
 
 
 def _version_of_the_tree() -> str:
-    commit = _said("git", "-C", str(ROOT), "rev-parse", "--short", "HEAD") or "no commit"
-    dirty = _said("git", "-C", str(ROOT), "status", "--porcelain", "--", "pyiscsi_target")
+    commit = _output("git", "-C", str(ROOT), "rev-parse", "--short", "HEAD") or "no commit"
+    dirty = _output("git", "-C", str(ROOT), "status", "--porcelain", "--", "pyiscsi_target")
     return f"{commit}, with local changes" if dirty else commit
 
 
 def processor() -> str:
-    """Its name. In virtual machines only the numbers tell the generation."""
+    """Return the CPU's name, with the family and model that identify it in a virtual machine."""
     name = _first_match("/proc/cpuinfo", r"model name\s*: (.*)") or platform.machine()
     family = _first_match("/proc/cpuinfo", r"cpu family\s*: (.*)")
     model = _first_match("/proc/cpuinfo", r"model\s*: (.*)")
@@ -48,26 +48,26 @@ def processor() -> str:
 
 
 def is_optimized(prefix: str, configure_arguments: str) -> bool:
-    """Whether a Python was built with the optimizations that take long to build.
+    """Return whether a Python was built with profile-guided optimization.
 
-    Distributions have them, but Debian's Python does not tell how it was built.
+    Distributions enable it, but Debian's Python does not report that.
     """
     return prefix == "/usr" or "--enable-optimizations" in configure_arguments
 
 
 def python_warning() -> str:
-    """What to say if the measured servers run on a slow build of Python, or nothing."""
+    """Return a warning if this is an unoptimized build of Python, or an empty string."""
     if is_optimized(sys.base_prefix, sysconfig.get_config_var("CONFIG_ARGS") or ""):
         return ""
     return (
         f"{sys.base_prefix}: this Python was built without --enable-optimizations, and needs 13 to"
-        " 18 % more CPU time. For comparable figures, remove .venv, and make it with another"
+        " 18% more CPU time. For comparable figures, remove .venv and recreate it with another"
         " Python: make PYTHON=/usr/bin/python3 dev"
     )
 
 
 def machine(images: Path) -> Iterator[tuple[str, str]]:
-    """Return the facts with their names."""
+    """Yield the name and value of each property of the test system."""
     memory_kib = int(_first_match("/proc/meminfo", r"MemTotal:\s+(\d+)") or 0)
     system = _first_match("/etc/os-release", r'PRETTY_NAME="([^"]*)"')
     python = f"{sys.implementation.name} {sys.version.split()[0]}"
@@ -78,5 +78,5 @@ def machine(images: Path) -> Iterator[tuple[str, str]]:
     yield "processor", f"{os.cpu_count()} x {processor()}"
     yield "memory", f"{memory_kib / (1 << 20):.0f} GiB"
     yield "system", f"{system}, Linux {platform.release()}, {python}"
-    yield "file system", _said("findmnt", "--noheadings", "--output=FSTYPE", f"--target={images}")
+    yield "file system", _output("findmnt", "--noheadings", "--output=FSTYPE", f"--target={images}")
     yield "programs", _packages("tgt", "libiscsi-bin", "qemu-utils")

@@ -4,12 +4,12 @@ import re
 import resource
 import statistics
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from bench.clients import Client, Load, perf_random, perf_sequential, qemu_write
-from bench.scenarios import Figure, RunOptions, Sample, measure
-from bench.subjects import Subject
+from bench.sampling import Figure, RunOptions, Sample, measure
+from bench.targets import TargetUnderTest
 from tests.support.ceph.cluster import CephCluster, running_ceph
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import KIB, MIB
@@ -37,12 +37,12 @@ def _rbd_bench(cluster: CephCluster, verb: str, load: Load, count: int, pattern:
     return Sample(operations_per_s, cpu_s * 1e6 / count, 0)
 
 
-def beside_rbd(subject: Subject, options: RunOptions) -> Iterator[Figure]:
-    """Measure throughput and the processor time of each request, relative to `rbd bench`."""
-    with tempfile.TemporaryDirectory(dir=subject.home) as directory:
-        home = Path(directory)
-        (home / "ceph").mkdir()
-        with running_ceph(home / "ceph") as cluster:
+def compare_with_rbd_bench(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
+    """Measure throughput and the CPU time per request, relative to `rbd bench`."""
+    with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
+        directory = Path(temporary)
+        (directory / "ceph").mkdir()
+        with running_ceph(directory / "ceph") as cluster:
             cluster.rbd("create", IMAGE, "--size", f"{IMAGE_BYTES}B")
             fill = Load(MIB, 8, 0)
             _rbd_bench(cluster, "write", fill, IMAGE_BYTES // MIB, "seq")
@@ -51,17 +51,19 @@ def beside_rbd(subject: Subject, options: RunOptions) -> Iterator[Figure]:
                 pattern = "rand" if client is perf_random else "seq"
                 pairs = []
                 for _ in range(options.rounds):
-                    ours = _ours(subject, cluster, home, client, load)
+                    ours = _measure_over_iscsi(target, cluster, directory, client, load)
                     count = max(round(ours.operations_per_s * options.duration_s), depth)
                     pairs.append((ours, _rbd_bench(cluster, verb, load, count, pattern)))
                 yield _figure(title, pairs)
 
 
-def _ours(subject: Subject, cluster: CephCluster, home: Path, client: Client, load: Load) -> Sample:
-    """The server is stopped afterwards, because the image has one user at a time."""
+def _measure_over_iscsi(
+    target: TargetUnderTest, cluster: CephCluster, directory: Path, client: Client, load: Load
+) -> Sample:
+    """Run the load on a temporary server, because only one client may have the image open."""
     setup = Setup({"disk": {"path": f"rbd:rbd/{IMAGE}"}}, server={"ceph_conf": cluster.conf})
-    with serving(setup, home, command=subject.prefix, source=subject.source) as server:
-        served = Subject(subject.name, server, 0, (), source=subject.source)
+    with serving(setup, directory, command=target.prefix, source=target.source) as server:
+        served = TargetUnderTest(target.name, server, 0, (), source=target.source)
         return measure(served, client, load)
 
 
@@ -75,8 +77,3 @@ def _figure(title: str, pairs: list[tuple[Sample, Sample]]) -> Figure:
         f"Ceph disk: {title}, relative to `rbd bench`",
         f"{throughput:.2f}x, with {cpu:.1f}x the CPU ({ours_us:.0f} to {theirs_us:.0f} us)",
     )
-
-
-CEPH_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
-    "beside-rbd": beside_rbd
-}

@@ -1,7 +1,7 @@
 """Run fio in a Linux guest, whose kernel is the initiator, and compare with tgtd.
 
-The job file is that of docs/performance.md. Both targets serve the same image to the same guest, in
-turn.
+The job file is that of docs/performance.md. Both targets serve the same image to the same guest
+alternately.
 """
 
 import json
@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.scenarios import Figure, RunOptions
-from bench.subjects import Subject
+from bench.sampling import Figure, RunOptions
+from bench.targets import TargetUnderTest
 from tests.kernel.guest import LINUX, Guest, accelerator, booted
 from tests.kernel.image import image
 from tests.kernel.open_iscsi import disk, log_in, log_out
@@ -33,46 +33,41 @@ WHERE = {
 
 
 def _fio(guest: Guest, device: str, job: str, duration_s: float) -> float:
-    """Run one job of the file on a disk of the guest. Return the commands a second."""
+    """Run one job of the file on a disk of the guest. Return its IOPS."""
     jobs = re.sub(r"(?m)^runtime=.*$", f"runtime={max(1, round(duration_s))}", JOBS)
     fio = f"fio --readonly --filename={device} --section={job} --output-format=json"
-    answer = guest.run(
+    response = guest.run(
         f"cat > disk.fio << 'END'\n{jobs}\nEND\n{fio} --output=fio.json disk.fio && cat fio.json"
     )
-    (result,) = json.loads(answer)["jobs"]
+    (result,) = json.loads(response)["jobs"]
     return float(result["read"]["iops"])
 
 
 def figure(title: str, rounds: Sequence[tuple[float, float]]) -> Figure:
-    """Compare this server's commands a second with those of tgtd."""
+    """Compare this server's IOPS with those of tgtd."""
     ratio = statistics.median(ours / theirs for ours, theirs in rounds)
     ours, theirs = (statistics.median(side) for side in zip(*rounds, strict=True))
-    return Figure(
-        f"{title}, relative to tgtd", f"{ratio:.2f}x ({ours:.0f} to {theirs:.0f} a second)"
-    )
+    return Figure(f"{title}, relative to tgtd", f"{ratio:.2f}x ({ours:.0f} to {theirs:.0f} IOPS)")
 
 
-def fio_in_a_guest(subject: Subject, options: RunOptions) -> Iterator[Figure]:
-    """Read from the subject and from tgtd through the kernel of one guest."""
+def fio_in_a_guest(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
+    """Read from the target and from tgtd through the kernel of one guest."""
     where = WHERE[accelerator(image().kernel)]
     with (
-        TemporaryDirectory(dir=subject.home) as home,
-        tgtd(subject.images[:1], command=subject.prefix) as server,
-        booted(Path(home), LINUX) as guest,
+        TemporaryDirectory(dir=target.directory) as temporary,
+        tgtd(target.images[:1], command=target.prefix) as server,
+        booted(Path(temporary), LINUX) as guest,
     ):
-        guest.connect(subject.server.portal, server.portal)
+        guest.connect(target.server.portal, server.portal)
         devices = []
-        for card, lun in enumerate((subject.first_lun, 1)):
+        for card, lun in enumerate((target.first_lun, 1)):
             log_in(guest, card=card)
             devices.append(disk(guest, lun, card=card))
         for job, title in LOADS.items():
             rounds = []
             for _ in range(options.rounds):
-                subject.settle()  # both serve the same image
+                target.warm_cache()  # both serve the same image
                 ours, theirs = (_fio(guest, one, job, options.duration_s) for one in devices)
                 rounds.append((ours, theirs))
             yield figure(f"{where}: {title}", rounds)
         log_out(guest)
-
-
-FIO_FIGURES = {"fio-in-a-guest": fio_in_a_guest}

@@ -1,4 +1,4 @@
-"""Measure what hosts notice of the web page: reads and a stop, with and without its clients."""
+"""Measure how HTTP clients affect the read latency and the shutdown time."""
 
 import statistics
 import sys
@@ -10,9 +10,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.request import urlopen
 
-from bench.generator import RUNNING, Connection
-from bench.scenarios import Figure, RunOptions
-from bench.subjects import Subject
+from bench.load_generator import RUNNING, Connection
+from bench.sampling import Figure, RunOptions
+from bench.targets import TargetUnderTest
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import read_16, test_unit_ready
 from tests.support.servers.server import Server, Setup, serving
@@ -25,37 +25,37 @@ SETUP = Setup({"disk": {"path": "ram:", "size": MIB}}, server={"web": "127.0.0.1
 _Serving = Callable[[], AbstractContextManager[Server]]
 
 
-def _page(server: Server) -> str:
-    """Wait until the page answers, and return its address."""
+def _web_address(server: Server) -> str:
+    """Wait until the web UI responds, and return its address."""
     address = server.web()
-    with urlopen(f"http://{address}/api/status") as answer:
-        answer.read()
+    with urlopen(f"http://{address}/api/status") as response:
+        response.read()
     return address
 
 
 def _browsers(address: str) -> AbstractContextManager[Child]:
-    return child([sys.executable, "-m", "bench.browsers", address])
+    return child([sys.executable, "-m", "bench.measurements.http_clients", address])
 
 
 def _p99_s(server: Server, duration_s: float) -> float:
-    """Read 4 KiB again and again. Return the 99th percentile of the latency."""
+    """Return the 99th percentile latency of 4 KiB reads at queue depth 1."""
     connection = Connection(parse_url(server.url()), digests=False)
     connection.start(test_unit_ready())
-    connection.finish_one()  # takes the unit attention of a new session
-    took_s = []
+    connection.finish_one()  # clears the unit attention of a new session
+    elapsed_s = []
     until_s = time.monotonic() + duration_s
-    while (began_s := time.monotonic()) < until_s:
+    while (started_s := time.monotonic()) < until_s:
         connection.start(read_16(0, 8), read_bytes=4 * KIB)
         connection.finish_one()
-        took_s.append(time.monotonic() - began_s)
+        elapsed_s.append(time.monotonic() - started_s)
     connection.close()
-    return statistics.quantiles(took_s, n=100)[-1]
+    return statistics.quantiles(elapsed_s, n=100)[-1]
 
 
 def _reads(serve: _Serving, options: RunOptions) -> Iterator[tuple[float, float]]:
-    """The percentile without and with browsers, in turn."""
+    """Yield each round's 99th percentile without and with HTTP clients."""
     with serve() as server:
-        address = _page(server)
+        address = _web_address(server)
         for _ in range(options.rounds):
             alone_s = _p99_s(server, options.duration_s)
             with _browsers(address) as browsers:
@@ -65,25 +65,25 @@ def _reads(serve: _Serving, options: RunOptions) -> Iterator[tuple[float, float]
 
 def _stop_s(serve: _Serving, *, browsers: bool) -> float:
     with serve() as server:
-        address = _page(server)
+        address = _web_address(server)
         with _browsers(address) if browsers else nullcontext() as running:
             if running is not None:
                 running.wait_for_line(RUNNING)
-            began_s = time.monotonic()
+            started_s = time.monotonic()
             server.process.stop()
-            return time.monotonic() - began_s
+            return time.monotonic() - started_s
 
 
-def web_page(subject: Subject, options: RunOptions) -> Iterator[Figure]:
-    """Measure a server of its own, with one disk in memory."""
-    with TemporaryDirectory(dir=subject.home) as home:
-        serve = partial(serving, SETUP, Path(home), source=subject.source)
-        alone, visited = zip(*_reads(serve, options), strict=True)
+def web_ui(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:
+    """Measure a dedicated server with one disk in memory."""
+    with TemporaryDirectory(dir=target.directory) as temporary:
+        serve = partial(serving, SETUP, Path(temporary), source=target.source)
+        alone, loaded = zip(*_reads(serve, options), strict=True)
         stops = [
             [_stop_s(serve, browsers=browsers) for browsers in (False, True)]
             for _ in range(options.rounds)
         ]
-    p99_s, highest_s = statistics.median(visited), max(alone)
+    p99_s, highest_s = statistics.median(loaded), max(alone)
     yield Figure(
         "99th percentile of 4 KiB reads, QD 1, with ten open browsers, 1,000 scrapes a minute"
         " and hostile HTTP clients",
@@ -98,6 +98,3 @@ def web_page(subject: Subject, options: RunOptions) -> Iterator[Figure]:
         f"< {(usual_s + LONGER_STOP_MAX_S) * 1e3:.0f} ms, {LONGER_STOP_MAX_S} s more than without",
         longer_s < usual_s + LONGER_STOP_MAX_S,
     )
-
-
-WEB_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {"web-page": web_page}

@@ -1,10 +1,10 @@
-/* The most that reads over TCP can reach on this machine: a target that does nothing but answer.
+/* The upper limit for reads over TCP on this machine: a target that responds without any I/O.
  *
- *     cc -O2 -o null_reader null_reader.c && ./null_reader REAL_PORT
+ *     cc -O2 -o null_responder null_responder.c && ./null_responder REAL_PORT
  *
- * Prints the port that it listens on. Until the first READ, it passes all messages on to the real
- * target at 127.0.0.1:REAL_PORT, so it needs no login of its own. From then on it answers READs with
- * zeroes: one recv, one sendmsg, no disk. It serves one connection after the other.
+ * Prints the port that it listens on. Until the first READ, it forwards all PDUs to the real
+ * target at 127.0.0.1:REAL_PORT, so it needs no login code. From then on it responds to READs with
+ * zeroes: one recv, one sendmsg, no disk. It serves one connection at a time.
  */
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
@@ -62,7 +62,7 @@ static int send_all(int fd, struct iovec *parts, int count, size_t length) {
     return 1;
 }
 
-/* Pass messages on until a READ is in `in`. Returns its length, or 0 at the end. */
+/* Forward PDUs until a READ is in `in`. Returns its length, or 0 at the end. */
 static size_t pass_on(int initiator, int target, uint32_t *stat_sn) {
     struct pollfd both[2] = {{initiator, POLLIN, 0}, {target, POLLIN, 0}};
     for (;;) {
@@ -78,7 +78,7 @@ static size_t pass_on(int initiator, int target, uint32_t *stat_sn) {
     }
 }
 
-/* Answer all complete READs in `in` at once. Returns how many bytes they took, or 0 for another PDU. */
+/* Respond to all complete READs in `in`. Returns how many bytes they took, or 0 for another PDU. */
 static size_t answer(int fd, size_t have, uint32_t *stat_sn) {
     struct iovec parts[2 * COMMANDS];
     size_t at = 0, length = 0;
@@ -125,7 +125,7 @@ int main(int argc, char **argv) {
     struct sockaddr_in here = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     struct sockaddr_in real = here;
     socklen_t length = sizeof here;
-    if (argc != 2) return fprintf(stderr, "usage: null_reader REAL_PORT\n"), 2;
+    if (argc != 2) return fprintf(stderr, "usage: null_responder REAL_PORT\n"), 2;
     real.sin_port = htons(atoi(argv[1]));
     if (bind(listener, (void *)&here, sizeof here) || listen(listener, 8)) return perror("listen"), 1;
     getsockname(listener, (void *)&here, &length);
