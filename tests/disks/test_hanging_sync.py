@@ -7,8 +7,8 @@ import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.disks import changes
-from pyiscsi_target.storage.file import blocking
-from pyiscsi_target.storage.file.aio import AioContext
+from pyiscsi_target.storage.file.engine import blocking
+from pyiscsi_target.storage.file.engine.aio import AioContext
 from tests.support.servers.live import MIB, config_of, serving
 
 DISKS = {"hanging": {"path": "hanging.img", "size": 4 * MIB}}

@@ -19,8 +19,8 @@ from pyiscsi_target.disks.disk import ServedDisk
 from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.scsi.scheduling import task_set
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file import blocking
-from pyiscsi_target.storage.file.aio import AioContext
+from pyiscsi_target.storage.file.engine import blocking
+from pyiscsi_target.storage.file.engine.aio import AioContext
 from pyiscsi_target.storage.open import open_image
 from tests.support.protocol.peer import Peer
 from tests.support.protocol.reserving import (

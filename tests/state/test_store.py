@@ -20,7 +20,7 @@ from pyiscsi_target.state.store import (
     StateStore,
     is_in_use,
 )
-from pyiscsi_target.storage.file import lock
+from pyiscsi_target.storage.file import os_lock as lock
 from pyiscsi_target.storage.file.durability import sync_directory, sync_file
 from tests.support.system.small_file_system import fill_up, small_file_system
 

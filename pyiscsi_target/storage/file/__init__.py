@@ -1,1 +1,1 @@
-"""I/O, locking and space allocation for one open file or block device. Start with `io`."""
+"""Locking, space allocation and I/O for one file or block device. The data path is in `engine`."""

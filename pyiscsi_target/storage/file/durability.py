@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ..base import FlushFailed, StorageError
-from .faults import storage_error
+from .errors import storage_error
 
 try:
     import fcntl

@@ -26,8 +26,8 @@ from typing import Self
 
 from ..base import StorageError, StorageFault
 from ..devices.writers import local_writers
-from .faults import open_error
-from .lock import lock_image
+from .errors import open_error
+from .os_lock import lock_image
 
 _ATTEMPTS = 100  # to open a file that is being replaced
 _FLAGS = getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_BINARY", 0)

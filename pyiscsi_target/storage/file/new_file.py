@@ -16,7 +16,7 @@ from pathlib import Path
 from ..base import StorageError, StorageFault
 from .allocation import data_runs, make_sparse, overwrite_in_place, overwrites_in_place, set_length
 from .durability import sync_directory
-from .faults import open_error
+from .errors import open_error
 from .file_system import reports_holes_reliably
 from .locks import Locks, make_removable, replace_file
 

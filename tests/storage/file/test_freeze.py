@@ -7,10 +7,12 @@ from contextlib import ExitStack
 
 import pytest
 
-from pyiscsi_target.storage.file import file_system, freeze, io_uring
-from pyiscsi_target.storage.file.freeze import freeze_probe
-from pyiscsi_target.storage.file.freeze_hints import FreezeHints
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file import file_system
+from pyiscsi_target.storage.file.engine import FileIo
+from pyiscsi_target.storage.file.freeze import io_uring_probe as io_uring
+from pyiscsi_target.storage.file.freeze import probe as freeze
+from pyiscsi_target.storage.file.freeze.hints import FreezeHints
+from pyiscsi_target.storage.file.freeze.probe import freeze_probe
 from tests.support.system.small_file_system import frozen, small_file_system
 
 LENGTH_BYTES = 64 * 1024

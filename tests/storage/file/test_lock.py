@@ -5,13 +5,13 @@ import sys
 import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from pyiscsi_target.storage.file import lock
-from pyiscsi_target.storage.file.lock import lock_image
+from pyiscsi_target.storage.file import os_lock as lock
+from pyiscsi_target.storage.file.os_lock import lock_image
 
 OPEN = """
 import os, sys
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file.lock import lock_image
+from pyiscsi_target.storage.file.os_lock import lock_image
 shared = sys.argv[2] == "shared"
 fd = os.open(sys.argv[1], os.O_RDONLY if shared else os.O_RDWR)
 try:

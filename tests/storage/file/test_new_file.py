@@ -7,8 +7,8 @@ import tempfile
 import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from pyiscsi_target.storage.file.lock import lock_image
 from pyiscsi_target.storage.file.new_file import new_file
+from pyiscsi_target.storage.file.os_lock import lock_image
 from pyiscsi_target.storage.open import open_image
 
 

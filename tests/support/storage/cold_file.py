@@ -2,7 +2,7 @@
 
 import os
 
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo
 from tests.support.storage.images import KIB, MIB
 
 SIZE = 4 * MIB

@@ -6,8 +6,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from unittest import mock
 
-from pyiscsi_target.storage.file import freeze
-from pyiscsi_target.storage.file.aio import AioContext
+from pyiscsi_target.storage.file.engine.aio import AioContext
+from pyiscsi_target.storage.file.freeze import probe as freeze
 from tests.support.system import seccomp
 
 

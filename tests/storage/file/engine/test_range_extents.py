@@ -6,7 +6,8 @@ from itertools import count
 import pytest
 
 from pyiscsi_target.storage.base import Provisioning
-from pyiscsi_target.storage.file import file_system, range_extents
+from pyiscsi_target.storage.file import file_system
+from pyiscsi_target.storage.file.engine import range_extents
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
 

@@ -5,8 +5,8 @@ import os
 from threading import Event
 
 from pyiscsi_target.storage.base import Capabilities
-from pyiscsi_target.storage.file import copy_range, io
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo, copy_range
+from pyiscsi_target.storage.file.engine import file_io as io
 from pyiscsi_target.storage.raw import RawStore
 from tests.support.system.small_file_system import small_file_system
 

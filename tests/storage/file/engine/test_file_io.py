@@ -10,10 +10,10 @@ from itertools import count
 import pytest
 
 from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, StorageFault
-from pyiscsi_target.storage.file import blocking as module
-from pyiscsi_target.storage.file.blocking import remaining
-from pyiscsi_target.storage.file.blocking_budget import BlockingBudget
-from pyiscsi_target.storage.file.io import LITTLE_BYTES, FileIo
+from pyiscsi_target.storage.file.engine import blocking as module
+from pyiscsi_target.storage.file.engine.blocking import remaining
+from pyiscsi_target.storage.file.engine.blocking_budget import BlockingBudget
+from pyiscsi_target.storage.file.engine.file_io import LITTLE_BYTES, FileIo
 from tests.storage.conftest import NOWAIT, POSITIONED
 from tests.support.system.io_engines import without_aio
 

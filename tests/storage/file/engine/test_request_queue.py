@@ -10,9 +10,8 @@ import pytest
 
 from pyiscsi_target.storage.base import FlushFailed, ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.file import aio, direct_io, page_cache, request_queue
-from pyiscsi_target.storage.file.buffered_reads import BufferedReads
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo, aio, direct_io, page_cache, request_queue
+from pyiscsi_target.storage.file.engine.buffered_reads import BufferedReads
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.util.event_loop import PollingEventLoop

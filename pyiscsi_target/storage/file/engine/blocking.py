@@ -10,11 +10,11 @@ import stat
 import time
 from collections.abc import Sequence
 
-from ..base import Buffer, Extent, StorageError, StorageFault
-from .allocation import ZERO, allocate_mode, room_to_grow, set_length
+from ...base import Buffer, Extent, StorageError, StorageFault
+from ..allocation import ZERO, allocate_mode, room_to_grow, set_length
+from ..durability import sync_file
+from ..errors import storage_error
 from .calls import best_calls
-from .durability import sync_file
-from .faults import storage_error
 from .length import FileLength
 from .range_extents import ExtentFinder
 

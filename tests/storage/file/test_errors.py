@@ -4,7 +4,7 @@ import os
 import pytest
 
 from pyiscsi_target.storage.base import StorageFault
-from pyiscsi_target.storage.file.faults import open_error, storage_error
+from pyiscsi_target.storage.file.errors import open_error, storage_error
 
 
 @pytest.mark.parametrize(

@@ -17,15 +17,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from time import monotonic
 
-from ...util.event_loop import running_reactor
-from ..base import THREADS_PER_STORE, Buffer, Completion, OnComplete, StorageError
+from ....util.event_loop import running_reactor
+from ...base import THREADS_PER_STORE, Buffer, Completion, OnComplete, StorageError
+from ..workers import Job
 from .aio import DATA_SYNC, READ, WRITE, AioContext, Operation
 from .buffered_reads import BufferedReads
 from .device_queue import SPLIT_BYTES
 from .direct_io import DirectIo
 from .page_cache import shares_folio
 from .request import QueuedFile, Request, as_storage_error
-from .workers import Job
 
 QUEUE_DEPTH = 128
 SLOW_DISK_S = 0.1  # above this latency, a disk gets only as many requests as it has threads

@@ -7,8 +7,8 @@ import stat
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
+from ..file_system import EXT4, XFS, file_system_type, has_plain_extents
 from .aio import Operation
-from .file_system import EXT4, XFS, file_system_type, has_plain_extents
 
 MISSES_PER_REVIEW = 128
 HITS_PER_REVIEW = 16  # a cache that serves fewer reads than this per review is of little use

@@ -2,8 +2,8 @@ import threading
 
 import pytest
 
-from pyiscsi_target.storage.file import blocking_budget as module
-from pyiscsi_target.storage.file.blocking_budget import (
+from pyiscsi_target.storage.file.engine import blocking_budget as module
+from pyiscsi_target.storage.file.engine.blocking_budget import (
     CREDIT_S,
     LONGEST_PAUSE_S,
     REPAYMENT,

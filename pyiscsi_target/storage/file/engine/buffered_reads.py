@@ -14,11 +14,11 @@ from collections import deque
 from functools import partial
 from time import monotonic
 
-from ...util.event_loop import running_reactor
-from ...util.memory import page_aligned
+from ....util.event_loop import running_reactor
+from ....util.memory import page_aligned
+from ..workers import Job
 from .aio import NOWAIT, AioContext
 from .request import Handler, QueuedFile, Request, as_storage_error
-from .workers import Job
 
 MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling has timed out
 SCRATCH_BYTES = 256 * 1024  # larger reads are not polled

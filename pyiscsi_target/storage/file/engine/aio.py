@@ -22,8 +22,8 @@ from functools import cache, partial
 from struct import Struct
 from typing import Any, ClassVar, TypeVar
 
-from ...util.event_loop import running_reactor
-from ...util.memory import page_aligned
+from ....util.event_loop import running_reactor
+from ....util.memory import page_aligned
 
 READ, WRITE, DATA_SYNC = 0, 1, 3  # linux/aio_abi.h: IOCB_CMD_PREAD, _PWRITE, _FDSYNC
 DSYNC, NOWAIT = 0x02, 0x08  # linux/fs.h: RWF_DSYNC, RWF_NOWAIT

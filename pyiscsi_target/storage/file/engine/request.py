@@ -3,15 +3,15 @@
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from ..base import Buffer, OnComplete, StorageError, StorageFault
+from ...base import Buffer, OnComplete, StorageError, StorageFault
+from ..durability import Durability
+from ..freeze.probe import FreezeProbe
+from ..workers import Workers
 from .aio import Operation
 from .blocking_budget import BlockingBudget
 from .device_queue import DeviceQueue
-from .durability import Durability
-from .freeze import FreezeProbe
 from .length import FileLength
 from .page_cache import CachePolicy, WriteExclusion
-from .workers import Workers
 
 
 class Request(Operation):

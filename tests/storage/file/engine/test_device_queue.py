@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.storage.file import device_queue
-from pyiscsi_target.storage.file.device_queue import _count_in_flight
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo, device_queue
+from pyiscsi_target.storage.file.engine.device_queue import _count_in_flight
 from tests.support.storage.cold_file import PAGE, SIZE, cold_file
 from tests.support.storage.images import MIB
 from tests.support.storage.submitted import submit_read, submit_write, submitted

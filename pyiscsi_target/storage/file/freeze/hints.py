@@ -14,6 +14,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from ....util.mount_table import mount_table
+
 _OPENED = 0x20  # IN_OPEN
 _OF_DIRECTORY = 0x4000_0000  # IN_ISDIR
 _EVENT = struct.Struct("=iIII")  # watch, events, cookie, length of the name that follows
@@ -76,9 +78,8 @@ class FreezeHints:
 def _root_of_file_system(fd: int) -> bytes | None:
     """Return the mount point of an open file's file system, or None if its root is not visible."""
     fields = Path(f"/proc/self/fdinfo/{fd}").read_bytes().split()
-    mount = fields[fields.index(b"mnt_id:") + 1]
-    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
-        number, _, _, part, place, *_ = line.split()
-        if number == mount and part == b"/" and b" - overlay " not in line:
-            return place.decode("unicode_escape").encode("latin-1")  # a space is \040
+    mount_id = int(fields[fields.index(b"mnt_id:") + 1])
+    for mount in mount_table():
+        if mount.mount_id == mount_id and mount.root == "/" and mount.fs_type != "overlay":
+            return os.fsencode(mount.point)
     return None

@@ -7,7 +7,7 @@ copy the data. A hole may become data.
 import os
 import re
 
-from .file_system import is_remote
+from ..file_system import is_remote
 
 _MINIMUM_KERNEL = (5, 3)  # older kernels lack checks; see "Bugs" in copy_file_range(2)
 

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import islice
 from time import monotonic
 
-from ..base import Extent, Provisioning, append, end_of
-from .allocation import data_runs, extents
-from .faults import storage_error
-from .file_system import ZFS, file_system_type
+from ...base import Extent, Provisioning, append, end_of
+from ..allocation import data_runs, extents
+from ..errors import storage_error
+from ..file_system import ZFS, file_system_type
 
 REMEMBERED_S = 5.0  # how long a run of data is remembered; another program may punch holes
 POOL_SYNC_S = 0.02  # a lookup on ZFS that takes longer has waited for a pool sync

@@ -9,8 +9,8 @@ import pytest
 
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.file.allocation import data_runs
-from pyiscsi_target.storage.file.direct_io import DirectIo
-from pyiscsi_target.storage.file.sequential_writes import MIN_RUN_BYTES, SequentialWrites
+from pyiscsi_target.storage.file.engine.direct_io import DirectIo
+from pyiscsi_target.storage.file.engine.sequential_writes import MIN_RUN_BYTES, SequentialWrites
 from tests.support.storage.cold_file import PAGE, SIZE
 from tests.support.storage.images import MIB
 from tests.support.storage.submitted import submit_read, submit_write
@@ -22,8 +22,8 @@ RUN = MIN_RUN_BYTES
 @pytest.fixture(autouse=True)
 def always_inline(monkeypatch):
     """On a busy machine, threads would otherwise submit some writes without a first attempt."""
-    monkeypatch.setattr("pyiscsi_target.storage.file.direct_io.STALL_S", 60.0)
-    monkeypatch.setattr("pyiscsi_target.storage.file.blocking_budget.CREDIT_S", 60.0)
+    monkeypatch.setattr("pyiscsi_target.storage.file.engine.direct_io.STALL_S", 60.0)
+    monkeypatch.setattr("pyiscsi_target.storage.file.engine.blocking_budget.CREDIT_S", 60.0)
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ async def test_the_file_does_not_grow(thin_file):
 async def test_unflushed_data_ahead_is_kept(thin_file, monkeypatch, is_seen):
     if not is_seen:
         monkeypatch.setattr(
-            "pyiscsi_target.storage.file.sequential_writes.data_runs", lambda *_: iter(())
+            "pyiscsi_target.storage.file.engine.sequential_writes.data_runs", lambda *_: iter(())
         )
     await thin_file.write(RUN + 2 * PAGE + 512, [b"d" * 512])
     await append(thin_file, 0, RUN)

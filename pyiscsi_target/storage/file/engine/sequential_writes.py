@@ -13,11 +13,11 @@ import os
 from collections.abc import Callable
 from functools import partial
 
-from ...util.memory import page_aligned
+from ....util.memory import page_aligned
+from ..allocation import data_runs
+from ..workers import Job
 from .aio import Operation
-from .allocation import data_runs
 from .request import QueuedFile
-from .workers import Job
 
 MAX_WRITE_BYTES = 64 * 1024  # for larger writes, filling costs more than it saves
 MIN_RUN_BYTES = 128 * 1024

@@ -6,8 +6,8 @@ import random
 import pytest
 
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file import io
-from pyiscsi_target.storage.file.io import LITTLE_BYTES
+from pyiscsi_target.storage.file.engine import file_io as io
+from pyiscsi_target.storage.file.engine.file_io import LITTLE_BYTES
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
 from tests.support.system.loop_device import loop_device

@@ -2,7 +2,7 @@
 
 import random
 
-from pyiscsi_target.storage.file.page_cache import CachePolicy
+from pyiscsi_target.storage.file.engine.page_cache import CachePolicy
 
 
 def simulate(blocks, reads, depth):

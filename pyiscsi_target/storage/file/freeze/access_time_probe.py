@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from .file_system import c_library
+from ..file_system import c_library
 
 _NEVER_READ = (0, 0)  # access and modification time
 _AT_EMPTY_PATH, _STATX_ATIME = 0x1000, 0x20

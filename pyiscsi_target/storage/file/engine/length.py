@@ -8,7 +8,7 @@ import logging
 import os
 import stat
 
-from ..base import StorageError, StorageFault
+from ...base import StorageError, StorageFault
 
 _log = logging.getLogger(__name__)
 

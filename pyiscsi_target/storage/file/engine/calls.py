@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from io import FileIO
 
-from ..base import Buffer
+from ...base import Buffer
 
 IOV_MAX: int = os.sysconf("SC_IOV_MAX") if hasattr(os, "sysconf") else 16
 
@@ -104,7 +104,7 @@ if sys.platform == "win32":
         runs_inline = False
 
         def __init__(self, fd: int, *, writable: bool) -> None:
-            from .windows import OverlappedFile
+            from ..windows import OverlappedFile
 
             self._file = OverlappedFile(fd, writable=writable)
 

@@ -2,12 +2,12 @@
 
 `fsfreeze`, which virtual machine backups use, blocks every write until the file system is thawed.
 No signal interrupts that wait, so it must not happen on the event loop. On Linux, `pwritev` and
-`io_submit` wait even with RWF_NOWAIT, so the kernel is probed before the write: with `io_uring`, or
-with an `access_time` where io_uring is denied.
+`io_submit` wait even with RWF_NOWAIT, so the kernel is probed before the write: with io_uring, or
+with access times where io_uring is denied.
 
 Probing before every write would slow a busy disk, so a result is trusted for `TRUST_S`. A freeze
 that begins between the probe and the write would stall the event loop. However, a program must open
-the file system's root before it can freeze it (`freeze_hints`). For `IMMINENT_S` after that, all
+the file system's root before it can freeze it (`hints`). For `IMMINENT_S` after that, all
 writes use threads, and until `RECENT_S` every write probes. If the root cannot be watched, every
 write probes.
 """
@@ -19,10 +19,10 @@ from contextlib import ExitStack
 from functools import cache
 from time import monotonic
 
-from .access_time import access_time_probe
-from .file_system import TMPFS, file_system_type
-from .freeze_hints import FreezeHints
-from .io_uring import io_uring_probe
+from ..file_system import TMPFS, file_system_type
+from .access_time_probe import access_time_probe
+from .hints import FreezeHints
+from .io_uring_probe import io_uring_probe
 
 TRUST_S = 0.002
 IMMINENT_S = 0.25  # writes stopped at most 27 ms after the root was opened, on a busy machine

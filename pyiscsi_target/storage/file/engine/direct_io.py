@@ -11,12 +11,12 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 
-from ...util.event_loop import running_reactor
+from ....util.event_loop import running_reactor
+from ..workers import Job
 from .aio import DSYNC, NOWAIT, READ, WRITE, AioContext
 from .blocking_budget import SLOW_S
 from .request import Handler, QueuedFile, Request
 from .sequential_writes import SequentialWrites
-from .workers import Job
 
 STALL_S = 0.02  # above this latency, a queue below the file's device may be full
 

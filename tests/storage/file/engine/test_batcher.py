@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
-from pyiscsi_target.storage.file.batcher import Batcher
+from pyiscsi_target.storage.file.engine.batcher import Batcher
 
 
 async def test_who_comes_during_a_call_is_in_the_next_one_and_gets_its_error():

@@ -1,0 +1,79 @@
+"""Keeps the event loop from sleeping on the full request queue of a block device.
+
+RWF_NOWAIT does not prevent that sleep, either in `io_submit` or in the readahead that a buffered
+read starts, and on a hung device it never ends. While half of the queue may be in use, the device
+is therefore congested, and only threads read from its files or submit direct I/O.
+
+The server counts its own requests before they start, including the write-back of its syncs. Other
+requests, such as background write-back and those of other programs, are sampled from sysfs.
+"""
+
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+from time import monotonic
+from weakref import WeakValueDictionary
+
+DEFAULT_DEPTH = 64  # of SATA disks
+SPLIT_BYTES = 128 * 1024  # the block layer may split a request into parts of this size
+SAMPLE_S = 0.01  # how long a sample is trusted
+
+_IN_FLIGHT = 8  # the index in `stat`; see Linux's Documentation/block/stat.rst
+
+
+class DeviceQueue:
+    """The request queue of the disk that has the sysfs directory `disk`, if that is known.
+
+    Users subtract their block layer requests from `room` while these are in flight. A hot path may
+    skip `is_congested` if `room` is not negative and `clear_until_s` has not passed.
+    """
+
+    __slots__ = ("__weakref__", "_limit", "_sampled_until_s", "_stat", "clear_until_s", "room")
+
+    def __init__(self, disk: Path | None = None) -> None:
+        depth = 0
+        if disk is not None:
+            with suppress(OSError, ValueError):
+                depth = int((disk / "queue/nr_requests").read_text())
+        self.room = self._limit = (depth or DEFAULT_DEPTH) // 2
+        self._stat = None if disk is None else os.fsencode(disk / "stat")
+        self.clear_until_s = self._sampled_until_s = 0.0
+
+    def is_congested(self) -> bool:
+        """Return whether starting a request may block."""
+        if self.room < 0:
+            return True
+        if (now_s := monotonic()) > self._sampled_until_s:
+            self._sampled_until_s = now_s + SAMPLE_S
+            if self._stat is None or _count_in_flight(self._stat) < self._limit:
+                self.clear_until_s = self._sampled_until_s
+        return now_s > self.clear_until_s
+
+
+def _count_in_flight(statistics: bytes) -> int:
+    """Read a disk's `stat` file. It is not kept open, because the disk may be removed."""
+    try:
+        fd = os.open(statistics, os.O_RDONLY)
+        try:
+            return int(os.read(fd, 512).split()[_IN_FLIGHT])
+        finally:
+            os.close(fd)
+    except (OSError, ValueError, IndexError):
+        return 0
+
+
+_queues: WeakValueDictionary[object, DeviceQueue] = WeakValueDictionary()
+
+
+def device_queue(fd: int) -> DeviceQueue:
+    """Return the queue of an open block device, or of the device that holds an open file."""
+    status = os.fstat(fd)
+    number = status.st_rdev if stat.S_ISBLK(status.st_mode) else status.st_dev
+    disk = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
+    if not os.path.isdir(disk):  # btrfs, ZFS and overlays have no single device
+        return _queues.setdefault(number, DeviceQueue())
+    disk = disk.resolve()
+    if os.path.exists(disk / "partition"):
+        disk = disk.parent
+    return _queues.get(disk) or _queues.setdefault(disk, DeviceQueue(disk))

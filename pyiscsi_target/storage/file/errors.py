@@ -1,0 +1,59 @@
+"""Maps errno values to `StorageFault`."""
+
+import errno
+
+from ...util.os_errors import reason
+from ..base import StorageError, StorageFault
+from ..devices.refusals import why_refused
+
+FAULTS: dict[int, StorageFault] = {
+    errno.ENOSPC: StorageFault.OUT_OF_SPACE,
+    errno.EDQUOT: StorageFault.OUT_OF_SPACE,
+    errno.EFBIG: StorageFault.OUT_OF_SPACE,
+    errno.EROFS: StorageFault.READ_ONLY,
+    errno.EPERM: StorageFault.READ_ONLY,
+    errno.EACCES: StorageFault.READ_ONLY,
+    errno.ENODEV: StorageFault.GONE,
+    errno.ENXIO: StorageFault.GONE,
+    errno.ESTALE: StorageFault.GONE,
+    errno.EBADF: StorageFault.GONE,
+}
+"""Errors of operations on an open image; every other errno is a fault of the medium."""
+
+_UNREACHABLE = (
+    "ESTALE", "ETIMEDOUT", "ENOTCONN", "ECONNREFUSED", "ECONNRESET", "ECONNABORTED", "EHOSTDOWN",
+    "EHOSTUNREACH", "ENETDOWN", "ENETUNREACH",
+)  # fmt: skip
+
+OPEN_FAULTS: dict[int, StorageFault] = {
+    # An unreachable network file system. Windows lacks some of these names.
+    **{getattr(errno, it): StorageFault.MISSING for it in _UNREACHABLE if hasattr(errno, it)},
+    errno.ENOENT: StorageFault.MISSING,
+    errno.ENOTDIR: StorageFault.MISSING,
+    errno.ENXIO: StorageFault.MISSING,
+    errno.ENODEV: StorageFault.MISSING,
+    errno.EBUSY: StorageFault.BUSY,
+    errno.ETXTBSY: StorageFault.BUSY,
+    errno.EROFS: StorageFault.READ_ONLY,
+    errno.EACCES: StorageFault.READ_ONLY,
+    errno.EPERM: StorageFault.READ_ONLY,
+    errno.ENOSPC: StorageFault.OUT_OF_SPACE,
+    errno.EDQUOT: StorageFault.OUT_OF_SPACE,
+    errno.EIO: StorageFault.MEDIUM,
+}
+"""Errors of opening an image; every other errno means that the image is not valid."""
+
+
+def storage_error(
+    error: OSError, action: str, name: str, offset_bytes: int | None = None
+) -> StorageError:
+    """Return the `StorageError` for a failed `action`, such as "read", on the open image `name`."""
+    fault = FAULTS.get(error.errno or 0, StorageFault.MEDIUM)
+    where = "" if offset_bytes is None else f" at byte {offset_bytes}"
+    return StorageError(fault, f"{name}: {action}{where}: {reason(error)}", offset_bytes)
+
+
+def open_error(error: OSError, name: str) -> StorageError:
+    """Return the `StorageError` for an image that could not be opened or created."""
+    fault = OPEN_FAULTS.get(error.errno or 0, StorageFault.INVALID)
+    return StorageError(fault, f"{name}: {why_refused(error) or reason(error)}")
