@@ -1,11 +1,13 @@
 """From an empty directory to a running two-node cluster, using only the web UI."""
 
+import asyncio
 import contextlib
 import os
 import pty
 import re
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 from playwright.async_api import expect
@@ -53,6 +55,11 @@ async def connect(powershell, node, *, has_secret=True):
     return await Session.connect(portal, given["NodeAddress"], initiator)
 
 
+async def continue_after(event, route):
+    await event.wait()
+    await route.continue_()
+
+
 async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
     with serving_in_a_terminal(tmp_path) as url:
         async with showing(browser, url, permissions=["clipboard-read"]) as page:
@@ -67,7 +74,13 @@ async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
             await confirm(page, {"IQN": "\n".join(NODES)})
             await press(page, "Close")
             await press(page, "Enable CHAP")
+            # While the new commands are loading, the cached ones without CHAP must not be shown.
+            respond = asyncio.Event()
+            await page.route("**/api/connect?*", partial(continue_after, respond))
             await confirm(page, {})
+            await expect(page.get_by_role("dialog")).to_contain_text("Loading…")
+            await expect(page.locator(".connect")).to_have_count(0)
+            respond.set()
             await page.get_by_role("dialog").get_by_role("button", name="Copy: Set-Service").click()
             powershell = await page.evaluate("navigator.clipboard.readText()")
             await press(page, "Close")

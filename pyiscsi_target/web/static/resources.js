@@ -10,14 +10,15 @@ const cache = new Map(); // by path
 let generation = 0;
 
 // Return the last `value` of a GET request (null at first) and its `error`. The request is repeated
-// when `version` changes or the value is older than `maxAge`, and the page is then redrawn.
+// when `version` changes or the value is older than `maxAge`, and the page is then redrawn. Until
+// a response for this `version` has arrived, `isOutdated` is true.
 export function resource(path, version = null, maxAge = MAX_AGE_MS) {
-  if (!cache.has(path)) cache.set(path, { value: null, error: null, version: null, at: 0, isLoading: false });
+  if (!cache.has(path)) cache.set(path, { value: null, valueVersion: null, error: null, version: null, at: 0, isLoading: false });
   const entry = cache.get(path);
   const wanted = `${generation} ${version}`;
   const isStale = entry.version !== wanted || performance.now() - entry.at > (entry.error ? RETRY_MS : maxAge);
   if (isStale && !entry.isLoading) load(path, entry, wanted);
-  return entry;
+  return { value: entry.value, error: entry.error, isOutdated: entry.valueVersion !== wanted };
 }
 
 // Mark all cached responses as stale, because an action has changed something.
@@ -29,7 +30,7 @@ export function invalidate() {
 async function load(path, entry, version) {
   Object.assign(entry, { isLoading: true, version });
   try {
-    Object.assign(entry, { value: await send("GET", path), error: null });
+    Object.assign(entry, { value: await send("GET", path), valueVersion: version, error: null });
   } catch (error) {
     entry.error = error.message;
   }

@@ -22,8 +22,9 @@ let selected = "Windows";
 
 // `secret`: a CHAP secret to insert into the commands.
 export function connectCommands(status, target, { secret } = {}) {
-  const { value, error } = resource(`api/connect?${new URLSearchParams({ target })}`, configVersion(status));
-  if (!value) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
+  const { value, error, isOutdated } = resource(`api/connect?${new URLSearchParams({ target })}`, configVersion(status));
+  // Commands from before a change, such as enabling CHAP, would be copied and then fail.
+  if (isOutdated) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
   const { title, commands } = value.systems.find(({ name }) => name === selected);
   const inserts = /^[\w.-]+$/.test(secret ?? ""); // other secrets need different quoting in each shell
   const text = commands.join("\n");
