@@ -10,11 +10,14 @@ nothing, and `device_server.execute` runs the command instead. Otherwise there a
   a shared range lock, so aborts, PREEMPT, quiesces and COMPARE AND WRITE treat it like any other.
 """
 
+import logging
 from collections.abc import Sequence
 from struct import Struct
 from time import monotonic, time
 from typing import Protocol, final
+from weakref import WeakSet
 
+from ..log import log_event
 from ..storage.base import Buffer, OnComplete, StorageError
 from .commands.read_write import FUA
 from .commands.table import COMMANDS
@@ -29,6 +32,9 @@ _ROWS = {row.opcode: row for row in COMMANDS if row.service_action is None}
 _NOT_PERIPHERAL = 0xFF00_FFFF_FFFF_FFFF  # LUN bits that are zero in peripheral device addressing
 _RUNNING = TaskState.RUNNING  # looking up an enum member is slow
 _new = object.__new__
+
+_log = logging.getLogger(__name__)
+_with_logged_bug: WeakSet[LogicalUnit] = WeakSet()
 
 # CDBs: operation code, flags (FUA and others), LBA, blocks, group number and control
 _decode_10 = Struct(">BBIBHB").unpack_from
@@ -147,7 +153,8 @@ class FastPath:
                 must_wait = durable and not store.capabilities.volatile
                 if must_wait or not store.write_now(offset, data):
                     outcome = self._submit(lu, lun, cdb, lba, blocks, data, durable)
-        except Exception:
+        except Exception as error:
+            _log_if_unexpected(lu, opcode, error)
             return None  # the slow path repeats the operation, and reports its error
         if outcome is None:
             return None
@@ -186,6 +193,14 @@ class FastPath:
             return None
         task.start(self._nexus, lu, lun, cdb, lba, blocks)
         return task
+
+
+def _log_if_unexpected(lu: LogicalUnit, opcode: int, error: Exception) -> None:
+    """Log a bug, which would otherwise only show as slowness. Each disk logs at most one."""
+    if not isinstance(error, StorageError) and lu not in _with_logged_bug:
+        _with_logged_bug.add(lu)
+        command = f"{opcode:02x}h"
+        log_event(_log, logging.ERROR, "internal_error", disk=lu.name, command=command, exc=error)
 
 
 def _is_forbidden(lu: LogicalUnit, nexus: MappedNexus, access: Access) -> bool:

@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import asdict
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi import fast_path
@@ -265,3 +266,15 @@ async def test_both_ways_give_the_same(tmp_path, monkeypatch):
     assert len(short) == len(long)
     for one, other in zip(short, long, strict=True):
         assert one == other
+
+
+async def test_a_bug_in_the_fast_path_is_logged_once_and_the_commands_succeed(tmp_path):
+    async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
+        peer = await live.log_in()
+        store = live.hold(held_from=MIB)
+        store.read_now = Mock(side_effect=[ZeroDivisionError, False] * 3)
+        for _ in range(3):
+            assert (await peer.command(read_16(0, 1), read_bytes=BLOCK)).data == bytes(BLOCK)
+        assert store.read_now.call_count == 6  # once on each path
+        assert live.events("internal_error") == [{"disk": "disk", "command": "88h"}]
+        live.allowed_error = "internal_error"

@@ -132,6 +132,7 @@ def serving(
         if process.running:
             status = process.stop()
             assert status == 0, f"drained with exit {status}:\n{process.output}"
+        assert not process.matches(r"event=internal_error\b"), process.output
 
 
 def events(process: Child, name: str) -> list[dict[str, str]]:
