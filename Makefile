@@ -1,46 +1,46 @@
-# serve: the lab disks, from a fresh clone.  test: all features.  test-all: also what takes long.
-# test-hosts: Linux as the initiator, in QEMU.
-# check: lint and types.  bench: against tgtd.  docs: the website and the man page, in docs/_build.
+# `make serve` serves the lab disks. CONTRIBUTING.md describes the other targets.
 PYTHON ?= python3
 CONFIG ?= configs/lab.toml
 ARGS ?=
 BIN := .venv/bin
 
-.PHONY: serve demo-cluster test test-all test-hosts check bench docs dev clean
+.PHONY: serve demo-cluster test test-all test-hosts check bench tools docs dev clean
 
 serve: .venv/runtime
 	$(BIN)/pyiscsi-target serve $(CONFIG)
 
-# One process more than there are processors, because many tests wait. Containers often keep Python
-# from caching bytecode: then every process would compile everything anew.
+# One worker more than there are processors, because many tests wait. Containers often disable
+# Python's bytecode cache, and then every process would compile every module again.
 PROCESSES := $(shell expr $$(nproc 2>/dev/null || echo 2) + 1)
-PYTEST := env -u PYTHONDONTWRITEBYTECODE \
-	$(BIN)/python -m pytest --numprocesses $(PROCESSES) --maxprocesses 8 --dist worksteal
+PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
+PARALLEL := --numprocesses $(PROCESSES) --maxprocesses 8 --dist worksteal
 
-test: .venv/dev
-	scripts/install-test-tools
-	$(PYTEST) -m "not slow and not hosts" $(ARGS)
+test: .venv/test
+	@scripts/install-test-tools
+	$(PYTEST) $(PARALLEL) -m "not slow and not hosts" $(ARGS)
 
-test-all: .venv/dev
-	scripts/install-test-tools
-	$(PYTEST) -m "not hosts" $(ARGS)
+# With ARGS, which select tests, the Linux guest is left to `make test-hosts`.
+test-all: .venv/test tools
+	$(PYTEST) $(PARALLEL) --require-tools -m "not hosts" $(ARGS)
+	$(if $(ARGS),,$(MAKE) test-hosts ARGS="-m 'hosts and not slow'")
 
 # In one process, because the tests share a guest.
-test-hosts: .venv/dev
-	scripts/install-test-tools
-	$(BIN)/python -m pytest -m hosts $(ARGS) tests/kernel
+test-hosts: .venv/test tools
+	$(PYTEST) --require-tools -m hosts $(ARGS) tests/kernel
 
-# Two machines in QEMU with PostgreSQL and Pacemaker; one loses its power. Emulated, it takes 10 minutes or more.
-demo-cluster: .venv/dev
-	scripts/install-test-tools
+# Two QEMU guests run PostgreSQL and Pacemaker, and one is powered off. Without KVM, this takes
+# 10 minutes or more.
+demo-cluster: .venv/test tools
 	$(BIN)/python -m tests.kernel.sql_cluster
 
 check: .venv/dev
 	scripts/check
 
-bench: .venv/dev
-	scripts/install-test-tools
+bench: .venv/test tools
 	$(BIN)/python -m bench $(ARGS)
+
+tools: .venv/bin/python
+	@scripts/install-test-tools --all
 
 docs: .venv/docs
 	$(BIN)/sphinx-build -q -W --keep-going -c docs . docs/_build
@@ -61,9 +61,13 @@ dev: .venv/dev
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
 	@touch $@
 
+.venv/test: .venv/bin/python pyproject.toml
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test]'
+	@touch $@ .venv/runtime
+
 .venv/dev: .venv/bin/python pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[test,check]'
-	@touch $@ .venv/runtime
+	@touch $@ .venv/runtime .venv/test
 
 .venv/docs: .venv/bin/python pyproject.toml
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'

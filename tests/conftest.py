@@ -1,48 +1,39 @@
-"""Which tests are slow, how many examples they take, that nobody seems to freeze the disks, and the
-Ceph cluster for all."""
+"""The test tiers, the event loop, missing tools, and the fixtures that all directories share."""
 
 import gc
 from collections import Counter
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import settings
 
-from pyiscsi_target.storage.file import device_queue, freeze
+from pyiscsi_target.util.event_loop import PollingEventLoop
 from tests.support.ceph.cluster import running_ceph
 from tests.support.system.io_engines import ENGINES
+from tests.support.system.process import NOT_INSTALLED
 
 settings.register_profile("quick", deadline=None, max_examples=25)
 settings.register_profile("thorough", deadline=None)  # the tests assert no timings
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--require-tools", action="store_true", help="fail a test that lacks a tool; do not skip it"
+    )
 
 
 def pytest_configure(config):
     settings.load_profile("quick" if "not slow" in config.option.markexpr else "thorough")
 
 
+def pytest_asyncio_loop_factories():
+    """Run async tests on the server's own event loop."""
+    return {"server": PollingEventLoop}
+
+
 def pytest_collection_finish():
-    """Tests that look for leaks call `gc.collect`. It need not look at thousands of tests, too."""
+    """Exclude the collected tests from `gc.collect`, which the checks for leaks call."""
     gc.collect()
     gc.freeze()
-
-
-@pytest.fixture(autouse=True, scope="session")
-def unwatched_roots():
-    """Every write asks whether it may. Else any program that opens `/` would send it to a thread,
-    because a freeze may follow.
-    """
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(freeze, "_hints", SimpleNamespace(watch=lambda fd: False))
-        yield
-
-
-@pytest.fixture(autouse=True)
-def uncongested_devices():
-    """Otherwise the I/O of other tests, or of a busy machine, would send reads to threads."""
-    device_queue._queues.clear()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(device_queue, "_count_in_flight", lambda path: 0)
-        yield
 
 
 @pytest.fixture(params=ENGINES, ids=lambda engine: engine.name)
@@ -59,28 +50,58 @@ def ceph(tmp_path_factory):
         yield cluster
 
 
+# Tiers
+
+
 def _is_external(item):
     """Return True if the test depends on a guest, a browser, Wine or Ceph."""
     fixtures = {"browser", "ceph", "windows"}.intersection(getattr(item, "fixturenames", ()))
-    starts_ceph = item.path.name in ("test_ceph.py", "test_ceph_page.py", "test_ceph_pair.py")
-    return bool(fixtures) or starts_ceph or item.nodeid.startswith("tests/kernel/")
+    is_marked = item.get_closest_marker("external") is not None
+    return bool(fixtures) or is_marked or item.nodeid.startswith("tests/kernel/")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """With `slow(after=N)`, the first N cases of a test are not slow.
+    """Apply `slow(after=N)`, and leave the external tests to `make test-all`.
 
-    They still take longer than others, so they come first: no process waits for them at the end.
+    Long tests are moved to the front, so that no worker waits for them at the end.
     """
-    for item in filter(_is_external, items):
-        item.add_marker("external")
-    long = [item for item in items if item.get_closest_marker("slow") is not None]
-    items[:] = [*long, *(item for item in items if item.get_closest_marker("slow") is None)]
-    cases: Counter[str] = Counter()
-    for item in long:
-        mark = item.get_closest_marker("slow")
-        assert mark is not None
-        test = item.nodeid.partition("[")[0]
-        cases[test] += 1
-        if cases[test] <= mark.kwargs.get("after", 0):
-            item.own_markers.remove(mark)
+    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
+    cases = Counter()
+    for item in items:
+        if (mark := item.get_closest_marker("slow")) is not None:
+            test = item.nodeid.partition("[")[0]
+            cases[test] += 1
+            if cases[test] <= mark.kwargs.get("after", 0):
+                item.own_markers.remove(mark)
+        if _is_external(item):
+            item.add_marker("external")
+            if item.get_closest_marker("hosts") is None:
+                item.add_marker("slow")
+
+
+# Skipped tests
+
+
+def _skip_reason(report):
+    return report.longrepr[2].removeprefix("Skipped: ")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    is_skipped = report.skipped and not hasattr(report, "wasxfail")
+    if is_skipped and item.config.option.require_tools:
+        reason = _skip_reason(report)
+        if reason.endswith(NOT_INSTALLED):
+            report.outcome, report.longrepr = "failed", f"{reason}: see scripts/install-test-tools"
+    return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    """List why tests were skipped, one line for each reason."""
+    reasons = Counter(map(_skip_reason, terminalreporter.stats.get("skipped", ())))
+    if reasons:
+        terminalreporter.section("skipped")
+    for reason, count in reasons.most_common():
+        terminalreporter.line(f"{count:5}  {reason}")

@@ -1,7 +1,6 @@
 """Without permissions on a file system, others still cannot control the server or see its token."""
 
 import asyncio
-import shutil
 import stat
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, token
 from pyiscsi_target.cli import main
 from tests.support.servers.live import MIB, config_of, recording, serving
 from tests.support.storage.images import sparse_image
+from tests.support.system.process import tool
 from tests.support.system.small_file_system import small_file_system
 
 TOKEN = "a-token-of-an-older-version"
@@ -183,14 +183,13 @@ def test_a_new_token_is_not_written_to_an_old_file(tmp_path):
 @pytest.fixture(params=["umask=000", "umask=077"])
 def exfat(tmp_path, request):
     """A file system that cannot hold Unix sockets."""
-    if shutil.which("mount.exfat-fuse") is None or shutil.which("mkfs.exfat") is None:
-        pytest.skip("needs exfat-fuse and exfatprogs")
+    tool("mount.exfat-fuse")
     image, mounted = sparse_image(tmp_path / "exfat.fs", 32 * MIB), tmp_path / "exfat"
     mounted.mkdir()
-    subprocess.run(["mkfs.exfat", image], check=True, capture_output=True)
+    subprocess.run([tool("mkfs.exfat"), image], check=True, capture_output=True)
     mount = ["mount", "-t", "exfat-fuse", "-o", f"loop,{request.param}", str(image), str(mounted)]
     if subprocess.run(mount, capture_output=True).returncode:
-        pytest.skip("nothing can be mounted here")
+        pytest.skip("needs root and FUSE")
     yield mounted
     subprocess.run(["umount", "--lazy", mounted], check=True)
 

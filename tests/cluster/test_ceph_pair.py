@@ -270,6 +270,7 @@ async def test_the_clock_of_a_gateway_decides_nothing(pair, tmp_path):
 
 
 @pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.external
 async def test_the_clock_of_the_monitor_decides_nothing(tmp_path):
     clock = FakeClock(tmp_path)
     (tmp_path / "ceph").mkdir()

@@ -399,6 +399,7 @@ async def test_an_image_that_is_mirrored_to_another_cluster(images, tmp_path):
 
 
 @pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.external
 async def test_an_osd_that_does_not_answer_stops_only_its_own_disks(tmp_path):
     """Many large reads wait for it."""
     (tmp_path / "ceph").mkdir()
@@ -437,6 +438,7 @@ async def test_an_osd_that_does_not_answer_stops_only_its_own_disks(tmp_path):
 
 
 @pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.external
 async def test_writes_wait_until_an_osd_has_restarted(tmp_path):
     (tmp_path / "ceph").mkdir()
     with running_ceph(tmp_path / "ceph", store="bluestore") as cluster:
@@ -456,6 +458,7 @@ async def test_writes_wait_until_an_osd_has_restarted(tmp_path):
 
 
 @pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.external
 async def test_writes_wait_until_the_cluster_does_without_an_osd(tmp_path):
     (tmp_path / "ceph").mkdir()
     with running_ceph(tmp_path / "ceph", osds=3, copies=2) as cluster:
@@ -476,6 +479,7 @@ async def test_writes_wait_until_the_cluster_does_without_an_osd(tmp_path):
 
 
 @pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.external
 async def test_the_rights_in_the_documentation_are_enough(tmp_path):
     page = (ROOT / "docs" / "high-availability.md").read_text(encoding="utf-8")
     command = re.search(r"ceph auth get-or-create client\.iscsi mon '(.+?)' osd '(.+?)'", page)

@@ -32,7 +32,7 @@ from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
 from tests.support.frontends.disk_commands import done, refused
 from tests.support.protocol.peer import PATIENCE_S
-from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, run_on_server_loop, serving
 from tests.support.storage.images import sparse_image
 from tests.support.storage.store import MemoryStore
 from tests.support.system.loop_device import loop_device
@@ -330,13 +330,13 @@ async def test_accept_a_smaller_size_with_a_running_server(tmp_path):
 def test_accept_a_smaller_size_without_a_server(tmp_path):
     image = sparse_image(tmp_path / "a.img", SIZE)
     disks = {"a": {"path": "a.img"}}
-    assert not asyncio.run(reasons(tmp_path, disks))
+    assert not run_on_server_loop(reasons(tmp_path, disks))
     done("resize", image, SIZE // 2)  # which knows no config
-    accept(asyncio.run(reasons(tmp_path, disks))["a"], tmp_path / "config.toml")
-    assert not asyncio.run(reasons(tmp_path, disks))
+    accept(run_on_server_loop(reasons(tmp_path, disks))["a"], tmp_path / "config.toml")
+    assert not run_on_server_loop(reasons(tmp_path, disks))
     os.truncate(image, SIZE // 4)
     disks["a"]["size"] = str(SIZE // 4)  # the config says it as well
-    assert not asyncio.run(reasons(tmp_path, disks))
+    assert not run_on_server_loop(reasons(tmp_path, disks))
 
 
 async def test_initiators_cannot_change_the_format_of_a_disk(tmp_path):

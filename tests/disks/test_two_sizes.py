@@ -1,7 +1,5 @@
 """Served VHDs with two sizes (see `storage.vhd.sizes`) keep the one that hosts know."""
 
-import asyncio
-
 import pytest
 
 from pyiscsi_target.disks.identities import DOCUMENT
@@ -11,7 +9,7 @@ from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of
 from tests.support.frontends.disk_commands import done
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import config_of, run_on_server_loop, serving
 from tests.support.storage.vhd_files import made_by, put
 
 SIZE = 33 << 20
@@ -24,7 +22,7 @@ def served_size(folder, *, read_only=False):
         async with serving(config_of(folder, disks=disks), folder) as live:
             return live.app._disks.by_name["disk"].unit.store.size_bytes
 
-    return asyncio.run(run())
+    return run_on_server_loop(run())
 
 
 def as_left_by_an_older_version(folder):

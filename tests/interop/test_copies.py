@@ -8,7 +8,7 @@ import pytest
 
 from pyiscsi_target.client import Portal, Session
 from tests.interop.sg_devices import SgTools
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import config_of, run_on_server_loop, serving
 from tests.support.servers.server import TARGET
 from tests.support.storage.images import MIB, random_image
 from tests.support.system.process import run_tool
@@ -56,7 +56,7 @@ def test_qemu_copies_a_disk_without_reading_it(tmp_path, other):
             await asyncio.to_thread(run_tool, [*command, copies.url(0), copies.url(1)])
             await copies.require_copy()
 
-    asyncio.run(run())
+    run_on_server_loop(run())
 
 
 def test_sg_xcopy_copies_a_disk(tmp_path):
@@ -75,4 +75,4 @@ def test_sg_xcopy_copies_a_disk(tmp_path):
                     await tools.run("sg_xcopy", "if=/dev/sg-lun-0", "of=/dev/sg-lun-1", "bs=512")
             await copies.require_copy()
 
-    asyncio.run(run())
+    run_on_server_loop(run())

@@ -5,7 +5,6 @@
 
 import json
 import re
-import shutil
 import sys
 
 import pytest
@@ -13,14 +12,12 @@ import pytest
 from tests.support.servers.server import ROOT
 from tests.support.system.process import run_tool
 
-POWERSHELL = shutil.which("pwsh") or shutil.which("pwsh", path=str(ROOT / ".venv/conda/bin"))
+POWERSHELL = "pwsh"
 
 TIMEOUT_S = 600  # the longest run takes 30 s; other tests may need the processors, too
 
 pytestmark = [
-    pytest.mark.skipif(
-        POWERSHELL is None, reason="PowerShell is not installed, and Debian has no package of it"
-    ),
+    pytest.mark.slow,
     pytest.mark.timeout(TIMEOUT_S + 20),
 ]
 

@@ -1,6 +1,5 @@
 """Disks that an older version has served keep their parents, and their size."""
 
-import asyncio
 from dataclasses import replace
 
 import pytest
@@ -10,7 +9,7 @@ from pyiscsi_target.state.store import StateStore
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of, parse_footer
 from tests.support.frontends.disk_commands import done, refused
-from tests.support.servers.live import config_of, serving
+from tests.support.servers.live import config_of, run_on_server_loop, serving
 
 MIB = 1 << 20
 
@@ -24,7 +23,7 @@ def serve(folder, disk):
             served = live.app._disks.by_name["disk"]
             return served.why_not_ready, served.unit.store.size_bytes
 
-    return asyncio.run(run())
+    return run_on_server_loop(run())
 
 
 def forget(folder, *keys):

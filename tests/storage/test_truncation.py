@@ -1,7 +1,6 @@
 """A raw disk whose end is missing is told from a whole one by what it holds."""
 
 import os
-import shutil
 import struct
 import zlib
 
@@ -73,8 +72,6 @@ def test_a_gpt(image, block_bytes):
     ["mkfs.ext4 -q -F", "mkfs.xfs -q", "mkfs.btrfs -q", "mkfs.ntfs -q -f -F", "mkfs.vfat -F 32"],
 )
 def test_a_file_system_without_partitions(image, command):
-    if shutil.which(command.split()[0]) is None:
-        pytest.skip(f"{command.split()[0]} is not installed")
     run_tool([*command.split(), image])
     assert why_incomplete(image) is None
     os.truncate(image, SIZE - 4 * MIB)

@@ -3,9 +3,9 @@
 import json
 import os
 import re
+import select
 import signal
 import socket
-import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, IncompleteRead
@@ -233,15 +233,16 @@ def test_python_itself_is_started_from_a_virtual_environment_on_windows(monkeypa
 # Start and end
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs pidfd_open")
 def test_a_stop_does_not_wait_for_clients(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)
         with page.ask("/api/stream") as stream:
             assert stream.readline()
-            web = page.process()
-            assert server.process.stop() == 0
-            # The server does not wait for SIGKILL to take effect.
-            assert any(not _runs(web) for _ in range(1000))
+            with open(os.pidfd_open(page.process())) as web:
+                assert server.process.stop() == 0
+                # The server does not wait for SIGKILL to take effect.
+                assert select.select([web], [], [], TIMEOUT_S)[0], "the web process still runs"
 
 
 def test_it_ends_with_a_killed_server(tmp_path):
@@ -294,8 +295,3 @@ def test_faults_must_be_allowed(tmp_path):
         page = Page(server, tmp_path)
         answer = page.json("/api/faults", "POST", {"stall": True}, page.token(), status=400)
     assert answer == {"detail": "fault injection is disabled; start the server with --allow-faults"}
-
-
-def _runs(pid):
-    state = subprocess.run(["ps", "-o", "stat=", str(pid)], capture_output=True, text=True).stdout
-    return bool(state) and not state.startswith("Z")

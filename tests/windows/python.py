@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path, PureWindowsPath
 
 from tests.support.servers.server import ROOT
-from tests.support.system.process import run_tool
+from tests.support.system.process import run_tool, tool
 
 VERSION = "3.13"
 _LINKER = "x86_64-w64-mingw32-ld"
@@ -54,18 +54,14 @@ class WindowsPython:
         return str(path) if os.name == "nt" else str(PureWindowsPath(f"Z:{path}"))
 
 
-def missing_tools():
-    """What has to be installed first."""
-    tools = ("micromamba", "wine", _LINKER)
-    return [] if os.name == "nt" else [name for name in tools if shutil.which(name) is None]
-
-
 def windows_python():
     """Set it up if necessary, which takes a minute or two."""
     if os.name == "nt":
         return WindowsPython()
     import fcntl
 
+    for name in ("micromamba", "wine", _LINKER):
+        tool(name)
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyiscsi-target"
     made_from = Path(__file__).read_text(encoding="utf-8") + "\n".join(_LIBRARIES)
     folder = cache / f"windows-{hashlib.sha256(made_from.encode()).hexdigest()[:16]}"

@@ -18,7 +18,7 @@ from pyiscsi_target.storage.file.lock import lock_image
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.disk_commands import done
-from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.live import MIB, config_of, run_on_server_loop, serving
 from tests.support.storage.images import sparse_image
 
 DISKS: dict[str, dict[str, Any]] = {
@@ -56,10 +56,10 @@ def test_a_disk_that_was_made_smaller_is_served(tmp_path, running):
         ("resize", "data", 9 * MIB),
         ("restore", "small", "data"),
     ):
-        asyncio.run(serve(*command))
+        run_on_server_loop(serve(*command))
         if not running:
             change(*command)
-    asyncio.run(serve())
+    run_on_server_loop(serve())
     assert (tmp_path / "data.img").stat().st_size == 8 * MIB
 
 
@@ -76,7 +76,7 @@ def run(request, tmp_path):
             live.allowed_error = "disk_not_ready"
             return await asyncio.to_thread(command)
 
-    return lambda *arguments: asyncio.run(run(*arguments))
+    return lambda *arguments: run_on_server_loop(run(*arguments))
 
 
 @pytest.fixture

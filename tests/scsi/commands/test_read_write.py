@@ -1,6 +1,7 @@
 """READ and WRITE in all sizes, against a disk of 512-byte blocks in memory."""
 
 import struct
+from unittest import mock
 
 import pytest
 
@@ -98,7 +99,9 @@ def test_six_byte_length_of_zero_is_256_blocks(lu, nexus):
 
 def test_six_byte_lba_has_21_bits(nexus):
     lu = make_disk(size_bytes=1 << 40)
-    assert read_write.write_length_6(lu, build(WRITE, 6, 0x1FFFFF, 1)) == BLOCK
+    with mock.patch.object(lu.store, "read_now", return_value=True) as read_now:
+        assert run(lu, nexus, build(READ, 6, 0x1FFFFF, 1)).status == Status.GOOD
+    assert read_now.call_args.args[0] == 0x1FFFFF * BLOCK
 
 
 @pytest.mark.parametrize("size", [10, 12, 16])

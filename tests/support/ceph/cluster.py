@@ -4,16 +4,13 @@ Pool `rbd` is there when the cluster has started. All ports are on loopback.
 """
 
 import contextlib
-import shutil
 import socket
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from tests.support.system.process import INSTALL_HINT, Child, run_tool, tool
+from tests.support.system.process import Child, run_tool, tool
 
 _CONF = """
 [global]
@@ -143,8 +140,7 @@ def running_ceph(folder: Path, **options: Any) -> Iterator[CephCluster]:
     `options`: those of `CephCluster`.
     """
     for program in ("ceph-mon", "ceph-osd", "ceph", "rbd"):
-        if shutil.which(program) is None:
-            pytest.skip(f"{program} is not installed: {INSTALL_HINT}")
+        tool(program)
     cluster = CephCluster(folder, **options)
     try:
         yield cluster

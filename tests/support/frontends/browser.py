@@ -7,7 +7,7 @@ from typing import Any
 
 from playwright.async_api import Browser, Locator, Page, async_playwright, expect
 
-from tests.support.system.process import INSTALL_HINT, tool
+from tests.support.system.process import missing_tool, tool
 
 AXE = Path(__file__).resolve().parents[3] / ".venv/npm/node_modules/axe-core/axe.min.js"
 
@@ -17,8 +17,9 @@ expect.set_options(timeout=60_000)  # on a busy machine, the page's process need
 @contextlib.asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
     """Run the browser during the block."""
+    program = tool("chromium")
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.launch(executable_path=tool("chromium"))
+        browser = await playwright.chromium.launch(executable_path=program)
         try:
             yield browser
         finally:
@@ -79,7 +80,7 @@ async def confirm(page: Page, fields: Mapping[str, str] | None = None) -> None:
 async def barriers(page: Page) -> list[str]:
     """What axe finds that keeps people from using the page. Empty if all is well."""
     if not AXE.exists():
-        raise FileNotFoundError(f"axe-core is not installed: {INSTALL_HINT}")
+        missing_tool("axe-core")
     await page.evaluate(AXE.read_text(encoding="utf-8"))
     found = await page.evaluate("axe.run()")
     return [f"{one['help']}: {one['nodes'][0]['html']}" for one in found["violations"]]

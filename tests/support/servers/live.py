@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import gc
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +18,17 @@ from pyiscsi_target.config.model import Config
 from pyiscsi_target.scsi.scheduling.slow_path import Reason
 from pyiscsi_target.storage.base import BackingStore, Buffer
 from pyiscsi_target.storage.filters import FilterStore
+from pyiscsi_target.util.event_loop import PollingEventLoop
 from tests.support.protocol.peer import PATIENCE_S, Address, Peer
 from tests.support.servers.server import TARGET, toml_document
 
 MIB = 1 << 20
+
+
+def run_on_server_loop(main: Coroutine[Any, Any, Any]) -> Any:
+    """Like `asyncio.run`, but with the server's event loop, which async tests get automatically."""
+    with asyncio.Runner(loop_factory=PollingEventLoop) as runner:
+        return runner.run(main)
 
 
 def config_of(
@@ -189,6 +196,7 @@ class Live:
 @contextlib.asynccontextmanager
 async def serving(config: Config, directory: Path) -> AsyncIterator[Live]:
     """Run a server during the block. At the end, close its peers, stop it and check it."""
+    assert isinstance(asyncio.get_running_loop(), PollingEventLoop), "use `run_on_server_loop`"
     with recording() as records:
         app = Application(config, directory, directory / "config.toml")
         live = Live(app, records)

@@ -4,7 +4,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.system.process import INSTALL_HINT
+from tests.support.system.process import missing_tool, tool
 
 PYTHON = "/usr/bin/python3"
 
@@ -37,11 +37,10 @@ class Read:
 
 def read_disk(path: Path, *parents: Path) -> Read:
     """Read the whole disk. `parents` begin with the direct parent."""
-    try:
-        done = subprocess.run([PYTHON, "-c", SCRIPT, path, *parents], capture_output=True)
-    except FileNotFoundError:
-        raise FileNotFoundError(f"{PYTHON} with python3-libvhdi: {INSTALL_HINT}") from None
-    said = done.stderr.decode()
-    assert done.returncode == 0, f"{said}\n(python3-libvhdi is missing? {INSTALL_HINT})"
-    name, identifier = said.rsplit(None, 1)
+    done = subprocess.run([tool(PYTHON), "-c", SCRIPT, path, *parents], capture_output=True)
+    errors = done.stderr.decode()
+    if "ModuleNotFoundError" in errors:
+        missing_tool("python3-libvhdi")
+    assert done.returncode == 0, errors
+    name, identifier = errors.rsplit(None, 1)
     return Read(done.stdout, name, identifier)

@@ -1,12 +1,9 @@
 """The clock of one program, which a test sets. Its monotonic time goes on as it is."""
 
 import os
-import shutil
 from pathlib import Path
 
-import pytest
-
-from tests.support.system.process import INSTALL_HINT, run_tool
+from tests.support.system.process import run_tool
 
 
 class FakeClock:
@@ -14,8 +11,6 @@ class FakeClock:
 
     def __init__(self, folder: Path) -> None:
         """Skips the test if faketime is not installed."""
-        if shutil.which("faketime") is None:
-            pytest.skip(f"faketime is not installed: {INSTALL_HINT}")
         self._file = folder / "clock"
         self.set("+0")
         library = run_tool(["faketime", "-m", "-f", "+0", "printenv", "LD_PRELOAD"]).stdout.strip()

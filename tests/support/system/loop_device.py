@@ -1,13 +1,13 @@
 """Make a block device of a file. This needs root."""
 
 import contextlib
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.storage.images import MIB, sparse_image
+from tests.support.system.process import run_tool
 
 
 @contextlib.contextmanager
@@ -16,15 +16,12 @@ def loop_device(
 ) -> Iterator[Path]:
     """A loop device of 16 MiB or of an `image`, or skip the test if none can be made."""
     image = image or sparse_image(directory / "loop.img", 16 * MIB)
-    command = ["losetup", "--find", "--show", "--sector-size", str(sector_bytes), str(image)]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        pytest.skip("there is no losetup command")
+    command = ["losetup", "--find", "--show", "--sector-size", str(sector_bytes), image]
+    done = run_tool(command, check=False)
     if done.returncode:
-        pytest.skip(f"no loop device may be made: {done.stderr.strip()}")
+        pytest.skip("needs root and loop devices")
     name = done.stdout.strip()
     try:
         yield Path(name)
     finally:
-        subprocess.run(["losetup", "--detach", name], check=True)
+        run_tool(["losetup", "--detach", name])

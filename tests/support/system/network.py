@@ -12,7 +12,7 @@ from tests.support.system.process import run_tool
 _CLONE_NEWNET = 0x40000000
 
 needs_root = pytest.mark.skipif(
-    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root gets a network of its own"
+    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="needs root"
 )
 
 

@@ -4,6 +4,7 @@ Every child process is ended by its pid, also if the test fails.
 """
 
 import contextlib
+import functools
 import os
 import re
 import shutil
@@ -12,19 +13,37 @@ import subprocess
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
+
+import pytest
 
 from tests.support.servers.forked import Forked
 
-INSTALL_HINT = "run scripts/install-test-tools"
+NOT_INSTALLED = "is not installed"
+CONDA_TOOLS = Path(__file__).resolve().parents[3] / ".venv/conda/bin"
+
+
+def missing_tool(name: str) -> NoReturn:
+    """Skip the test. With `--require-tools`, `conftest.py` makes this a failure."""
+    pytest.skip(f"{name} {NOT_INSTALLED}")
 
 
 def tool(name: str) -> str:
-    """Return the path of a program. Raises FileNotFoundError, so that no test is skipped."""
-    path = shutil.which(name, path=os.environ.get("PATH", "") + ":/usr/sbin:/sbin")
+    """Return the path of a program, or skip the test if it is not installed."""
+    directories = [os.environ.get("PATH", ""), "/usr/sbin", "/sbin", str(CONDA_TOOLS)]
+    path = shutil.which(name, path=os.pathsep.join(directories))
     if path is None:
-        raise FileNotFoundError(f"{name} is not installed: {INSTALL_HINT}")
+        missing_tool(name)
+    if name in ("qemu-img", "qemu-io") and not _qemu_has_iscsi():
+        missing_tool("QEMU's iSCSI driver")
     return path
+
+
+@functools.cache
+def _qemu_has_iscsi() -> bool:
+    """Distributions package the driver separately. It rejects this URL without connecting."""
+    done = subprocess.run(["qemu-img", "info", "iscsi://"], capture_output=True, check=False)
+    return b"Unknown protocol" not in done.stderr and b"Unknown driver" not in done.stderr
 
 
 def run_tool(

@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.storage.images import MIB, sparse_image
+from tests.support.system.process import tool
 
 _MAKE = {
     "ext4": ("mkfs.ext4", "-q", "-m", "0"),
@@ -29,9 +29,9 @@ def small_file_system(
 
     By default, it is as small as possible.
     """
-    command = _MAKE[kind]
-    if shutil.which(command[0]) is None or not hasattr(os, "geteuid") or os.geteuid():
-        pytest.skip(f"no {kind} can be made here")
+    if not hasattr(os, "geteuid") or os.geteuid():
+        pytest.skip("needs root")
+    command = [tool(_MAKE[kind][0]), *_MAKE[kind][1:]]
     image = sparse_image(directory / f"{kind}.fs", size_bytes or _LEAST_BYTES[kind])
     mounted = directory / f"mounted-{kind}"
     mounted.mkdir()
@@ -40,7 +40,7 @@ def small_file_system(
         ["mount", "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
     )
     if done.returncode:
-        pytest.skip(f"nothing can be mounted here: {done.stderr.strip()}")
+        pytest.skip(f"cannot mount a file system: {done.stderr.strip()}")
     try:
         yield mounted
     finally:
