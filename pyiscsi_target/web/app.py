@@ -36,7 +36,12 @@ STATIC = Path(__file__).parent / "static"
 PAGE = {"/", *(f"/{file.relative_to(STATIC).as_posix()}" for file in STATIC.rglob("*.*"))}
 METRICS = "/metrics"
 TITLE = "pyiscsi-target"
-SCHEMA_ALIASES = {"Grow": "Resize"}  # former name: current name
+SCHEMA_ALIASES = {  # former name: current name
+    "Admit": "AllowExactName",
+    "ChangePassword": "SetChapSecret",
+    "Free": "PurgeRegistrations",
+    "Grow": "Resize",
+}
 
 
 Span = Literal["minutes", "hour", "day"]
