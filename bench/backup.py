@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from bench.clients import own_client
-from bench.generator import Connection
-from bench.scenarios import Figure, RunOptions, measure
-from bench.subjects import Subject, filled_image
+from bench.clients import generator_client
+from bench.load_generator import Connection
+from bench.sampling import Figure, RunOptions, measure
+from bench.targets import TargetUnderTest, filled_image
 from pyiscsi_target.client import parse_url
 from pyiscsi_target.client.cdbs import test_unit_ready, write_16
 from pyiscsi_target.storage.open import open_store
@@ -77,7 +77,7 @@ def _used_bytes(destination: Path) -> int:
 
 @dataclass(frozen=True)
 class _Lab:
-    subject: Subject
+    target: TargetUnderTest
     server: Server
     home: Path
     size_bytes: int
@@ -98,7 +98,7 @@ class _Lab:
                 "--format",
                 kind,
             ],
-            env={**os.environ, "PYTHONPATH": str(self.subject.source)},
+            env={**os.environ, "PYTHONPATH": str(self.target.source)},
             stdout=subprocess.DEVNULL,
         ) as command:
 
@@ -129,12 +129,12 @@ class _Lab:
 
 
 @contextmanager
-def _lab(subject: Subject, size_bytes: int) -> Iterator[_Lab]:
-    with TemporaryDirectory(dir=subject.home) as directory:
+def _lab(target: TargetUnderTest, size_bytes: int) -> Iterator[_Lab]:
+    with TemporaryDirectory(dir=target.directory) as directory:
         home = Path(directory)
         setup = Setup({"disk": {"path": filled_image(home / "disk.img", size_bytes)}})
-        with serving(setup, home, command=subject.prefix, source=subject.source) as server:
-            yield _Lab(subject, server, home, size_bytes)
+        with serving(setup, home, command=target.prefix, source=target.source) as server:
+            yield _Lab(target, server, home, size_bytes)
 
 
 def _incremental(name: str, first: _Cost, later: _Cost, baseline_s: float) -> Iterator[Figure]:
@@ -154,9 +154,9 @@ def _incremental(name: str, first: _Cost, later: _Cost, baseline_s: float) -> It
         yield Figure(title, f"{share:.1%} ({amount})", f"<= {MAX_NEXT:.0%}", share <= MAX_NEXT)
 
 
-def backup(subject: Subject, run: RunOptions) -> Iterator[Figure]:
+def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Back up dedicated servers with one raw disk each."""
-    with _lab(subject, SMALL_BYTES) as lab:
+    with _lab(target, SMALL_BYTES) as lab:
         os.sync()
         began_s = time.monotonic()
         subprocess.run(["cp", "--reflink=never", "disk.img", "copy"], cwd=lab.home, check=True)
@@ -170,7 +170,7 @@ def backup(subject: Subject, run: RunOptions) -> Iterator[Figure]:
         median_s, p99_s = statistics.median(side), statistics.quantiles(side, n=100)[-1]
         value = f"{median_s * 1e6:.0f} us, 99th percentile {p99_s * 1e6:.0f} us"
         yield Figure(f"4 KiB write, QD 1, {name}", value)
-    with _lab(subject, DISK_BYTES) as lab:
+    with _lab(target, DISK_BYTES) as lab:
         first, later = lab.first_and_next(lab.home / "backups", "vhdx")
         shutil.rmtree(lab.home / "backups")
         yield from _incremental("VHDX", first, later, baseline_s)
@@ -187,12 +187,12 @@ def backup(subject: Subject, run: RunOptions) -> Iterator[Figure]:
             yield from _incremental("raw on XFS", *costs, baseline_s)
 
 
-def tracking(subject: Subject, run: RunOptions) -> Iterator[Figure]:
+def tracking(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Time what change tracking adds to a write. It is smaller than the noise between two loads."""
     load = run.load(BLOCK_BYTES, 32)
-    write_us = min(measure(subject, own_client("--write"), load).cpu_us for _ in range(run.rounds))
+    write_us = min(measure(target, generator_client("--write"), load).cpu_us for _ in range(run.rounds))
     offsets, data = [random.randrange(256) * BLOCK_BYTES for _ in range(1000)], (bytes(512),)
-    with open_store("ram:", DiskRequest(size_bytes=MIB, base=subject.home)) as store:
+    with open_store("ram:", DiskRequest(size_bytes=MIB, base=target.directory)) as store:
         bare_s, tracked_s = (
             min(
                 timeit.repeat(lambda w=write: [w(at, data) for at in offsets], number=1, repeat=200)
@@ -208,7 +208,7 @@ def tracking(subject: Subject, run: RunOptions) -> Iterator[Figure]:
     )
 
 
-BACKUP_FIGURES: dict[str, Callable[[Subject, RunOptions], Iterator[Figure]]] = {
+BACKUP_FIGURES: dict[str, Callable[[TargetUnderTest, RunOptions], Iterator[Figure]]] = {
     "backup": backup,
     "tracking": tracking,
 }

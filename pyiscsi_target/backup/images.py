@@ -20,7 +20,7 @@ from ..storage.copy_before_write import Piece
 from ..storage.create import ImageFormat, format_of
 from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, chunks, runs
 from ..storage.file.allocation import PUNCH, allocate_mode, make_sparse
-from ..storage.file.io import FileIo
+from ..storage.file.engine import FileIo
 from ..storage.file.new_file import share_blocks
 from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from ..storage.vhdx.disk import VhdxDisk

@@ -99,6 +99,7 @@ class Verification(BaseModel):
     """The latest results for the disks of one backup."""
 
     disks: dict[str, Check] = {}
+    merged_ns: dict[str, int] = {}  # the modification times that merges gave to its images
 
 
 def add_range(ranges: Ranges, start: int, end: int) -> None:

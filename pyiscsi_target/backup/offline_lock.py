@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ..state.state_file import give_to_owner_of
 from ..state.store import is_in_use
-from ..storage.file.lock import try_lock
+from ..storage.file.os_lock import try_lock
 
 HANDOVER_TIMEOUT_S = 30.0
 _POLL_S = 0.05

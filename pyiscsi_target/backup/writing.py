@@ -209,7 +209,7 @@ def write_backup(
 
 def require_some_disk(disks: Collection[str], missing: Mapping[str, str]) -> None:
     """Raise StorageError if no disk is left, because such a backup would only displace others."""
-    if not disks:
+    if missing and not disks:
         reasons = "; ".join(f'disk "{name}": {why}' for name, why in missing.items())
         raise StorageError(StorageFault.INVALID, f"no disk can be backed up: {reasons}")
 

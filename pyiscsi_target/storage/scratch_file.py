@@ -16,8 +16,8 @@ from pathlib import Path
 from ..util.threads import run_in_thread
 from .base import Buffer, StorageError, StorageFault
 from .dirty_bitmap import CHUNK_BYTES
-from .file.faults import open_error
-from .file.io import FileIo
+from .file.engine import FileIo
+from .file.errors import open_error
 
 STEP_SLOTS = 1024  # the file grows by this much between two checks of the free space
 FIRST_SLOT = 2  # lower numbers are left to the caller, as markers

@@ -38,7 +38,7 @@ from ...config.model import Config
 from ...config.pipe import folder_of
 from ...config.values import format_size
 from ...storage.base import StorageError, StorageFault
-from ...storage.file.faults import open_error
+from ...storage.file.errors import open_error
 from ...storage.schemes import is_volatile
 from ...util.errors import ExpectedError, UsageError
 from ..backup_client import ServerStarting, point_in_time_of
@@ -161,7 +161,7 @@ class BackUp(Action):
         if known is not None and (known.times_s or known.id):
             backups = backups_in(folder) if folder.is_dir() else []
             ids = {backup.manifest.destination for backup in backups if backup.manifest}
-            is_same_mount = known.mount_point == mount_point(folder)
+            is_same_mount = known.mount_point in (None, mount_point(folder))  # None: not recorded
             if not is_same_mount and not (backups if known.id is None else known.id in ids):
                 forget = command_line("backups", "forget", str(context.file), str(folder))
                 raise StorageError(
