@@ -289,6 +289,7 @@ async def test_a_wrong_answer_to_a_ping_does_not_count(tmp_path):
         assert live.events("connection_lost")[0]["reason"] == "no answer to a ping"
 
 
+@pytest.mark.slow
 async def test_a_ping_answer_that_the_server_has_not_read_yet(tmp_path, monkeypatch):
     """A slow disk keeps the server from reading, so the initiator is not silent."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)

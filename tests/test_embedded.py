@@ -192,6 +192,7 @@ async def test_a_disk_that_cannot_be_served_is_an_error(paths, message):
             raise AssertionError("it must not start")
 
 
+@pytest.mark.slow
 def test_a_server_ends_with_a_killed_program(tmp_path):
     """`run` returns when nobody has its output open any more: neither program nor server."""
     program = """if True:
@@ -214,6 +215,7 @@ def test_pytest_loads_only_the_fixture():
     assert done.stdout == "['pyiscsi_target.pytest_plugin']\n"
 
 
+@pytest.mark.slow
 def test_disks_change_while_a_program_serves_them(tmp_path):
     """With the actions of the commands, in a process of its own and in the event loop."""
     image = tmp_path / "new.img"

@@ -201,6 +201,7 @@ def test_a_peer_that_floods_the_log_does_not_hide_others(stream):
     assert lines == ["10.0.0.1"] * log.LINES_MAX + ["10.0.0.2"]
 
 
+@pytest.mark.slow
 def test_many_peers_that_flood_the_log_are_limited_together(stream, monkeypatch):
     monkeypatch.setattr(log, "WINDOW_S", 3600)  # however slow this machine is
     crowd = [f"10.0.0.{n}" for n in range(50)]

@@ -60,6 +60,7 @@ def test_a_wheel_from_a_source_archive(archive, tmp_path):
     assert not re.findall(r"\]\((?!https?:)", readme)  # an index has no other files
 
 
+@pytest.mark.slow
 def test_the_version_of_a_checkout(tmp_path):
     """It follows each commit without a new installation, and a build has the same."""
     git(tmp_path, "init", "--quiet")

@@ -206,6 +206,7 @@ async def test_silent_clients_are_replaced(directory):
         writer.transport.abort()
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_does_not_delay_the_stop(tmp_path, monkeypatch):
     monkeypatch.setattr(control, "ANSWER_TIMEOUT_S", 0.01)
     begun = asyncio.Event()

@@ -62,6 +62,7 @@ def test_an_image_that_is_in_use_stays(lab):
     assert len(lab.backups()) == 1
 
 
+@pytest.mark.slow
 def test_vhdx_chains_are_merged_and_other_tools_can_read_them(lab):
     expected = []
     for night in range(4):

@@ -119,6 +119,7 @@ def test_nothing_is_overwritten(lab):
     run("restore", lab.destination, lab.backups()[0], "--yes", "--force", status=2)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("in_use", ["state", "state elsewhere", "image"])
 def test_the_files_of_a_running_server_are_not_moved(lab, tmp_path, in_use):
     """Its config may have another name, or errors."""
@@ -138,6 +139,7 @@ def test_the_files_of_a_running_server_are_not_moved(lab, tmp_path, in_use):
     assert not (lab.into / "config.replaced").exists()
 
 
+@pytest.mark.slow
 def test_disks_can_be_selected(lab):
     lab.back_up()
     assert lab.restored("--disk", "b") == {"b": lab.disks["b"]}

@@ -14,6 +14,7 @@ from tests.support.system.small_file_system import small_file_system
 FORMATS = pytest.mark.parametrize(("kind", "suffix"), [("raw", "img"), ("vhdx", "vhdx")])
 
 
+@pytest.mark.slow
 @FORMATS
 def test_one_flipped_bit_costs_one_chunk_of_one_disk(lab, kind, suffix):
     lab.back_up("--format", kind)
@@ -28,6 +29,7 @@ def test_one_flipped_bit_costs_one_chunk_of_one_disk(lab, kind, suffix):
     assert lab.restored("--damaged", status=1) == lab.disks
 
 
+@pytest.mark.slow
 def test_the_newest_intact_backup_is_restored(lab):
     for _ in range(4):
         lab.back_up()
@@ -104,6 +106,7 @@ def test_a_bad_manifest_gets_a_clear_error(lab, monkeypatch):
         assert lab.listed()[0]["status"] == "damaged"
 
 
+@pytest.mark.slow
 def test_a_damaged_parent_starts_a_new_full_image(lab):
     with lab.serving():
         for night in range(3):

@@ -53,6 +53,7 @@ def test_reads_are_measured(server, folder):
     assert (folder / "full.img").read_bytes() == before
 
 
+@pytest.mark.slow
 def test_two_targets_are_compared(server, tmp_path):
     other = tmp_path / "other.img"
     other.write_bytes(CONTENT * 8192)
@@ -78,6 +79,7 @@ def test_the_first_disk_is_found(tmp_path):
     assert "LUN 0 is not a disk; available LUNs: 1" in result.output
 
 
+@pytest.mark.slow
 def test_an_empty_disk_may_be_written(server, folder):
     result = run(server.url(0), *SHORT, "--allow-writes", "--json")
     assert result.exit_code == 0, result.output
@@ -105,6 +107,7 @@ def test_what_cannot_be_measured(arguments, status, message):
     assert "Traceback" not in result.output
 
 
+@pytest.mark.slow
 async def test_a_redirection_is_followed_and_told(tmp_path):
     async with serving_here(config_of(tmp_path, server=TWO_PORTALS), tmp_path) as live:
         url = f"iscsi://{redirect_to_second_portal(live)}/{TARGET}/0"

@@ -247,6 +247,7 @@ def test_a_folder_without_permission_is_named(tmp_path, monkeypatch):
     assert "Permission denied" in problems(tmp_path)["disks.a"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="only Linux has this device")
 def test_a_full_disk_below_the_output_is_one_line(tmp_path):
     write(tmp_path, SOUND)

@@ -51,6 +51,7 @@ def test_on_problem_is_resolved_like_other_paths(tmp_path, monkeypatch, program)
     assert warnings(tmp_path, server={"on_problem": [program], "moves": True}) == []
 
 
+@pytest.mark.slow
 def test_too_few_open_files_for_the_disks(tmp_path):
     config_of(tmp_path, disks={f"d{n}": {"path": f"{n}.img", "size": MIB} for n in range(200)})
     check = [sys.executable, "-m", "pyiscsi_target", "check", str(tmp_path / "config.toml")]

@@ -25,6 +25,7 @@ async def write(peer):
     return (await peer.command(write_16(0, 1), data=bytes(512), immediate_bytes=512)).status
 
 
+@pytest.mark.slow
 async def test_it_names_the_disks_and_how_to_free_them(tmp_path):
     """Without that, writes of the others fail, and nothing says why."""
     path = tmp_path / "config.toml"

@@ -48,6 +48,7 @@ def test_a_table_that_does_not_fit_has_a_line_for_each_cell():
     ]
 
 
+@pytest.mark.slow
 def test_a_file_on_windows_may_lack_letters(tmp_path):
     """Its encoding is that of the country, here the Western one."""
     image = tmp_path / "数据.img"

@@ -74,6 +74,7 @@ def test_a_running_server(setup, tmp_path):
     assert "node.secret" not in "".join(found.values())
 
 
+@pytest.mark.slow
 def test_a_stopped_server(setup, tmp_path):
     with serving(setup, tmp_path):
         pass
@@ -121,6 +122,7 @@ def test_secrets_are_replaced_wherever_they_occur(setup, tmp_path, monkeypatch):
     assert parts(setup.write(tmp_path))["log.txt"] == "login with (redacted)!\n" * 3
 
 
+@pytest.mark.slow
 def test_a_part_that_hangs_or_fails_costs_the_others_nothing(setup, tmp_path, monkeypatch):
     def fail():
         raise ZeroDivisionError

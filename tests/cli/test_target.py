@@ -154,6 +154,7 @@ async def test_removing_a_target_keeps_a_secret_that_others_may_share(tmp_path):
     assert (tmp_path / "config.chap-secret").exists()
 
 
+@pytest.mark.slow
 async def test_a_disabled_target_keeps_its_settings(tmp_path):
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 0}), tmp_path) as live:

@@ -57,6 +57,7 @@ class TestCommands:
             await session.flush(0)
             assert await session.read(0, 77, blocks) == data
 
+    @pytest.mark.slow
     async def test_many_commands_at_once(self, live):
         async with Session.connect(portal_of(live), TARGET) as session:
             await session.ready(0)

@@ -163,7 +163,7 @@ DISTURBANCES: list[Callable[[Live, Path, random.Random], Awaitable[None]]] = [
 ]
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "copies"), [(0, 8), (1, 60), (2, 60)])
 async def test_copies_while_disks_are_changed(tmp_path, seed, copies):
     source = random.Random(seed)
@@ -214,6 +214,7 @@ async def test_a_server_that_is_killed_has_all_copies_that_it_has_answered(tmp_p
     await asyncio.to_thread(compare, tmp_path, sources, hosts)
 
 
+@pytest.mark.slow
 async def test_a_copy_to_a_disk_without_space(tmp_path):
     """The host is told. When there is space again, the same copy succeeds."""
     blocks = 1000

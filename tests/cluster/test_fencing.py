@@ -41,7 +41,7 @@ async def play(live, seed, rounds, *, tas=False, submits=False):
     return series
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(SERIES))
 async def test_never_a_write_of_the_fenced_node_after_good(tmp_path, seed):
     """SPC-5 5.14.11.5: PREEMPT AND ABORT aborts all commands of the preempted nexuses before it
@@ -98,6 +98,7 @@ FAULTS: list[tuple[object, str, Callable[..., object]]] = [
 ]
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault[1])
 async def test_the_rounds_find_a_fault(tmp_path, monkeypatch, fault):
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -130,7 +130,7 @@ def config(tmp_path):
     return tmp_path / "config.toml"
 
 
-@pytest.mark.slow(after=8)
+@pytest.mark.slow(after=1)
 @every_case
 @both_aptpl
 @pytest.mark.parametrize("step", STEPS)
@@ -143,6 +143,7 @@ async def test_a_kill_at_any_step(config, case, aptpl, step):
     assert await state_after_restart(config) == (case.after if done else case.before)
 
 
+@pytest.mark.slow(after=1)
 @every_case
 @both_aptpl
 async def test_a_kill_right_after_the_answer(config, case, aptpl):
@@ -155,6 +156,7 @@ async def test_a_kill_right_after_the_answer(config, case, aptpl):
     assert await state_after_restart(config) == case.after
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("step", ["first half written", "committed"])
 @both_aptpl
 async def test_a_host_that_loses_its_power(config, step, aptpl):
@@ -166,6 +168,7 @@ async def test_a_host_that_loses_its_power(config, step, aptpl):
     assert await state_after_restart(config, boot_id="another boot") == expected
 
 
+@pytest.mark.slow
 async def test_another_machine_takes_over(tmp_path):
     """With `moves` this is a restart, also for the next start without `moves`."""
     config_of(tmp_path, server={"moves": True})
@@ -177,6 +180,7 @@ async def test_another_machine_takes_over(tmp_path):
     assert await state_after_restart(config, boot_id="another boot") == NOTHING
 
 
+@pytest.mark.slow
 async def test_a_server_that_died_in_saving_saves_again(config):
     """What a save left behind is in nobody's way."""
     case = CASES["PREEMPT"]

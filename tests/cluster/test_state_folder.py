@@ -242,6 +242,7 @@ async def test_a_node_that_was_fenced_stays_out_though_a_bit_flips(tmp_path, fil
         assert (await b.command(write_16(0, 1), **WRITE)).status == GOOD
 
 
+@pytest.mark.slow
 async def test_a_full_disk_keeps_nobody_from_taking_over(tmp_path):
     """Not even where the first node registers when there is no space any more."""
     with small_file_system(tmp_path) as mounted:

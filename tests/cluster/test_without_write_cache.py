@@ -60,6 +60,7 @@ def commands(place):
     )[place % 8]
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("suffix", "kind"),
     [(".img", ImageKind.FIXED), *itertools.product((".vhd", ".vhdx"), ImageKind)],

@@ -130,6 +130,7 @@ class TestIncidents:
         assert outcome.results == [Kept("power", "A", "B")]
         assert played.told[5:-1] == ["B LOSES POWER", "B reconnects as the same nexus"]
 
+    @pytest.mark.slow
     async def test_the_network_is_cut(self, played):
         """Both nodes reach the disk. The owner defends it, and the challenger loses."""
         outcome = await played.run(NETWORK, timing=PATIENT)

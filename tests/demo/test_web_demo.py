@@ -44,6 +44,7 @@ def labels(demo):
     return [action["label"] for action in demo["actions"] if action["enabled"]]
 
 
+@pytest.mark.slow
 async def test_it_plays_when_somebody_looks_and_again_when_asked(server):
     stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
     playing = asyncio.create_task(stage.run())

@@ -15,6 +15,7 @@ def lab(tmp_path):
     return lab
 
 
+@pytest.mark.slow
 def test_tracking_survives_restarts_snapshots_and_other_destinations(lab, tmp_path):
     with lab.serving():
         lab.write("a", 0, b"one." * 128)

@@ -383,6 +383,7 @@ async def test_a_vhdx_with_another_name(tmp_path):
 # Parents
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 async def test_children_of_one_golden_image(tmp_path, suffix):
     golden = await make_golden(tmp_path, suffix)
@@ -404,6 +405,7 @@ async def test_children_of_one_golden_image(tmp_path, suffix):
     assert "does not descend from" in await refusal(tmp_path, disks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 async def test_snapshots_of_a_child_of_a_golden_image(tmp_path, suffix):
     golden = await make_golden(tmp_path, suffix)

@@ -36,6 +36,7 @@ def as_left_by_an_older_version(folder):
     store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("creator", "new", "read_only"),
     [(b"vpc ", new_fixed, False), (b"qemu", new_fixed, True), (b"vs  ", new_dynamic, True)],

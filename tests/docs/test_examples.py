@@ -107,7 +107,7 @@ WITH_COMMANDS = [name for name, blocks in PAGES.items() if "sh" in dict(blocks)]
 WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short page for `make test`
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("page", WITH_COMMANDS)
 def test_the_commands_of_a_page(reader, page):

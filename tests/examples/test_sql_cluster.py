@@ -5,6 +5,8 @@ import shutil
 import sys
 import tomllib
 
+import pytest
+
 from tests.support.servers.server import PROGRAM, ROOT
 from tests.support.system.process import run_tool
 
@@ -18,6 +20,7 @@ def read(name):
     return (FOLDER / name).read_text(encoding="utf-8").replace("\\\n", " ")
 
 
+@pytest.mark.slow
 def test_the_config_is_valid(tmp_path):
     shutil.copy(FOLDER / "config.toml", tmp_path)
     (tmp_path / "secrets").mkdir(mode=0o700)

@@ -12,7 +12,7 @@ from tests.support.scenarios.siege import under_siege
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("areas", AREAS, ids=["small", "large"])
 async def test_attacks(tmp_path, areas):
     """One after the other on one server."""

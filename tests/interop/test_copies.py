@@ -59,6 +59,7 @@ def test_qemu_copies_a_disk_without_reading_it(tmp_path, other):
     run_on_server_loop(run())
 
 
+@pytest.mark.slow
 def test_sg_xcopy_copies_a_disk(tmp_path):
     """It asks for the limits, and takes the largest segment that they allow."""
 

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.server import Setup
 from tests.support.storage.images import MIB, random_image
@@ -31,6 +33,7 @@ OURS = {
 }
 
 
+@pytest.mark.slow
 def test_images_by_qemu_are_served(tmp_path, serve):
     raw = random_image(tmp_path / "raw.img", SIZE, holes=True)
     for name, options in BY_QEMU.items():
@@ -71,6 +74,7 @@ def test_our_images_are_written_and_qemu_agrees(tmp_path, serve):
         assert done("check", image) == f"{image}: no errors found\n"
 
 
+@pytest.mark.slow
 def test_children_of_one_golden_image(tmp_path, serve):
     golden = tmp_path / "golden.vhd"
     raw = random_image(tmp_path / "raw.img", SIZE)

@@ -4,6 +4,8 @@ import signal
 import socket
 from pathlib import Path
 
+import pytest
+
 from pyiscsi_target.client import Portal, Session
 from tests.support.protocol.peer import Peer
 from tests.support.servers.server import ROOT, TARGET, Setup, events, serve_command
@@ -51,6 +53,7 @@ def test_the_lab_config_serves_from_a_fresh_clone(tmp_path):
 # Refusing to start
 
 
+@pytest.mark.slow
 async def test_a_second_server_on_the_same_image_waits_until_the_first_is_dead(serve, tmp_path):
     setup = Setup({"disk": disk(tmp_path)})
     first, second = serve(setup), serve(setup)
@@ -67,6 +70,7 @@ async def test_a_second_server_on_the_same_image_waits_until_the_first_is_dead(s
         assert await session.read(0, 0, 1) == data
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_named(tmp_path):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -81,6 +85,7 @@ def test_a_port_in_use_is_named(tmp_path):
 # Draining
 
 
+@pytest.mark.slow
 async def test_an_initiator_that_stays_is_left_behind_after_the_bound(serve, tmp_path):
     server = serve(Setup({"disk": disk(tmp_path)}, server=DRAIN_BOUND))
     with await Peer.connect(server.address) as peer:

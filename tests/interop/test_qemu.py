@@ -75,7 +75,7 @@ def server(kind, serve, tmp_path):
     return serve(Setup({"disk": disk(tmp_path / "disk.img")}, target=target))
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 def test_a_whole_image_there_and_back(kind, server, tmp_path):
     image = random_image(tmp_path / "source.img", SIZE, holes=True)
     where = kind.where(server)

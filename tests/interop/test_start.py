@@ -27,6 +27,7 @@ def use(program, folder, arguments, command):
         assert server.stop() == 0
 
 
+@pytest.mark.slow
 def test_images_without_a_config(tmp_path):
     program = [sys.executable, "-m", "pyiscsi_target"]
     use(program, tmp_path, ("quorum.vhdx", "data.vhdx", "--size", "8MiB", *HERE), WRITE)

@@ -40,6 +40,7 @@ def like_windows(monkeypatch):
     monkeypatch.delattr(asyncio, "start_unix_server")  # for `ask`
 
 
+@pytest.mark.slow
 async def test_snapshots_of_served_disks(serve, tmp_path):
     """Open files can be neither replaced nor deleted, and read-only ones not deleted either."""
     names = ("raw.img", "dynamic.vhd", "dynamic.vhdx")
@@ -69,6 +70,7 @@ async def test_snapshots_of_served_disks(serve, tmp_path):
     assert (tmp_path / "raw.img").read_bytes()[7 * 512 : 8 * 512] == TEXT
 
 
+@pytest.mark.slow
 async def test_a_purge_never_succeeds_behind_the_back_of_a_server(serve, tmp_path):
     server = serve(Setup({"disk": disk(tmp_path)}))
     state = tmp_path / "server0" / "state"
@@ -88,6 +90,7 @@ async def test_a_purge_never_succeeds_behind_the_back_of_a_server(serve, tmp_pat
         assert (await reservations.read_keys())[1] == [0x22]
 
 
+@pytest.mark.slow
 def test_the_web_page(serve):
     server = serve(
         Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0.0.1:0"})
@@ -98,6 +101,7 @@ def test_the_web_page(serve):
     assert server.process.wait() == 0
 
 
+@pytest.mark.slow
 def test_a_state_folder_belongs_to_one_server(serve, tmp_path):
     serve(Setup({"disk": disk(tmp_path)}))
     state = {"state_dir": tmp_path / "server0" / "state"}
@@ -112,6 +116,7 @@ def run_like_windows(*arguments):
     return run_tool(command, env={"PYTHONPATH": str(ROOT)}, check=False)
 
 
+@pytest.mark.slow
 def test_nobody_else_writes_to_the_parent_of_a_disk(serve, tmp_path):
     """Its children would break."""
     base, child = tmp_path / "base.vhdx", tmp_path / "child.vhdx"
@@ -123,6 +128,7 @@ def test_nobody_else_writes_to_the_parent_of_a_disk(serve, tmp_path):
     assert "base.vhdx: in use by another process" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_ends_a_command_without_a_word():
     reader, writer = os.pipe()
     os.close(reader)
@@ -134,6 +140,7 @@ def test_a_closed_pipe_ends_a_command_without_a_word():
     assert (done.returncode, done.stderr) == (1, b"")
 
 
+@pytest.mark.slow
 def test_only_folders_can_be_private(tmp_path):
     config = tmp_path / "lab.toml"
     image = disk(tmp_path)["path"]

@@ -334,6 +334,7 @@ class TestFinish:
         running.finish()
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

@@ -28,6 +28,7 @@ def source_of(release, folder):
     return folder
 
 
+@pytest.mark.slow
 def test_hosts_see_the_same_disks(tmp_path):
     source = source_of(BEFORE, tmp_path / "source")
     record(ROOT, tmp_path)

@@ -30,6 +30,7 @@ async def _assert_same_disks(release, folder):
         assert now[disk] == {key: seen[key] for key in now[disk]}, disk
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 async def test_hosts_see_the_same_disks(release, tmp_path):
     with tarfile.open(release / "served.tar.xz") as archive:

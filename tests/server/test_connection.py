@@ -102,6 +102,7 @@ async def test_unread_answers_to_pings_are_limited(tmp_path):
         assert queued_bytes(connection_of(live)) < 16 * MIB
 
 
+@pytest.mark.slow
 async def test_unread_answers_to_commands_are_limited(tmp_path, monkeypatch):
     monkeypatch.setattr(connection_memory, "UNSENT_LENGTH_MAX", 262144)
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -161,6 +162,7 @@ async def test_very_short_turns_do_not_change_the_result(tmp_path, monkeypatch):
 # Commands that finish later
 
 
+@pytest.mark.slow
 async def test_fast_commands_do_not_wait_for_slow_ones(tmp_path):
     content = fill(tmp_path, seed=4)
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -417,6 +419,7 @@ async def test_nothing_follows_the_logout_response(tmp_path):
         assert peer.finished[-1] == logout
 
 
+@pytest.mark.slow
 async def test_a_drain_sends_nothing_after_the_logout_response(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await log_out_unread(live)

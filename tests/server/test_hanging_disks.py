@@ -180,6 +180,7 @@ async def send_and_finish(peer, data):
     return (await peer.finish(await send_write(peer, data))).status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("same_isid", [True, False])
 async def test_a_host_that_returns_again_and_again(tmp_path, same_isid):
     """Neither its connections nor its commands pile up, whatever it sends."""
@@ -296,6 +297,7 @@ async def test_the_log_and_the_list_of_problems_name_the_disk(tmp_path, monkeypa
             answers.set()
 
 
+@pytest.mark.slow
 async def test_a_stop_names_the_disk_that_it_waits_for(tmp_path, monkeypatch):
     """The other disk is flushed, closed and unlocked: another server can have it."""
     monkeypatch.setattr(served_disks, "SLOW_END_S", 0.01)

@@ -3,6 +3,8 @@
 import errno
 import os
 
+import pytest
+
 from pyiscsi_target.client.cdbs import read_16
 from pyiscsi_target.disks import file
 from pyiscsi_target.storage.open import open_image
@@ -26,6 +28,7 @@ async def answer(peer):
             return result.asc
 
 
+@pytest.mark.slow
 async def test_hosts_wait_for_a_file_system_that_is_not_mounted_yet(tmp_path):
     """After a restart of the host of the target, it may come later than the server."""
     (tmp_path / "images").mkdir()

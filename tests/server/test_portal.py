@@ -236,6 +236,7 @@ async def test_a_port_in_use_at_a_new_address():
         assert listening_at(portals) == ["127.0.0.1", "192.0.2.1"]
 
 
+@pytest.mark.slow
 @needs_root
 async def test_an_address_that_is_still_tentative(monkeypatch):
     """After a boot, an IPv6 address cannot be used at once. The start waits for it."""

@@ -135,6 +135,7 @@ class FakeConnection:
             self.registry.close(session, nexus_lost=nexus_lost)
 
 
+@pytest.mark.slow
 def test_logins_and_ends_in_any_order():
     """There is at most one session, with an open connection, and only its nexus is attached."""
     for seed in range(300):
@@ -208,6 +209,7 @@ async def sessions_until_refused(live, initiator, source):
     raise AssertionError("no limit")
 
 
+@pytest.mark.slow
 async def test_one_initiator_leaves_sessions_to_others(tmp_path):
     """Also if it uses many names or many addresses."""
     async with serving(config_of(tmp_path), tmp_path) as live:

@@ -377,6 +377,7 @@ def test_a_directory_that_was_replaced_is_not_written_to(store):
 # Space
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["ext4", "xfs", "btrfs"])
 def test_saving_on_a_full_disk(tmp_path, kind):
     with small_file_system(tmp_path, kind) as mounted:

@@ -369,7 +369,7 @@ def other_disk():
     return RawStore(io, SIZE_MAX, Capabilities(logical_block_bytes=UNIT))
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("image_format", FORMATS, ids=lambda image_format: image_format.name)
 def test_any_steps(image_format):
     machine = type("Machine", (ImageMachine,), {"format": image_format})

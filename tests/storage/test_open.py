@@ -367,6 +367,7 @@ def test_the_log_of_a_parent_is_replayed_in_its_file(torn):
     opened.close_blocking()
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("why", ["in use", "read-only", "thrown away", "dry run"])
 async def test_the_log_of_a_parent_is_replayed_in_memory(torn, why):
     child, parent = torn

@@ -100,7 +100,7 @@ CHANGES: dict[str, tuple[Callable[[Path], None], Callable[[Contents], Contents]]
 """What is done to an image, and what is held then."""
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 @pytest.mark.parametrize("name", CHANGES)
 def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
@@ -124,6 +124,7 @@ def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
             shutil.rmtree(image.parent)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("name", "kind"),
     [

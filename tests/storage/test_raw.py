@@ -78,6 +78,7 @@ async def test_more_buffers_than_a_call_takes(variant, opener):
     await store.close()
 
 
+@pytest.mark.slow(after=5)
 async def test_durable_writes(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await store.write(4096, [b"d" * 512] * 2000, durable=True)

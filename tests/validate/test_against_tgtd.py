@@ -3,6 +3,8 @@
 import os
 import re
 
+import pytest
+
 from pyiscsi_target.client import Portal, TargetUrl
 from pyiscsi_target.validate import Conclusion, Options, Verdict, validate
 from tests.support.frontends.validation import QUICK
@@ -20,6 +22,7 @@ def documented():
     return {row["id"]: row["tgtd"].lower() for row in ROW.finditer(page)}
 
 
+@pytest.mark.slow
 async def test_the_verdict(tmp_path):
     image = tmp_path / "shared.img"
     image.touch()

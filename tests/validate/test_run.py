@@ -71,7 +71,7 @@ async def test_this_server_is_ready(live, tmp_path):
     assert (reservations.registrations, reservations.reservation) == ({}, None)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 8])
 async def test_few_and_many_nodes(live, count):
     """Without writes, only checks that write are skipped."""
@@ -85,6 +85,7 @@ async def test_few_and_many_nodes(live, count):
     assert [len(node.nexuses) for node in report.nodes] == [2, 2, *[1] * (count - 2)]
 
 
+@pytest.mark.slow
 async def test_one_portal_and_one_disk_of_4096_byte_blocks(tmp_path):
     disk = {"path": "ram:", "size": "8 MiB", "block_size": 4096}
     async with serving(config_of(tmp_path, disks={"disk": disk}), tmp_path) as live:
@@ -93,6 +94,7 @@ async def test_one_portal_and_one_disk_of_4096_byte_blocks(tmp_path):
     assert report.target.block_size == 4096
 
 
+@pytest.mark.slow
 async def test_one_name_for_all_nodes(live):
     """The nodes can share one name, because their ISIDs differ."""
     names = node_names(3, ("iqn.2026-11.lab.example:only",))
@@ -116,6 +118,7 @@ async def test_facts_about_the_target(live):
 # A disk that cannot be written
 
 
+@pytest.mark.slow
 async def test_write_protection_fails_one_check(tmp_path):
     """Checks that need to write are skipped, so only one check fails."""
     (tmp_path / "disk.img").write_bytes(bytes(4 << 20))
@@ -253,6 +256,7 @@ async def test_a_target_that_hangs_up():
     assert_first_fails(report)
 
 
+@pytest.mark.slow
 async def test_a_target_that_hangs_after_login(live, breaker):
     """The target accepts every command and answers none. A few checks of each kind are enough."""
     release = asyncio.Event()

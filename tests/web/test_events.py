@@ -3,6 +3,8 @@
 import ast
 import re
 
+import pytest
+
 from tests.support.servers.server import ROOT
 
 PACKAGE = ROOT / "pyiscsi_target"
@@ -20,6 +22,7 @@ def _logged():
                 yield from (text for text in texts if isinstance(text, str))
 
 
+@pytest.mark.slow
 def test_each_event_has_one():
     table = (
         SENTENCES.read_text(encoding="utf-8")

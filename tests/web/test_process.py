@@ -81,6 +81,7 @@ def page(tmp_path_factory):
         yield Page(server, directory)
 
 
+@pytest.mark.slow
 def test_the_page_loads_nothing_from_elsewhere(page):
     with page.ask("/") as answer:
         assert answer.status == 200
@@ -92,6 +93,7 @@ def test_the_page_loads_nothing_from_elsewhere(page):
     assert not re.search(r"(src|href)=\"?(https?:)?//", html)
 
 
+@pytest.mark.slow
 def test_the_status_is_that_of_the_command(page):
     found, expected = page.json("/api/status"), ask(page.state_dir, "status")
     assert found["server"] == expected["server"]
@@ -99,6 +101,7 @@ def test_the_status_is_that_of_the_command(page):
     assert found["disks"][0].keys() == expected["disks"][0].keys()
 
 
+@pytest.mark.slow
 def test_the_stream_has_status_and_samples(page):
     names: set[str] = set()
     with page.ask("/api/stream") as answer:
@@ -118,6 +121,7 @@ def test_the_history_of_a_disk(page):
     assert unknown["detail"].endswith('no disk "x"; the server has: data')
 
 
+@pytest.mark.slow
 def test_the_lines_that_connect_a_host(page):
     lines = page.json(f"/api/connect?target={TARGET}")["lines"]
     assert f"iscsiadm -m node -T {TARGET} -p {page.server.portal} --login" in lines
@@ -134,6 +138,7 @@ def test_metrics_are_those_of_the_server(page):
     assert started in text.splitlines()
 
 
+@pytest.mark.slow
 def test_the_api_is_described(page):
     document = page.json("/api/openapi.json")
     assert {"/api/status", "/api/stream", "/metrics", "/api/faults"} <= document["paths"].keys()
@@ -149,6 +154,7 @@ def test_the_api_document_keeps_what_generated_clients_use(page):
         assert {kind["type"] for kind in kinds} == {"string", "array"}
 
 
+@pytest.mark.slow
 def test_faults(page):
     token, slow = page.token(), {"disk": "data", "latency": "1ms"}
     page.json("/api/faults", "POST", slow, status=401)
@@ -175,6 +181,7 @@ def test_silent_clients_do_not_keep_others_out(page, said):
         page.json("/api/status")
 
 
+@pytest.mark.slow
 def test_a_host_with_many_connections_leaves_those_of_others(page):
     with page.ask("/api/stream") as stream, ExitStack() as stack:
         for _ in range(2 * CONNECTIONS_MAX):
@@ -190,6 +197,7 @@ def test_a_request_without_end(page):
         client.sendall(b"GET / HTTP/1.1\r\nX: " + bytes(64 << 20))
 
 
+@pytest.mark.slow
 def test_a_process_that_dies_is_replaced(page):
     old = page.process()
     os.kill(old, signal.SIGKILL)
@@ -198,6 +206,7 @@ def test_a_process_that_dies_is_replaced(page):
     assert page.process() != old
 
 
+@pytest.mark.slow
 def test_metrics_have_an_address_of_their_own(tmp_path):
     """Everybody gets them, and nothing else. So a name other than this host's is fine."""
     address = Endpoint("127.0.0.1", 0)
@@ -233,6 +242,7 @@ def test_python_itself_is_started_from_a_virtual_environment_on_windows(monkeypa
 # Start and end
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs pidfd_open")
 def test_a_stop_does_not_wait_for_clients(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
@@ -245,6 +255,7 @@ def test_a_stop_does_not_wait_for_clients(tmp_path):
                 assert select.select([web], [], [], TIMEOUT_S)[0], "the web process still runs"
 
 
+@pytest.mark.slow
 def test_it_ends_with_a_killed_server(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)
@@ -256,6 +267,7 @@ def test_it_ends_with_a_killed_server(tmp_path):
         page.connect()
 
 
+@pytest.mark.slow
 def test_a_port_in_use(tmp_path):
     """Disks are served all the same."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -266,6 +278,7 @@ def test_a_port_in_use(tmp_path):
             assert ask(tmp_path / "state", "status")["server"]["web"] is None
 
 
+@pytest.mark.slow
 @needs_root
 def test_an_address_that_the_host_gets_later(tmp_path):
     """Such as that of a network for the administration, whose cable is plugged in later."""
@@ -282,6 +295,7 @@ def test_an_address_that_the_host_gets_later(tmp_path):
             page.close()
 
 
+@pytest.mark.slow
 def test_a_token_that_cannot_be_read(tmp_path):
     token = tmp_path / "state" / "web" / "token"
     token.mkdir(parents=True)
@@ -290,6 +304,7 @@ def test_a_token_that_cannot_be_read(tmp_path):
     assert line.rstrip().endswith(f'file={token} reason="Is a directory"')
 
 
+@pytest.mark.slow
 def test_faults_must_be_allowed(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)

@@ -92,7 +92,7 @@ def test_no_action_is_forgotten():
     assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin} == {*ACTIONS}
 
 
-@pytest.mark.slow(after=6)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "actions", DONE, ids=lambda actions: "-".join(one["action"] for one in actions)
 )
@@ -183,6 +183,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.slow
 async def test_what_is_refused_changes_nothing(tmp_path):
     """The page says what the command prints."""
     (tmp_path / "disks").mkdir()
@@ -210,6 +211,7 @@ async def test_what_is_refused_changes_nothing(tmp_path):
             assert state_of(page) == before
 
 
+@pytest.mark.slow
 async def test_what_harms_hosts_needs_force(tmp_path):
     """The page asks whether to do it all the same."""
     async with administered(tmp_path, **config()) as page:
@@ -234,6 +236,7 @@ async def test_what_harms_hosts_needs_force(tmp_path):
         assert not page.live.app.service.config.targets
 
 
+@pytest.mark.slow
 async def test_previews_say_what_the_changes_do_not_show(tmp_path):
     """Whether a detached disk keeps its data, and that hosts will need their first password."""
     disks = {**DISKS, "scratch": {"path": "scratch.img", "size": MIB, "discard_on_exit": True}}

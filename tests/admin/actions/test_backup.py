@@ -86,6 +86,7 @@ async def test_what_is_served_is_backed_up_even_if_the_file_has_changed(tmp_path
     assert [*load_config(directories_in(tmp_path / "backups")[0] / "config.toml").disks] == [*DISKS]
 
 
+@pytest.mark.slow
 async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monkeypatch):
     monkeypatch.setattr(handler, "QUIESCE_S", 0.05)
     monkeypatch.setattr(handler, "SLOW_DISK_S", 0.5)

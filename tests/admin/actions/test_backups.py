@@ -62,6 +62,7 @@ def test_a_disk_in_use_needs_force_and_keeps_its_reservation(lab):
     assert lab.restored() == lab.disks
 
 
+@pytest.mark.slow
 def test_without_a_server_the_size_is_restored_too(lab):
     run("disk", "resize", "a", "8MiB", "--config", lab.config)
     (lab.directory / "a.img").write_bytes(b"x" * 8 * MIB)
@@ -69,6 +70,7 @@ def test_without_a_server_the_size_is_restored_too(lab):
     assert read_image(lab.directory / "a.img") == lab.disks["a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True])
 def test_a_deleted_image_is_recreated(lab, is_open):
     if not is_open:

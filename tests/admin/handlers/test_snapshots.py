@@ -196,6 +196,7 @@ async def test_requests_that_are_refused(tmp_path):
         assert not (tmp_path / "quorum@one.img").exists()
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
     """It fails for the second disk, so it is reverted on the first."""

@@ -93,6 +93,7 @@ def test_programs_that_end_their_connections(reason):
     assert not host.problems()
 
 
+@pytest.mark.slow
 async def test_a_host_that_answers_no_ping(tmp_path):
     """Unless its cable is cut on purpose."""
     pings = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
@@ -134,6 +135,7 @@ def narrow(request):
         yield server, host
 
 
+@pytest.mark.slow
 @needs_root
 @pytest.mark.parametrize(
     ("narrow", "portal", "command"),

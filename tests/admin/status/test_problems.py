@@ -69,6 +69,7 @@ async def test_all_is_well(live):
         assert f'pyiscsi_problems{{kind="{kind}"}} 0.0' in lines
 
 
+@pytest.mark.slow
 async def test_the_file_system_of_a_disk_is_full(tmp_path):
     """The report, the metrics and the log say so, and that it has ended."""
     with small_file_system(tmp_path) as mounted:

@@ -47,6 +47,7 @@ def test_a_disk_that_is_added_begins_with_the_next_sample():
     assert samples.later_than(0) == [{"time": 5000.0, "disks": {}}]
 
 
+@pytest.mark.slow
 def test_an_answer_is_limited_to_the_newest_samples():
     disks = units(*map(str, range(SENT_VALUES_MAX // 10)))
     samples = Samples(disks, START_S)
@@ -57,6 +58,7 @@ def test_an_answer_is_limited_to_the_newest_samples():
     assert [one["time"] for one in samples.later_than(0)] == list(range(KEPT - 9, KEPT + 1))
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", SPANS)
 def test_a_span_is_sampled_in_its_steps(name):
     """It keeps the newest ones, each with the average of its step."""

@@ -235,6 +235,7 @@ def test_a_disk_of_an_older_version(config, tmp_path):
         assert "disk" in load_config(config).disks
 
 
+@pytest.mark.slow
 async def test_a_disk_that_no_host_has_looked_at(config, tmp_path):
     """It needs no force, and its LUN is free again. Others are left alone, also by `attach`."""
     async with serving(load_config(config), tmp_path) as live:
@@ -278,6 +279,7 @@ async def test_hosts_of_a_stopped_server(config, tmp_path):
     assert not again.stderr
 
 
+@pytest.mark.slow
 async def test_a_running_server_knows_the_images(config, tmp_path):
     async with serving(load_config(config), tmp_path) as live:
 

@@ -326,6 +326,7 @@ def test_footers_are_repaired(tmp_path, offset, which):
     assert path.read_bytes() == whole
 
 
+@pytest.mark.slow
 def test_a_log_is_replayed(tmp_path):
     """Also if the file grows, or if the log is too large to check it in memory."""
     path = tmp_path / "d.vhdx"

@@ -97,6 +97,7 @@ def contents(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir() if path.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 def test_each_operation_with_and_without_a_server(tmp_path, run, suffix):
     disks = {name: {"path": f"{name}{suffix}", "size": 8 * MIB} for name in ("quorum", "data")}
@@ -125,6 +126,7 @@ def test_each_operation_with_and_without_a_server(tmp_path, run, suffix):
     assert {path for path in tmp_path.iterdir() if path.suffix == suffix} == set(images)
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("harm", [Path.unlink, lambda image: image.write_bytes(b"damaged")])
 def test_a_snapshot_replaces_a_disk_that_cannot_be_opened(tmp_path, run, harm):
     image = tmp_path / "data.vhdx"

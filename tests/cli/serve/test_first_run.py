@@ -3,6 +3,7 @@
 import asyncio
 import sys
 
+import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
@@ -14,6 +15,7 @@ from tests.support.system.process import child
 SERVE = ["serve", "--portal", "127.0.0.1:0", "--web", "off"]
 
 
+@pytest.mark.slow
 def test_an_empty_server_is_set_up_with_short_names(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

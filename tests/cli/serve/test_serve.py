@@ -256,6 +256,7 @@ def test_a_config_beside_an_image(tmp_path):
     assert "either one config file or disk images" in refused.stderr
 
 
+@pytest.mark.slow
 def test_missing_disks_can_keep_the_server_from_starting(tmp_path):
     """With a real server, since the fake one has no disks."""
     config = tmp_path / "config.toml"
@@ -268,6 +269,7 @@ def test_missing_disks_can_keep_the_server_from_starting(tmp_path):
     assert re.search("event=start_failed error=.*disk ..a..: .*no such file", done.stderr)
 
 
+@pytest.mark.slow
 def test_a_disk_whose_image_was_deleted_begins_empty(tmp_path):
     """Without the option, an image that was moved by mistake must not come back empty."""
     setup = Setup({"a": {"path": "a.img", "size": "1 MiB"}})

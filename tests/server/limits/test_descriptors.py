@@ -84,6 +84,7 @@ def test_the_soft_limit_is_raised_to_the_hard_one():
     assert run_tool([sys.executable, "-c", RAISE]).stdout == "(200, 200)\n"
 
 
+@pytest.mark.slow
 async def test_a_host_can_log_in_while_others_hold_all_connections(tmp_path):
     """They hold more connections than the server may open files."""
     setup = Setup(

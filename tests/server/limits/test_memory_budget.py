@@ -206,6 +206,7 @@ async def write_much(peer, lun):
         assert (await peer.finish(tag)).status == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("memory_left", [True, False])
 async def test_a_disk_that_does_not_answer_does_not_block_others(tmp_path, memory_left):
@@ -226,6 +227,7 @@ async def test_a_disk_that_does_not_answer_does_not_block_others(tmp_path, memor
                 assert done.data == data
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patient")
 async def test_a_busy_session_leaves_memory_for_others(tmp_path):
     """Another session can use the same disk, although the first one is always busy."""

@@ -105,7 +105,7 @@ def have_worked(hosts, before):
     return all(host.commands > count for host, count in zip(hosts, before, strict=True))
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 async def test_hosts_work_during_reloads(tmp_path, seed, monkeypatch):
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", 0)

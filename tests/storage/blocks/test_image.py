@@ -287,6 +287,7 @@ async def test_a_large_range_does_not_hold_up_the_event_loop():
     assert sorted(disk.discarded) == list(range(4096))
 
 
+@pytest.mark.slow
 async def test_what_is_known_of_a_parent_is_asked_once():
     class Known(Blocks):
         def _run_without_space(self, block):

@@ -25,6 +25,7 @@ def source(tmp_path):
     return path
 
 
+@pytest.mark.slow
 def test_a_copy_has_the_data_and_the_holes(source, tmp_path):
     target = tmp_path / "target.img"
     target.write_bytes(b"before")

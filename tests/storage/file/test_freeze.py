@@ -55,6 +55,7 @@ def probe_of(fd, way):
     return probe
 
 
+@pytest.mark.slow(after=3)
 def test_the_probe_knows_a_frozen_file_system(mounted, way):
     fd = file_in(mounted)
     probe = probe_of(fd, way)
@@ -116,6 +117,7 @@ async def test_writes_wait_in_threads_and_reads_go_on(mounted, way):
     assert (mounted / "disk.img").read_bytes()[:8192] == b"c" * 8192
 
 
+@pytest.mark.slow(after=3)
 async def test_a_thaw_leaves_the_disk_as_fast_as_it_was(mounted, way):
     fd = file_in(mounted)
     probe_of(fd, way).close()

@@ -143,7 +143,7 @@ async def a_vhdx_chain(kind):
     return raw, child.killed(), content
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 async def test_a_vhdx_is_merged_even_if_the_power_goes_meanwhile(kind):
     parent, child, content = await a_vhdx_chain(kind)
@@ -164,7 +164,7 @@ async def test_a_vhdx_is_merged_even_if_the_power_goes_meanwhile(kind):
             assert await read_all(again) == content
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [6 * MIB + 512, 9 * MIB, 2 * MIB + 512])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 async def test_the_power_goes_while_a_vhdx_follows_in_size(kind, size):

@@ -149,7 +149,7 @@ MIXED = (5 * MIB, 2 * MIB + 512, SIZE, 4 * MIB + 64 * KIB)
 OTHERWISE = (2 * MIB, 5 * MIB, 2 * MIB + 512, 5 * MIB + 512)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "sizes"),
     [
@@ -215,7 +215,7 @@ def test_killed_at_any_change(tmp_path, suffix, kind, name, sizes):
         shutil.rmtree(state)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 def test_a_power_cut_that_takes_the_growth_of_files(tmp_path, suffix):
     """The log of a VHDX knows of blocks that its file is too short for."""
     name = "three"
@@ -287,6 +287,7 @@ def test_with_a_backing_chain_that_is_larger(tmp_path, suffix):
 # What other tools see
 
 
+@pytest.mark.slow
 @KINDS
 def test_other_tools_read_what_is_left(tmp_path, suffix, kind):
     """libvhdi wants a child to be as large as its parent."""
@@ -310,6 +311,7 @@ def test_other_tools_read_what_is_left(tmp_path, suffix, kind):
 # What is refused
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_many_children(tmp_path, suffix):
     disk = new_disk(tmp_path / "disk", suffix)
     for name in ("one", "two"):
@@ -327,6 +329,7 @@ def test_a_snapshot_of_many_children(tmp_path, suffix):
     disk.check_files()
 
 
+@pytest.mark.slow
 def test_a_snapshot_that_another_process_reads(tmp_path, suffix):
     """It can still be restored."""
     disk = new_disk(tmp_path / "disk", suffix)
@@ -340,6 +343,7 @@ def test_a_snapshot_that_another_process_reads(tmp_path, suffix):
     disk.check()
 
 
+@pytest.mark.slow
 def test_a_parent_that_cannot_grow(tmp_path, suffix, monkeypatch):
     """Nothing has changed, unless an earlier deletion was cut short."""
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
@@ -366,6 +370,7 @@ def test_a_parent_that_cannot_grow(tmp_path, suffix, monkeypatch):
     disk.check_files()
 
 
+@pytest.mark.slow
 def test_too_much_to_merge_while_commands_wait(tmp_path, suffix):
     """What counts is the child's own, be it the image or a snapshot."""
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
@@ -380,6 +385,7 @@ def test_too_much_to_merge_while_commands_wait(tmp_path, suffix):
 # Single steps
 
 
+@pytest.mark.slow
 def test_a_rename_that_fails(tmp_path, suffix, monkeypatch):
     """All is merged, but the snapshot does not get the child's name: nothing is lost."""
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)

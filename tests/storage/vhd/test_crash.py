@@ -230,6 +230,7 @@ async def test_a_differencing_disk(seed):
     await run(Rig(child, open_parent(parent), content.ljust(SIZE, b"\0"), seed))
 
 
+@pytest.mark.slow
 async def test_a_crash_of_a_foreign_disk_whose_bitmaps_have_gaps():
     """Stale bytes under clear bits must never show, not even while the block is completed."""
     file = RecordingFile(small_dynamic(SIZE, BLOCK))

@@ -431,6 +431,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
 async def test_what_was_acknowledged_survives_kill_9(tmp_path, kind):
     image = put(tmp_path / "d.vhd", new_dynamic(64 * MIB))

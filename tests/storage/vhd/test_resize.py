@@ -91,6 +91,7 @@ async def test_a_disk_grows_with_zeroes(empty, more):
     assert await read_all(again) == DATA + bytes(more - 512) + b"z" * 512
 
 
+@pytest.mark.slow
 async def test_it_grows_again_and_again(empty):
     disk = open_raw(await filled(empty))
     for step in range(1, 8):

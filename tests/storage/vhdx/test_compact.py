@@ -48,6 +48,7 @@ async def test_the_file_becomes_as_short_as_its_blocks():
     assert again.file.size_bytes == len(short)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
 async def test_the_power_fails_meanwhile(kind):
     above = None
@@ -91,6 +92,7 @@ async def test_a_disk_that_goes_on_after_it_was_compacted():
     assert await read(reopened(disk.file.killed()), 0, SIZE) == content
 
 
+@pytest.mark.slow
 async def test_a_disk_that_was_resized():
     """Its BAT was moved to the end of the file. It comes back, and becomes shorter."""
     file = new_file(SIZE)

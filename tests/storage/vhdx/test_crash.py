@@ -71,12 +71,14 @@ async def _run(steps, kind, parent, base):
 FEWER = settings(max_examples=settings().max_examples // 4)  # each takes long
 
 
+@pytest.mark.slow
 @FEWER
 @given(steps=_steps)
 def test_a_dynamic_disk(steps):
     asyncio.run(_run(steps, ImageKind.DYNAMIC, None, bytes(SIZE)))
 
 
+@pytest.mark.slow
 @FEWER
 @given(steps=_steps)
 def test_a_fixed_disk(steps):

@@ -39,7 +39,7 @@ TIB = 1 << 40
 # The kinds
 
 
-@pytest.mark.slow(after=4)
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("sector_bytes", [512, 4096])
 @pytest.mark.parametrize("block_bytes", [MIB, 2 * MIB, 32 * MIB])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
@@ -141,6 +141,7 @@ async def test_the_first_write_of_a_session_changes_what_identifies_the_content(
 # Crashes
 
 
+@pytest.mark.slow
 async def test_freed_space_is_used_again_only_when_that_is_on_the_medium():
     file = new_file()
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
@@ -156,6 +157,7 @@ async def test_freed_space_is_used_again_only_when_that_is_on_the_medium():
     await check_crashes(file, model, 20, 2)
 
 
+@pytest.mark.slow
 async def test_unused_space_in_a_file_may_hold_anything():
     file = new_file()
     disk = open_disk(file)
@@ -173,6 +175,7 @@ async def test_unused_space_in_a_file_may_hold_anything():
     assert file.size_bytes <= len(content) + MIB
 
 
+@pytest.mark.slow
 async def test_the_log_wraps():
     """More changes than fit into the log, with crashes in between, with and without flushes."""
     file = new_file(3 * MIB)
@@ -306,6 +309,7 @@ async def test_a_fixed_file_that_ends_with_the_disk(size, block_bytes, sector_by
 # Failures
 
 
+@pytest.mark.slow
 async def test_a_full_file_system_is_an_error_and_no_damage():
     file = new_file()
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
@@ -325,6 +329,7 @@ async def test_a_full_file_system_is_an_error_and_no_damage():
     assert await read(disk, 0, 8 * MIB) == model.content
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", range(4))
 async def test_a_failed_write_of_metadata_changes_nothing(writes):
     file = new_file(4 * MIB)
@@ -376,6 +381,7 @@ async def test_after_a_failed_flush_nothing_is_applied():
     await disk.close()
 
 
+@pytest.mark.slow
 async def test_cancelled_writes_leave_nothing_half_made():
     file = new_file(8 * MIB)
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
@@ -430,6 +436,7 @@ async def test_a_child_reads_its_parent_and_keeps_what_is_its_own():
     ]
 
 
+@pytest.mark.slow
 async def test_a_block_that_is_all_its_own_needs_no_bitmap():
     file, parent, model = await made_child()
     child = open_disk(file, parent)
@@ -520,6 +527,7 @@ async def test_a_grandchild():
     await grandchild.close()
 
 
+@pytest.mark.slow
 async def test_unmapping_a_part_of_what_the_parent_has_copies_none_of_it(monkeypatch):
     """So it works without free space."""
     file, parent, model = await made_child()

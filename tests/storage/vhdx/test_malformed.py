@@ -175,7 +175,7 @@ def anywhere(clean, dirty):
         yield content
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
     [of_the_bat, of_the_region_table, of_headers, of_the_metadata, of_the_log, anywhere],
@@ -321,6 +321,7 @@ def test_entries_of_the_bat(clean, place, state, match):
     fails(bat_entry(clean, 1, place, state), match)
 
 
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("state", [0, 1, 2, 3, 5])
 async def test_blocks_that_are_not_there_read_as_zeroes(clean, state):
     """They may have a place; if nothing else uses it, they keep it when they are written."""
@@ -394,6 +395,7 @@ async def test_stale_entries_of_another_log_are_left_alone(kind):
         assert await read(disk, at * MIB, 512) == bytes((expected,)) * 512
 
 
+@pytest.mark.slow
 def test_entries_that_overlap_do_not_take_for_ever():
     """Each sector claims to begin an entry as long as the log."""
     size, file, guid = 16 * MIB, RecordingFile(), UUID(int=7)

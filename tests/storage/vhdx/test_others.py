@@ -52,6 +52,7 @@ async def opened(path, *, read_only=False):
         await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block_size", [MIB, 8 * MIB, 256 * MIB])
 @pytest.mark.parametrize("subformat", ["dynamic", "fixed"])
 async def test_disks_by_qemu(tmp_path, subformat, block_size):
@@ -92,6 +93,7 @@ async def test_a_log_by_qemu_is_replayed(tmp_path):
     same(image, raw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 @pytest.mark.parametrize("block_bytes", [MIB, 16 * MIB])
 async def test_our_disks(tmp_path, kind, block_bytes):
@@ -125,6 +127,7 @@ async def test_our_disk_when_it_has_grown(tmp_path):
     assert "verification failed" not in qemu_io(image, *patterns)
 
 
+@pytest.mark.slow
 async def test_our_log_is_replayed_by_qemu(tmp_path):
     """At many points while the log is filled twice, with and without applied entries."""
     memory = RecordingFile()
@@ -195,6 +198,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("stop", [3, 60, 333])
 def test_what_was_acknowledged_survives_kill_9(tmp_path, stop):
     image = tmp_path / "disk.vhdx"

@@ -80,6 +80,7 @@ def parent_of(kind):
     return reopened(file.killed())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
 def test_everyone_reads_what_it_wrote(kind, seed):

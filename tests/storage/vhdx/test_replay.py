@@ -62,6 +62,7 @@ async def a_disk():
     return file.killed()
 
 
+@pytest.mark.slow
 async def test_whatever_the_log_contains():
     content = await a_disk()
     size, source = len(content), random.Random(3)

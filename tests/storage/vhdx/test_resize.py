@@ -58,6 +58,7 @@ async def test_impossible_sizes(size_bytes):
     assert caught.value.fault is StorageFault.INVALID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [5 * MIB, 400 * GIB])
 async def test_power_is_lost_while_a_disk_grows(size_bytes):
     """The second size needs a larger BAT, which moves."""
@@ -132,7 +133,7 @@ async def disk_to_resize(kind):
     return file, parent, fill(1) + bytes(size - MIB)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dynamic", "fixed", "child"])
 @pytest.mark.parametrize("size_bytes", [5 * MIB, 6 * MIB, MIB])
 async def test_a_resize_that_fails_changes_nothing_and_can_be_repeated(kind, size_bytes):
@@ -193,7 +194,7 @@ async def test_entries_of_other_programs_behind_the_end_never_show():
     assert await read(child, 0, MIB) == fill(1)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [3 * MIB, 300 * GIB])
 @pytest.mark.parametrize("start_bytes", [MIB // 2, MIB, MIB + 512])
 async def test_power_is_lost_while_a_child_grows(start_bytes, size_bytes):

@@ -147,6 +147,7 @@ async def test_nothing_is_written_without_allow_writes(live, content):
     assert not report.writes_allowed
 
 
+@pytest.mark.slow
 async def test_the_disk_is_restored(live, content):
     report = await run(live, *WRITING, allow_writes=True)
     assert report.counts[Verdict.PASS] == len(WRITING) + 2

@@ -41,7 +41,7 @@ def post(server, token, path, body):
         return answer
 
 
-@pytest.mark.slow(after=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_it_starts_again(tmp_path, seed):
     chance = random.Random(seed)

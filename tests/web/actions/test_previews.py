@@ -60,6 +60,7 @@ async def test_two_administrators(tmp_path):
         await page.do(await page.look("grow", disk="data", size="32 MiB"))
 
 
+@pytest.mark.slow
 async def test_two_administrators_who_replace_a_password(tmp_path):
     """The first one may have given the new one to a host already."""
     async with administered(tmp_path, disks=DISKS) as page:
@@ -69,6 +70,7 @@ async def test_two_administrators_who_replace_a_password(tmp_path):
         assert "out of date" in await outdated(page, second)
 
 
+@pytest.mark.slow
 async def test_a_snapshot_that_is_another_one_now(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         about = {"disk": "data", "snapshot": "a"}
@@ -82,6 +84,7 @@ async def test_a_snapshot_that_is_another_one_now(tmp_path):
         assert "out of date" in await outdated(page, restore)
 
 
+@pytest.mark.slow
 async def test_an_administrator_with_commands(tmp_path):
     targets = {TARGET: {"initiators": [INITIATOR]}}
     async with administered(tmp_path, disks=DISKS, targets=targets) as page:
@@ -93,6 +96,7 @@ async def test_an_administrator_with_commands(tmp_path):
         assert admitted(page) == [INITIATOR, NODE.format(2), NODE.format(1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["# a comment\n", "nonsense"])
 async def test_a_config_that_is_edited_by_hand(tmp_path, change):
     async with administered(tmp_path, disks=DISKS) as page:
@@ -105,6 +109,7 @@ async def test_a_config_that_is_edited_by_hand(tmp_path, change):
             page.config.write_text(text)
 
 
+@pytest.mark.slow
 async def test_hosts_that_log_in_meanwhile(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("detach", disk="data")
@@ -177,6 +182,7 @@ async def test_requests_that_another_site_could_send(tmp_path):
             assert (await page.ask(body=body, **headers))[0] == expected
 
 
+@pytest.mark.slow
 async def test_hosts_that_a_new_password_would_lock_out(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         await page.live.log_in()

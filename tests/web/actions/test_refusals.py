@@ -73,6 +73,7 @@ ODD = [
 ]
 
 
+@pytest.mark.slow
 async def test_any_text_gets_an_answer(tmp_path):
     """A short one, and nothing changes."""
     async with administered(tmp_path, disks=DISKS) as page:
