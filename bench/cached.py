@@ -1,5 +1,7 @@
 """The workloads that run on images in the page cache, and their goals."""
 
+import statistics
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from bench.clients import (
@@ -12,7 +14,8 @@ from bench.clients import (
     qemu_write_flush,
     qemu_write_fua,
 )
-from bench.targets import WRITE_THROUGH
+from bench.sampling import RunOptions, Sample, measure
+from bench.targets import WRITE_THROUGH, TargetUnderTest
 from tests.support.storage.images import KIB, MIB
 
 
@@ -66,3 +69,38 @@ WORKLOADS = (
         for depth in (1, 4, 32)
     ),
 )
+
+
+@dataclass(frozen=True)
+class Paired:
+    """The samples of a workload: for each round, this server's and the reference's."""
+
+    workload: CachedWorkload
+    rounds: Sequence[tuple[Sample, Sample]]
+
+    @property
+    def ratios(self) -> list[float]:
+        return [ours.operations_per_s / theirs.operations_per_s for ours, theirs in self.rounds]
+
+    @property
+    def ratio(self) -> float:
+        return statistics.median(self.ratios)
+
+    @property
+    def goal_met(self) -> bool | None:
+        return None if self.workload.goal is None else self.ratio >= self.workload.goal
+
+    def __str__(self) -> str:
+        return f"{self.ratio:.2f}x"
+
+
+def compare(
+    workload: CachedWorkload, targets: Sequence[TargetUnderTest], run: RunOptions
+) -> Iterator[Paired]:
+    """Run the workload on both servers alternately."""
+    load = workload.load(run.duration_s, run.client_pin)
+    rounds = []
+    for _ in range(run.rounds):
+        ours, theirs = (measure(target, workload.client, load, workload.disk) for target in targets)
+        rounds.append((ours, theirs))
+    yield Paired(workload, rounds)

@@ -2,36 +2,15 @@
 
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from pathlib import Path
 
-from bench.cached import CachedWorkload
+from bench.cached import CachedWorkload, Paired
+from bench.cluster.runner import Comparison
+from bench.progress import Progress
 from bench.sampling import Figure, Sample
 from tests.support.markdown import table
 from tests.support.storage.images import GIB, MIB
-from tests.support.system.machine import machine
 
 MARK = {True: "yes", False: "**no**", None: ""}
-
-
-@dataclass(frozen=True)
-class Paired:
-    """The samples of a workload: for each round, that of this server and that of the other."""
-
-    workload: CachedWorkload
-    rounds: Sequence[tuple[Sample, Sample]]
-
-    @property
-    def ratios(self) -> list[float]:
-        return [ours.operations_per_s / theirs.operations_per_s for ours, theirs in self.rounds]
-
-    @property
-    def ratio(self) -> float:
-        return statistics.median(self.ratios)
-
-    @property
-    def goal_met(self) -> bool | None:
-        return None if self.workload.goal is None else self.ratio >= self.workload.goal
 
 
 def _throughput(workload: CachedWorkload, operations_per_s: float) -> str:
@@ -48,7 +27,7 @@ def _median(samples: Sequence[Sample], name: str) -> float:
 def paired_table(names: tuple[str, str], results: Sequence[Paired]) -> str:
     """Make the table of throughput, CPU time and memory of both servers."""
     a, b = names
-    head = ["workload", a, b, "ratio", "each round", "goal", "met"]
+    head = ["name", "workload", a, b, "ratio", "each round", "goal", "met"]
     head += [f"CPU us per command, {a}", b, f"peak MiB {a}", b]
     return table(head, [_paired_row(result) for result in results])
 
@@ -57,7 +36,7 @@ def _paired_row(result: Paired) -> list[str]:
     workload = result.workload
     sides = list(zip(*result.rounds, strict=True))
     goal = "" if workload.goal is None else f"{workload.goal}x"
-    row = [workload.title]
+    row = [workload.name, workload.title]
     row += [_throughput(workload, _median(side, "operations_per_s")) for side in sides]
     row += [f"{result.ratio:.2f}x", " ".join(f"{ratio:.2f}" for ratio in result.ratios)]
     row += [goal, MARK[result.goal_met]]
@@ -71,10 +50,70 @@ def figure_table(figures: Sequence[Figure]) -> str:
     return table(["figure", "value", "goal", "met"], rows)
 
 
-def document(conditions: str, images: Path, sections: Mapping[str, str]) -> str:
+def cluster_table(reference: str, results: Sequence[Comparison], *, with_goals: bool) -> str:
+    """Make a table with one row per workload, and a ratio and the IOPS for each format."""
+    formats = list(dict.fromkeys(result.format for result in results))
+    head = ["name", "workload", *formats, *(f"{name} IOPS" for name in (*formats, reference))]
+    rows = []
+    for workload in dict.fromkeys(result.workload for result in results):
+        own = [result for result in results if result.workload == workload]
+        iops = [result.medians("iops")[0] for result in own] + [own[0].medians("iops")[1]]
+        row = [workload.name, workload.title, *(f"{result.ratio:.2f}x" for result in own)]
+        row += [f"{value:.0f}" for value in iops]
+        if with_goals and (goal := workload.goal):
+            row += [f"{goal}x", MARK[all(result.ratio >= goal for result in own)]]
+        elif with_goals:
+            row += ["", ""]
+        rows.append(row)
+    return table([*head, *(("goal", "met") if with_goals else ())], rows)
+
+
+def cluster_details(reference: str, results: Sequence[Comparison]) -> str:
+    """Make a table of the CPU time, the latency and each round's ratio."""
+    head = ["name", "format", "CPU us per command", reference, "99th percentile ms", reference]
+    rows = [
+        [
+            result.workload.name,
+            result.format,
+            *(f"{value:.0f}" for value in result.medians("cpu_us")),
+            *(f"{value:.1f}" for value in result.medians("p99_ms")),
+            " ".join(f"{ratio:.2f}" for ratio in result.ratios),
+        ]
+        for result in results
+    ]
+    return table([*head, "each round"], rows)
+
+
+CLUSTER_CONDITIONS = (
+    "A type 5 reservation is in place. Unless the workload says otherwise, the image is fully"
+    " allocated and is evicted from the page cache before each run. With busy CPUs, one CPU-bound"
+    " process runs for each CPU. Slow flushes are simulated with a loop device on FUSE."
+)
+
+
+def sections(progress: Progress, against: str | None) -> dict[str, str]:
+    """Return the title and text of each section that has results."""
+    reference, found = against or "tgtd", {}
+    if cluster := [result for result in progress.results if isinstance(result, Comparison)]:
+        summary = cluster_table(reference, cluster, with_goals=against is None)
+        found[f"Cluster workloads compared with {reference}"] = "\n\n".join(
+            (CLUSTER_CONDITIONS, summary, cluster_details(reference, cluster))
+        )
+    if cached := [result for result in progress.results if isinstance(result, Paired)]:
+        found[f"Cached workloads compared with {reference}"] = (
+            "Raw images of 1 GiB in the page cache.\n\n" + paired_table(("this", reference), cached)
+        )
+    if figures := [result for result in progress.results if isinstance(result, Figure)]:
+        found["Other measurements"] = figure_table(figures)
+    if progress.missing:
+        found["Not measured"] = table(["name", "reason"], list(progress.missing.items()))
+    return found
+
+
+def document(conditions: str, system: Mapping[str, str], sections: Mapping[str, str]) -> str:
     """Return the text of RESULTS.md."""
     parts = ["# Benchmark results", f"Generated by `make bench`; do not edit. {conditions}"]
-    facts = table(["property", "value"], [list(item) for item in machine(images)])
+    facts = table(["property", "value"], list(system.items()))
     for title, text in {**sections, "Test system": facts}.items():
         parts += [f"## {title}", text]
     return "\n\n".join(parts) + "\n"

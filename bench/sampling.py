@@ -37,6 +37,9 @@ class Figure:
     goal: str = ""
     goal_met: bool | None = None
 
+    def __str__(self) -> str:
+        return f"{self.title}: {self.value}"
+
 
 @dataclass(frozen=True)
 class RunOptions:
@@ -44,7 +47,8 @@ class RunOptions:
 
     rounds: int
     duration_s: float
-    client_pin: str
+    client_pin: str  # a CPU list for `taskset`, or empty
+    server_pin: str
 
     def load(self, block_bytes: int, depth: int) -> Load:
         return Load(block_bytes, depth, self.duration_s, self.client_pin)

@@ -4,6 +4,7 @@ import contextlib
 import os
 import random
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
@@ -68,6 +69,12 @@ def filled_image(path: Path, size_bytes: int = IMAGE_BYTES) -> Path:
     return path
 
 
+def disk_command(source: Path, *arguments: object) -> None:
+    """Run `pyiscsi-target disk` from the checkout `source`."""
+    command = [sys.executable, "-m", "pyiscsi_target", "disk", *map(str, arguments)]
+    run_tool(command, timeout_s=600, env={"PYTHONPATH": str(source)})
+
+
 def _images(directory: Path) -> tuple[Path, ...]:
     directory.mkdir()
     cached = (filled_image(directory / f"disk{number}.img") for number in range(DISKS))
@@ -124,7 +131,10 @@ def tgtd_server(directory: Path, *, pin: str) -> Iterator[TargetUnderTest]:
 
 @contextlib.contextmanager
 def checked_out(git_ref: str, directory: Path) -> Iterator[Path]:
-    """Check out another version during the block."""
+    """Check out another version during the block, unless `git_ref` is the path of a checkout."""
+    if Path(git_ref, "pyiscsi_target").is_dir():
+        yield Path(git_ref).resolve()
+        return
     git = ["git", "-C", str(ROOT), "worktree"]
     run_tool([*git, "add", "--detach", directory, git_ref])
     try:

@@ -1,7 +1,6 @@
 """Compare image formats with a raw file. One server has a disk of each."""
 
 import statistics
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -19,10 +18,10 @@ from bench.clients import (
     qemu_write,
 )
 from bench.sampling import Figure, RunOptions, measure
-from bench.targets import TargetUnderTest, filled_image
+from bench.targets import TargetUnderTest, disk_command, filled_image
 from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import GIB, KIB, MIB
-from tests.support.system.process import child, run_tool, tool
+from tests.support.system.process import child, tool
 
 NEW_BYTES = GIB  # the size of a disk whose blocks are written for the first time
 MIN_FIXED, MIN_DYNAMIC, MIN_FIRST_WRITES = 0.97, 0.9, 0.5
@@ -56,12 +55,6 @@ LOADS: tuple[tuple[str, Client, int, int], ...] = (
     ("4 KiB write, QD 32", qemu_write, 4 * KIB, 32),
     ("1 MiB write, QD 8", qemu_write, MIB, 8),
 )
-
-
-def disk_command(source: Path, *arguments: object) -> None:
-    """Run `pyiscsi-target disk` from the checkout `source`."""
-    command = [sys.executable, "-m", "pyiscsi_target", "disk", *map(str, arguments)]
-    run_tool(command, timeout_s=600, env={"PYTHONPATH": str(source)})
 
 
 @contextmanager

@@ -2,8 +2,8 @@
 
 import pytest
 
-from bench.cached import WORKLOADS
-from bench.report import Paired, paired_table
+from bench.cached import WORKLOADS, Paired
+from bench.report import paired_table
 from bench.sampling import Sample
 from tests.support.markdown import table
 from tests.support.system.machine import is_optimized
@@ -37,8 +37,8 @@ def test_workload_without_a_goal_is_neither_met_nor_missed():
 def test_missed_goal_is_marked_in_bold():
     row = paired_table(("this", "tgtd"), [paired("read-4k-q32", (50_000, 25_000))]).splitlines()[2]
     cells = [cell.strip() for cell in row.strip("|").split("|")]
-    assert cells[1:7] == ["50.0k IOPS", "25.0k IOPS", "2.00x", "2.00", "3.0x", "**no**"]
-    assert cells[7:] == ["15", "15", "3", "3"]
+    assert cells[2:8] == ["50.0k IOPS", "25.0k IOPS", "2.00x", "2.00", "3.0x", "**no**"]
+    assert cells[8:] == ["15", "15", "3", "3"]
 
 
 def test_table_columns_are_aligned():

@@ -9,6 +9,7 @@ import os
 import struct
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 
 NAMES = {
@@ -23,8 +24,8 @@ _MAX_WRITE = 128 * 1024
 class Passthrough:
     """The request handlers. A node's ID is its descriptor plus one; 1 is the root."""
 
-    def __init__(self, source, writeback):
-        self.source, self.writeback = source, writeback
+    def __init__(self, source, writeback, fsync_delay_s):
+        self.source, self.writeback, self.fsync_delay_s = source, writeback, fsync_delay_s
         self.files = {}
 
     def _attributes(self, fd):
@@ -70,16 +71,20 @@ class Passthrough:
     def flush(self, fd, body):
         return b""
 
-    release = fsync = flush
+    release = flush
+
+    def fsync(self, fd, body):
+        time.sleep(self.fsync_delay_s)
+        return b""
 
 
-def _serve(source, mounted, log_path, writeback):
+def _serve(source, mounted, log_path, writeback, fsync_delay_s):
     device = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={device},rootmode=40000,user_id=0,group_id=0".encode()
     if ctypes.CDLL(None).mount(b"test", os.fsencode(mounted), b"fuse", 0, options):
         return
     print("mounted", flush=True)
-    handlers = Passthrough(source, writeback == "True")
+    handlers = Passthrough(source, writeback == "True", float(fsync_delay_s))
     with open(log_path, "a", buffering=1) as log:
         while True:
             request = os.read(device, 2 * _MAX_WRITE)
@@ -97,7 +102,7 @@ def _serve(source, mounted, log_path, writeback):
 
 
 @contextmanager
-def fuse_mount(source, *, writeback):
+def fuse_mount(source, *, writeback, fsync_delay_s=0):
     """Mount the directory next to itself. Yields the mount point and `requests`.
 
     `requests(thread)` returns the names of all requests from this native thread ID so far.
@@ -112,7 +117,16 @@ def fuse_mount(source, *, writeback):
         lines = (line.split() for line in log.read_text().splitlines())
         return [name for caller, name in lines if int(caller) == thread]
 
-    command = [sys.executable, "-I", __file__, source, mounted, log, str(writeback)]
+    command = [
+        sys.executable,
+        "-I",
+        __file__,
+        source,
+        mounted,
+        log,
+        str(writeback),
+        str(fsync_delay_s),
+    ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
         assert daemon.stdout is not None
         if not daemon.stdout.readline():
