@@ -17,9 +17,9 @@ from pathlib import Path
 from ..state.state_file import give_to_owner_of
 from ..storage.create import ImageFormat
 from ..storage.file.durability import sync_directory
-from ..storage.file.faults import open_error
-from ..storage.file.lock import try_lock
+from ..storage.file.errors import open_error
 from ..storage.file.locks import make_removable
+from ..storage.file.os_lock import try_lock
 from ..util.errors import ExpectedError, UsageError
 from .manifest import (
     DISKS,

@@ -6,6 +6,7 @@ import shutil
 import sys
 import tempfile
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
@@ -15,15 +16,19 @@ from crc32c import crc32c
 
 from ..config.values import format_size
 from ..storage.base import Buffer, StorageError, StorageFault
+from ..storage.create import ImageFormat, format_of
 from ..storage.file.allocation import make_sparse, set_length
 from ..storage.file.durability import sync_file
-from ..storage.file.faults import open_error
+from ..storage.file.errors import open_error
 from ..storage.file.new_file import share_blocks
 from .manifest import private
 
 _WINDOW_BYTES, _WINDOW_WRITES = 128 << 20, 4096  # are read back together
 _WRITES_PER_SPACE_CHECK, _SMALL_BYTES = 8, 64 << 10  # larger writes are always checked
 _PROBE_BYTES = 4 << 20
+_NTFS_SPARSE = 0x200  # FILE_ATTRIBUTE_SPARSE_FILE
+_FILL_BYTES = 1 << 20
+_EMPTY_CLUSTER = bytes(512)  # the smallest hole
 
 
 class OutputFile:
@@ -57,9 +62,7 @@ class OutputFile:
         if self._reserve_bytes and is_due:
             require_space(self.path.parent, self._reserve_bytes, len(data))
         self._file.seek(offset_bytes)
-        rest = memoryview(data)
-        while rest:
-            rest = rest[self._file.write(rest) :]
+        _write_all(self._file, data)
         self._ranges.append((offset_bytes, len(data)))
         self._crc = crc32c(data, self._crc)
         self.written_bytes += len(data)
@@ -78,6 +81,7 @@ class OutputFile:
         assert self._check is not None
         self._check.result()
         sync_file(self.fd, whole=True)
+        fill_ntfs_holes(self.path, self._reserve_bytes)
 
     def _start_check(self) -> None:
         if self._check is not None:
@@ -108,6 +112,43 @@ def drop_cache(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
+def fill_ntfs_holes(path: Path, reserve_bytes: int = 0) -> None:
+    """Fill the holes of a VHD or VHDX file that NTFS has marked as sparse, without changing it.
+
+    Windows refuses to mount sparse images. ntfs-3g marks a file as sparse for as long as it has a
+    hole, and does not report where the holes are. Raises StorageError and OSError.
+    """
+    if format_of(path) is ImageFormat.RAW or not (_ntfs_attributes(path) or 0) & _NTFS_SPARSE:
+        return
+    with FileIO(path, "r+") as file:
+        status = os.fstat(file.fileno())
+        require_space(path.parent, reserve_bytes, max(status.st_size - status.st_blocks * 512, 0))
+        # Backwards, because after a merge only the new end of the file has holes.
+        for offset in reversed(range(0, status.st_size, _FILL_BYTES)):
+            if not (_ntfs_attributes(path) or 0) & _NTFS_SPARSE:
+                break
+            file.seek(offset)
+            block = file.read(_FILL_BYTES)
+            if (start := block.find(_EMPTY_CLUSTER)) >= 0:
+                file.seek(offset + start)
+                _write_all(file, block[start : block.rfind(_EMPTY_CLUSTER) + len(_EMPTY_CLUSTER)])
+        sync_file(file.fileno(), whole=True)
+
+
+def _ntfs_attributes(path: Path) -> int | None:
+    """Return the Windows attributes of a file, if Linux has mounted its file system as NTFS."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            return int.from_bytes(os.getxattr(path, "system.ntfs_attrib"), sys.byteorder)
+    return None
+
+
+def _write_all(file: FileIO, data: Buffer) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[file.write(rest) :]
+
+
 def unreliable(path: Path) -> StorageError:
     """Return the error for a file that reads back differently."""
     message = f"{path}: the drive did not return what was written to it; use another drive"
@@ -135,6 +176,7 @@ class FileSystem:
     has_holes: bool
     has_reflinks: bool
     has_permissions: bool
+    is_ntfs: bool = False
 
     @classmethod
     def probe(cls, directory: Path) -> "FileSystem":
@@ -144,6 +186,7 @@ class FileSystem:
             device = existing.stat().st_dev
             with _temporary(existing) as first, _temporary(existing) as second:
                 has_reflinks = share_blocks(first.fileno(), second.fileno())
+                is_ntfs = _ntfs_attributes(existing) is not None
                 if sys.platform == "win32":
                     from ..storage.file import windows
 
@@ -156,7 +199,12 @@ class FileSystem:
                     has_permissions = not status.st_mode & 0o077
         except OSError as error:
             raise open_error(error, str(existing)) from error
-        return cls(existing, device, has_holes, has_reflinks, has_permissions)
+        return cls(existing, device, has_holes, has_reflinks, has_permissions, is_ntfs)
+
+    @property
+    def allows_sparse_vhdx(self) -> bool:
+        """Whether holes in a VHDX file are free. Windows refuses to mount a sparse one on NTFS."""
+        return self.has_holes and not self.is_ntfs and os.name != "nt"
 
     def fits_raw(self, size_bytes: int, reserve_bytes: int) -> bool:
         """Return whether a raw image of this size is possible. Raises OSError."""

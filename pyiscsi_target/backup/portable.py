@@ -30,7 +30,7 @@ _SERVER_KEYS = ("ceph_conf", "ceph_user", "ceph_object", "parent_folders", "back
 
 _OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes")  # in a disk's record
 # Documents about the old server itself. With "place", a restored server would warn of a clone.
-LOCAL_DOCUMENTS = ("hosts", "backups", "place")
+LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
 
 
 def persistent_disks(config_text: str) -> list[str]:
@@ -54,6 +54,7 @@ def portable_config(
     if "state_dir" in server:
         server["state_dir"] = STATE
     remove_keys(server, _SERVER_KEYS)
+    remove_keys(document, ("backup_jobs",))  # they would prune the old server's backups
     if "gateways" in document:  # they share disks in Ceph
         remove_keys(document, ("gateways",))
         set_portals(document, [*map(str, config.server.portals)])

@@ -12,9 +12,9 @@ from ..storage.blocks.content import data_chunks, read_into
 from ..storage.blocks.image import BlockImage
 from ..storage.copy_before_write import Piece
 from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, chunks, runs
-from ..storage.file.faults import open_error
+from ..storage.file.engine import FileIo
+from ..storage.file.errors import open_error
 from ..storage.file.file_system import reports_holes_reliably
-from ..storage.file.io import FileIo
 from ..storage.open import open_image
 from ..storage.raw import RawStore
 from ..storage.vhdx.header import read_headers

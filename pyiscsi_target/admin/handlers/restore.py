@@ -21,7 +21,7 @@ from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
 from ...storage.dirty_bitmap import BLOCK_BYTES
 from ...storage.file.durability import sync_directory
-from ...storage.file.faults import open_error
+from ...storage.file.errors import open_error
 from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
 from ..control import ControlError, Handler, Json, LongAnswer
