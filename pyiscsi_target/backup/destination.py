@@ -115,8 +115,9 @@ class Image:
             return None
 
     def was_modified(self) -> bool:
-        """Return whether the file has been touched since it was written or verified."""
-        expected = [sealed_mtime_ns(self.manifest.time_s)]
+        """Return whether the file has been touched since it was written, merged or verified."""
+        merged_ns = self.backup.verification.merged_ns
+        expected = [merged_ns.get(self.disk, sealed_mtime_ns(self.manifest.time_s))]
         if self.entry.whole_digest is not None and self.check is None:
             return self.mtime_ns() is None
         return self.mtime_ns() not in (
@@ -283,7 +284,7 @@ def hand_over(tree: Path, parent: Path) -> None:
 
 def remove_tree(directory: Path) -> None:
     """Delete a directory if it exists, including read-only files. Raises OSError."""
-    if directory.is_symlink():
+    if directory.is_symlink() or directory.is_file():  # see `pruning.changing`
         directory.unlink()
     elif directory.exists():
         for path in directory.rglob("*"):

@@ -121,10 +121,9 @@ async def _select(image: Image, store: BackingStore, parent: Image | None) -> Di
             selected.mark(block * BLOCK_BYTES, 1)
         return selected
     assert isinstance(store, BlockImage)
-    assert parent.check is not None
     async for offset, length, _ in store.own_runs(0, end_bytes):
         selected.mark(offset, length)
-    for start, end in parent.check.damaged:
+    for start, end in parent.check.damaged if parent.check else ():
         selected.mark(start, end - start)
 
     def mark_differences(block: int, left: bytes, right: bytes) -> None:
