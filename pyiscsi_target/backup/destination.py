@@ -41,7 +41,9 @@ LOCK, VERIFY_LOCK = ".lock", ".verifying"
 
 _NAME, _TIME_FORMAT = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ"), "%Y-%m-%dT%H-%M-%SZ"
 _WINDOWS_PATH = re.compile(r"[A-Za-z]:|\\\\")
-_REMOTE_PATH = re.compile(r"[\w.-]+@[\w.-]+:|[A-Za-z][\w.+-]+:|[\d.]{7,}:")
+# user@host:, scheme: or an IPv4 address, but not a name that contains a time of day
+_REMOTE_PATH = re.compile(r"[\w.-]+@[\w.-]+:|[A-Za-z][\w.+-]+:(?!(?<=\d\d:)\d\d)|\d+(\.\d+){3}:")
+_DASHES = re.compile("[\u2010-\u2015\u2212\ufe58\ufe63\uff0d]+-*")
 _FSTAB = Path("/etc/fstab")
 
 
@@ -150,23 +152,48 @@ def seal(path: Path, time_s: float) -> None:
 
 
 def local_directory(text: str) -> Path:
-    """Return the absolute path that an operator means. Raises UsageError if it is not local."""
-    hint = f'for a local directory with this name, write "./{text}"'
-    if os.name != "nt" and _WINDOWS_PATH.match(text):
-        raise UsageError(f'"{text}" is a Windows path; mount the drive and specify its mount point')
-    if _REMOTE_PATH.match(text):
-        raise UsageError(f'"{text}" looks like a remote location, which must be mounted; {hint}')
+    """Return the absolute path that an operator means. Raises UsageError if it is not local.
+
+    The name of an existing directory is always accepted.
+    """
     expanded = os.path.expanduser(text)
-    if expanded.startswith("~"):
-        raise UsageError(f'"{text}" does not begin with a known home directory; {hint}')
+    if os.path.isdir(text) and not os.path.isdir(expanded):  # older versions did not expand "~"
+        expanded = text
+    if not os.path.isdir(expanded) and not _begins_with_directory(expanded):
+        require_no_pasted_option(text)
+        hint = f'for a local directory with this name, write "./{text}"'
+        if os.name != "nt" and _WINDOWS_PATH.match(text):
+            message = "is a Windows path; mount the drive and specify its mount point"
+            raise UsageError(f'"{text}" {message}')
+        if _REMOTE_PATH.match(text):
+            raise UsageError(
+                f'"{text}" looks like a remote location, which must be mounted; {hint}'
+            )
+        if expanded.startswith("~"):
+            raise UsageError(f'"{text}" does not begin with a known home directory; {hint}')
     return Path(os.path.abspath(expanded))
 
 
+def _begins_with_directory(text: str) -> bool:
+    return any(map(os.path.isdir, Path(text).parts[:1]))
+
+
+def require_no_pasted_option(text: str) -> None:
+    """Raise UsageError for an option whose hyphens a word processor has replaced with a dash."""
+    if (dashes := _DASHES.match(text)) and not _begins_with_directory(text):
+        raise UsageError(
+            f'"{text}" begins with a typographic dash; for the option, type'
+            f' "--{text[dashes.end() :]}", or for a directory with this name, write "./{text}"'
+        )
+
+
 def is_backup(path: Path) -> bool:
-    """Return whether a directory is one backup, as opposed to a destination."""
-    return any(os.path.lexists(path / name) for name in MANIFESTS) or (
-        bool(_NAME.fullmatch(path.name)) and os.path.isdir(path / DISKS)
-    )
+    """Return whether a directory is one backup, as opposed to a destination.
+
+    Any one of its three signs may be missing, or may be a coincidence.
+    """
+    has_manifest = any(os.path.lexists(path / name) for name in MANIFESTS)
+    return has_manifest + bool(_NAME.fullmatch(path.name)) + os.path.isdir(path / DISKS) > 1
 
 
 def directories_in(destination: Path) -> list[Path]:

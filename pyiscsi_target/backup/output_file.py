@@ -20,6 +20,7 @@ from ..storage.create import ImageFormat, format_of
 from ..storage.file.allocation import make_sparse, set_length
 from ..storage.file.durability import sync_file
 from ..storage.file.errors import open_error
+from ..storage.file.file_system import is_remote
 from ..storage.file.new_file import share_blocks
 from .manifest import private
 
@@ -177,6 +178,7 @@ class FileSystem:
     has_reflinks: bool
     has_permissions: bool
     is_ntfs: bool = False
+    is_remote: bool = False
 
     @classmethod
     def probe(cls, directory: Path) -> "FileSystem":
@@ -187,6 +189,7 @@ class FileSystem:
             with _temporary(existing) as first, _temporary(existing) as second:
                 has_reflinks = share_blocks(first.fileno(), second.fileno())
                 is_ntfs = _ntfs_attributes(existing) is not None
+                remote = is_remote(first.fileno())
                 if sys.platform == "win32":
                     from ..storage.file import windows
 
@@ -199,7 +202,7 @@ class FileSystem:
                     has_permissions = not status.st_mode & 0o077
         except OSError as error:
             raise open_error(error, str(existing)) from error
-        return cls(existing, device, has_holes, has_reflinks, has_permissions, is_ntfs)
+        return cls(existing, device, has_holes, has_reflinks, has_permissions, is_ntfs, remote)
 
     @property
     def allows_sparse_vhdx(self) -> bool:
@@ -209,13 +212,16 @@ class FileSystem:
     def fits_raw(self, size_bytes: int, reserve_bytes: int) -> bool:
         """Return whether a raw image of this size is possible. Raises OSError."""
         if not self.has_holes:
-            return size_bytes + reserve_bytes <= shutil.disk_usage(self.directory).free
+            fits = size_bytes + reserve_bytes <= shutil.disk_usage(self.directory).free
+            # Some network file systems have holes but do not report them, so try those.
+            if fits or reserve_bytes or not self.is_remote:
+                return fits
         with _temporary(self.directory) as file:
             try:
                 make_sparse(file.fileno())
                 set_length(file.fileno(), size_bytes)
             except OSError as error:
-                if error.errno not in (errno.EFBIG, errno.EINVAL):
+                if error.errno not in (errno.EFBIG, errno.EINVAL, errno.ENOSPC):
                     raise
                 return False
         return True

@@ -1,11 +1,49 @@
 """`pyiscsi-target backup`: back up a server."""
 
 import logging
+import os
+from collections.abc import Iterator
+
+import click
 
 from ..admin.actions.backup import BackUp
+from ..backup.destination import require_no_pasted_option
+from ..util.errors import UsageError
 from .actions import command_of
 
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
 
-backup = command_of(BackUp)
+_BACKUPS_COMMANDS = ("list", "verify", "delete", "forget", "restore")
+
+
+class _BackupCommand(click.Command):
+    """Rejects arguments that were meant as something else, but would become the destination."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        for word in () if ctx.resilient_parsing else self._arguments(args):
+            require_no_pasted_option(word)
+            if word in _BACKUPS_COMMANDS and not os.path.exists(word) and "--help" not in args:
+                raise UsageError(
+                    f"did you mean `pyiscsi-target backups {word}`? To back up to a new directory"
+                    f' with this name, write "./{word}"'
+                )
+        return super().parse_args(ctx, args)
+
+    def _arguments(self, words: list[str]) -> Iterator[str]:
+        """Yield the words that are not the value of an option."""
+        options = [one for one in self.params if isinstance(one, click.Option)]
+        with_value = {name for option in options if not option.is_flag for name in option.opts}
+        for previous, word in zip(("", *words), words, strict=False):
+            if previous not in with_value:
+                yield word
+
+
+_generated = command_of(BackUp)
+backup = _BackupCommand(
+    _generated.name,
+    callback=_generated.callback,
+    params=_generated.params,
+    help=_generated.help,
+    short_help=_generated.short_help,
+)

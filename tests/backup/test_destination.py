@@ -2,10 +2,18 @@
 
 import os
 import shutil
+import stat
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from pyiscsi_target.admin.status.last_backups import load_results
 from pyiscsi_target.backup import destination
+from pyiscsi_target.backup.output_file import FileSystem
+from pyiscsi_target.cli.backups import backups
+from pyiscsi_target.state.store import StateReader, StateStore
 from tests.support.storage.backups import Lab, images_in, run
 from tests.support.storage.images import GIB, MIB
 from tests.support.system.small_file_system import small_file_system
@@ -13,11 +21,64 @@ from tests.support.system.small_file_system import small_file_system
 BOTH_RUNS = (("--dry-run",), ())
 
 
-@pytest.mark.parametrize("text", ["E:\\backups", "me@far:lab", "sftp:far:lab", "~nobody-here/x"])
+@pytest.mark.parametrize("text", ["E:\\backups", "me@far:lab", "sftp:far:lab", "~nobody-here"])
 def test_what_is_not_a_local_path_is_rejected(lab, monkeypatch, text):
     monkeypatch.chdir(lab.directory)
     run("backup", lab.config, text, status=2)
     assert not os.path.lexists(text)
+    os.mkdir(text)  # as an older version did
+    assert destination.local_directory(text) == lab.directory / text
+
+
+@pytest.mark.parametrize("word", [*backups.commands, "\N{EN DASH}keep", "\N{EM DASH}dry-run"])
+def test_a_command_or_a_pasted_option_is_not_a_destination(lab, monkeypatch, word):
+    monkeypatch.chdir(lab.directory)
+    for arguments in ((word,), (lab.config, word), (word, lab.config)):
+        assert f'"./{word}"' in run("backup", *arguments, status=2)
+    assert not os.path.lexists(word)
+
+
+def test_a_pasted_option_gets_a_hint_wherever_it_is(lab, monkeypatch):
+    monkeypatch.chdir(lab.directory)
+    assert '"--keep"' in lab.back_up("\N{EN DASH}keep", 7, status=2)
+    assert '"--dry-run"' in run("restore", ".", "\N{EM DASH}dry-run", "--yes", status=2)
+
+
+def test_a_destination_may_be_named_like_a_command_if_it_is_a_path_or_exists(lab, monkeypatch):
+    monkeypatch.chdir(lab.directory)
+    run("backup", lab.config, "./list")
+    run("backup", lab.config, "list")
+    assert len(destination.backups_in(lab.directory / "list")) == 2
+
+
+@pytest.mark.parametrize("text", ["nightly-03:00:00", "2026-12-24T03:00"])
+def test_a_time_of_day_is_not_a_remote_location(text):
+    assert destination.local_directory(text) == Path(text).absolute()
+
+
+def test_an_unrelated_file_does_not_turn_a_destination_into_a_backup(lab):
+    lab.destination.mkdir()
+    (lab.destination / "backup.json").write_text('{"job": "nightly"}')
+    lab.back_up()
+    assert [backup["status"] for backup in lab.listed()] == ["ok"]
+    run("backup", lab.config, lab.backups()[0], status=2)
+
+
+def test_a_destination_without_a_recorded_mount_point_may_be_empty(lab):
+    """c9a2225 recorded none, and a job may move each backup away afterwards."""
+    with closing(StateStore(lab.state_dir)) as store:
+        store.save("backups", {"folder": str(lab.destination), "error": None, "times_s": [1.0]})
+    assert "no longer there" in lab.back_up()
+    recorded = load_results(StateReader(lab.state_dir))[str(lab.destination)]
+    assert recorded.mount_point == destination.mount_point(lab.destination)
+
+
+def test_a_network_file_system_that_hides_its_holes_accepts_a_thin_raw_image(tmp_path):
+    """sshfs derives the allocated size of a file from its length."""
+    size_bytes = shutil.disk_usage(tmp_path).total + GIB
+    local = replace(FileSystem.probe(tmp_path), has_holes=False, is_remote=False)
+    assert not local.fits_raw(size_bytes, 0)
+    assert replace(local, is_remote=True).fits_raw(size_bytes, 0)
 
 
 def test_a_quoted_tilde_is_the_home_directory(lab, tmp_path, monkeypatch):
@@ -95,3 +156,17 @@ def test_a_file_system_without_permissions_gets_a_warning(lab, tmp_path):
             assert "can read the CHAP secrets" in lab.back_up("--format", "vhdx", "--keep", 1)
         assert "can read" in run("restore", lab.destination, mounted / "new", "--yes")
         assert images_in(mounted / "new") == lab.disks
+
+
+@pytest.mark.slow
+def test_vhdx_images_on_ntfs_are_not_sparse(lab, tmp_path):
+    """Windows refuses to mount an image with FILE_ATTRIBUTE_SPARSE_FILE."""
+    with small_file_system(tmp_path, "ntfs", size_bytes=128 * MIB) as mounted, lab.serving():
+        lab.destination = mounted / "backups"
+        for night in range(3):  # a full image, a differencing one, and a merge that adds a block
+            lab.write("a", night * MIB + 65536, b"new." * 128)
+            lab.back_up("--format", "vhdx", "--keep", 2)
+            for image in lab.destination.rglob("*.vhdx"):
+                attributes = os.getxattr(image, "system.ntfs_attrib_be")
+                assert not int.from_bytes(attributes) & stat.FILE_ATTRIBUTE_SPARSE_FILE, image
+        assert lab.restored() == lab.disks
