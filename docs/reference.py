@@ -28,6 +28,7 @@ from pyiscsi_target.admin.schema import StatusReport
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.fields import Effect, Throughput
 from pyiscsi_target.config.model import (
+    BackupJobConfig,
     ChapConfig,
     DiskConfig,
     GatewayConfig,
@@ -42,6 +43,7 @@ from pyiscsi_target.validate import CHECKS
 ROOT = Path(__file__).parents[1]
 RULE = re.compile(r"(RFC 7143|SAM-6|SPC-5) ([\d.]+): (.+)", re.DOTALL)
 __all__ = [
+    "BackupJobConfig",
     "ChapConfig",
     "DiskConfig",
     "GatewayConfig",

@@ -276,6 +276,30 @@ class RestartReport(TypedDict):
 
 
 @_described
+class BackupJobReport(TypedDict):
+    """A [backup job](backup.md#scheduling-backups)."""
+
+    name: str
+    destination: str
+    time: str
+    """the time of day, in the server's time zone"""
+    day: str | None
+    """the day of a weekly job"""
+    format: str | None
+    keep: int | None
+    verify: str
+    running: bool
+    next_run: str | None
+    """null while the job is running, and on a standby gateway"""
+    last_run: str | None
+    """when the last finished run began"""
+    last_verified: str | None
+    error: str | None
+    """why the last run failed"""
+    output: list[str]
+    """the warnings and results of the last run"""
+
+
 class StatusReport(TypedDict):
     """The state of the server."""
 
@@ -299,6 +323,7 @@ class StatusReport(TypedDict):
     """initiators that are named in the config or registered on a disk, but not connected"""
     failovers: list[FailoverReport]
     """the last 20 of all disks, newest last"""
+    backup_jobs: list[BackupJobReport]
     faults: list[FaultReport]
     allows_faults: bool
     """whether the web UI may inject faults"""

@@ -28,7 +28,7 @@ _EVENTS = 5
 @click.option("--watch", is_flag=True, help="Refresh every 2 seconds until Ctrl-C.")
 @json_option
 def status(config: Path, watch: bool, as_json: bool) -> None:
-    """Show the running server's disks, reservation owners, sessions, alerts and recent events.
+    """Show the running server's disks, reservation owners, sessions, backup jobs and alerts.
 
     --json includes more detail; see docs/metrics.md.
 
@@ -80,6 +80,8 @@ def print_status(report: Json, console: Console) -> None:
     restart: Json | None = report.get("if_stopped")
     if restart is not None and report["sessions"]:
         line(" ".join(restart["lines"][1:]))  # the first line repeats the session table
+    for job in report.get("backup_jobs", ()):
+        line(_backup_job(job))
     line()
     for problem in report["summary"] if "summary" in report else report.get("problems", ()):
         text, name = f"{problem['text']} {problem['remedy']}", problem["initiator"]
@@ -180,6 +182,23 @@ def _latency(latency_s: float | None) -> str:
 def _disk_latency(latency_s: float | None) -> str:
     is_slow = latency_s is not None and latency_s >= SLOW_S
     return f"{'SLOW: ' if is_slow else ''}{_latency(latency_s)}"
+
+
+# Backup jobs
+
+
+def _backup_job(job: Json) -> str:
+    form = "%Y-%m-%d %H:%M %Z"
+    if job["running"]:
+        state = "running"
+    elif job["next_run"] is None:
+        state = "runs on the active gateway"
+    else:
+        state = f"next run {local_time(job['next_run'], form)}"
+    if job["last_run"] is not None:
+        result = "succeeded" if job["error"] is None else "failed"
+        state += f"; last run {result}"
+    return f'Backup job "{job["name"]}": {state}'
 
 
 # Names, failovers and events

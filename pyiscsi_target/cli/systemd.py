@@ -75,7 +75,8 @@ def systemd(config: Path) -> None:
     """Print a systemd unit that serves CONFIG.
 
     The server runs as the owner of CONFIG. It can write only to the directories of CONFIG, its
-    state, its disks and its backups. Regenerate the unit after you add a directory to CONFIG.
+    state, its disks and its backups. Regenerate the unit after you add a directory or a backup
+    job to CONFIG.
 
     If a file system with disks cannot be mounted, the server starts without those disks.
     """
@@ -120,10 +121,11 @@ def _mount_lines(units: list[str]) -> str:
 
 def _writable(config: Config, base_dir: Path) -> list[Path]:
     directories = requirements.writable_directories(config, base_dir)
-    backups = config.server.backup_folder
-    if backups is not None and not os.path.exists(backups):
+    for backups in requirements.outermost(requirements.backup_directories(config)):
+        if os.path.exists(backups):
+            continue
         # systemd skips a missing directory, so the server needs the parent to create it.
-        parent = backups.resolve().parent
+        parent = backups.parent
         if parent == parent.parent:
             echo(f"Warning: create {backups} before you start the service", err=True)
         else:

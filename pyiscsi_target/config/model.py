@@ -22,6 +22,8 @@ from . import iscsi_names
 from .authentication import Authentication as Authentication
 from .authentication import ChapConfig as ChapConfig
 from .authentication import ChapList
+from .backup_jobs import BackupJobConfig as BackupJobConfig
+from .backup_jobs import require_distinct_destinations
 from .disk import DiskConfig as DiskConfig
 from .fields import (
     WEB_PORT,
@@ -114,7 +116,8 @@ class ServerConfig(Section):
     backup_folder: ConfigPath | None = Field(
         default=None,
         examples=["/srv/backups"],
-        description="The destination directory for [backups](backup.md) started from the web UI.",
+        description="The directory for [backups](backup.md) that the web UI or the API starts or"
+        " schedules.",
     )
     on_problem: Program = Field(
         default=(),
@@ -409,6 +412,7 @@ class Config(Section):
     disks: dict[SectionName, DiskConfig] = Field(default={})
     targets: dict[TargetName, TargetConfig] = Field(default={})
     gateways: dict[SectionName, GatewayConfig] = Field(default={})
+    backup_jobs: dict[SectionName, BackupJobConfig] = Field(default={})
     _source: Source = PrivateAttr(default_factory=Source)
 
     @property
@@ -422,6 +426,12 @@ class Config(Section):
         targets = self.targets.values()
         disabled = {disk for target in targets if not target.enabled for disk in target.disks}
         return disabled.difference(*(one.disks for one in targets if disabled and one.enabled))
+
+    @field_validator("backup_jobs")
+    @classmethod
+    def _distinct(cls, jobs: dict[str, BackupJobConfig]) -> dict[str, BackupJobConfig]:
+        require_distinct_destinations(jobs)
+        return jobs
 
     @field_validator("disks")
     @classmethod

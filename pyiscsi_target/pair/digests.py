@@ -54,7 +54,7 @@ class Digests:
     def of(cls, config: Config, key: str | None = None) -> Self:
         """Compute the digests of a config. `key` is the `random_key` that both gateways share."""
         digests: tuple[dict[str, str], dict[str, str]] = {}, {}
-        for name in ("disks", "targets", "gateways"):
+        for name in ("disks", "targets", "gateways", "backup_jobs"):
             for dotted, value, is_of_disks in _values(name, getattr(config, name), False):
                 if not isinstance(value, Secret):
                     digests[not is_of_disks][dotted] = _digest(value)

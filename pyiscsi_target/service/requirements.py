@@ -22,10 +22,16 @@ def parent_directories(config: Config) -> set[Path]:
     return listed | _directories_of(parent for parent in parents if parent is not None)
 
 
+def backup_directories(config: Config) -> set[Path]:
+    """Return `backup_folder` and the destinations of the backup jobs."""
+    paths = (config.server.backup_folder, *(job.destination for job in config.backup_jobs.values()))
+    return {path.resolve() for path in paths if path is not None}
+
+
 def writable_directories(config: Config, base_dir: Path) -> set[Path]:
     """Return the directories in which the server creates or changes files."""
-    own = (base_dir, config.server.state_dir, config.server.backup_folder)
-    return {path.resolve() for path in own if path} | image_directories(config, base_dir)
+    own = {base_dir.resolve(), config.server.state_dir.resolve()}
+    return own | backup_directories(config) | image_directories(config, base_dir)
 
 
 def secret_files(config: Config) -> set[Path]:

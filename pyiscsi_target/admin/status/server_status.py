@@ -31,6 +31,7 @@ from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
 from ..schema import (
+    BackupJobReport,
     DemoReport,
     DiskReport,
     FailoverReport,
@@ -83,6 +84,7 @@ class ServerStatus:
         is_file = config_file is not None and not is_pipe(config_file)
         self._config_file = str(config_file) if is_file else None
         self.demo: Callable[[], DemoReport] | None = None
+        self.backup_jobs: Callable[[], list[BackupJobReport]] = list
         self._started_s = time.time()
         self._name = socket.gethostname()
         self._loop = asyncio.get_running_loop()
@@ -190,6 +192,7 @@ class ServerStatus:
             "aliases": self._aliases,
             "missing": self._missing(connected),
             "failovers": self._failovers(),
+            "backup_jobs": self.backup_jobs(),
             "faults": self._faults.report(),
             "allows_faults": self.allows_faults,
             "events": self._events.last(EVENTS),

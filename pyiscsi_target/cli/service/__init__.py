@@ -50,7 +50,8 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
 
     The service starts at boot and restarts after a failure. It runs under a virtual account that
     is granted access to the directories of CONFIG, its state, its disks and its backups. Run this
-    command again after you add a directory to CONFIG, or change a port or drain_timeout_s.
+    command again after you add a directory or a backup job to CONFIG, or change a port or
+    drain_timeout_s.
 
     The service logs to a file next to CONFIG, with the extension .log.
 

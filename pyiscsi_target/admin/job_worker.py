@@ -1,0 +1,96 @@
+"""The process that runs one backup job for the server. `schedule.process` describes its pipes."""
+
+import json
+import logging
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+from threading import Thread
+
+from ..backup.destination import LOCK
+from ..backup.offline_lock import is_locked
+from ..config.model import Config
+from ..util.errors import ExpectedError
+from .actions.backup import BackUp
+from .actions.backups import VerifyBackups
+from .actions.context import ActionContext
+from .backup_report import known_destinations
+from .control import ControlError
+from .schedule.destination import check_destination, missing_backup_folder
+from .schedule.process import Run, RunResult, encode
+from .status.last_backups import running_lock
+
+_POLL_S = 1.0
+
+
+def run_job(run: Run, context: ActionContext) -> RunResult:
+    """Back up, apply the retention, and verify if that is due. Blocking. Raises ExpectedError."""
+    config, destination = context.load(), Path(run.destination)
+    if os.path.realpath(config.server.state_dir) != os.path.realpath(run.state_dir):
+        raise ControlError(
+            f"{context.file}: state_dir has changed since the server started; restart the server"
+            " or revert the change"
+        )
+    _wait_for_other_backups(config, destination)
+    # The backup has the same checks, but this one knows the remedy for a service or a container.
+    checked = check_destination(config, str(context.file), destination)
+    if checked["problem"] is not None:
+        raise ControlError(checked["problem"])
+    if (parent := missing_backup_folder(config, destination)) is not None:
+        parent.mkdir(mode=0o700, exist_ok=True)
+    image_format = run.format or checked["format"]
+    backup = BackUp.model_construct(folder=run.destination, keep=run.keep, format=image_format)
+    outcome = backup.run(context)
+    result = RunResult(errors=[*outcome.errors], output=[*outcome.lines])
+    if run.verify:
+        damage = VerifyBackups.model_construct(folder=run.destination).run(context).errors
+        result.errors += damage
+        result.output += [] if damage else [f"Verified {destination}: all backups are intact."]
+        result.verified = True
+    return result
+
+
+def _wait_for_other_backups(config: Config, destination: Path) -> None:
+    """Wait for backups that were started by hand, because the server serves one at a time."""
+    locks = [running_lock(config.server.state_dir, str(one)) for one in known_destinations(config)]
+    while any(map(is_locked, [*locks, destination / LOCK])):
+        time.sleep(_POLL_S)
+
+
+def _exit_with_server() -> None:
+    while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
+        pass
+    os._exit(1)
+
+
+def main() -> None:
+    """Run the job that the standard input describes, unless that input is closed first."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd sends it to all processes
+    logging.getLogger().addHandler(logging.NullHandler())  # events would repeat the result
+    if not (line := sys.stdin.buffer.readline()):
+        return
+    run = Run.model_validate(json.loads(line))
+    Thread(target=_exit_with_server, daemon=True).start()
+    warnings: list[str] = []
+
+    def inform(level: int, text: str) -> None:
+        if level >= logging.WARNING:
+            warnings.append(text)
+
+    try:
+        result = run_job(run, ActionContext(Path(run.config_file), inform=inform))
+    except ExpectedError as error:
+        result = RunResult(errors=["; ".join(error.lines)])
+    except Exception as error:
+        traceback.print_exc()
+        result = RunResult(errors=[f"internal error: {error!r}; see the server's log"])
+    result.output[:0] = warnings
+    sys.stdout.buffer.write(encode(result))
+    sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()
