@@ -14,12 +14,22 @@ from socket import gethostname
 
 from . import __version__
 from .admin.connect_commands import answer_connect
-from .admin.control import ControlError, ControlServer, Handler, Json, one_at_a_time
+from .admin.control import ControlError, Json
+from .admin.control.dispatcher import Dispatcher, Handler
+from .admin.control.requests import (
+    ConnectionsRequest,
+    InitiatorChangeRequest,
+    MoveRequest,
+    ReloadRequest,
+    Request,
+)
+from .admin.control.server import ControlServer
 from .admin.handlers.disks import operator_requests, report_of
 from .admin.handlers.faults import ActiveFaults
 from .admin.handlers.reload import answer_reload
 from .admin.metrics import Sources, answer_metrics, sample_loop_lag
 from .admin.overview import Overview, overview_of
+from .admin.schedule.scheduler import Scheduler
 from .admin.schema import ReservationReport
 from .admin.status.last_backups import LastBackups
 from .admin.status.lost_writes import LostWrites
@@ -31,6 +41,7 @@ from .config.iscsi_names import normalise
 from .config.load import ConfigError, load_config
 from .config.model import Config
 from .disks.file_checks import has_no_images
+from .disks.operation_locks import EVERYTHING
 from .disks.served import ServedDisks
 from .disks.state_router import StateRouter, cluster_of
 from .disks.watch import DiskWatch
@@ -103,16 +114,27 @@ class Application:
         self._portals = Portals()
         self._events = RecentEvents()
         self.faults = ActiveFaults(self._units, lambda name: self.connections.freeze(name))
-        self.handlers: dict[str, Handler] = {
-            **{
-                name: self._on_active_gateway(handler)
-                for name, handler in operator_requests(self._disks, self.service.refusals).items()
-            },
+        self._file = file
+        self._reload_pending = False  # a reload requested by a signal is pending
+        self._schedule = Scheduler(lambda: self.service.config, file, self._is_active)
+        self.handlers = self._handlers()
+        dispatcher = Dispatcher(self.handlers, self._disks.locks, self._require_active)
+        self._control = ControlServer(config.server.state_dir, dispatcher)
+        self._background = BackgroundTasks()
+
+    def _handlers(self) -> dict[str, Handler]:
+        """Return the control requests' handlers. The lambdas refer to what `start` creates."""
+        handlers: dict[str, Handler] = {
+            **operator_requests(self._disks, self.service.refusals),
             **self.faults.handlers(),
-            "backup_ended": self._on_active_gateway(lambda request: self._backups.answer(request)),
-            "backup_began": self._on_active_gateway(
-                lambda request: self._backups.answer_began(request)
+            "backup_ended": lambda request: self._backups.answer(
+                request.model_dump(exclude_unset=True)
             ),
+            "backup_began": lambda request: self._backups.answer_began(request),
+            "run_backup_job": lambda request: self._schedule.run_now(
+                request.name, wait=request.wait, dry_run=request.dry_run
+            ),
+            "check_destination": lambda request: self._schedule.check_destination(request.folder),
             "connect": partial(answer_connect, self.service),
             "corrupt": self._corrupt,
             "dismiss_denied_login": self._dismiss_denied_login,
@@ -127,13 +149,9 @@ class Application:
             "test_message": lambda request: self.status.problems.notifier.answer_test(request),
             "writes_checked": lambda request: self._lost_writes.answer_checked(request),
         }
-        self._file = file
-        self._reload_pending = False  # a reload requested by a signal is pending
-        if file is not None:
-            reload = partial(self._reload, file)
-            self.handlers["reload"] = one_at_a_time(self._disks.changing, reload)
-        self._control = ControlServer(config.server.state_dir, self.handlers)
-        self._background = BackgroundTasks()
+        if self._file is not None:
+            handlers["reload"] = partial(self._reload, self._file)
+        return handlers
 
     # Start
 
@@ -145,7 +163,7 @@ class Application:
         self._events.start()
         try:
             self._failover = self._join_pair()
-            async with self._disks.changing:  # excludes reloads
+            async with self._disks.locks.hold(EVERYTHING, "starting"):
                 config = self.service.config
                 async with preempting_offline_backup(config.server.state_dir):
                     state = self._open_state()
@@ -184,6 +202,8 @@ class Application:
         )
         self._background.start(sample_loop_lag(self.status.measure))
         self._background.start(self.status.problems.notifier.run())
+        self.status.backup_jobs = self._schedule.report
+        await self._schedule.start(state.local)
         await self._start_control()
         self._background.start(self.connections.watch())
         self._background.start(self._portals.watch())
@@ -284,7 +304,7 @@ class Application:
         """Take ownership of the disks, and serve them. Raises StateError."""
         assert self._state is not None
         config = self.service.config
-        async with self._disks.changing:
+        async with self._disks.locks.hold(EVERYTHING, "taking over the disks"):
             self._state = state = StateRouter(self._state.local, self._take_pools(silent))
             try:
                 why_deferred = await self._open_disks(state)
@@ -299,7 +319,7 @@ class Application:
 
     async def leave_disks(self, successor: str) -> None:
         """Close the disks after their last write, and hand them over to the successor."""
-        async with self._disks.changing:
+        async with self._disks.locks.hold(EVERYTHING, "handing over the disks"):
             await self._disks.close()
             if self._state is not None:
                 await run_in_thread(partial(self._state.leave_pools, successor))
@@ -351,16 +371,15 @@ class Application:
         if self._failover is not None and self._pools is not None:
             self._failover.gateway.remember([*self._pools.open(()).values()])
 
-    def _on_active_gateway(self, handler: Handler) -> Handler:
-        """Wrap a handler so that a standby gateway rejects the request."""
+    def _is_active(self) -> bool:
+        """Return False on a standby gateway."""
+        return self._failover is None or self._failover.gateway.is_active
 
-        async def answer(request: Json) -> Json:
-            if self._failover is not None and not self._failover.gateway.is_active:
-                other = self._failover.gateway.other
-                raise ControlError(f'gateway "{other}" is active; run this command there')
-            return await handler(request)
-
-        return answer
+    def _require_active(self) -> None:
+        """Raise ControlError on a standby gateway."""
+        if self._failover is not None and not self._failover.gateway.is_active:
+            other = self._failover.gateway.other
+            raise ControlError(f'gateway "{other}" is active; run this command there')
 
     def disks_not_ready(self) -> dict[str, str]:
         """Return the disks that are not ready, with the reasons."""
@@ -380,43 +399,44 @@ class Application:
         """Return the registrations and reservation of each disk, as plain values."""
         return [report_of(unit) for unit in self._units.values()]
 
-    async def _dismiss_denied_login(self, request: Json) -> Json:
+    async def _dismiss_denied_login(self, request: InitiatorChangeRequest) -> Json:
         """Clear the denied logins of an `initiator`, and with them its alert."""
-        initiator, dry_run = str(request.get("initiator")), bool(request.get("dry_run"))
-        return {"dismissed": self.service.refusals.dismiss(initiator, dry_run=dry_run)}
+        dismissed = self.service.refusals.dismiss(request.initiator, dry_run=request.dry_run)
+        return {"dismissed": dismissed}
 
-    async def _drop(self, request: Json) -> Json:
+    async def _drop(self, request: ConnectionsRequest) -> Json:
         """Close the connections of an `initiator`, or of all."""
         return {"dropped": self.connections.drop(_initiator_of(request))}
 
-    async def _move(self, request: Json) -> Json:
+    async def _move(self, request: MoveRequest) -> Json:
         """Fail over to the other gateway."""
         if self._failover is None:
             raise ControlError(
                 "this server is not part of a gateway pair; see docs/high-availability.md"
             )
         try:
-            return self._failover.move(force=bool(request.get("force")))
+            return self._failover.move(force=request.force)
         except CannotMove as error:
             raise ControlError(str(error)) from error
 
-    async def _corrupt(self, request: Json) -> Json:
+    async def _corrupt(self, request: ConnectionsRequest) -> Json:
         """Send wrong digests to an `initiator`, or to all."""
         return {"corrupted": self.connections.corrupt(_initiator_of(request))}
 
-    async def _answer_stop(self, request: Json) -> Json:
+    async def _answer_stop(self, request: Request) -> Json:
         """Stop as on SIGTERM. The response is sent before the server exits."""
         self.stop()
         return {"stopping": True}
 
-    async def _reload(self, file: Path, request: Json) -> Json:
+    async def _reload(self, file: Path, request: ReloadRequest) -> Json:
         """Read the config file again and serve it."""
         self._reload_pending = False
         if self._state is None:
             raise ControlError("the server is stopping")
-        if self._failover is not None and not self._failover.gateway.is_active:
-            return await self._reload_standby(file, dry_run=bool(request.get("dry_run")))
+        if not self._is_active():
+            return await self._reload_standby(file, dry_run=request.dry_run)
         answer = await answer_reload(request, file, self._reloader())
+        self._schedule.update()
         if self._failover is not None:
             self._failover.gateway.use(self.service.config)
             with suppress(StateError):  # `_check_pools` retries
@@ -498,6 +518,7 @@ class Application:
             hint="send the signal again to stop without waiting for initiators",
         )
         self._portals.close()
+        await self._schedule.stop()
         self._control.close()
         self.faults.clear()  # stalled and throttled commands would delay the shutdown
         self.service.lift_rate_limits()
@@ -551,9 +572,8 @@ class Application:
         state.close()
 
 
-def _initiator_of(request: Json) -> str | None:
-    initiator = request.get("initiator")
-    return normalise(str(initiator)) if initiator else None
+def _initiator_of(request: ConnectionsRequest) -> str | None:
+    return normalise(request.initiator) if request.initiator else None
 
 
 def _has_terminal() -> bool:

@@ -27,6 +27,7 @@ from pyiscsi_target.client import (
 )
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import watch as disk_watch
+from pyiscsi_target.disks.operation_locks import EVERYTHING
 from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.log import JsonFormatter, KeyValueFormatter
 from pyiscsi_target.server import connections
@@ -178,7 +179,7 @@ async def test_the_hangup_signal_reloads_without_a_terminal(tmp_path, monkeypatc
 
 async def test_many_hangup_signals_leave_room_for_other_requests(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        async with live.app._disks.changing:
+        async with live.app._disks.locks.hold(EVERYTHING, "testing"):
             for _ in range(20):
                 live.app._on_reload_signal()
             assert await asyncio.to_thread(ask, tmp_path / "state", "status")

@@ -50,8 +50,8 @@ async def test_a_running_request_of_the_operator(tmp_path):
         return {}
 
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 0.1}), tmp_path) as live:
-        live.app._control._handlers = {"slow": slow}
-        asked = asyncio.create_task(asyncio.to_thread(ask, tmp_path / "state", "slow"))
+        live.app.handlers["status"] = slow
+        asked = asyncio.create_task(asyncio.to_thread(ask, tmp_path / "state", "status"))
         await begun.wait()
         drain = asyncio.create_task(live.drain())
         await live.until(lambda: not _is_in_use(tmp_path / "disk.img"))

@@ -25,8 +25,10 @@ from ..storage.base import StorageError, StorageFault
 from ..storage.schemes import image_path
 from ..util.errors import ExpectedError
 from ..util.threads import run_in_thread
-from .compatibility import ask_if_supported, require_support
-from .control import Incoming, Json, NotRunning, answer_in, asking, send
+from .control import Incoming, Json, NotRunning, answer_in, ask_for_change, asking
+from .control.dispatcher import Dispatcher
+from .control.messages import encode
+from .control.streams import Client
 from .handlers.disks import disk_requests
 
 
@@ -45,16 +47,16 @@ def change_disks(
     stored state of all disks. Raises ExpectedError, including NotRunning if it `needs_server`.
     """
 
-    async def answer() -> Json:
-        async with _handled(config, path, request, opens, arguments) as answer:
-            return answer
+    async def handle() -> Json:
+        async with _handled(config, path, request, opens, arguments) as response:
+            return answer_in(encode(response))
 
     try:
-        return ask_if_supported(config.server.state_dir, request, **arguments)
+        return ask_for_change(config.server.state_dir, request, **arguments)
     except NotRunning:
         if needs_server:
             raise
-        return asyncio.run(answer())
+        return asyncio.run(handle())
 
 
 @contextmanager
@@ -70,16 +72,15 @@ def ask_for_data(
     """Like `change_disks`, for a response that is followed by data. Read it inside the block."""
     with ExitStack() as stack:
         try:
-            require_support(config.server.state_dir, request)
             found = asking(config.server.state_dir, request, **arguments)
-            answer, incoming = stack.enter_context(found)
+            response, incoming = stack.enter_context(found)
         except NotRunning:
             if needs_server:
                 raise
             sends = partial(_send, _handled(config, path, request, opens, arguments))
             incoming = Incoming(stack.enter_context(_local_server(sends)))
-            answer = answer_in(incoming.line())
-        yield answer, incoming
+            response = answer_in(incoming.line())
+        yield response, incoming
 
 
 @contextmanager
@@ -96,14 +97,15 @@ def _local_server(sends: Callable[[socket], Coroutine[Any, Any, None]]) -> Itera
 
 
 async def _send(handled: AbstractAsyncContextManager[Json], connection: socket) -> None:
-    reader, writer = await asyncio.open_connection(sock=connection)
+    client = Client(*await asyncio.open_connection(sock=connection))
     try:
-        async with handled as answer:
-            await send(answer, reader, writer)
+        async with handled as response:
+            await client.respond(response)
+            await client.close()
     except ExpectedError as error:
-        await send({"error": str(error)}, reader, writer)
+        await client.respond({"error": str(error)})
     finally:
-        writer.close()
+        await client.close()
 
 
 @asynccontextmanager
@@ -119,7 +121,9 @@ async def _handled(
         for name in opens:
             await _open(disks.by_name[name], may_be_missing=request in ("restore", "backup"))
         handlers = disk_requests(disks, merge_limit_bytes=None, others=others)
-        yield await handlers[request](arguments)
+        line = encode({"request": request, **arguments})
+        async with Dispatcher(handlers, disks.locks).dispatch(line) as response:
+            yield response
 
 
 @asynccontextmanager

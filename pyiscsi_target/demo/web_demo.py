@@ -7,11 +7,13 @@ requests on the control socket.
 import asyncio
 import random
 from collections import deque
+from typing import cast
 
 from ..admin.control import ControlError, Json
+from ..admin.control.requests import DemoRequest
 from ..admin.schema import DemoAction, DemoReport
 from ..client import ClientError
-from .incidents import SEED_MAXIMUM, plan
+from .incidents import SEED_MAXIMUM, IncidentType, plan
 from .outcome import summary
 from .scene import Timing
 from .server import DemoServer
@@ -129,19 +131,15 @@ class WebDemo:
             for type, label in _INCIDENTS.items()
         ]
 
-    async def _on_request(self, request: Json) -> Json:
+    async def _on_request(self, request: DemoRequest) -> Json:
         """Handle a button press. "again" restarts immediately, with `seed` if one is given."""
-        action, seed = request.get("action"), request.get("seed")
+        action, seed = request.action, request.seed
         if action in _INCIDENTS:
-            self._simulation.press(action)
+            self._simulation.press(cast(IncidentType, action))
         elif action == _ANOTHER:
             self._restart(random.randint(0, SEED_MAXIMUM))
         elif action == _AGAIN:
-            if (
-                isinstance(seed, bool)
-                or not isinstance(seed, int | None)
-                or not 0 <= (seed or 0) <= SEED_MAXIMUM
-            ):
+            if not 0 <= (seed or 0) <= SEED_MAXIMUM:
                 raise ControlError(f"seed: must be a number from 0 to {SEED_MAXIMUM}")
             self._restart(self._seed if seed is None else seed)
         else:

@@ -40,6 +40,11 @@ class DiskChanges:
         reopened.update(self._replaced)
         self._reopened = [one for one in kept if one in reopened]
         self._changed = [one for one in changed if one not in reopened]
+        self._new = [name for name in config.disks if name not in disks.by_name]
+        self._expanded = [one for one in kept if one.was_extended or _is_too_small(one)]
+        affected = (*self._removed, *self._reopened, *self._changed, *self._expanded)
+        # Other operations may be running on all other disks, so these must be left alone.
+        self.names = frozenset({*self._new, *(disk.name for disk in affected)})
         self._added: list[ServedDisk] = []
         self._in_use: list[ServedDisk] = []  # locked, perhaps by a removed disk that was renamed
         self._closed: dict[ServedDisk, DiskConfig] = {}  # with the config to roll back to
@@ -60,7 +65,7 @@ class DiskChanges:
                 try:
                     async with (
                         asyncio.timeout(PREPARE_TIMEOUT_S) as timeout,
-                        self._disks.opening_together(),
+                        self._disks.opening_together(self.names),
                     ):
                         await self._open_new(timeout)
                         await self._prepare(held)
@@ -78,8 +83,7 @@ class DiskChanges:
         """Open the added disks. The timeout applies to each, because no initiator is waiting."""
         config, loop = self._config, asyncio.get_running_loop()
         self._identities = await run_in_thread(partial(self._disks.identities, config))
-        new = [name for name in config.disks if name not in self._disks.by_name]
-        self._added = await self._disks.make_all(new, config, self._identities)
+        self._added = await self._disks.make_all(self._new, config, self._identities)
 
         async def open_new(disk: ServedDisk) -> None:
             self._opening[disk.name] = None
@@ -163,8 +167,9 @@ class DiskChanges:
             disk.unit.identity = self._identities[disk.name]
             asc = Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED
             disk.unit.attentions.establish_for_others(asc)
-        for disk in self._disks.by_name.values():
-            disk.configure(self._config.disks[disk.name], self._config)
+        for name, disk in self._disks.by_name.items():
+            config = self._config.disks[name] if name in self.names else disk.config
+            disk.configure(config, self._config)
 
     async def close_removed(self) -> None:
         """Close the removed disks once their outstanding commands have finished."""
@@ -177,12 +182,18 @@ class DiskChanges:
     async def grow(self) -> list[str]:
         """Expand disks to their configured size. Return an error message for each failure."""
         errors = []
-        for disk in self._disks.by_name.values():
+        for disk in [one for one in self._disks.by_name.values() if one.name in self.names]:
             try:
                 await disk.grow()
             except StorageError as error:
                 errors.append(f'disk "{disk.name}" cannot be expanded: {error}')
         return errors
+
+
+def _is_too_small(disk: ServedDisk) -> bool:
+    """Return whether an earlier attempt to expand the disk to its configured size has failed."""
+    store = disk.unit.store
+    return store.is_ready and store.size_bytes < (disk.config.size_bytes or 0)
 
 
 def reopens(before: DiskConfig, after: DiskConfig) -> bool:

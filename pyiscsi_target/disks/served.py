@@ -6,7 +6,7 @@ disks are opened concurrently, and slow ones do not delay the others.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from functools import partial
 from math import inf
@@ -25,6 +25,7 @@ from .backend import backend_of
 from .disk import ServedDisk, settings_of
 from .identities import identities_of
 from .in_parallel import for_each
+from .operation_locks import OperationLocks, Scope
 from .records import DiskRecords
 from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter
@@ -46,7 +47,8 @@ class ServedDisks:
         self.by_name: dict[str, ServedDisk] = {}
         self.units: dict[str, LogicalUnit] = {}
         self.removed: list[ServedDisk] = []  # no longer served, but not closed yet
-        self.changing = asyncio.Lock()  # held by requests that change disks
+        self.locks = OperationLocks()
+        self.changing = asyncio.Lock()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._ending: set[asyncio.Task[None]] = set()
         self._base_dir = base_dir
@@ -68,9 +70,9 @@ class ServedDisks:
             disk.start_opening()
             await disk.first_attempt(OPEN_NEXT_S)
 
-        async with self.opening_together():
+        missing = [name for name in config.disks if name not in self.by_name]
+        async with self.opening_together(missing):
             identities = await run_in_thread(partial(self.identities, config))
-            missing = [name for name in config.disks if name not in self.by_name]
             disks = await self.make_all(missing, config, identities)
             for disk in disks:
                 self.add(disk)
@@ -85,16 +87,16 @@ class ServedDisks:
                     disk.mark_not_ready(StorageError(StorageFault.MISSING, message))
 
     @asynccontextmanager
-    async def opening_together(self) -> AsyncIterator[None]:
-        """Batch the state updates of all disks that are opened in the block."""
-        together = self.together()
+    async def opening_together(self, names: Collection[str]) -> AsyncIterator[None]:
+        """Batch the state updates of these disks, which are opened in the block."""
+        together = self.together(names)
         await run_in_thread(together.__enter__)
         try:
             yield
         finally:
             await run_in_thread(partial(together.__exit__, None, None, None))
 
-    def together(self) -> AbstractContextManager[None]:
+    def together(self, names: Collection[str] | None = None) -> AbstractContextManager[None]:
         """The blocking form of `opening_together`. Raises StateError."""
         return self._records.together()
 
@@ -149,7 +151,7 @@ class ServedDisks:
 
     async def follow_size(self, disk: ServedDisk) -> None:
         """Expand a disk to fill its extended medium, and notify the initiators."""
-        async with self.changing:
+        async with self.locks.hold(Scope.of([disk.name]), f'expanding disk "{disk.name}"'):
             if disk.was_extended:
                 await disk.grow_or_log()
 

@@ -10,9 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin import private_folder
-from pyiscsi_target.admin.control import ControlServer, NotRunning, ask
+from pyiscsi_target.admin.control import NotRunning, ask
 from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, token_of
 from pyiscsi_target.cli import main
+from tests.support.servers.control import control_server
 from tests.support.servers.live import MIB, config_of, recording, serving
 from tests.support.storage.images import sparse_image
 from tests.support.system.process import tool
@@ -27,10 +28,10 @@ async def echo(request):
 
 async def asks(state_dir):
     """What a command gets from a server on this state directory."""
-    server = ControlServer(state_dir, {"echo": echo})
+    server = control_server(state_dir, {"status": echo})
     await server.start()
     try:
-        return await asyncio.to_thread(ask, state_dir, "echo")
+        return await asyncio.to_thread(ask, state_dir, "status")
     finally:
         server.close()
         await server.finished()
@@ -73,10 +74,10 @@ async def test_the_socket_moves(state_dir, home):
 
 async def test_commands_of_older_versions_find_it(state_dir, home):
     """They connect to `control` in the state directory, and the container looks for that name."""
-    server = ControlServer(state_dir, {"echo": echo})
+    server = control_server(state_dir, {"status": echo})
     await server.start()
     reader, writer = await asyncio.open_unix_connection(str(state_dir / "control"))
-    writer.write(b'{"request": "echo"}\n')
+    writer.write(b'{"request": "status"}\n')
     assert await reader.read() == b'{"answer": 42}\n'
     writer.close()
     assert names(state_dir, "control") == ["control"]
@@ -159,7 +160,7 @@ except PermissionError:
 
 async def test_another_user_is_kept_out(state_dir, home):
     """Tried as that user, in the state directory and in the folder with the real files."""
-    server = ControlServer(state_dir, {"echo": echo})
+    server = control_server(state_dir, {"status": echo})
     await server.start()
     token_of(state_dir)
     for folder in (state_dir, private_folder.folder_of(state_dir)):

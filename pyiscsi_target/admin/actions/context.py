@@ -3,17 +3,19 @@
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from ...config.edit import ConfigEdit, edit_config
 from ...config.load import load_config
 from ...config.model import Config
 from ...server.reload.plan import DiskUse, make_plan
-from ..compatibility import ask_if_supported
-from ..control import ControlError, Json, NotRunning
+from ..control import ControlError, Json, NotRunning, ask_for_change
 from ..offline import change_disks
 from .secret_files import release_unused
+
+MAX_WAIT_S = 5.0
+"""How long to wait for a busy disk while the config file is locked, or on behalf of the web UI."""
 
 Inform = Callable[[int, str], None]
 """Receives a `logging` level and a message for the user."""
@@ -47,6 +49,12 @@ class Outcome:
     """Dry run: the reasons why the action requires --force."""
     based_on: str = ""
     """Dry run: a fingerprint of state that the preview depends on but does not show."""
+    result: Json = field(default_factory=dict, compare=False)
+    """Facts for scripts, such as the LUN of a new disk. `--json` prints them."""
+
+    def with_result(self, **facts: object) -> "Outcome":
+        """Return a copy with these facts added to `result`."""
+        return replace(self, result={**self.result, **facts})
 
 
 def change(
@@ -154,7 +162,9 @@ class ActionContext:
 
     def _request_reload(self, config: Config, **options: object) -> Json:
         file = str(self.file.absolute())
-        return ask_if_supported(config.server.state_dir, "reload", config=file, **options)
+        return ask_for_change(
+            config.server.state_dir, "reload", config=file, max_wait_s=MAX_WAIT_S, **options
+        )
 
     def _rejected(self, problems: Sequence[Json]) -> ControlError:
         return ControlError(f"{self.file}: not changed: {'; '.join(map(_describe, problems))}")
@@ -164,6 +174,8 @@ class ActionContext:
     ) -> Json:
         """Send a disk request to the server, or handle it in this process. See `change_disks`."""
         needs_server = self.web_state_dir is not None
+        if needs_server:  # the web UI cannot cancel a request
+            arguments["max_wait_s"] = MAX_WAIT_S
         return change_disks(
             config, self.file, request, opens=opens, needs_server=needs_server, **arguments
         )

@@ -15,7 +15,15 @@ from ...server.access.denied_logins import DeniedLogins
 from ...storage.base import StorageError
 from ...storage.images.orphans import NO_IMAGES, Images
 from ...storage.images.snapshots import COPY_LIMIT_BYTES
-from ..control import ControlError, Handler, Json, one_at_a_time
+from ..control import ControlError, Json
+from ..control.dispatcher import Handler
+from ..control.requests import (
+    AcceptDeviceRequest,
+    ClearLostRequest,
+    InitiatorChangeRequest,
+    Request,
+    ResizeRequest,
+)
 from ..schema import ReservationReport
 from .backup import BackupRequests
 from .snapshots import SnapshotRequests, initiators_of, quiesced, unknown_disk
@@ -23,12 +31,12 @@ from .snapshots import SnapshotRequests, initiators_of, quiesced, unknown_disk
 _log = logging.getLogger(__name__)
 
 
-def operator_requests(disks: ServedDisks, refusals: DeniedLogins) -> dict[str, Handler]:
+def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[str, Handler]:
     """Return the handlers for all disk and login requests, by request name."""
 
-    async def refused_logins(request: Json) -> Json:
+    async def refused_logins(request: Request) -> Json:
         """List the recently denied logins, newest last."""
-        return {"refused_logins": [asdict(refusal) for refusal in refusals]}
+        return {"refused_logins": [asdict(login) for login in denied_logins]}
 
     return {
         "refused_logins": refused_logins,
@@ -56,26 +64,26 @@ class DiskRequests:
         self._units = disks.units
         self.handlers: Mapping[str, Handler] = {
             "reservations": self._reservations,
-            "purge": one_at_a_time(disks.changing, self._purge),
-            "clear_lost": one_at_a_time(disks.changing, self._clear_lost),
-            "resize": one_at_a_time(disks.changing, self._resize),
-            "accept_device": one_at_a_time(disks.changing, self._accept_device),
+            "purge": self._purge,
+            "clear_lost": self._clear_lost,
+            "resize": self._resize,
+            "accept_device": self._accept_device,
         }
 
-    async def _reservations(self, request: Json) -> Json:
+    async def _reservations(self, request: Request) -> Json:
         """Report the registrations and the reservation of every disk."""
         return {"disks": [report_of(unit) for unit in self._units.values()]}
 
-    async def _purge(self, request: Json) -> Json:
+    async def _purge(self, request: InitiatorChangeRequest) -> Json:
         """Remove the registrations of an `initiator` from all disks, and count them per disk.
 
         With `dry_run`, only count them; `freed` then lists the disks that would become unreserved.
         """
-        initiator = str(request.get("initiator", ""))
-        if request.get("dry_run"):
+        initiator = request.initiator
+        if request.dry_run:
             return self._would_purge(initiator)
         purged: dict[str, int] = {}
-        for name, unit in self._units.items():
+        for name, unit in [*self._units.items()]:  # a reload may change them meanwhile
             try:
                 count = await unit.purge_registrations(initiator)
             except ReservationsNotSaved as error:
@@ -98,9 +106,9 @@ class DiskRequests:
                     freed.append(name)
         return {"purged": purged, "freed": freed}
 
-    async def _clear_lost(self, request: Json) -> Json:
+    async def _clear_lost(self, request: ClearLostRequest) -> Json:
         """Bring a `disk` whose reservations were lost back online, without any reservations."""
-        unit = self._unit(request.get("disk"))
+        unit = self._unit(request.disk)
         try:
             if not await unit.clear_lost_reservations():
                 raise ControlError(f'the reservations of disk "{unit.name}" are not lost')
@@ -109,14 +117,14 @@ class DiskRequests:
         log_event(_log, logging.WARNING, "lost_reservations_cleared", disk=unit.name)
         return {"disk": unit.name}
 
-    async def _resize(self, request: Json) -> Json:
+    async def _resize(self, request: ResizeRequest) -> Json:
         """Resize a `disk` to `size_bytes`, and notify its initiators (unit attention 2Ah/09h).
 
         With `dry_run`, only check the new size and list the initiators.
         """
-        unit = self._unit(request.get("disk"))
-        size_bytes = request.get("size_bytes")
-        if not isinstance(size_bytes, int) or size_bytes <= 0 or size_bytes % unit.block_size:
+        unit = self._unit(request.disk)
+        size_bytes = request.size_bytes
+        if size_bytes <= 0 or size_bytes % unit.block_size:
             raise ControlError(
                 f'disk "{unit.name}": the size must be a multiple of {unit.block_size} bytes,'
                 f" not {size_bytes}"
@@ -130,7 +138,7 @@ class DiskRequests:
         before_bytes = unit.store.size_bytes
         answer = {"disk": unit.name, "before_bytes": before_bytes, "size_bytes": size_bytes}
         disk = self._disks.by_name[unit.name]
-        if request.get("dry_run"):
+        if request.dry_run:
             try:
                 await disk.check_resize(size_bytes)
             except StorageError as error:
@@ -145,20 +153,20 @@ class DiskRequests:
         log_event(_log, logging.INFO, "resized", disk=unit.name, size_bytes=size_bytes)
         return answer
 
-    async def _accept_device(self, request: Json) -> Json:
+    async def _accept_device(self, request: AcceptDeviceRequest) -> Json:
         """Serve a `disk` from the block device that is now at its path, and report that `device`.
 
         This needs `force` if the device is recorded as another disk's, or if initiators are using
         the old one. With `dry_run`, `harmful` lists these reasons and nothing changes.
         """
-        unit = self._unit(request.get("disk"))
-        disk, is_dry = self._disks.by_name[unit.name], bool(request.get("dry_run"))
+        unit = self._unit(request.disk)
+        disk, is_dry = self._disks.by_name[unit.name], request.dry_run
         try:
             device = await disk.check_device(must_open=is_dry)
             answer = {"disk": disk.name, "device": device.description}
 
             def harmful() -> list[str]:
-                return [] if request.get("force") else list(_reasons_against(device, unit))
+                return [] if request.force else list(_reasons_against(device, unit))
 
             if is_dry:
                 return {**answer, "users": initiators_of(unit), "harmful": harmful()}
@@ -170,8 +178,8 @@ class DiskRequests:
             raise ControlError(f'disk "{disk.name}": {error}') from error
         return answer
 
-    def _unit(self, name: object) -> LogicalUnit:
-        unit = self._units.get(str(name))
+    def _unit(self, name: str) -> LogicalUnit:
+        unit = self._units.get(name)
         if unit is None:
             raise unknown_disk(name, self._units)
         return unit

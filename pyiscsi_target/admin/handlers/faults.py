@@ -24,7 +24,9 @@ from ...scsi.reservations import Access
 from ...scsi.scheduling.fault_injection import Fault
 from ...scsi.task import Status
 from ...storage.base import StorageFault
-from ..control import ControlError, Handler, Json
+from ..control import ControlError, Json
+from ..control.dispatcher import Handler
+from ..control.requests import AddFaultRequest, ClearFaultsRequest
 from ..schema import FaultReport
 from ..validation import describe_error
 from .snapshots import unknown_disk
@@ -149,11 +151,11 @@ class ActiveFaults:
     def handlers(self) -> dict[str, Handler]:
         """Return the control request handlers, by name."""
 
-        async def add(request: Json) -> Json:
-            return {"fault": self.add(request.get("options"))}
+        async def add(request: AddFaultRequest) -> Json:
+            return {"fault": self.add(request.options)}
 
-        async def clear(request: Json) -> Json:
-            return {"cleared": self.clear(request.get("fault"))}
+        async def clear(request: ClearFaultsRequest) -> Json:
+            return {"cleared": self.clear(request.fault)}
 
         return {"add_fault": add, "clear_faults": clear}
 
@@ -196,7 +198,7 @@ class ActiveFaults:
                 raise ControlError(f"fault {number} already freezes this initiator")
         return wanted.initiator
 
-    def clear(self, number: object = None) -> list[int]:
+    def clear(self, number: int | None = None) -> list[int]:
         """Clear one fault, or all of them. Return the numbers of the cleared faults."""
         cleared = [one for one in self._active if number in (None, one)]
         for one in cleared:

@@ -24,20 +24,17 @@ from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
+from ..control.requests import ReloadRequest
 
 _log = logging.getLogger(__name__)
 
 
-async def answer_reload(request: Json, file: Path, reloader: Reloader) -> Json:
-    """Reload the config. Raises ControlError on failure, in which case nothing has changed.
-
-    The request has `config` (the file that the operator means), `dry_run` and `force`. With
-    `dry_run`, `candidate` may specify a file to evaluate instead of the config.
-    """
-    _require_same_file(request.get("config"), file)
-    dry_run, force = bool(request.get("dry_run")), bool(request.get("force"))
-    if dry_run and request.get("candidate"):
-        file = Path(str(request["candidate"]))
+async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) -> Json:
+    """Reload the config. Raises ControlError on failure, in which case nothing has changed."""
+    _require_same_file(request.config, file)
+    dry_run, force = request.dry_run, request.force
+    if dry_run and request.candidate:
+        file = Path(request.candidate)
     try:
         config = await run_in_thread(partial(load_config, file))
     except ConfigError as error:
@@ -64,9 +61,9 @@ async def answer_reload(request: Json, file: Path, reloader: Reloader) -> Json:
     )
 
 
-def _require_same_file(wanted: object, file: Path) -> None:
+def _require_same_file(wanted: str | None, file: Path) -> None:
     with suppress(OSError):  # a missing file is reported when it is loaded
-        if wanted is not None and not os.path.samefile(str(wanted), file):
+        if wanted is not None and not os.path.samefile(wanted, file):
             raise ControlError(f"the server was started with {file}, not with {wanted}")
 
 

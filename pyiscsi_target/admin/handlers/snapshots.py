@@ -26,7 +26,9 @@ from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotCh
 from ...storage.images.snapshot_deletion import delete_snapshot, require_deletable
 from ...storage.images.snapshots import COPY_LIMIT_BYTES, snapshot_path, snapshot_size
 from ...util.threads import run_in_thread, shielded
-from ..control import ControlError, Handler, Json, one_at_a_time
+from ..control import ControlError, Json
+from ..control.dispatcher import Handler
+from ..control.requests import SnapshotRequest
 
 T = TypeVar("T")
 
@@ -73,17 +75,17 @@ class SnapshotRequests:
         self._disks = disks
         self._others = others
         self.handlers: dict[str, Handler] = {
-            request: one_at_a_time(disks.changing, partial(self._change, change))
+            request: partial(self._change, change)
             for request, change in _changes(merge_limit_bytes).items()
         }
 
-    async def _change(self, change: _Change, request: Json) -> Json:
+    async def _change(self, change: _Change, request: SnapshotRequest) -> Json:
         """Take, restore or delete a `snapshot` of all `disks` at one point in time.
 
         With `dry_run`, only check the request and return the result of `_preview`.
         """
         images, name = await self._images(request), _name_of(request)
-        may_disturb = not change.replaces or bool(request.get("force"))
+        may_disturb = not change.replaces or request.force
         disks = self._disks.by_name.values()
         files = {disk.path: disk.config.image_format for disk in disks if disk.path is not None}
         for disk, image in images.items():
@@ -92,7 +94,7 @@ class SnapshotRequests:
                 raise ControlError(f'disk "{disk}": {reason}')
             check = partial(change.files.check, image, name, {**self._others, **files})
             await _in_thread(check, disk)
-        if request.get("dry_run"):
+        if request.dry_run:
             return await self._preview(change, images, name, may_disturb)
         for disk in images:
             self._check_use(disk, may_disturb)
@@ -177,13 +179,10 @@ class SnapshotRequests:
             return False
         return True
 
-    async def _images(self, request: Json) -> dict[str, Path]:
+    async def _images(self, request: SnapshotRequest) -> dict[str, Path]:
         """Return the image files of the disks in the request. Raises ControlError."""
-        names = request.get("disks")
-        if not isinstance(names, list) or not names:
-            raise ControlError("the request specifies no disks")
         images = {}
-        for name in map(str, names):
+        for name in request.disks:
             if name not in self._disks.units:
                 raise unknown_disk(name, self._disks.units)
             image = await _in_thread(self._disks.by_name[name].image, name)
@@ -263,8 +262,8 @@ def unknown_disk(name: object, known: Iterable[str]) -> ControlError:
     return ControlError(f'there is no disk "{name}"; the server has: {", ".join(known)}')
 
 
-def _name_of(request: Json) -> str:
-    name = str(request.get("snapshot"))
+def _name_of(request: SnapshotRequest) -> str:
+    name = request.snapshot
     try:
         snapshot_path(Path("disk"), name)
     except StorageError as error:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from ...config.model import Config
 from ...config.values import Endpoint
+from ...disks.operation_locks import CONFIG, Busy
 from ...iscsi.target.events import LoginHeld
 from ...log import log_event
 from ...state.pools import NoPool
@@ -98,7 +99,7 @@ class DeferredTargets:
 
     async def _retry(self) -> object:
         reloader = self._make_reloader()
-        async with reloader.disks.changing:
+        async with reloader.disks.locks.hold(CONFIG, "opening the Ceph disks"):
             if self._service.config is self._served:
                 await self._try(reloader)
             else:
@@ -114,7 +115,7 @@ class DeferredTargets:
 
         try:
             self.reason = await serve_available(self._config, apply)
-        except (StateError, StorageError, PortalError, HarmfulReload) as error:
+        except (StateError, StorageError, PortalError, HarmfulReload, Busy) as error:
             self.reason = str(error)
         if self._service.config is not self._served:
             self._note_served()

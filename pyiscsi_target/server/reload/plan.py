@@ -73,6 +73,7 @@ def make_plan(
             *_server(before, after),
             *_disks(before, after, disks),
             *_targets(before, after, fates),
+            *_backup_jobs(before, after),
         ),
         impossible=(*_fixed(before, after), *_smaller(before, after, disks)),
         harmful=(*_in_use(before, after, disks), *_remapped(fates)),
@@ -159,6 +160,18 @@ def _targets(before: Config, after: Config, fates: _Fates) -> Iterator[Change]:
             yield Change("added", f"target {name}")
         elif details := differences(before.targets[name], after.targets[name]):
             yield Change("changed", f"target {name}", details, sessions)
+
+
+def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
+    for name in {**before.backup_jobs, **after.backup_jobs}:
+        old, new = before.backup_jobs.get(name), after.backup_jobs.get(name)
+        if new is None:
+            yield Change("removed", f"backup job {name}")
+        elif old is None:
+            kept = f"keeps {new.keep} copies of each disk" if new.keep else "deletes nothing"
+            yield Change("added", f"backup job {name}", (str(new.destination), new.schedule, kept))
+        elif details := differences(old, new):
+            yield Change("changed", f"backup job {name}", details)
 
 
 SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential

@@ -17,6 +17,7 @@ from typing import NamedTuple, Self
 
 from ...config.model import Config
 from ...disks.changes import DiskChanges
+from ...disks.operation_locks import Scope
 from ...disks.served import ServedDisks
 from ...scsi.logical_unit import LogicalUnit, MappedNexus
 from ...scsi.target_device import leave
@@ -105,10 +106,15 @@ class Reloader:
         """Apply a config, and return what is not working yet.
 
         That may be hung disks, disks that cannot be expanded, and missing addresses. Raises
-        HarmfulReload, PortalError, StorageError or StateError, in which case nothing has changed.
+        Busy, HarmfulReload, PortalError, StorageError or StateError, in which case nothing has
+        changed. The caller must hold the lock on the config.
         """
-        served = self._served()
         changes = DiskChanges(self.disks, config)
+        with self.disks.locks.hold_now(Scope.of(changes.names), "reloading the config"):
+            return await self._apply(config, changes, force=force)
+
+    async def _apply(self, config: Config, changes: DiskChanges, *, force: bool) -> list[str]:
+        served = self._served()
         try:
             missing = self.portals.prepare(config.server.portals)
             async with changes.prepared():

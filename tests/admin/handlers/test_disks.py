@@ -61,12 +61,12 @@ async def test_sizes_that_are_refused(tmp_path):
     (tmp_path / "fixed.img").write_bytes(bytes(SIZE))
     refused: list[tuple[dict[str, Any], str]] = [
         ({"disk": "dusk", "size_bytes": SIZE}, 'no disk "dusk"; the server has: disk, fixed'),
-        ({"size_bytes": SIZE}, 'no disk "None"'),
-        ({"disk": "disk"}, "multiple of 512 bytes, not None"),
+        ({"size_bytes": SIZE}, "disk: is required"),
+        ({"disk": "disk"}, "size_bytes: is required"),
         ({"disk": "disk", "size_bytes": SIZE + 1}, "multiple of 512"),
         ({"disk": "disk", "size_bytes": 0}, "multiple of 512"),
         ({"disk": "disk", "size_bytes": 512 << 70}, "must be at most"),
-        ({"disk": "disk", "size_bytes": "1G"}, "multiple of 512"),
+        ({"disk": "disk", "size_bytes": "1G"}, "size_bytes: must be an integer"),
         ({"disk": "fixed", "size_bytes": 2 * SIZE}, '"fixed" is read-only'),
     ]
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:

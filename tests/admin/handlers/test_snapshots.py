@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.admin.control import ControlError, ask
-from pyiscsi_target.admin.handlers.snapshots import SnapshotRequests
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import file as disk_file
 from pyiscsi_target.disks.disk import ServedDisk
+from pyiscsi_target.disks.operation_locks import EVERYTHING
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.snapshots import list_snapshots
@@ -183,10 +183,10 @@ async def test_requests_that_are_refused(tmp_path):
         for name, wanted, snapshot, message in (
             ("snapshot", ["data"], "../x", "not a valid snapshot name"),
             ("snapshot", ["dota"], "x", 'no disk "dota"'),
-            ("snapshot", [["data"]], "x", "no disk .*; the server has"),
-            ("snapshot", [], "x", "specifies no disks"),
-            ("snapshot", "data", "x", "specifies no disks"),
-            ("snapshot", None, None, "specifies no disks"),
+            ("snapshot", [["data"]], "x", "disks: must be a string"),
+            ("snapshot", [], "x", "disks: must not be empty"),
+            ("snapshot", "data", "x", "disks: must be a list"),
+            ("snapshot", None, None, "disks: must be a list"),
             ("snapshot", ["memory"], "x", '"memory" cannot have snapshots'),
             ("snapshot", ["quorum", "data"], "one", 'disk "data": .* this snapshot already exists'),
             ("restore", ["data"], "x", "no such snapshot of data.img"),
@@ -319,8 +319,7 @@ async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, m
         await ready(peer)
         with monkeypatch.context() as patch:
             patch.setattr(disk_file, "file_id", look)
-            snapshot = SnapshotRequests(live.app._disks).handlers["snapshot"]
-            asked = asyncio.ensure_future(snapshot({"disks": ["data"], "snapshot": "x"}))
+            asked = asyncio.ensure_future(request(live, "snapshot", disks=["data"], snapshot="x"))
             await write(peer, 1)
             await reserve_out(peer, REGISTER, action_key=1)
             back.set()
@@ -351,11 +350,10 @@ async def test_a_file_that_is_replaced_while_a_request_waits(tmp_path):
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)
-        changing = live.app._disks.changing
-        snapshot = SnapshotRequests(live.app._disks).handlers["snapshot"]
-        async with changing:  # another disk is merged
-            asked = asyncio.ensure_future(snapshot({"disks": ["data"], "snapshot": "one"}))
-            await live.until(lambda: bool(changing._waiters))
+        locks = live.app._disks.locks
+        async with locks.hold(EVERYTHING, "testing"):
+            asked = asyncio.ensure_future(request(live, "snapshot", disks=["data"], snapshot="one"))
+            await live.until(lambda: bool(locks._waiters))
             shutil.copy(tmp_path / "data.img", tmp_path / "copy")
             (tmp_path / "copy").replace(tmp_path / "data.img")
             await write(peer, 2)

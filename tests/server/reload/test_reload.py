@@ -10,6 +10,7 @@ from pyiscsi_target.admin.control import ControlError, ask
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.disks import changes as reload_disks
+from pyiscsi_target.disks.operation_locks import EVERYTHING
 from pyiscsi_target.iscsi.constants import AsyncEvent
 from pyiscsi_target.server import connections
 from pyiscsi_target.server.reload import reloader
@@ -458,9 +459,9 @@ async def test_a_reload_while_the_server_stops(tmp_path):
     """The request came before, and waited for another one."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "reload_failed"
-        async with live.app._disks.changing:
+        async with live.app._disks.locks.hold(EVERYTHING, "testing"):
             asked = asyncio.create_task(reload(live, tmp_path, disks=DISKS))
-            await live.until(lambda: bool(live.app._disks.changing._waiters))
+            await live.until(lambda: bool(live.app._disks.locks._waiters))
             drain = asyncio.create_task(live.drain())
             await live.until(lambda: bool(live.events("draining")))
         with pytest.raises(ControlError, match="stopping"):

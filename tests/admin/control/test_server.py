@@ -10,22 +10,24 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from pyiscsi_target.admin import channel, control
 from pyiscsi_target.admin.control import (
-    CONNECTIONS_MAXIMUM,
-    LINE_LENGTH_MAXIMUM,
     ControlError,
-    ControlServer,
     Json,
     NotRunning,
     ask,
+    channel,
+    client,
+    streams,
 )
+from pyiscsi_target.admin.control import server as server_module
+from pyiscsi_target.admin.control.server import CONNECTIONS_MAXIMUM, LINE_LENGTH_MAXIMUM
 from pyiscsi_target.state.store import StateStore
+from tests.support.servers.control import control_server
 from tests.support.system.small_file_system import frozen, small_file_system
 
 
 async def echo(request):
-    return {"echo": request}
+    return {"echo": request.model_dump(exclude_unset=True)}
 
 
 async def refuse(request):
@@ -36,18 +38,19 @@ async def fail(request):
     raise RuntimeError("with a detail")
 
 
-HANDLERS: dict[str, Callable[[Json], Awaitable[Json]]] = {
-    "echo": echo,
-    "refuse": refuse,
-    "fail": fail,
+HANDLERS: dict[str, Callable[..., Awaitable[Json]]] = {
+    "drop": echo,
+    "move": refuse,
+    "status": fail,
 }
 
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
     """On a busy machine, nobody is frozen or silent after 5 s."""
-    for limit in ("REQUEST_TIMEOUT_S", "ANSWER_TIMEOUT_S", "FROZEN_S"):
-        monkeypatch.setattr(control, limit, 60.0)
+    monkeypatch.setattr(server_module, "REQUEST_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(streams, "RESPONSE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(client, "FROZEN_S", 60.0)
 
 
 @pytest.fixture
@@ -63,28 +66,28 @@ async def directory(request, tmp_path):
         request.getfixturevalue("no_unix_sockets")
     directory = tmp_path / request.param
     directory.mkdir()
-    server = ControlServer(directory, HANDLERS)
+    server = control_server(directory, HANDLERS)
     await server.start()
     yield directory
     server.close()
     await server.finished()
     with pytest.raises(NotRunning):
-        ask(directory, "echo")
+        ask(directory, "drop")
 
 
 def port_and_tokens(directory):
     port, *tokens = json.loads((directory / "loopback" / "control.json").read_text())
-    client, server = (token.encode() for token in tokens)
-    return port, client, server
+    client_token, server = (token.encode() for token in tokens)
+    return port, client_token, server
 
 
 async def connect(directory):
     if directory.name != "loopback":
         with channel.short_path(directory) as path:
             return await asyncio.open_unix_connection(path)
-    port, client, server = port_and_tokens(directory)
+    port, client_token, server = port_and_tokens(directory)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(client)
+    writer.write(client_token)
     assert await reader.readexactly(len(server)) == server
     return reader, writer
 
@@ -104,8 +107,8 @@ async def say(directory, line, *, end=False):
 
 
 async def test_a_request_and_its_answer(directory):
-    answer = await asyncio.to_thread(ask, directory, "echo", initiator="ü")
-    assert answer == {"echo": {"request": "echo", "initiator": "ü"}}
+    answer = await asyncio.to_thread(ask, directory, "drop", initiator="ü")
+    assert answer == {"echo": {"initiator": "ü"}}
 
 
 async def test_nobody_else_may_connect(directory):
@@ -115,14 +118,14 @@ async def test_nobody_else_may_connect(directory):
 
 async def test_a_refusal_has_the_reason(directory):
     with pytest.raises(ControlError, match=r"^not today$"):
-        await asyncio.to_thread(ask, directory, "refuse")
+        await asyncio.to_thread(ask, directory, "move")
 
 
 async def test_an_internal_error_does_not_show_details(directory, caplog):
     with pytest.raises(ControlError, match=r"^internal error: RuntimeError; see the server's log"):
-        await asyncio.to_thread(ask, directory, "fail")
+        await asyncio.to_thread(ask, directory, "status")
     assert "with a detail" in caplog.text
-    assert await asyncio.to_thread(ask, directory, "echo")
+    assert await asyncio.to_thread(ask, directory, "drop")
 
 
 @pytest.mark.parametrize(
@@ -154,24 +157,24 @@ async def test_a_line_without_end(directory):
 
 
 async def test_a_silent_client_gets_an_error(directory, monkeypatch):
-    monkeypatch.setattr(control, "REQUEST_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(server_module, "REQUEST_TIMEOUT_S", 0.01)
     assert set(await say(directory, b"")) == {"error"}
 
 
 async def test_too_many_connections(directory, monkeypatch):
-    monkeypatch.setattr(control, "CONNECTIONS_MAXIMUM", 0)
+    monkeypatch.setattr(server_module, "CONNECTIONS_MAXIMUM", 0)
     with pytest.raises(ControlError, match=r"without a complete response|no server is running"):
-        await asyncio.to_thread(ask, directory, "echo")
+        await asyncio.to_thread(ask, directory, "drop")
 
 
 async def test_an_old_socket_is_replaced(tmp_path):
     with socket.socket(socket.AF_UNIX) as leftover, channel.short_path(tmp_path) as path:
         leftover.bind(path)
     with pytest.raises(NotRunning):
-        ask(tmp_path, "echo")
-    server = ControlServer(tmp_path, HANDLERS)
+        ask(tmp_path, "drop")
+    server = control_server(tmp_path, HANDLERS)
     await server.start()
-    assert await asyncio.to_thread(ask, tmp_path, "echo")
+    assert await asyncio.to_thread(ask, tmp_path, "drop")
     server.close()
     server.close()
     await server.finished()
@@ -185,9 +188,9 @@ async def test_running_requests_are_answered_before_the_server_stops(tmp_path):
         await gate.wait()
         return {"done": True}
 
-    server = ControlServer(tmp_path, {"slow": slow})
+    server = control_server(tmp_path, {"status": slow})
     await server.start()
-    asked = asyncio.create_task(asyncio.to_thread(ask, tmp_path, "slow"))
+    asked = asyncio.create_task(asyncio.to_thread(ask, tmp_path, "status"))
     await begun.wait()
     server.close()
     gate.set()
@@ -201,26 +204,26 @@ async def test_silent_clients_are_replaced(directory):
         _, writer = await connect(directory)
         writer.write(b'{"request')
         silent.append(writer)
-    assert await asyncio.to_thread(ask, directory, "echo")
+    assert await asyncio.to_thread(ask, directory, "drop")
     for writer in silent:
         writer.transport.abort()
 
 
 @pytest.mark.slow
 async def test_a_client_that_does_not_read_does_not_delay_the_stop(tmp_path, monkeypatch):
-    monkeypatch.setattr(control, "ANSWER_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(streams, "RESPONSE_TIMEOUT_S", 0.01)
     begun = asyncio.Event()
 
     async def much(request):
         begun.set()
         return {"much": "x" * (64 << 20)}
 
-    server = ControlServer(tmp_path, {"much": much})
+    server = control_server(tmp_path, {"status": much})
     await server.start()
     with socket.socket(socket.AF_UNIX) as deaf:
         with channel.short_path(tmp_path) as path:
             deaf.connect(path)
-        deaf.sendall(b'{"request": "much"}\n')
+        deaf.sendall(b'{"request": "status"}\n')
         await begun.wait()
         server.close()
         await server.finished()
@@ -236,7 +239,7 @@ async def test_an_answer_that_was_cut_short_is_an_error(tmp_path):
     with channel.short_path(tmp_path) as path:
         server = await asyncio.start_unix_server(cut, path)
     with pytest.raises(ControlError, match="without a complete response"):
-        await asyncio.to_thread(ask, tmp_path, "echo")
+        await asyncio.to_thread(ask, tmp_path, "drop")
     server.close()
     await server.wait_closed()
 
@@ -245,18 +248,18 @@ async def test_an_answer_that_was_cut_short_is_an_error(tmp_path):
 def test_no_server(tmp_path, directory):
     (tmp_path / "a file").touch()
     with pytest.raises(NotRunning, match="no server is running"):
-        ask(tmp_path / directory, "echo")
+        ask(tmp_path / directory, "drop")
 
 
 async def test_closing_on_a_frozen_file_system(tmp_path):
     """It must not block, because other disks are still in use."""
     with small_file_system(tmp_path) as mounted:
-        server = ControlServer(mounted, {})
+        server = control_server(mounted, {})
         await server.start()
         with frozen(mounted):
             server.close()
         with pytest.raises(NotRunning):
-            await asyncio.to_thread(ask, mounted, "echo")
+            await asyncio.to_thread(ask, mounted, "drop")
 
 
 # A frozen server
@@ -271,15 +274,15 @@ async def test_a_frozen_server_gets_no_request(directory, monkeypatch, others):
         asked.append(request)
         return {}
 
-    monkeypatch.setitem(HANDLERS, "note", note)
+    monkeypatch.setitem(HANDLERS, "stop", note)
     for _ in range(others):
         with contextlib.suppress(OSError), channel.connect(directory, 0.001):
             pass
     with contextlib.closing(StateStore(directory)):
         with monkeypatch.context() as patch:
-            patch.setattr(control, "FROZEN_S", 0.01)
+            patch.setattr(client, "FROZEN_S", 0.01)
             with pytest.raises(ControlError, match=r"has not responded .*SIGCONT"):
-                ask(directory, "note")  # in the event loop, so that the server stands still
+                ask(directory, "stop")  # in the event loop, so that the server stands still
         while "echo" not in await asyncio.to_thread(ask_patiently, directory):
             pass
     assert not asked
@@ -288,14 +291,14 @@ async def test_a_frozen_server_gets_no_request(directory, monkeypatch, others):
 def ask_patiently(directory):
     """Ask a server that first has to drop the connections of others."""
     try:
-        return ask(directory, "echo")
+        return ask(directory, "drop")
     except ControlError as error:
         return {"error": str(error)}
 
 
 async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     """A request that takes long is no sign of that, because the server answers others meanwhile."""
-    monkeypatch.setattr(control, "FROZEN_S", 0.2)
+    monkeypatch.setattr(client, "FROZEN_S", 0.2)
     thawed = threading.Event()
     questions = 0
 
@@ -305,21 +308,21 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
         thawed.wait()  # the whole event loop stands still
         return {}
 
-    send_request = control._send_request
+    hello = client._hello
 
-    def counted(connection, request):
+    def counted(directory):
         nonlocal questions
         questions += 1
-        send_request(connection, request)
+        return hello(directory)
 
-    monkeypatch.setattr(control, "_send_request", counted)
-    server = ControlServer(tmp_path, {"slow": slow})
+    monkeypatch.setattr(client, "_hello", counted)
+    server = control_server(tmp_path, {"status": slow})
     await server.start()
 
     def ask_and_thaw():
         try:
             with contextlib.closing(StateStore(tmp_path)):
-                ask(tmp_path, "slow")
+                ask(tmp_path, "status")
         finally:
             thawed.set()
 
@@ -327,7 +330,7 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
         await asyncio.to_thread(ask_and_thaw)
     assert questions >= 4
     await asyncio.to_thread(
-        control._require_responsive, tmp_path
+        client._require_responsive, tmp_path
     )  # all that came before it have left
     server.close()
     await server.finished()
@@ -338,7 +341,7 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
 
 @pytest.fixture
 async def loopback(no_unix_sockets, tmp_path):
-    server = ControlServer(tmp_path, HANDLERS)
+    server = control_server(tmp_path, HANDLERS)
     await server.start()
     yield tmp_path
     server.close()
@@ -347,10 +350,12 @@ async def loopback(no_unix_sockets, tmp_path):
 
 @pytest.mark.parametrize("said", ["", "the server's token", "half a token"])
 async def test_there_is_no_answer_without_the_token(loopback, said):
-    port, client, server = port_and_tokens(loopback)
-    token = {"the server's token": server, "half a token": client[:16] + server[:16]}.get(said, b"")
+    port, client_token, server = port_and_tokens(loopback)
+    token = {"the server's token": server, "half a token": client_token[:16] + server[:16]}.get(
+        said, b""
+    )
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(token + b'{"request": "echo", "padding": "%s"}\n' % bytes(32).hex().encode())
+    writer.write(token + b'{"request": "drop", "padding": "%s"}\n' % bytes(32).hex().encode())
     with contextlib.suppress(ConnectionResetError):
         assert not await reader.read()
     writer.transport.abort()
@@ -361,7 +366,7 @@ async def test_strangers_do_not_keep_the_operator_out(loopback):
     strangers = [
         await asyncio.open_connection("127.0.0.1", port) for _ in range(2 * CONNECTIONS_MAXIMUM)
     ]
-    assert await asyncio.to_thread(ask, loopback, "echo")
+    assert await asyncio.to_thread(ask, loopback, "drop")
     for _, writer in strangers:
         writer.transport.abort()
 
@@ -383,17 +388,17 @@ async def test_another_program_on_the_port_of_a_killed_server_is_not_believed(
         file = tmp_path / "loopback" / "control.json"
         file.write_text(json.dumps([port, "c" * 32, "s" * 32]))
         with pytest.raises(NotRunning):
-            await asyncio.to_thread(ask, tmp_path, "echo")
+            await asyncio.to_thread(ask, tmp_path, "drop")
     file.write_text("[")
     with pytest.raises(NotRunning):
-        ask(tmp_path, "echo")
+        ask(tmp_path, "drop")
 
 
 def test_a_server_that_does_not_answer_counts_as_running(tmp_path):
     store = StateStore(tmp_path)
     with pytest.raises(ControlError, match="cannot be reached") as raised:
-        ask(tmp_path, "echo")
+        ask(tmp_path, "drop")
     assert not isinstance(raised.value, NotRunning)
     store.close()
     with pytest.raises(NotRunning):
-        ask(tmp_path, "echo")
+        ask(tmp_path, "drop")

@@ -1,0 +1,28 @@
+"""The control protocol between local commands and the running server.
+
+Each connection carries one request and one response, each a line of JSON. Binary data may follow
+the response. `requests` lists the requests, `dispatcher` runs them, and `admin.handlers` implements
+most of them.
+
+Released container health checks import `ask` from here.
+"""
+
+from .client import Incoming, ask, ask_for_change, asking, require_support
+from .messages import ControlError, Json, NotRunning, OutdatedServer, answer_in
+from .transition import Handler, LongAnswer, one_at_a_time
+
+__all__ = [
+    "ControlError",
+    "Handler",
+    "Incoming",
+    "Json",
+    "LongAnswer",
+    "NotRunning",
+    "OutdatedServer",
+    "answer_in",
+    "ask",
+    "ask_for_change",
+    "asking",
+    "one_at_a_time",
+    "require_support",
+]

@@ -1,0 +1,198 @@
+"""The client side of the control protocol. Everything here blocks."""
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial
+from pathlib import Path
+from selectors import EVENT_READ, DefaultSelector
+from socket import MSG_PEEK, SHUT_WR, socket
+from typing import TypeVar
+
+from ...state.store import is_in_use
+from ...storage.base import Buffer
+from .channel import connect
+from .features import Features
+from .messages import ControlError, Json, NotRunning, answer_in, encode
+
+FROZEN_S = 5.0  # a server that is silent for this long is considered hung
+CANCEL_S = 1.0  # for the server to confirm a cancellation, before the user is told of the delay
+
+T = TypeVar("T")
+
+on_delay: ContextVar[Callable[[str], None] | None] = ContextVar("on_delay", default=None)
+"""Receives a message for the user whenever a request has to wait."""
+
+
+def ask(directory: Path, request: str, **arguments: object) -> Json:
+    """Send a request to the server that uses the state directory `directory`.
+
+    Raises NotRunning, OutdatedServer, or ControlError if the server rejects the request or is hung.
+    The request is never sent to a hung server, or to one that would misunderstand it.
+    """
+    with asking(directory, request, **arguments) as (response, _):
+        return response
+
+
+def ask_for_change(directory: Path, request: str, **arguments: object) -> Json:
+    """Like `ask`, but Ctrl-C interrupts the command only if the server has not begun the request.
+
+    Otherwise the command would report failure, and perhaps undo its edit of the config, while the
+    server completes the change. A second Ctrl-C stops waiting.
+    """
+    with _errors(directory), _sent(directory, request, arguments) as incoming:
+        try:
+            return _response(incoming)
+        except KeyboardInterrupt:
+            if arguments.get("dry_run") or (line := _cancel(incoming)) is None:
+                raise
+        return answer_in(line)
+
+
+@contextmanager
+def asking(directory: Path, request: str, **arguments: object) -> Iterator[tuple[Json, "Incoming"]]:
+    """Like `ask`, for a response that is followed by data. Transfer that inside the block."""
+    with ExitStack() as stack:
+        with _errors(directory):
+            incoming = stack.enter_context(_sent(directory, request, arguments))
+            response = _response(incoming)
+        yield response, incoming
+
+
+def require_support(directory: Path, *features: str) -> None:
+    """Raise OutdatedServer unless the server has these requests or features. Raises NotRunning."""
+    with _errors(directory):
+        Features.of(_hello(directory)).require(*features)
+
+
+@contextmanager
+def _sent(directory: Path, request: str, arguments: Json) -> Iterator["Incoming"]:
+    Features.of(_hello(directory)).require_request(request, arguments)
+    notices = {} if on_delay.get() is None else {"notices": True}
+    with connect(directory, FROZEN_S) as connection:
+        connection.sendall(encode({"request": request, **notices, **arguments}))
+        yield Incoming(connection, partial(_require_responsive, directory))
+
+
+def _response(incoming: "Incoming") -> Json:
+    while (message := answer_in(incoming.line())).keys() == {"waiting"}:
+        _report_delay(f"Waiting, because the server is {message['waiting']}. Ctrl-C cancels.")
+    return message
+
+
+def _cancel(incoming: "Incoming") -> bytes | None:
+    """Cancel a request. Return its response if the server had already begun it."""
+    if not incoming.close_output():
+        _report_delay(
+            "The server has not cancelled this change. Waiting for it to finish; if you press"
+            " Ctrl-C again, it still continues."
+        )
+    while (message := json.loads(line := incoming.line())).keys() == {"waiting"}:
+        pass
+    return None if message.get("cancelled") else line
+
+
+def _report_delay(text: str) -> None:
+    if (report := on_delay.get()) is not None:
+        report(text)
+
+
+@contextmanager
+def _errors(directory: Path) -> Iterator[None]:
+    """Turn a socket's errors into NotRunning and ControlError."""
+    try:
+        yield
+    except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError) as error:
+        if is_in_use(directory):
+            raise ControlError(
+                f"a server is using {directory}, but cannot be reached: it may be starting or"
+                " stopping; try again. If it runs in a container, run this command there"
+                " (docker exec)"
+            ) from error
+        raise NotRunning(
+            f"no server is running with state_dir {directory}; to start one, run:"
+            " pyiscsi-target serve CONFIG"
+        ) from error
+    except ConnectionError as error:
+        raise ControlError(
+            f"{directory}: the server closed the connection without a complete response"
+        ) from error
+    except OSError as error:
+        raise ControlError(f"{directory}: {error.strerror or error}") from error
+
+
+def _hello(directory: Path) -> Json:
+    """Return the response to `hello`. Raises OSError, or ControlError if the server is hung."""
+    try:
+        with connect(directory, FROZEN_S) as connection:
+            connection.sendall(encode({"request": "hello"}))
+            response: Json = json.loads(Incoming(connection).line())
+    except TimeoutError as error:
+        if not is_in_use(directory):  # another program has taken over its port
+            raise ConnectionRefusedError from error
+        raise ControlError(
+            f"the server that uses {directory} has not responded for {FROZEN_S:g} s: it is"
+            " suspended, or blocked on local storage. If it is suspended, send it SIGCONT."
+            " Otherwise, terminate it with SIGKILL and start it again"
+        ) from error
+    return response
+
+
+def _require_responsive(directory: Path) -> None:
+    """Raise ControlError if the server is hung.
+
+    One that is busy or stopping rejects new connections, but still completes running requests.
+    """
+    with suppress(ConnectionError):
+        _hello(directory)
+
+
+class Incoming:
+    """Reads from the server. All methods block and may raise OSError.
+
+    `on_silence` is called after each socket timeout. Without it, a timeout raises TimeoutError.
+    """
+
+    def __init__(self, connection: socket, on_silence: Callable[[], None] | None = None) -> None:
+        self._connection = connection
+        self._on_silence = on_silence
+
+    def line(self) -> bytes:
+        """Read one line without consuming the data that follows it."""
+        line = b""
+        while not line.endswith(b"\n"):
+            found = self._wait_for(partial(self._connection.recv, 1 << 20, MSG_PEEK))
+            line += self._connection.recv(found.find(b"\n") + 1 or len(found))
+        return line
+
+    def send(self, data: Buffer) -> None:
+        """Send data to a server that expects some after its response."""
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self._wait_for(partial(self._connection.send, rest)) :]
+
+    def close_output(self) -> bool:
+        """Close the sending direction, and return whether the server reacts promptly."""
+        with suppress(OSError):  # the server has already closed the connection
+            self._connection.shutdown(SHUT_WR)
+        with DefaultSelector() as selector:
+            selector.register(self._connection, EVENT_READ)
+            return bool(selector.select(CANCEL_S))
+
+    def fill(self, into: memoryview) -> None:
+        while into:
+            into = into[self._wait_for(partial(self._connection.recv_into, into)) :]
+
+    def _wait_for(self, receive: Callable[[], T]) -> T:
+        while True:
+            try:
+                received = receive()
+            except TimeoutError:
+                if self._on_silence is None:
+                    raise
+                self._on_silence()
+                continue
+            if not received:
+                raise ConnectionResetError
+            return received

@@ -1,0 +1,178 @@
+"""Runs control requests: validates them, takes their locks, and calls their handlers.
+
+A request that needs a busy disk waits here. It never runs if its client cancels it in the meantime,
+or if the server stops.
+"""
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import ExitStack, asynccontextmanager
+from math import inf
+from typing import Any
+
+from pydantic import ValidationError
+
+from ... import __version__
+from ...disks.operation_locks import NOTHING, Busy, Operation, OperationLocks, Scope
+from ...log import log_event
+from ..validation import describe_error
+from .messages import ControlError, Json
+from .requests import FEATURES, REQUESTS, Flags, Request, RequestRow
+from .streams import Client
+
+LOCKING_MAXIMUM = 24  # requests that hold locks or wait for them
+NOTICE_DELAY_S = 0.5  # a client is not told about a shorter wait
+
+Handler = Callable[[Any], Awaitable[Json]]
+"""Receives an instance of its row's model. Raises ControlError to reject the request.
+
+A handler that finds that it needs further locks may raise Busy, provided that it has changed
+nothing. It is called again when they are free.
+"""
+
+_log = logging.getLogger(__name__)
+
+
+class _Cancelled(ControlError):
+    """The client gave up before its request began."""
+
+
+class Dispatcher:
+    """Runs the requests in `REQUESTS` that have a handler."""
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        locks: OperationLocks,
+        require_active: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`require_active` raises ControlError on a standby gateway."""
+        self._handlers = handlers
+        self._locks = locks
+        self._require_active = require_active
+        self._stopping = asyncio.Event()
+        self.locking = 0  # the number of requests that hold locks or wait for them
+
+    def stop(self) -> None:
+        """Reject the requests that have not begun."""
+        self._stopping.set()
+
+    @asynccontextmanager
+    async def dispatch(self, line: bytes, client: Client | None = None) -> AsyncIterator[Json]:
+        """Run a request and yield its response, which may be an error. Send it inside the block."""
+        with ExitStack() as held:
+            name = None
+            try:
+                name, request = self._parse(line)
+                response = await self._run(name, request, client, held)
+            except _Cancelled as error:
+                log_event(_log, logging.INFO, "request_cancelled", request=name)
+                response = {"error": str(error), "cancelled": True}
+            except ControlError as error:
+                response = {"error": str(error)}
+            except Exception as error:
+                log_event(_log, logging.ERROR, "control_failed", request=name, exc=error)
+                message = f"internal error: {type(error).__name__}; see the server's log"
+                response = {"error": message}
+            yield response
+
+    def _parse(self, line: bytes) -> tuple[str, Request]:
+        try:
+            arguments = json.loads(line)
+        except (ValueError, RecursionError) as error:
+            raise ControlError(f"invalid request: {error}") from None
+        if not isinstance(arguments, dict):
+            raise ControlError("invalid request: not a JSON object")
+        name = arguments.pop("request", None)
+        if name not in (known := self._names()):
+            # Older clients read the list in this message to detect features.
+            raise ControlError(f"unknown request {name!r}; known: {', '.join(known)}")
+        try:
+            return name, REQUESTS[name].model.model_validate(arguments)
+        except ValidationError as error:
+            problem = describe_error(error.errors(include_url=False))
+            raise ControlError(f'invalid request "{name}": {problem}') from None
+
+    def _names(self) -> list[str]:
+        return ["hello", *self._handlers]
+
+    async def _hello(self, request: Request) -> Json:
+        """Report the `version`, and the names of the `requests` and of other `features`."""
+        return {"version": __version__, "requests": self._names(), "features": FEATURES}
+
+    async def _run(
+        self, name: str, request: Request, client: Client | None, held: ExitStack
+    ) -> Json:
+        """Call the handler under its locks. Those that outlast the call are added to `held`."""
+        row, scope = REQUESTS[name], request.scope()
+        handler = self._hello if name == "hello" else self._handlers[name]
+        if scope == NOTHING:
+            self._check_start(row, client)
+            return await handler(request)
+        if client is not None and self.locking >= LOCKING_MAXIMUM:
+            raise ControlError("too many commands are waiting; try again when some have finished")
+        self.locking += 1
+        held.callback(self._end_locking)
+        needed = scope
+        while True:
+            await self._wait(needed, row, request, client)
+            with ExitStack() as locks:
+                locks.enter_context(self._locks.hold_now(scope, row.describe(scope)))
+                try:
+                    response = await handler(request)
+                except Busy as busy:
+                    needed = scope | busy.scope
+                    continue
+                if Flags.LOCKS_STREAM in row.flags:
+                    held.enter_context(locks.pop_all())
+                return response
+
+    def _end_locking(self) -> None:
+        self.locking -= 1
+
+    def _check_start(self, row: RequestRow, client: Client | None) -> None:
+        """Raise ControlError if the request must not begin."""
+        if Flags.ACTIVE in row.flags:
+            self._require_active()
+        if Flags.CHANGES in row.flags and client is not None and client.has_cancelled():
+            raise _Cancelled("the command was cancelled; nothing was changed")
+
+    async def _wait(
+        self, scope: Scope, row: RequestRow, request: Request, client: Client | None
+    ) -> None:
+        """Return when `scope` is free and the request may begin. Raises ControlError."""
+        loop = asyncio.get_running_loop()
+        notice_s = loop.time() + NOTICE_DELAY_S
+        limit_s = loop.time() + (inf if request.max_wait_s is None else request.max_wait_s)
+        announced: Operation | None = None
+        while True:
+            self._check_start(row, client)
+            if self._stopping.is_set():
+                raise ControlError("the server is stopping; nothing was changed")
+            if (holder := self._locks.holder(scope)) is None:
+                return
+            wake_s = inf if holder.scope.config else limit_s  # the config is never held for long
+            if loop.time() >= wake_s:
+                raise ControlError(f"the server is {holder.activity}; try again when it is done")
+            if client is not None and request.notices and holder is not announced:
+                if loop.time() < notice_s:
+                    wake_s = min(wake_s, notice_s)
+                else:
+                    client.notify({"waiting": holder.activity})
+                    announced = holder
+            await self._sleep(client, None if wake_s == inf else wake_s - loop.time())
+
+    async def _sleep(self, client: Client | None, timeout_s: float | None) -> None:
+        """Wait until an operation ends, the client cancels, or the server stops."""
+        events: list[asyncio.Future[Any]] = [asyncio.create_task(self._stopping.wait())]
+        if client is not None:
+            events.append(asyncio.create_task(client.wait_until_cancelled()))
+        events.append(self._locks.next_release())
+        try:
+            await asyncio.wait(events, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for event in events:
+                event.cancel()
+            await asyncio.wait(events)  # the reader must be free before a handler uses it

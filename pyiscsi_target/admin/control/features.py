@@ -1,0 +1,59 @@
+"""What a running server supports, according to its response to `hello`.
+
+After an upgrade, the previous version keeps running until it is restarted. Versions without `hello`
+ignore arguments that they do not know, so they would treat a dry run as a real one. Later
+versions reject such a request.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Self
+
+from .messages import ControlError, Json, OutdatedServer
+
+# Versions without `hello` list their requests when they reject it. Each feature maps to a request
+# that first appeared in the same release.
+_INTRODUCED_WITH: Mapping[str, str] = {
+    "--dry-run": "connect",
+    "disabled targets": "dismiss_denied_login",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Features:
+    """The requests and features of a server."""
+
+    requests: frozenset[str]
+    features: frozenset[str]
+
+    @classmethod
+    def of(cls, response: Json) -> Self:
+        """Parse the response to `hello`. Raises ControlError."""
+        if "requests" in response:
+            return cls(frozenset(response["requests"]), frozenset(response["features"]))
+        _, found, names = str(response.get("error")).partition("; known: ")
+        if not found:
+            raise ControlError(response.get("error", "the control socket is another program's"))
+        requests = frozenset(names.split(", "))
+        features = (name for name, request in _INTRODUCED_WITH.items() if request in requests)
+        return cls(requests, frozenset(features))
+
+    def require(self, *features: str) -> None:
+        """Raise OutdatedServer unless the server has these requests or features."""
+        for feature in features:
+            if feature not in self.features and feature not in self.requests:
+                raise _outdated(feature if feature in _INTRODUCED_WITH else "this command")
+
+    def require_request(self, request: str, arguments: Json) -> None:
+        """Raise OutdatedServer unless the server would do what the request means."""
+        self.require(request)
+        is_plain_reload = request == "reload" and "candidate" not in arguments
+        if arguments.get("dry_run") and not is_plain_reload:  # that has always had a dry run
+            self.require("--dry-run")
+
+
+def _outdated(what: str) -> OutdatedServer:
+    return OutdatedServer(
+        f"the running server is an older version that does not support {what}; nothing was"
+        " changed. Restart the server, then try again"
+    )

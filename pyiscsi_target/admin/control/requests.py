@@ -1,0 +1,297 @@
+"""The table of control requests: each one's arguments, and how the dispatcher runs it.
+
+Clients of every release may send these, so a released request or argument is never removed, and a
+new argument needs a default.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Flag, auto
+from typing import Annotated, Any
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
+
+FEATURES = ("--dry-run", "disabled targets")
+"""What `hello` reports besides the requests."""
+
+_NAMED_DISKS_MAXIMUM = 3  # in a message
+
+
+class Request(BaseModel):
+    """The arguments of a request. Every request accepts those of this class."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, defer_build=True)
+
+    notices: bool = False
+    """Send a line with `waiting` before the response whenever the request has to wait."""
+    max_wait_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
+    """Reject the request if an operation on a disk delays it for longer than this."""
+
+    def scope(self) -> Scope:
+        """Return the locks that the request needs."""
+        return NOTHING
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self.model_dump(exclude_unset=True).get(key, default)
+
+    def __getitem__(self, key: str) -> Any:
+        return self.model_dump(exclude_unset=True)[key]
+
+
+# Status
+
+
+class EventsRequest(Request):
+    after: int = 0
+    """The number of the last event that the client has."""
+
+
+class LiveRequest(Request):
+    after: float = 0.0
+    """The time of the last sample that the client has."""
+
+
+class HistoryRequest(Request):
+    disk: str
+    span: str
+
+
+class MetricsRequest(Request):
+    by_lun: bool = False
+
+
+class ConnectRequest(Request):
+    target: str
+
+
+class NotifyRequest(Request):
+    program: list[str]
+    """`on_problem` in the config file, which must match the server's."""
+
+
+# Initiators
+
+
+class InitiatorRequest(Request):
+    initiator: str
+
+
+class InitiatorChangeRequest(InitiatorRequest):
+    dry_run: bool = False
+
+
+class ConnectionsRequest(Request):
+    initiator: str | None = None
+    """None selects all initiators."""
+
+
+class ClearLostRequest(Request):
+    disk: str
+
+
+# Disks
+
+
+class DiskRequest(Request):
+    disk: str
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return Scope.of([self.disk])
+
+
+class ResizeRequest(DiskRequest):
+    size_bytes: int
+
+
+class AcceptDeviceRequest(DiskRequest):
+    force: bool = False
+
+
+class SnapshotRequest(Request):
+    disks: Annotated[list[str], Field(min_length=1)]
+    snapshot: str
+    force: bool = False
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return Scope.of(self.disks)
+
+
+# Backups
+
+
+class BackupRequest(Request):
+    model_config = ConfigDict(extra="allow")
+
+    disks: list[str] = Field(default_factory=list)
+    """Empty for all disks that are not in memory."""
+    skip: list[str] = Field(default_factory=list)
+    destination: str | None = None
+    """Track changes for this destination from now on."""
+    backup: str | None = None
+    """The ID of the new backup."""
+    since: dict[str, list[Any]] | None = None
+    """For each disk, its last backup in the destination, with its size and block size."""
+    compare: list[str] = Field(default_factory=list)
+    bitmaps: bool = False
+    yields: bool | None = None
+    """End the backup when a server wants to start. The oldest clients do not send this."""
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return Scope.of(self.disks, config=True) if self.disks else EVERYTHING
+
+
+class RestoreDiskRequest(DiskRequest):
+    model_config = ConfigDict(extra="allow")
+
+    size_bytes: int
+    force: bool = False
+    file_is_missing: bool = False
+    """The client will create a new file, so the disk need not be writable."""
+
+
+class ForgetChangesRequest(Request):
+    model_config = ConfigDict(extra="allow")
+
+    destination: str | None
+    disks: list[str] = Field(default_factory=list)
+
+
+class BackupReportRequest(Request):
+    """What a command reports about a destination. Only the arguments that are given apply."""
+
+    model_config = ConfigDict(extra="allow")
+
+    folder: str
+    began: bool = False
+    forget: bool = False
+    error: str | None = None
+    """None for a successful backup."""
+    damage: str | None = None
+    mismatch: str | None = None
+    mount_point: str | None = None
+    id: str | None = None
+
+
+class RunBackupJobRequest(Request):
+    name: str
+    wait: bool = False
+    """Respond when the job has finished."""
+    dry_run: bool = False
+
+
+class CheckDestinationRequest(Request):
+    folder: str
+
+
+# The server
+
+
+class ReloadRequest(Request):
+    config: str | None = None
+    """The file that the operator means, which must be the server's."""
+    candidate: str | None = None
+    """With `dry_run`, a file to evaluate instead of the config."""
+    force: bool = False
+    dry_run: bool = False
+
+    def scope(self) -> Scope:
+        return CONFIG  # the reload itself locks the disks that it changes
+
+
+class MoveRequest(Request):
+    force: bool = False
+
+
+class AddFaultRequest(Request):
+    options: dict[str, Any]
+    """See `handlers.faults.FaultOptions`."""
+
+
+class ClearFaultsRequest(Request):
+    fault: int | None = None
+    """None clears all faults."""
+
+
+class DemoRequest(Request):
+    action: str
+    seed: int | None = None
+
+
+class Flags(Flag):
+    NONE = 0
+    CHANGES = auto()  # has an effect, so it is dropped if its client has gone
+    ACTIVE = auto()  # a standby gateway rejects it
+    LOCKS_STREAM = auto()  # keeps its locks until the data after the response has been transferred
+
+
+@dataclass(frozen=True, slots=True)
+class RequestRow:
+    model: type[Request] = Request
+    flags: Flags = Flags.NONE
+    activity: str = ""
+    """What a client is told while it waits for this request's locks."""
+
+    def describe(self, scope: Scope) -> str:
+        disks = "all disks" if scope.all_disks else describe_disks(sorted(scope.disks))
+        return self.activity.format(disks=disks)
+
+
+def describe_disks(names: Sequence[str]) -> str:
+    if len(names) > _NAMED_DISKS_MAXIMUM:
+        return f"{len(names)} disks"
+    quoted = ", ".join(f'"{name}"' for name in names)
+    return f"disk {quoted}" if len(names) == 1 else f"disks {quoted}"
+
+
+_CHANGES, _ACTIVE = Flags.CHANGES, Flags.ACTIVE
+_CHANGES_DISKS = _CHANGES | _ACTIVE
+
+REQUESTS: Mapping[str, RequestRow] = {
+    "hello": RequestRow(),
+    "status": RequestRow(),
+    "live": RequestRow(LiveRequest),
+    "history": RequestRow(HistoryRequest),
+    "events": RequestRow(EventsRequest),
+    "metrics": RequestRow(MetricsRequest),
+    "connect": RequestRow(ConnectRequest),
+    "test_message": RequestRow(NotifyRequest, _CHANGES),
+    "refused_logins": RequestRow(Request, _ACTIVE),
+    "dismiss_denied_login": RequestRow(InitiatorChangeRequest, _CHANGES),
+    "writes_checked": RequestRow(InitiatorRequest, _CHANGES),
+    # Reservations have their own lock in each logical unit, so these never wait for maintenance.
+    "reservations": RequestRow(Request, _ACTIVE),
+    "purge": RequestRow(InitiatorChangeRequest, _CHANGES_DISKS),
+    "clear_lost": RequestRow(ClearLostRequest, _CHANGES_DISKS),
+    "resize": RequestRow(ResizeRequest, _CHANGES_DISKS, "resizing {disks}"),
+    "accept_device": RequestRow(
+        AcceptDeviceRequest, _CHANGES_DISKS, "replacing the device of {disks}"
+    ),
+    "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),
+    "restore": RequestRow(SnapshotRequest, _CHANGES_DISKS, "reverting {disks} to a snapshot"),
+    "delete-snapshot": RequestRow(
+        SnapshotRequest, _CHANGES_DISKS, "deleting a snapshot of {disks}"
+    ),
+    "backup": RequestRow(BackupRequest, _CHANGES_DISKS, "starting a backup of {disks}"),
+    "restore_disk": RequestRow(
+        RestoreDiskRequest, _CHANGES_DISKS | Flags.LOCKS_STREAM, "restoring {disks} from a backup"
+    ),
+    "forget_changes": RequestRow(ForgetChangesRequest, _CHANGES_DISKS),
+    # A report is true even if the command that sent it has been killed since.
+    "backup_began": RequestRow(BackupReportRequest, _ACTIVE),
+    "backup_ended": RequestRow(BackupReportRequest, _ACTIVE),
+    "run_backup_job": RequestRow(RunBackupJobRequest, _CHANGES | _ACTIVE),
+    "check_destination": RequestRow(CheckDestinationRequest),
+    "reload": RequestRow(ReloadRequest, _CHANGES, "reloading the config"),
+    "move": RequestRow(MoveRequest, _CHANGES),
+    "stop": RequestRow(Request, _CHANGES),
+    "add_fault": RequestRow(AddFaultRequest, _CHANGES),
+    "clear_faults": RequestRow(ClearFaultsRequest, _CHANGES),
+    "drop": RequestRow(ConnectionsRequest, _CHANGES),
+    "corrupt": RequestRow(ConnectionsRequest, _CHANGES),
+    "demo": RequestRow(DemoRequest, _CHANGES),
+}
