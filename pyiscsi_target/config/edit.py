@@ -22,6 +22,7 @@ from ..util.user_text import decode_text
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config
 from .model import Config, InitiatorRule
+from .toml_layout import dump_toml, parse_toml, remove_table
 from .values import decimal_size_note, disk_size_warning, parse_disk_size
 
 try:
@@ -49,7 +50,7 @@ class ConfigEdit:
         The file exists until the edit ends. Raises ConfigError if the result is not valid.
         """
         line_end = "\r\n" if b"\r\n" in self._before.replace(b"\0", b"") else "\n"
-        text = _without_removed(tomlkit.dumps(self.document)).replace("\n", line_end)
+        text = dump_toml(self.document).replace("\n", line_end)
         new = self._files.enter_context(_sibling(self.path, ".tmp", text.encode()))
         _reject_bind_mount(self.path.resolve())
         return new, _load_draft(new, self.path)
@@ -73,7 +74,7 @@ def edit_config(path: Path) -> Iterator[ConfigEdit]:
         target = path.resolve()
         with _locked(target.parent), ExitStack() as files:
             before, config = target.read_bytes(), load_config(path)
-            yield ConfigEdit(path, config, tomlkit.parse(decode_text(before)), before, files)
+            yield ConfigEdit(path, config, parse_toml(decode_text(before)), before, files)
     except OSError as error:
         raise config_error(path, (), f"cannot be changed: {reason(error)}") from error
 
@@ -269,7 +270,7 @@ def remove_disk(document: TOMLDocument, name: str) -> None:
     """Remove a disk's table and its LUNs."""
     for luns, lun in _luns_of(document, name):
         del luns[lun]
-    _remove_table(document["disks"], name)
+    remove_table(document["disks"], name)
 
 
 def rename_disk(document: TOMLDocument, name: str, new: str) -> None:
@@ -316,7 +317,7 @@ def set_enabled(document: TOMLDocument, target: str, enabled: bool) -> None:
 
 def remove_target(document: TOMLDocument, name: str) -> None:
     """Remove a target's table."""
-    _remove_table(document["targets"], _written_name(document, name))
+    remove_table(document["targets"], _written_name(document, name))
 
 
 def add_lun(document: TOMLDocument, target: str, lun: int, disk: str) -> None:
@@ -420,47 +421,6 @@ def _target(document: TOMLDocument, name: str) -> Any:
 def _written_name(document: TOMLDocument, target: str) -> str:
     """Return the target's name as it is spelled in the file, which may use upper case."""
     return next(name for name in map(str, document["targets"]) if normalise(name) == target)
-
-
-# Removing tables
-#
-# tomlkit treats the comment above a table as the end of the previous table, so removing a table
-# would delete the next table's comment and keep its own. Instead, a marker is added to the table's
-# header, and the table is cut out of the serialized text.
-
-_REMOVED = "\N{OBJECT REPLACEMENT CHARACTER}"
-_HEADER = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
-_COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")  # except at the top of the file
-_END = re.compile(r"(?:^[ \t]*(?:#.*)?\n)*\Z", re.MULTILINE)  # comments and empty lines
-_EMPTY_LINE = re.compile(r"^[ \t]*\n", re.MULTILINE)
-
-
-def _remove_table(tables: Any, name: str) -> None:
-    if isinstance(tables[name], Table) and tables[name].display_name:
-        _mark_removed(tables[name])
-    else:  # an inline or dotted table
-        del tables[name]
-
-
-def _mark_removed(item: object) -> None:
-    """Mark a table and its subtables for removal."""
-    if isinstance(item, Table):
-        item.comment(_REMOVED)
-    if isinstance(item, Table | AoT):
-        for inner in item.values() if isinstance(item, Table) else item:
-            _mark_removed(inner)
-
-
-def _without_removed(text: str) -> str:
-    kept, *tables = _HEADER.split(text)
-    for table in tables:
-        if _REMOVED in table.partition("\n")[0]:
-            kept = _COMMENT_ABOVE.sub("", kept)
-            end = _END.search(table)
-            assert end is not None
-            table = _EMPTY_LINE.split(end[0], maxsplit=1)[-1]  # keep the next table's comment
-        kept += table
-    return kept.rstrip("\n") + "\n"
 
 
 def disk_name(image: Path) -> str:

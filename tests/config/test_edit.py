@@ -2,16 +2,24 @@
 
 import errno
 import os
+import re
 import threading
 
 import pytest
 
 from pyiscsi_target.config.edit import (
+    add_chap,
+    add_disk,
     add_initiator,
     add_lun,
+    add_target,
     edit_config,
+    remove_chap,
     remove_disk,
+    remove_initiator,
     remove_target,
+    set_enabled,
+    set_web,
 )
 from pyiscsi_target.config.load import ConfigError, load_config
 
@@ -94,6 +102,65 @@ path = "quorum.img"
     change(path, remove_target, TARGET)
     first, _, rest = without.partition("# The cluster\n")
     assert path.read_text() == first + rest[rest.index("# The rest") :]
+
+
+COMMENTED = f"""\
+[server]
+portals = ["127.0.0.1:0"]
+{{blank}}# About the disk
+[disks.a]
+path = "a.img"
+{{blank}}# About the first target,
+# in two lines
+[targets."{TARGET}"]  # first
+initiators = ["*"]
+{{blank}}# About the second target
+  [targets."{TARGET}2"]
+[targets."{TARGET}2".chap]
+user = "node"
+secret_file = "secret"
+{{blank}}# About the third target
+[targets."{TARGET}3"]
+[[targets."{TARGET}3".initiators]]
+name = "*"
+{{blank}}# About discovery
+[server.discovery]
+"""
+
+
+@pytest.mark.parametrize("blank", ["\n", ""])
+@pytest.mark.parametrize(
+    "edit",
+    [
+        (set_enabled, TARGET, False),
+        (add_chap, TARGET, "node", "secret"),
+        (add_lun, TARGET, 0, "a"),
+        (set_web, "off"),
+        (add_disk, "b", "b.img", 512),
+        (add_target, f"{TARGET}4", []),
+        (add_chap, f"{TARGET}2", "other", "secret"),
+        (remove_chap, f"{TARGET}2"),
+        (add_initiator, f"{TARGET}3", "192.0.2.1"),
+        (remove_initiator, f"{TARGET}3", "*"),
+    ],
+    ids=lambda edit: edit[0].__name__,
+)
+def test_a_comment_stays_directly_above_its_table(tmp_path, edit, blank):
+    path, text = tmp_path / "config.toml", COMMENTED.format(blank=blank)
+    path.write_text(text)
+    (tmp_path / "secret").write_text("twelve bytes or more")
+    change(path, *edit)
+    assert path.read_text() != text
+    commented = re.findall(r"(?m)^(?:#.*\n)+.*\n", text)
+    assert re.findall(r"(?m)^(?:#.*\n)+.*\n", path.read_text()) == commented
+
+
+def test_a_string_that_looks_like_a_commented_table_is_unchanged(tmp_path):
+    path = tmp_path / "config.toml"
+    text = '[server]\non_problem = ["sh", "-c", """\ntrue\n\n# test\n[ -t 0 ]\n"""]\n'
+    path.write_text(text)
+    change(path, set_web, "off")
+    assert path.read_text() == f"{text}web = false\n"
 
 
 def test_the_comment_at_the_top_stays(tmp_path):

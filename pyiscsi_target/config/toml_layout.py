@@ -1,0 +1,86 @@
+"""Parses and serializes TOML so that a comment stays with the table below it.
+
+tomlkit treats the comment above a table as the end of the previous table. A new key or table would
+therefore be inserted below that comment, and removing a table would delete the next table's comment
+and keep its own. While a document is edited, such comments are encoded in the header of their
+table, and a table to be removed is only marked there. `dump_toml` then works on the text.
+"""
+
+import re
+from typing import Any
+
+import tomlkit
+from tomlkit import TOMLDocument
+from tomlkit.items import AoT, Table
+
+_ABOVE = "\N{INTERLINEAR ANNOTATION ANCHOR}"
+_REMOVED = "\N{OBJECT REPLACEMENT CHARACTER}"
+
+_HEADER_LINE = re.compile(r"""[ \t]*\[\[?(?:[\w. \t-]|"[^"]*"|'[^']*')+\]\]?[ \t]*(?:#.*)?""")
+_ENCODED = re.compile(rf"^(.*)#{_ABOVE}([0-9a-f]+);", re.MULTILINE)
+_HEADER = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
+_COMMENT_ABOVE = re.compile(r"(?<=\n\n)(?:[ \t]*#.*\n)+\Z")  # except at the top of the file
+_END = re.compile(r"(?:^[ \t]*(?:#.*)?\n)*\Z", re.MULTILINE)  # comments and empty lines
+_EMPTY_LINE = re.compile(r"^[ \t]*\n", re.MULTILINE)
+
+
+def parse_toml(text: str) -> TOMLDocument:
+    """Parse text with LF line endings for editing. Only `dump_toml` may serialize the result."""
+    lines: list[str] = []
+    for line in text.split("\n"):
+        if _HEADER_LINE.fullmatch(line) and (start := _start_of_comment(lines)) < len(lines):
+            above = "".join(f"{one}\n" for one in lines[start:])
+            lines[start:] = [f"{line}#{_ABOVE}{above.encode().hex()};"]
+        else:
+            lines.append(line)
+    return tomlkit.parse("\n".join(lines))
+
+
+def _start_of_comment(lines: list[str]) -> int:
+    """Return the index at which the comments for a table that follows `lines` begin.
+
+    Comments between the last key and an empty line belong to the previous table, and those at the
+    top of the file to no table.
+    """
+    start = len(lines)
+    while start and lines[start - 1].lstrip()[:1] in ("", "#"):
+        start -= 1
+    if not start:
+        return len(lines)
+    empty = (index + 1 for index in range(start, len(lines)) if not lines[index].strip())
+    return next(empty, start)
+
+
+def dump_toml(document: TOMLDocument) -> str:
+    """Serialize a document from `parse_toml`."""
+    text = tomlkit.dumps(document)
+    text = _ENCODED.sub(lambda found: bytes.fromhex(found[2]).decode() + found[1], text)
+    return _without_removed(text)
+
+
+def remove_table(tables: Any, name: str) -> None:
+    """Remove a table, its subtables and their comments when the document is serialized."""
+    if isinstance(tables[name], Table) and tables[name].display_name:
+        _mark_removed(tables[name])
+    else:  # an inline or dotted table
+        del tables[name]
+
+
+def _mark_removed(item: object) -> None:
+    if isinstance(item, Table):
+        item.comment(item.trivia.comment + _REMOVED)
+    if isinstance(item, Table | AoT):
+        for inner in item.values() if isinstance(item, Table) else item:
+            _mark_removed(inner)
+
+
+def _without_removed(text: str) -> str:
+    kept, *tables = _HEADER.split(text)
+    for table in tables:
+        if _REMOVED in table.partition("\n")[0]:
+            kept = _COMMENT_ABOVE.sub("", kept)
+            end = _END.search(table)
+            assert end is not None
+            table = _EMPTY_LINE.split(end[0], maxsplit=1)[-1]  # keep the next table's comment
+        kept += table
+    return kept.rstrip("\n") + "\n"
