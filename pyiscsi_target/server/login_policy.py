@@ -34,28 +34,28 @@ _log = logging.getLogger(__name__)
 class PeerPolicy:
     """The `LoginPolicy` of one connection."""
 
-    def __init__(self, service: RunningConfig, peer: Peer) -> None:
-        self._service = service
+    def __init__(self, running: RunningConfig, peer: Peer) -> None:
+        self._running = running
         self._peer = peer
 
-    def discovery_terms(self, initiator_name: str) -> LoginOptions:
+    def discovery_options(self, initiator_name: str) -> LoginOptions:
         """Return the options for discovery, which is open to every initiator."""
         _require_normalized(initiator_name)
         return LoginOptions(
             name=None,
             limits=DISCOVERY_LIMITS,
             portal_group_tag=self._peer.portal.group_tag,
-            credentials=credentials(self._service.config.server.discovery),
+            credentials=credentials(self._running.config.server.discovery),
         )
 
-    def target_terms(self, initiator_name: str, target_name: str) -> LoginOptions:
+    def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         """Return the options of a target that allows the initiator. Raises LoginError."""
         _require_normalized(initiator_name)
-        targets = self._service.targets
+        targets = self._running.targets
         target = targets.get(target_name)
         if target is None:
             if target_name == REPLACED:
-                self._service.on_takeover_notice()
+                self._running.on_takeover_notice()
             raise LoginError(LoginStatus.NOT_FOUND, "the target does not exist")
         address = self._peer.address
         if targets.rule_for(target_name, initiator_name, address) is None:
@@ -73,14 +73,14 @@ class PeerPolicy:
             credentials=credentials(
                 targets.authentication(target_name, initiator_name, address) or target
             ),
-            held=self._service.find_target is not None,
+            held=self._running.find_target is not None,
         )
 
     def send_targets(
         self, initiator_name: str, target_name: str | None
     ) -> list[tuple[str, list[str]]]:
         """Return the initiator's allowed targets and their addresses (RFC 7143 appendix C)."""
-        visible = self._service.targets.visible_targets(initiator_name, self._peer.address)
+        visible = self._running.targets.visible_targets(initiator_name, self._peer.address)
         addresses = [f"{endpoint},{tag}" for endpoint, tag in self._addresses()]
         if not visible:
             self._report_empty(initiator_name)
@@ -100,12 +100,12 @@ class PeerPolicy:
             reason=reason,
             hint=ALLOW_HINT,
         )
-        self._service.refusals.add(initiator_name, self._peer.address, NO_TARGET, reason)
+        self._running.refusals.add(initiator_name, self._peer.address, NO_TARGET, reason)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery. If no login follows, these addresses may be unreachable for it."""
         is_hidden = in_container() and not (
-            self._service.config.server.advertise or self._local_address().is_loopback
+            self._running.config.server.advertise or self._local_address().is_loopback
         )
         log_event(
             _log,
@@ -123,8 +123,8 @@ class PeerPolicy:
         if self._is_advertised_to():
             yield from self._advertised()
             return
-        twins = dict(self._service.twins)
-        for portal in self._service.portals:
+        twins = dict(self._running.twins)
+        for portal in self._running.portals:
             endpoint, twin = self._reachable(portal), twins.pop(portal.group_tag, None)
             if endpoint is not None:
                 yield endpoint, portal.group_tag
@@ -138,9 +138,9 @@ class PeerPolicy:
 
         Programs on the server itself do not need them (see `config.advertising`).
         """
-        return bool(self._service.config.server.advertise) and (
+        return bool(self._running.config.server.advertise) and (
             not self._local_address().is_loopback
-            or all_on_loopback(portal.endpoint for portal in self._service.portals)
+            or all_on_loopback(portal.endpoint for portal in self._running.portals)
         )
 
     def _advertised(self) -> Iterator[tuple[Endpoint, int]]:
@@ -150,8 +150,8 @@ class PeerPolicy:
         others, the server cannot know which portal a NAT forwards them to. It assumes the portal
         with the same port, or else the one that this peer has connected to.
         """
-        server, reached = self._service.config.server, self._peer.portal
-        portals = *self._service.portals, reached
+        server, reached = self._running.config.server, self._peer.portal
+        portals = *self._running.portals, reached
         tags = {portal.endpoint: portal.group_tag for portal in portals}
         by_port = {portal.endpoint.port: portal.group_tag for portal in portals}
         version = self._local_address().version

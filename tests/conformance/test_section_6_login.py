@@ -253,12 +253,25 @@ class TestLoginHeader:
         response, _ = EnginePeer().login(names(), itt=0x11223344)
         assert (response.isid, response.itt) == (ISID, 0x11223344)
 
-    @pytest.mark.parametrize("change", [{"isid": bytes(6)}, {"tsih": 7}, {"itt": 5}, {"cid": 9}])
+    @pytest.mark.parametrize("change", [{"isid": bytes(6)}, {"tsih": 7}, {"cid": 9}])
     def test_6_3_the_identity_of_a_login_does_not_change(self, change):
         """RFC 7143 11.12.5: ISID, TSIH and CID stay the same during a login."""
         peer = EnginePeer()
         peer.login(names(), transit(0, 1))
         assert refused(peer, [], transit(1, 3), **change) == LoginStatus.INITIATOR_ERROR
+
+    def test_11_13_a_task_tag_that_changes_during_the_login_is_echoed(self):
+        """iSCSIConsole uses a new tag for each request."""
+        peer = EnginePeer()
+        first, _ = peer.login(names(), transit(0, 1), itt=5)
+        last, _ = peer.login([], transit(1, 3), itt=6)
+        assert (first.itt, last.itt, last.status, last.tsih) == (5, 6, 0, TSIH)
+
+    @pytest.mark.parametrize("expected", [0, 7, 0xFFFFFFFF])
+    def test_11_13_4_the_first_stat_sn_is_the_one_that_the_initiator_expects(self, expected):
+        """The RFC allows any value, but DiscUtils accepts only this one."""
+        response, _ = EnginePeer().login(names(), exp_stat_sn=expected)
+        assert response.stat_sn == expected
 
     def test_11_12_8_numbering_begins_where_the_initiator_says(self):
         """RFC 7143 11.12.8: The CmdSN of the leading login is the session's initial CmdSN."""

@@ -64,7 +64,7 @@ def test_addresses(tmp_path, portals, arrived_at, addresses):
 def test_two_gateways_of_which_one_lacks_an_address(tmp_path):
     """Hosts need to know the other one in both networks."""
     rules = policy(tmp_path, ["192.0.2.1"], arrived_at="192.0.2.1")
-    rules._service.twins = {1: Endpoint("192.0.2.2", 3260), 2: Endpoint("198.51.100.2", 3260)}
+    rules._running.twins = {1: Endpoint("192.0.2.2", 3260), 2: Endpoint("198.51.100.2", 3260)}
     told = ["192.0.2.1:3260,1", "192.0.2.2:3260,1", "198.51.100.2:3260,2"]
     assert rules.send_targets(INITIATOR, None) == [(TARGET, told)]
 
@@ -161,7 +161,7 @@ def test_terms_of_a_target(tmp_path):
     }
     portals = ["192.0.2.1", "192.0.2.2"]
     rules = policy(tmp_path, portals, arrived_at="192.0.2.2", reached=1, targets=targets)
-    options = rules.target_terms(INITIATOR, TARGET)
+    options = rules.target_options(INITIATOR, TARGET)
     assert (options.name, options.alias, options.portal_group_tag) == (TARGET, "two disks", 2)
     assert (options.limits.header_digest, options.limits.data_digest) == ("CRC32C", "None")
     assert options.limits.first_burst_length == 128 * 1024
@@ -186,7 +186,7 @@ def test_refusals(tmp_path, target, status):
         targets=TWO_TARGETS,
     )
     with pytest.raises(LoginError) as refused:
-        rules.target_terms(INITIATOR, target)
+        rules.target_options(INITIATOR, target)
     assert refused.value.status == status
 
 

@@ -123,7 +123,7 @@ class TargetConnection:
     ) -> None:
         self._policy = policy
         self._framer = Framer(pool, LOGIN_SEGMENT_LENGTH)
-        self._writer = ResponseWriter(int.from_bytes(random_bytes(4), "big"))
+        self._writer = ResponseWriter(stat_sn=0)  # until the first Login Request
         self._login = LoginPhase(policy, random_bytes, self._writer)
         self._readers: Mapping[int, _Reader] = _LOGIN_READERS
         self._frame_limit = 1

@@ -89,11 +89,11 @@ class LoginOptions:
 class LoginPolicy(Protocol):
     """Which targets exist, and who may use them. Every method may raise LoginError."""
 
-    def discovery_terms(self, initiator_name: str) -> LoginOptions:
+    def discovery_options(self, initiator_name: str) -> LoginOptions:
         """Return the options of a discovery session."""
         ...
 
-    def target_terms(self, initiator_name: str, target_name: str) -> LoginOptions:
+    def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         """Return the options of a normal session."""
         ...
 
@@ -163,7 +163,7 @@ class TargetLogin:
     _text: TextAssembler = field(default_factory=TextAssembler)
     _unsent: bytes = b""
     _last_flags: int = 0
-    _terms: LoginOptions | None = None
+    _options: LoginOptions | None = None
     _negotiation: Negotiation | None = None
     _chap: ChapAuthenticator | None = None
     _authenticated: bool = False
@@ -187,7 +187,7 @@ class TargetLogin:
         if whole is None:
             return Reply(self.stage << 2)
         pairs = decode_pairs(whole)
-        if self._terms is None:
+        if self._options is None:
             options = self._identify(dict(pairs))
             if options.held:
                 self.held = Held(request, pairs)
@@ -201,7 +201,7 @@ class TargetLogin:
         assert held is not None
         self.held = None
         # Look the options up again, because the config may have changed.
-        self._accept(self.policy.target_terms(self.initiator_name, self.target_name))
+        self._accept(self.policy.target_options(self.initiator_name, self.target_name))
         return self._answer(held.request, held.pairs)
 
     def _check_header(self, request: LoginRequest) -> None:
@@ -210,13 +210,9 @@ class TargetLogin:
         if first is None:
             self._begin(request, current)
             return
-        if (request.isid, request.tsih, request.itt, request.cid) != (
-            first.isid,
-            first.tsih,
-            first.itt,
-            first.cid,
-        ):
-            raise ProtocolError("ISID, TSIH, ITT or CID has changed during the login")
+        # The task tag should not change either, but iSCSIConsole uses a new one for each request.
+        if (request.isid, request.tsih, request.cid) != (first.isid, first.tsih, first.cid):
+            raise ProtocolError("ISID, TSIH or CID has changed during the login")
         if current != self.stage:
             raise ProtocolError(f"CSG is {current}, but the current stage is {self.stage}")
 
@@ -268,18 +264,18 @@ class TargetLogin:
             )
         if session_type == DISCOVERY:
             self.target_name = NO_TARGET
-            return self.policy.discovery_terms(name)
+            return self.policy.discovery_options(name)
         target = pairs.get("TargetName")
         if not target:
             raise LoginError(LoginStatus.MISSING_PARAMETER, "TargetName is missing")
         _check_name("TargetName", target)
         self.target_name = target = target.lower()
-        return self.policy.target_terms(name, target)
+        return self.policy.target_options(name, target)
 
     def _accept(self, options: LoginOptions) -> None:
         """Start the negotiation with these options."""
         assert self._first is not None
-        self._terms = options
+        self._options = options
         discovery = options.name is None
         parameters = Parameters(max_recv_data_segment_length=LOGIN_SEGMENT_LENGTH)
         self._negotiation = Negotiation(
@@ -291,14 +287,14 @@ class TargetLogin:
             self._unannounced.append(("TargetPortalGroupTag", str(options.portal_group_tag)))
 
     def _require_no_authentication(self) -> None:
-        assert self._terms is not None
-        if self._terms.credentials:
+        assert self._options is not None
+        if self._options.credentials:
             raise AuthenticationFailure(CHAP_REQUIRED)
         self._authenticated = True
 
     def _security(self, pairs: Pairs) -> tuple[Pairs, Pairs]:
         """Answer the authentication keys (section 12). Return the other pairs and the answers."""
-        assert self._terms is not None
+        assert self._options is not None
         rest = [pair for pair in pairs if pair[0] not in AUTHENTICATION_KEYS | {"AuthMethod"}]
         chap_pairs = [pair for pair in pairs if pair[0] in AUTHENTICATION_KEYS]
         keys = dict(chap_pairs)
@@ -317,11 +313,11 @@ class TargetLogin:
         return rest, answers
 
     def _choose_method(self, methods: list[str]) -> Pairs:
-        assert self._terms is not None
+        assert self._options is not None
         if len(methods) > 1 or self._chap is not None or self._authenticated:
             raise ProtocolError("AuthMethod must be sent only once in a login")
         offered = methods[0].split(",")
-        credentials = self._terms.credentials
+        credentials = self._options.credentials
         wanted = "CHAP" if credentials else "None"
         if wanted not in offered:
             raise AuthenticationFailure(CHAP_REQUIRED if credentials else CHAP_NOT_CONFIGURED)
@@ -335,10 +331,10 @@ class TargetLogin:
         """Add the target's declarations: its names first, its segment length in stage 1."""
         announced = answers + self._unannounced
         self._unannounced = []
-        assert self._terms is not None
+        assert self._options is not None
         assert self._negotiation is not None
         parameters = self._negotiation.parameters
-        limit = self._terms.limits.max_recv_data_segment_length
+        limit = self._options.limits.max_recv_data_segment_length
         if self.stage is Stage.OPERATIONAL and parameters.max_recv_data_segment_length != limit:
             parameters.max_recv_data_segment_length = limit
             announced.append(("MaxRecvDataSegmentLength", str(limit)))
@@ -378,7 +374,7 @@ class TargetLogin:
 
     def _agree(self) -> bool:
         assert self._negotiation is not None
-        assert self._terms is not None
+        assert self._options is not None
         assert self._first is not None
         self._negotiation.finish()
         alias = self._negotiation.declared.get("InitiatorAlias")
@@ -387,7 +383,7 @@ class TargetLogin:
             isid=self._first.isid,
             tsih=self._first.tsih,
             cid=self._first.cid,
-            options=self._terms,
+            options=self._options,
             parameters=self._negotiation.parameters,
             chap_user=self._chap.user if self._chap else None,
             initiator_alias=None if alias is None else str(alias),

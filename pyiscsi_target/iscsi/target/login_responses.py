@@ -62,6 +62,8 @@ class LoginPhase:
             raise ProtocolError(f"more than {LOGIN_REQUESTS_MAX} Login Requests")
         if self._requests == 1:
             self._writer.window = CommandWindow(request.cmd_sn, 1)
+            # Any first StatSN is valid (section 11.13.4), but DiscUtils accepts only this one.
+            self._writer.stat_sn = request.exp_stat_sn
         self._request = request
         reply = self._login.receive(request, data)
         return None if reply is None else self._answer(reply)

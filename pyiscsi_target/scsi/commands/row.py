@@ -46,6 +46,7 @@ class CommandRow:
     - `data_out`: returns the data-out length of a CDB; raises ScsiError if the CDB is invalid
     - `timeout_s`: the recommended timeout
     - `thin_bits`, `anchor_bits`: the bits of byte 1 that need LBPME=1 or ANC_SUP=1
+    - `ignored`: reserved bits that are accepted anyway, in the same form as `cdb`
     """
 
     cdb: str
@@ -58,6 +59,7 @@ class CommandRow:
     never_conflicts: Callable[[bytes], bool] | None = None
     thin_bits: int = 0
     anchor_bits: int = 0
+    ignored: str = ""
 
     usage: bytes = field(init=False)
     length: int = field(init=False)
@@ -79,6 +81,8 @@ class CommandRow:
             allowed[1] |= SERVICE_ACTION_MASK
         if usage[0] not in WITH_PROTECTION_FIELD:
             allowed[1] |= OLD_LUN_BITS
+        for index, bits in enumerate(bytes.fromhex(self.ignored)):
+            allowed[index] |= bits
         derived = {
             "usage": usage,
             "length": len(usage),

@@ -184,7 +184,8 @@ _SBC: tuple[CommandRow, ...] = (
     CommandRow("91 02 FFFFFFFFFFFFFFFF FFFFFFFF 3F 00", "SYNCHRONIZE CACHE(16)",
                block_cache.synchronize_cache, _CONTROLS, timeout_s=120),
     CommandRow("25 00 00000000 0000 00 00",             "READ CAPACITY(10)",
-               capacity.read_capacity_10, _ALWAYS),
+               capacity.read_capacity_10, _ALWAYS,
+               ignored="00 00 00000000 0000 08 00"),  # iSCSIConsole sends an allocation length
     CommandRow("9E 10 0000000000000000 FFFFFFFF 00 00", "READ CAPACITY(16)",
                capacity.read_capacity_16, _ALWAYS),
     CommandRow("9E 12 FFFFFFFFFFFFFFFF FFFFFFFF 00 00", "GET LBA STATUS",

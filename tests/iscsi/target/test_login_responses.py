@@ -17,11 +17,12 @@ WRAP = 1 << 32
 
 class Subject:
     def __init__(self, **policy):
-        self.writer = ResponseWriter(FIRST_STAT_SN)
+        self.writer = ResponseWriter(0)
         self.phase = LoginPhase(Policy(**policy), Randomness(), self.writer)
 
     def send(self, flags, data=b"", **header):
         request = LoginRequest(flags=flags, isid=ISID, itt=4, cid=1, cmd_sn=50, **header)
+        request.exp_stat_sn = FIRST_STAT_SN
         self.login_result = self.phase.receive(request, data)
         return self.sent()
 

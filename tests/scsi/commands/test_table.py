@@ -49,13 +49,21 @@ def test_reserved_bits_are_refused_with_their_place(row):
         for bit in range(8):
             in_service_action = byte == 1 and row.service_action is not None and bit < 5
             old_lun = byte == 1 and bit >= 5 and row.opcode not in WITH_PROTECTION_FIELD
-            if row.usage[byte] >> bit & 1 or in_service_action or old_lun:
+            tolerated = (row.name, byte, bit) == ("READ CAPACITY(10)", 8, 3)
+            if row.usage[byte] >> bit & 1 or in_service_action or old_lun or tolerated:
                 continue
             cdb = base.copy()
             cdb[byte] |= 1 << bit
             result = run(lu, make_nexus(), bytes(cdb))
             assert sense_of(result) == INVALID_FIELD
             assert field_of(result) == (byte, bit, True)
+
+
+def test_read_capacity_10_ignores_an_allocation_length_of_8():
+    """iSCSIConsole fills in the field that other 10-byte commands have."""
+    plain = run(make_disk(), make_nexus(), bytes.fromhex("25 00 00000000 00 0000 00"))
+    result = run(make_disk(), make_nexus(), bytes.fromhex("25 00 00000000 00 0008 00"))
+    assert (result.sense, result.data) == (b"", plain.data)
 
 
 def test_the_lun_in_byte_1_is_ignored_where_its_bits_are_reserved():

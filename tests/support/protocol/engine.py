@@ -91,10 +91,10 @@ class Policy:
     refusals: dict[str, LoginStatus] = field(default_factory=dict)
     held: bool = False
 
-    def discovery_terms(self, initiator_name: str) -> LoginOptions:
+    def discovery_options(self, initiator_name: str) -> LoginOptions:
         return LoginOptions(None, self.limits, credentials=_as_list(self.discovery_credentials))
 
-    def target_terms(self, initiator_name: str, target_name: str) -> LoginOptions:
+    def target_options(self, initiator_name: str, target_name: str) -> LoginOptions:
         if status := self.refusals.get(initiator_name):
             raise LoginError(status, "refused by the test")
         if target_name not in self.targets:
