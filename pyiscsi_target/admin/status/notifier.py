@@ -13,6 +13,7 @@ import asyncio
 import json
 import logging
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -43,6 +44,7 @@ KEPT_MAX = 1000  # alerts that wait for the next notification
 _SUBJECT_LENGTH = 120
 _OUTPUT_LENGTH = 500
 _OUTPUT_GRACE_S = 1.0  # after the program exits; a background child may keep its pipe open
+_DOMAIN = re.compile(r"[\w-]+(\.[\w-]+)*")
 _FAILED = "notification_failed"
 
 _log = logging.getLogger(__name__)
@@ -151,20 +153,19 @@ class Notifier:
     async def _send(self, program: Sequence[str], entries: Sequence[str]) -> tuple[int, str]:
         try:
             return await run_in_thread(partial(self._run, program, entries))
-        except RuntimeError as error:  # no thread can be started
-            return 126, str(error)
+        except Exception as error:  # whatever the cause, the notification must be retried
+            return 126, one_line(f"{type(error).__name__}: {error}")
 
     def _run(self, program: Sequence[str], entries: Sequence[str]) -> tuple[int, str]:
         """Run the program, and return its exit status and the end of its output. Blocking."""
         mail, text = _mail(entries)
-        as_json = json.dumps({"text": text}, ensure_ascii=False)
         try:
             process = subprocess.Popen(
                 program,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, "PROBLEM_TEXT": text, "PROBLEM_JSON": as_json},
+                env={**os.environ, **_variables(text)},
                 start_new_session=True,
             )
         except (OSError, ValueError) as error:
@@ -207,18 +208,34 @@ def _mail(entries: Sequence[str]) -> tuple[bytes, str]:
     shown = [*entries[:ENTRIES_MAX]]
     if len(entries) > ENTRIES_MAX:
         shown.append(f"And {len(entries) - ENTRIES_MAX} more: see `pyiscsi-target status`.")
-    host = socket.gethostname()
+    host, domain = one_line(socket.gethostname()), _mail_domain(socket.gethostname())
     first = one_line(entries[0].partition("\n")[0])
     if len(first) > _SUBJECT_LENGTH:
         first = f"{first[:_SUBJECT_LENGTH]}..."
     mail = EmailMessage(policy=SMTP)
     mail["Subject"] = f"{host}: {first}"
-    mail["From"] = f"pyiscsi-target@{host}"
+    mail["From"] = f"pyiscsi-target@{domain}"
     mail["Date"] = formatdate(localtime=True)
-    mail["Message-ID"] = make_msgid(domain=host)
+    mail["Message-ID"] = make_msgid(domain=domain)
     text = "\n\n".join(shown)
     mail.set_content(f"{text}\n")
     return mail.as_bytes(), f"{host}: {text}"
+
+
+def _mail_domain(host: str) -> str:
+    """Return the host name in the form that an email address requires, if it has one."""
+    with suppress(UnicodeError):
+        if _DOMAIN.fullmatch(domain := host.encode("idna").decode()):
+            return domain
+    return "localhost"
+
+
+def _variables(text: str) -> dict[str, str]:
+    """Return the program's environment variables, escaping what the locale cannot encode."""
+    encoding = sys.getfilesystemencoding()
+    encodable = text.encode(encoding, "backslashreplace").decode(encoding)
+    as_json = json.dumps({"text": text}, ensure_ascii=encodable != text)
+    return {"PROBLEM_TEXT": encodable, "PROBLEM_JSON": as_json}
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

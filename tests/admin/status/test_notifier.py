@@ -1,9 +1,10 @@
-"""The program that `on_problem` names is told of problems."""
+"""Notifications through the `on_problem` program."""
 
 import asyncio
 import email
 import json
 import os
+import socket
 import sys
 from email.policy import default
 from typing import Any
@@ -17,6 +18,7 @@ from pyiscsi_target.admin.status.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
 from pyiscsi_target.server.reload.plan import differences
+from pyiscsi_target.util.printable import one_line
 from tests.support.servers.live import config_of, serving
 
 # Keeps what it gets, and prints a word
@@ -39,7 +41,7 @@ def gone(disk):
     return Problem("holder_gone", f"{HOST} holds {disk}.\nIt is gone ü.", "Start it.", disk=disk)
 
 
-async def test_one_cause_is_one_entry_of_one_message(tmp_path):
+async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
     """Names of hosts are data."""
     program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
     took: Any = {"event": "failover", "from": "a", "to": "b", "disk": "data"}
@@ -59,7 +61,7 @@ async def test_one_cause_is_one_entry_of_one_message(tmp_path):
     assert json.loads((tmp_path / "json").read_text())["text"].endswith(text)
 
 
-async def test_it_can_be_tried(tmp_path):
+async def test_notify_sends_a_test_notification(tmp_path):
     program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
     config = config_of(tmp_path, server={"on_problem": program})
     async with serving(config, tmp_path):
@@ -72,8 +74,32 @@ async def test_it_can_be_tried(tmp_path):
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 
-async def test_a_program_that_hangs_is_ended(monkeypatch):
-    """With what it has started. The server goes on meanwhile."""
+@pytest.mark.parametrize("host", ["bücher", "存储.example", "a\udcff", "(none)", "a b..c", ""])
+async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch, host):
+    monkeypatch.setattr(socket, "gethostname", lambda: host)
+    program = [sys.executable, "-Sc", PROGRAM, str(tmp_path)]
+    answer = await Notifier(lambda: program).answer_test({"program": program})
+    assert answer == {"status": 0, "output": "sent"}
+    mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
+    assert mail["Subject"].startswith(f"{one_line(host)}:")
+    assert mail["From"].addresses[0].username == "pyiscsi-target"
+    assert not mail["From"].defects
+    assert not mail["Message-ID"].defects
+
+
+async def test_an_unexpected_exception_is_a_failed_delivery(tmp_path, monkeypatch):
+    monkeypatch.setattr(notifier, "_mail", lambda entries: 1 / 0)
+    async with serving(config_of(tmp_path, server={"on_problem": ["true"]}), tmp_path) as live:
+        problems = live.app.status.problems
+        problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+        await live.until(lambda: bool(problems.find()))
+        (problem,) = problems.find()
+    assert problem.kind == "notification_failed"
+    assert "ZeroDivisionError" in problem.text
+
+
+async def test_a_program_that_hangs_is_killed(monkeypatch):
+    """Its children are killed too."""
     monkeypatch.setattr(notifier, "TIMEOUT_S", 0.2)
     program = ["sh", "-c", "sleep 1000 & sleep 1000"]
     answer = await Notifier(lambda: program).answer_test({"program": program})
@@ -81,7 +107,7 @@ async def test_a_program_that_hangs_is_ended(monkeypatch):
     assert "took longer" in answer["output"]
 
 
-async def test_a_program_that_is_missing():
+async def test_a_missing_program_is_reported():
     program = ["/missing/program"]
     answer = await Notifier(lambda: program).answer_test({"program": program})
     assert answer["status"]
