@@ -16,7 +16,9 @@ _WILDCARDS = ("0.0.0.0", "::")
 _UNKNOWN = "ADDRESS"
 _QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 
-_PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in any shell or in a URL
+_PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
+# PowerShell takes other words for parameters, numbers or expressions.
+_POWERSHELL_WORD = re.compile(r"[A-Za-z][A-Za-z0-9._:-]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,13 +49,13 @@ def connect_lines(
     return _instructions(name, target, portals, has_two_gateways).lines()
 
 
-async def answer_connect(service: RunningConfig, request: Json) -> Json:
+async def answer_connect(running: RunningConfig, request: Json) -> Json:
     """Return the connection commands for a `target`, as `lines`, and as `systems` and `notes`."""
-    config, name = service.config, str(request.get("target"))
+    config, name = running.config, str(request.get("target"))
     if name not in config.targets:
         known = ", ".join(config.targets) or "none"
         raise ControlError(f'target "{name}" does not exist; available targets: {known}')
-    bound = [portal.endpoint for portal in service.portals]
+    bound = [portal.endpoint for portal in running.portals]
     portals = config.server.advertise or bound or config.server.portals
     instructions = _instructions(name, config.targets[name], portals, bool(config.gateways))
     return {"lines": [*instructions.lines()], **asdict(instructions)}
@@ -102,7 +104,7 @@ def _windows(
         if chap
         else ""
     )
-    yield f"Connect-IscsiTarget -NodeAddress {name} -IsPersistent $true{login}"
+    yield f"Connect-IscsiTarget -NodeAddress {_powershell(name)} -IsPersistent $true{login}"
     if has_two_gateways:
         yield "Set-MPIOSetting -NewPDORemovePeriod 60  # only with MPIO; then restart Windows"
 
@@ -110,10 +112,10 @@ def _windows(
 def _linux(
     name: str, location: str, chap: ChapConfig | None, has_two_gateways: bool
 ) -> Iterator[str]:
-    yield f"iscsiadm -m discovery -t sendtargets -p {location}"
-    node = f"iscsiadm -m node -T {name}"
+    yield f"iscsiadm -m discovery -t sendtargets -p {shlex.quote(location)}"
+    node = f"iscsiadm -m node -T {shlex.quote(name)}"
     if not has_two_gateways:  # otherwise, log in to both
-        node += f" -p {location}"
+        node += f" -p {shlex.quote(location)}"
     if chap:
         for key, value in (("authmethod", "CHAP"), ("username", chap.user), ("password", "SECRET")):
             yield f"{node} -o update -n node.session.auth.{key} -v {shlex.quote(value)}"
@@ -124,16 +126,17 @@ def _linux(
 
 def _qemu(url: str, chap: ChapConfig | None) -> str:
     """Return a qemu-img command. libiscsi does not percent-decode the user name in a URL."""
-    if chap is None:
-        return f"qemu-img info iscsi://{url}"
-    if _PLAIN.fullmatch(chap.user):
-        return f"qemu-img info iscsi://{chap.user}%SECRET@{url}"
-    user = f"LIBISCSI_CHAP_USERNAME={shlex.quote(chap.user)}"
-    return f"{user} LIBISCSI_CHAP_PASSWORD=SECRET qemu-img info iscsi://{url}"
+    variables = ""
+    if chap is not None and _PLAIN.fullmatch(chap.user):
+        url = f"{chap.user}%SECRET@{url}"
+    elif chap is not None:
+        user = shlex.quote(chap.user)
+        variables = f"LIBISCSI_CHAP_USERNAME={user} LIBISCSI_CHAP_PASSWORD=SECRET "
+    return f"{variables}qemu-img info {shlex.quote(f'iscsi://{url}')}"
 
 
 def _powershell(text: str) -> str:
     """Quote a word for PowerShell, which also treats curly quotes as quotes."""
-    if _PLAIN.fullmatch(text):
+    if _POWERSHELL_WORD.fullmatch(text):
         return text
     return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", text) + "'"

@@ -30,8 +30,8 @@ def on_a_host(monkeypatch):
 def test_the_address_is_one_that_others_reach(portals, windows, others):
     lines = list(connect_lines(NAME, TargetConfig(), [Endpoint(*portal) for portal in portals]))
     assert f"New-IscsiTargetPortal -TargetPortalAddress {windows}" in lines
-    assert f"iscsiadm -m node -T {NAME} -p {others} --login" in lines
-    assert f"qemu-img info iscsi://{others}/{NAME}/0" in lines
+    assert shlex.join(["iscsiadm", "-m", "node", "-T", NAME, "-p", others, "--login"]) in lines
+    assert shlex.join(["qemu-img", "info", f"iscsi://{others}/{NAME}/0"]) in lines
 
 
 def test_the_secret_is_not_shown(tmp_path):
@@ -69,7 +69,9 @@ def test_qemu_is_refused_where_only_other_names_are_admitted(initiator, told):
     )
 
 
-@pytest.mark.parametrize("user", ["it's me", "lab svc", "lab;user", "$(reboot)", "a\u2019b"])
+@pytest.mark.parametrize(
+    "user", ["it's me", "lab svc", "lab;user", "$(reboot)", "a\u2019b", "-x", "1kb"]
+)
 def test_names_stay_text_in_each_shell(tmp_path, user):
     file = tmp_path / "file"
     file.write_text("never-shown-1")
@@ -80,7 +82,15 @@ def test_names_stay_text_in_each_shell(tmp_path, user):
     (linux,) = (line for line in lines if "auth.username" in line)
     assert shlex.split(linux)[-1] == user
     (qemu,) = (line for line in lines if "qemu-img" in line)
-    assert shlex.split(qemu)[0] == f"LIBISCSI_CHAP_USERNAME={user}"
+    assert shlex.split(qemu)[0] == f"LIBISCSI_CHAP_USERNAME={user}" or f"//{user}%SECRET@" in qemu
+
+
+def test_a_target_name_with_shell_characters_is_quoted():
+    name = f"{NAME};$(a)&b"
+    lines = list(connect_lines(name, TargetConfig(), [Endpoint("192.0.2.7", 3260)]))
+    assert f"Connect-IscsiTarget -NodeAddress '{name}' -IsPersistent $true" in lines
+    assert f"iscsiadm -m node -T '{name}' -p 192.0.2.7 --login" in lines
+    assert f"qemu-img info 'iscsi://192.0.2.7/{name}/0'" in lines
 
 
 def test_hosts_log_in_to_both_gateways_and_wait_for_a_takeover():
