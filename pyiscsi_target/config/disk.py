@@ -92,6 +92,12 @@ class DiskConfig(Section):
         " and stores only its own changes, in a file that is created if it is missing. Many disks"
         " may share one parent, which must not be modified.",
     )
+    ignore_children: bool = Field(
+        default=False,
+        description="Serve a `.vhd` or `.vhdx` image writable although it is the parent of another"
+        " image in its directory, such as a Hyper-V checkpoint. The first write makes that child"
+        " unusable. The key can be removed once the disk has been served.",
+    )
     read_only: Reopens[bool] = Field(default=False, description="Reject all writes.")
     discard_on_exit: Reopens[bool] = Field(
         default=False,

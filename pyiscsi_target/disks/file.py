@@ -18,10 +18,11 @@ from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.devices.writers import recent_writers
 from ..storage.file.allocation import room_to_grow, space_used
-from ..storage.file.faults import open_error
+from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks
 from ..storage.images.children import create_child, descends_from
-from ..storage.images.snapshots import drop_unfinished
+from ..storage.images.snapshot_marks import mark, needs_mark
+from ..storage.images.snapshots import drop_unfinished, list_snapshots
 from ..storage.open import open_image, open_store, require_place
 from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
@@ -31,14 +32,17 @@ from .backend import Backend, NewDevice, OpenOptions, ProbeResult
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
+    require_no_children,
     require_not_truncated,
     require_resizable,
     require_right_file,
     require_same_device,
 )
-from .images import Image, device_of, mark_image
+from .images import Image, describe_image, device_of, has_same_path, mark_image
 from .legacy import LegacySettings, image_chain, legacy_keys, legacy_settings
 from .records import DiskRecord, DiskRecords, Entry, last_served, state_errors
+
+_READ_ONLY = "read_only"  # in the entry of a VHD or VHDX: it was not writable when last served
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +84,8 @@ class File(Backend):
         store = self._open(self._last_served(), opening)
         try:  # before an initiator can write data that looks like another format
             self._remember(store.size_bytes, store, must_save=opening.is_first)
+            if opening.is_first:
+                self._mark_snapshots()
         except BaseException:
             store.close_blocking()
             raise
@@ -98,6 +104,8 @@ class File(Backend):
         config, path = self.config, self._path
         require_right_file(path, config, served, self.records.names, opening.locks)
         self._require_same_device(served)  # so that another disk's device is never opened
+        if self._is_writable and not config.ignore_children and self._is_newly_writable(served):
+            require_no_children(path, self.records.neighbors.children(path, config.image_format))
         if config.differencing_of is not None:
             is_new = served is None and not path.exists()
             if is_new and dry_run:
@@ -132,13 +140,41 @@ class File(Backend):
                 require_not_truncated(self.name, config, store.size_bytes, served, accepted_bytes)
                 if opening.is_first and opening.accepted_bytes is None:
                     require_configured_size(self.name, config, store.size_bytes)
-            is_written = not (config.read_only or config.discard_on_exit or dry_run)
-            if is_written and path.is_file():
+            if self._is_writable and not dry_run and path.is_file():
                 drop_unfinished(path.resolve())
         except BaseException:
             store.close_blocking()
             raise
         return store
+
+    @property
+    def _is_writable(self) -> bool:
+        return not (self.config.read_only or self.config.discard_on_exit)
+
+    def _is_newly_writable(self, served: DiskRecord | None) -> bool:
+        """Return whether the image was last served read-only, or never. Blocking.
+
+        Other images are not checked for children, so that a restart never takes a disk offline.
+        """
+        if self.config.image_format is ImageFormat.RAW:
+            return False
+        if served is None or (self._entry() or {}).get(_READ_ONLY):
+            return True
+        now = describe_image(str(self._path), self.records.store.directory)
+        return served.image is not None and not has_same_path(served.image, now)
+
+    def _mark_snapshots(self) -> None:
+        """Mark the snapshots that only their mode identifies, so that they survive a chmod."""
+        image = self._path.resolve()
+        unmarked = [*filter(needs_mark, self.records.neighbors.named_like_snapshots(image))]
+        if not unmarked:
+            return
+        disks = (image_path(disk.path, self.base_dir) for disk in self.full_config.disks.values())
+        disk_names = {path.name for path in disks if path is not None}
+        with suppress(OSError, StorageError):  # such as a read-only file system
+            for snapshot in list_snapshots(image, entries=unmarked):
+                if snapshot.path.name not in disk_names:
+                    mark(snapshot.path)
 
     def _require_same_device(self, served: DiskRecord | None) -> None:
         if served is not None and served.image is not None and served.image.get("device"):
@@ -225,14 +261,17 @@ class File(Backend):
         if opened is not None or image is None:  # later, the path may lead to another file
             image = _with_known_serials(self._image(), image)
         served = DiskRecord(image_format, size, image)
-        legacy: Entry = {}
+        more: dict[str, object] = {}
         if opened is not None and image_format is not ImageFormat.RAW:
-            legacy = legacy_keys(opened, self._legacy())
-        if served == self._served and not legacy:
+            entry = self._entry()
+            more |= legacy_keys(opened, legacy_settings(entry))
+            if (entry or {}).get(_READ_ONLY, False) == self._is_writable:
+                more[_READ_ONLY] = not self._is_writable
+        if served == self._served and not more:
             return
         try:
             with state_errors():
-                self.records.change(self.name, {**served.entry, **legacy})
+                self.records.change(self.name, {**served.entry, **more})
         except StorageError as error:
             if must_save:
                 raise
@@ -288,9 +327,7 @@ class File(Backend):
             device=getattr(status, "st_rdev", 0) or None,
             is_lost=is_other,
             is_replaced=is_other,
-            local_writer=None
-            if self.config.read_only or self.config.discard_on_exit
-            else recent_writers(self._path),
+            local_writer=recent_writers(self._path) if self._is_writable else None,
         )
 
     def _room_to_grow(self) -> int | None:

@@ -10,7 +10,7 @@ before, in which case a missing file is not recreated.
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from ..config.messages import Message
@@ -28,8 +28,9 @@ from ..storage.devices.identity import (
     persistent_link,
     shared_id,
 )
-from ..storage.file.faults import open_error
+from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
+from ..storage.images.orphans import listed
 from ..storage.probe import require_format
 from ..storage.schemes import image_path
 from ..storage.vhd import resize as vhd_resize
@@ -115,6 +116,22 @@ def _require_block_size(image: Path, configured: int) -> None:
             f" {configured}-byte blocks; set block_size = {found} in the config"
         )
         raise StorageError(StorageFault.INVALID, message)
+
+
+def require_no_children(image: Path, children: Sequence[Path]) -> None:
+    """Raise StorageError if an image that is about to be served writable has `children`."""
+    if children:
+        raise StorageError(StorageFault.INVALID, parent_warning(image, children))
+
+
+def parent_warning(image: Path, children: Sequence[Path]) -> str:
+    """Explain why an image with children is not served writable, and what to do instead."""
+    return (
+        f"{image}: is the parent of {listed(children)}, so it may hold outdated data, and the first"
+        " write would make each child unusable; serve the child instead (for Hyper-V checkpoints,"
+        " the newest one), merge it with `disk merge`, or set read_only = true; to write anyway,"
+        " set ignore_children = true, or use `disk attach --ignore-children`"
+    )
 
 
 def require_same_device(name: str, path: Path, served: Image) -> None:

@@ -118,10 +118,15 @@ class KnownDisks:
         return found if len(found) == 1 else []
 
 
+def has_same_path(stored: Image, now: Image) -> bool:
+    """Return whether two descriptions have the same absolute or relative path."""
+    return any(stored.get(key) and stored[key] == now.get(key) for key in ("relative", "path"))
+
+
 def _is_same(stored: Image, now: Image) -> bool:
     if "now" in stored:
         return False
-    if not any(stored.get(key) and stored[key] == now.get(key) for key in ("relative", "path")):
+    if not has_same_path(stored, now):
         return False
     if stored.get("device") and not device_of(stored).matches(device_of(now)):
         return False

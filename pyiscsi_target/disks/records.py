@@ -15,6 +15,7 @@ from ..state.store import StateError, StateStore
 from ..storage.base import StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.devices.identity import DeviceIdentity
+from ..storage.images.neighbors import Neighbors
 from ..util.similar_names import SimilarNames
 from .images import DOCUMENT, Image, assign_images, device_of
 
@@ -72,6 +73,7 @@ class DiskRecords:
         self._is_together = False
         self._read: Mapping[str, Entry] | None = None  # cached during `together`
         self._names: SimilarNames | None = None  # during `together`
+        self._neighbors: Neighbors | None = None  # during `together`
         self._changes: dict[str, dict[str, Any]] = {}  # not saved yet
 
     @contextmanager
@@ -81,12 +83,13 @@ class DiskRecords:
         Leaving the block is blocking. Raises StateError.
         """
         with self._lock:
-            self._is_together, self._names = True, SimilarNames()
+            self._is_together, self._names, self._neighbors = True, SimilarNames(), Neighbors()
         try:
             yield
         finally:
             with self._lock:
-                self._is_together, self._read, self._names = False, None, None
+                self._is_together = False
+                self._read = self._names = self._neighbors = None
                 changes, self._changes = self._changes, {}
                 self._save(changes)
 
@@ -118,6 +121,11 @@ class DiskRecords:
     def names(self) -> SimilarNames:
         """An index of existing file names, cached during `together`."""
         return self._names or SimilarNames()
+
+    @property
+    def neighbors(self) -> Neighbors:
+        """An index of the children and snapshots of images, cached during `together`."""
+        return self._neighbors or Neighbors()
 
     def _load(self) -> dict[str, Any]:
         disks: dict[str, Any] = (self.store.load(DOCUMENT) or {}).get("disks", {})

@@ -11,12 +11,14 @@ from ...config.edit import disk_name
 from ...config.load import config_error
 from ...config.model import Config, DiskConfig
 from ...config.values import format_size
+from ...disks.file_checks import parent_warning
 from ...disks.images import KnownDisks
 from ...storage.base import ImageKind
 from ...storage.block_sizes import partitioned_block_size
 from ...storage.ceph.image import Login, NoImage
 from ...storage.create import ImageFormat, format_of
 from ...storage.images.in_ceph import name_in_ceph, open_in_ceph
+from ...storage.images.neighbors import Neighbors
 from ...storage.images.snapshots import list_snapshots
 from ...storage.images.source import FORMATS, open_source
 from ...storage.open import open_store
@@ -44,6 +46,7 @@ def new_disk(
     format_name: str | None = None,
     parent_folders: Sequence[Path] = (),
     login: Login = Login(),  # noqa: B008
+    ignore_children: bool = False,
 ) -> NewDisk:
     """Inspect `image`, which can be any disk `path`, and return its entry for `config`.
 
@@ -72,7 +75,10 @@ def new_disk(
         )
     _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
     block_size = store.capabilities.logical_block_bytes
-    if (FORMATS[format_name] if format_name else format_of(image)) is ImageFormat.RAW:
+    image_format = FORMATS[format_name] if format_name else format_of(image)
+    if not ignore_children and (children := Neighbors().children(image, image_format)):
+        inform(logging.WARNING, parent_warning(image, children))
+    if image_format is ImageFormat.RAW:
         found = partitioned_block_size(image)
         if found is not None and found > block_size:
             inform(logging.INFO, f"{image}: using {found}-byte blocks to match its partition table")

@@ -56,9 +56,11 @@ def _is_same(path: str, image: Path) -> bool:
     """Return whether the kernel's `path` is the image, which a container may mount elsewhere."""
     candidates = [path]
     if not os.path.lexists(path):
-        for mount in mount_table(ROOT):
-            if mount.root != "/" and f"{mount.root}/" in path:
-                candidates.append(f"{mount.point}/{path.partition(f'{mount.root}/')[2]}")
+        candidates += [
+            f"{mount.point}/{path.partition(f'{mount.root}/')[2]}"
+            for mount in mount_table(ROOT)
+            if mount.root != "/" and f"{mount.root}/" in path
+        ]
     for candidate in candidates:
         with suppress(OSError, ValueError):  # deleted, or not visible in this mount namespace
             if image.samefile(candidate):

@@ -7,7 +7,7 @@ are unreadable or are not images are ignored.
 
 import os
 import shlex
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
@@ -16,7 +16,7 @@ from ..base import StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain, ParentPaths
 from ..blocks.image_file import ImageFile
 from ..create import ImageFormat, format_of
-from ..file.io import FileIo
+from ..file.engine import FileIo
 from ..file.new_file import is_replacement
 from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
@@ -25,6 +25,7 @@ from ..vhdx.header import read_headers
 from ..vhdx.metadata import read_metadata, read_regions
 
 Images = Mapping[Path, ImageFormat]
+FileId = tuple[int, int] | Path
 NO_IMAGES: Images = MappingProxyType({})
 
 _NAMED = 3  # the most children that a message lists
@@ -40,19 +41,22 @@ def require_no_orphans(
 
     `disks` are the configured images, whose directories are searched as well. Blocking.
     """
-    known = set(map(_identity, but))
-    orphans = [child for child in children_of(parent, disks) if _identity(child) not in known]
+    known = set(map(identity, but))
+    orphans = [child for child in children_of(parent, disks) if identity(child) not in known]
     if not orphans:
         return
-    names = ", ".join(map(str, orphans[:_NAMED]))
-    if len(orphans) > _NAMED:
-        names += f" and {len(orphans) - _NAMED} more"
     copy = shlex.join(["pyiscsi-target", "disk", "convert", str(orphans[0]), "COPY"])
     message = (
-        f"{parent}: is the parent of {names}; first delete each child, or replace it with a"
-        f" standalone copy: {copy}"
+        f"{parent}: is the parent of {listed(orphans)}; first delete each child, or replace it with"
+        f" a standalone copy: {copy}"
     )
     raise StorageError(StorageFault.INVALID, message)
+
+
+def listed(children: Sequence[Path]) -> str:
+    """Return the first few paths, for a message."""
+    names = ", ".join(map(str, children[:_NAMED]))
+    return names if len(children) <= _NAMED else f"{names} and {len(children) - _NAMED} more"
 
 
 def children_of(parent: Path, disks: Images = NO_IMAGES) -> list[Path]:
@@ -63,8 +67,17 @@ def children_of(parent: Path, disks: Images = NO_IMAGES) -> list[Path]:
     images = {path for path, its_format in disks.items() if its_format is image_format}
     for folder in {path.parent.resolve() for path in (parent, parent.resolve(), *disks)}:
         images |= set(_images_in(folder, image_format))
-    one_name = {_identity(path): path for path in sorted(images, reverse=True)}
+    one_name = {identity(path): path for path in sorted(images, reverse=True)}
     return sorted(path for path in one_name.values() if _is_child(path, image_format, parent))
+
+
+def children_by_parent(folder: Path, image_format: ImageFormat) -> dict[FileId, list[Path]]:
+    """Return the differencing images in a directory, by the `identity` of the parent. Blocking."""
+    found: dict[FileId, list[Path]] = {}
+    for image in _images_in(folder, image_format):
+        if (parent := parent_of(image, image_format)) is not None:
+            found.setdefault(identity(parent), []).append(image)
+    return found
 
 
 def _images_in(folder: Path, image_format: ImageFormat) -> Iterator[Path]:
@@ -76,7 +89,7 @@ def _images_in(folder: Path, image_format: ImageFormat) -> Iterator[Path]:
 
 def _is_child(image: Path, image_format: ImageFormat, parent: Path) -> bool:
     found = parent_of(image, image_format)
-    return found is not None and _identity(found) == _identity(parent) != _identity(image)
+    return found is not None and identity(found) == identity(parent) != identity(image)
 
 
 def parent_of(image: Path, image_format: ImageFormat | None = None) -> Path | None:
@@ -143,7 +156,8 @@ def unlocked(path: Path) -> Iterator[ImageFile]:
         file.close_blocking()
 
 
-def _identity(path: Path) -> tuple[int, int] | Path:
+def identity(path: Path) -> FileId:
+    """Return a value that is equal for all names of a file. Blocking."""
     try:
         status = path.stat()
     except OSError:

@@ -5,14 +5,15 @@ for `fsGroup`. A file with such a name is therefore a snapshot if any of these i
 
 - Its owner cannot write to it, or the file system does not store permissions.
 - It has a deletion marker.
-- It has the extended attribute that `protect` sets, and has not been modified since.
+- It has the extended attribute that `protect` or `mark` sets, and has not been modified since.
 - It is a VHD or VHDX in the same tree of differencing images as the image.
 - It is a raw file of the image's size that was made group-writable after its last write. This
-  covers snapshots from earlier releases, and file systems without extended attributes.
+  covers snapshots that have not been marked yet, and file systems without extended attributes.
 
 All functions block, and work while the image is in use.
 """
 
+import errno
 import os
 import stat
 from collections.abc import Collection
@@ -30,13 +31,38 @@ _CREATION_S = 1.0  # creating a file also changes its inode shortly after the la
 
 def protect(snapshot: Path) -> None:
     """Mark a file as a snapshot and make it read-only. Raises OSError."""
-    status = snapshot.stat()
-    mode = stat.S_IMODE(status.st_mode)
     if hasattr(os, "setxattr"):
         with suppress(OSError):  # not all file systems have extended attributes
-            snapshot.chmod(mode | stat.S_IWUSR)  # setting one requires write permission
+            mark(snapshot)
+    snapshot.chmod(stat.S_IMODE(snapshot.stat().st_mode) & ~WRITABLE)
+
+
+def needs_mark(path: Path) -> bool:
+    """Return whether only its mode shows that a file is a snapshot, although it could be marked.
+
+    Earlier releases did not mark their snapshots, and most ways of copying a file lose the mark.
+    """
+    try:
+        status = path.lstat()
+        if not hasattr(os, "getxattr") or status.st_mode & stat.S_IWUSR:  # includes all links
+            return False
+        return os.getxattr(path, _ATTRIBUTE) != _stamp(path, status)
+    except OSError as error:
+        return hasattr(os, "getxattr") and error.errno == errno.ENODATA
+
+
+def mark(snapshot: Path) -> None:
+    """Mark a file as a snapshot, and leave its mode unchanged. Raises OSError."""
+    status = snapshot.stat()
+    try:
+        os.setxattr(snapshot, _ATTRIBUTE, _stamp(snapshot, status))
+    except PermissionError:  # only root can do this without write permission
+        mode = stat.S_IMODE(status.st_mode)
+        snapshot.chmod(mode | stat.S_IWUSR)
+        try:
             os.setxattr(snapshot, _ATTRIBUTE, _stamp(snapshot, status))
-    snapshot.chmod(mode & ~WRITABLE)
+        finally:
+            snapshot.chmod(mode)
 
 
 def deletion_mark(snapshot: Path) -> Path:

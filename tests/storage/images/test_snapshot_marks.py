@@ -5,9 +5,10 @@ from contextlib import suppress
 
 import pytest
 
-from pyiscsi_target.storage.images.snapshots import list_snapshots
+from pyiscsi_target.storage.images.snapshots import list_snapshots, take_snapshot
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.disk_commands import done, refused
+from tests.support.servers.live import config_of, serving
 
 DAY_S = 86400
 
@@ -51,6 +52,24 @@ def test_snapshots_survive_chmod(tmp_path, suffix, bits, is_old):
     done("delete-snapshot", "two", image)
     assert "no such snapshot" in refused("delete-snapshot", "unrelated", image)
     assert {path.stem for path in tmp_path.iterdir()} == {"data", "data@unrelated"}
+
+
+async def test_a_start_marks_the_snapshots_of_an_earlier_release(tmp_path):
+    image = tmp_path / "data.img"
+    for name in ("data", "data@home", "data@unrelated"):
+        (tmp_path / f"{name}.img").write_bytes(bytes(1 << 20))
+    (tmp_path / "data@home.img").chmod(0o444)
+    snapshot = take_snapshot(image, "one").path
+    snapshot.chmod(0o644)
+    os.removexattr(snapshot, "user.pyiscsi-target.snapshot")
+    snapshot.chmod(0o440)
+    before = snapshot.stat()
+    disks = {"data": {"path": "data.img"}, "home": {"path": "data@home.img", "read_only": True}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        pass
+    assert (snapshot.stat().st_mode, snapshot.stat().st_mtime) == (before.st_mode, before.st_mtime)
+    chmod_all(tmp_path, 0o200)
+    assert [one.name for one in list_snapshots(image)] == ["one"]
 
 
 def test_a_configured_disk_is_never_deleted_as_a_snapshot(tmp_path):

@@ -1,0 +1,56 @@
+"""Finds the children and snapshots that are in the same directory as an image."""
+
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from pathlib import Path
+from threading import Lock
+from typing import Any, TypeVar
+
+from ..create import ImageFormat
+from .orphans import FileId, children_by_parent, identity
+
+_T = TypeVar("_T")
+
+
+class Neighbors:
+    """Reads each directory only once, so that opening many disks takes linear time.
+
+    All methods block and are thread-safe. A directory that hangs does not delay the others.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[Hashable, Lock] = {}
+        self._results: dict[Hashable, Any] = {}
+
+    def children(self, image: Path, image_format: ImageFormat) -> list[Path]:
+        """Return the images that have this file, unmodified, as their parent."""
+        if image_format is ImageFormat.RAW or not image.is_file():
+            return []
+        found: set[Path] = set()
+        for directory in {image.parent.resolve(), image.resolve().parent}:
+            index: dict[FileId, list[Path]] = self._once(
+                children_by_parent, directory, image_format
+            )
+            found.update(index.get(identity(image), ()))
+        return sorted(found)
+
+    def named_like_snapshots(self, image: Path) -> list[Path]:
+        """Return the files whose name is the image's stem, `@`, and any text without an `@`."""
+        return self._once(_by_stem, image.parent).get(image.stem, [])
+
+    def _once(self, read: Callable[..., _T], *arguments: Hashable) -> _T:
+        key = read, *arguments
+        with self._locks.setdefault(key, Lock()):
+            if key not in self._results:
+                self._results[key] = read(*arguments)
+            result: _T = self._results[key]
+            return result
+
+
+def _by_stem(directory: Path) -> dict[str, list[Path]]:
+    found: dict[str, list[Path]] = {}
+    with suppress(OSError):
+        for path in directory.iterdir():
+            if stem := path.name.rpartition("@")[0]:
+                found.setdefault(stem, []).append(path)
+    return found

@@ -1,0 +1,87 @@
+"""An image that has children, such as Hyper-V checkpoints, is not served writable by accident."""
+
+import pytest
+
+from pyiscsi_target.storage.base import StorageError
+from pyiscsi_target.storage.images import orphans
+from pyiscsi_target.storage.images.children import is_child
+from tests.support.frontends.commands import fails, listed, succeeds
+from tests.support.frontends.disk_commands import done
+from tests.support.servers.live import config_of, serving
+
+GUID = "0F3C5E1A-7B2D-4C6E-9A8B-1D2E3F4A5B6C"
+
+
+def with_checkpoint(directory, image_format="vhdx"):
+    """Create an image and a checkpoint of it, and return their paths."""
+    parent, child = directory / f"data.{image_format}", directory / f"data_{GUID}.a{image_format}"
+    done("create", parent, "--size", "8MiB")
+    done("create", child, "--parent", parent)
+    return parent, child
+
+
+async def problem_of(directory, **disk):
+    """Start a server with this disk, and return why the disk cannot be served, if it cannot."""
+    try:
+        async with serving(config_of(directory, disks={"data": disk}), directory) as live:
+            live.allowed_error = "disk_not_ready"
+            return (await listed("disk", directory / "config.toml"))["data"]["problem"]
+    except StorageError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("image_format", ["vhdx", "vhd"])
+async def test_the_parent_of_a_checkpoint_is_rejected_and_left_unchanged(tmp_path, image_format):
+    parent, child = with_checkpoint(tmp_path, image_format)
+    before = parent.read_bytes()
+    for _ in range(2):  # a failed attempt does not count as having been served
+        problem = await problem_of(tmp_path, path=parent.name)
+        assert child.name in problem
+        assert "ignore_children" in problem
+    assert parent.read_bytes() == before
+    assert not await problem_of(tmp_path, path=child.name)
+
+
+async def test_the_override_is_needed_only_once(tmp_path):
+    parent, _ = with_checkpoint(tmp_path)
+    assert not await problem_of(tmp_path, path=parent.name, ignore_children=True)
+    assert not await problem_of(tmp_path, path=parent.name)
+
+
+@pytest.mark.parametrize("key", ["read_only", "discard_on_exit"])
+async def test_a_parent_is_served_until_it_becomes_writable(tmp_path, key):
+    parent, child = with_checkpoint(tmp_path)
+    assert not await problem_of(tmp_path, path=parent.name, **{key: True})
+    assert child.name in await problem_of(tmp_path, path=parent.name)
+
+
+async def test_changing_the_path_of_a_known_disk_to_a_parent_is_rejected(tmp_path):
+    parent, child = with_checkpoint(tmp_path)
+    assert not await problem_of(tmp_path, path=child.name)
+    assert child.name in await problem_of(tmp_path, path=parent.name)
+
+
+async def test_attaching_a_parent_to_a_running_server_fails(tmp_path):
+    parent, child = with_checkpoint(tmp_path)
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        live.allowed_error = "reload"
+        assert child.name in await fails("disk", "attach", parent, "--config", file, status=1)
+        assert list(await listed("disk", file)) == ["disk"]
+    assert is_child(child, parent)
+
+
+async def test_init_warns_about_a_parent(tmp_path):
+    parent, child = with_checkpoint(tmp_path)
+    result = await succeeds("init", tmp_path / "config.toml", "--disk", parent)
+    assert child.name in result.stderr
+
+
+async def test_a_start_reads_each_image_in_the_directory_once(tmp_path, monkeypatch):
+    disks = {f"disk{number}": {"path": f"{number}.vhd"} for number in range(4)}
+    for disk in disks.values():
+        done("create", tmp_path / disk["path"], "--size", "8MiB")
+    read, unlocked = [], orphans.unlocked
+    monkeypatch.setattr(orphans, "unlocked", lambda path: read.append(path.name) or unlocked(path))
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        assert sorted(read) == [disk["path"] for disk in disks.values()]
