@@ -40,12 +40,19 @@ from .snapshots import images_with_snapshots
 MAX_RESERVE_BYTES = 1 << 30
 """A clone leaves this much space, or 5% of a smaller file system, for the disks that are served."""
 
+# The other keys identify the source, describe its file, or keep that file unchanged.
+_INHERITED_KEYS = (
+    *("physical_block_size", "write_cache", "thin", "copy_offload", "removable", "multi_writer"),
+    *("space_warning", "max_iops", "max_throughput", "vendor", "product", "revision"),
+)
+
 
 class CloneDisk(Action):
     """Copy DISK, or one of its snapshots, to a new disk called NAME, and map it to a target.
 
     The clone is a complete, independent image with its own serial number and WWN, and without
-    reservations or snapshots. DISK stays online; the copy is crash-consistent.
+    reservations or snapshots. It inherits settings such as write_cache and the rate limits, and
+    is always writable. DISK stays online; the copy is crash-consistent.
     """
 
     command = "disk clone"
@@ -135,8 +142,9 @@ class CloneDisk(Action):
         target = require_target(config, context.file, wanted)
         lun = free_lun(config, context.file, target, name, self.lun, context.inform)
         add_disk(edit.document, name, relative_path(image, context.file), disk.block_size)
-        if disk.physical_block_size is not None:
-            edit.document["disks"][name]["physical_block_size"] = disk.physical_block_size
+        settings = edit.document.unwrap()["disks"][source]
+        inherited = {key: value for key, value in settings.items() if key in _INHERITED_KEYS}
+        edit.document["disks"][name].update(inherited)
         add_lun(edit.document, target, lun, name)
         return f'Cloned {self._describe(source)} to disk "{name}", LUN {lun} of target {target}.'
 

@@ -1,9 +1,12 @@
 """`disk clone` and `disk add`."""
 
+import tomllib
+
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Session
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.config.model import DiskConfig
 from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -52,6 +55,44 @@ async def test_a_clone_has_the_data_but_its_own_identity(tmp_path, disk):
     disks = (await listed("disk", file)).values()
     assert len({one["serial"] for one in disks}) == len({one["wwn"] for one in disks}) == 4
     assert {(one["size_bytes"], one["block_size"]) for one in disks} == {(8 * MIB, block_size)}
+
+
+async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
+    inherited = {
+        "block_size": 4096,
+        "physical_block_size": 8192,
+        "write_cache": False,
+        "thin": False,
+        "removable": True,
+        "multi_writer": True,
+        "copy_offload": False,
+        "max_iops": 500,
+        "max_throughput": "50 MiB",
+        "space_warning": "2 GiB",
+        "vendor": "LAB",
+        "product": "Disk",
+        "revision": "2",
+    }
+    own = {
+        "path": "data.vhdx",
+        "format": "vhdx",
+        "size": 8 * MIB,
+        "kind": "dynamic",
+        "space_limit": "1 GiB",
+        "serial": "ORIGINAL",
+        "t10_id": "FREEBSD MYDEVID",
+        "naa": "naa.6001405f2a3b4c5d6e7f8091a2b3c4d5",
+        "eui64": "eui.3766663562363837",
+        "read_only": False,
+        "discard_on_exit": False,
+        "ignore_children": True,
+    }
+    keys = {field.alias or name for name, field in DiskConfig.model_fields.items()}
+    assert keys == {*inherited, *own, "data_pool", "differencing_of"}, "is the new key inherited?"
+    file = tmp_path / "config.toml"
+    async with serving(config_of(tmp_path, disks={"data": inherited | own}), tmp_path):
+        await succeeds("disk", "clone", "data", "copy", "--config", file)
+    assert tomllib.loads(file.read_text())["disks"]["copy"] == {"path": "copy.vhdx", **inherited}
 
 
 async def test_a_new_disk_never_inherits_the_identity_of_a_removed_one(tmp_path):
