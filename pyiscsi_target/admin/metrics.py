@@ -33,7 +33,7 @@ LAG_INTERVAL_S = 1.0
 class Sources:
     """Where the metrics come from."""
 
-    service: RunningConfig
+    running: RunningConfig
     connections: Connections
     disks: ServedDisks
     faults: ActiveFaults
@@ -102,7 +102,7 @@ def _holders(sources: Sources) -> Iterator[Sample]:
 
 
 def _sessions(sources: Sources) -> Iterable[Sample]:
-    names = ["", *sources.service.config.targets]
+    names = ["", *sources.running.config.targets]
     return (dict.fromkeys(names, 0) | sources.connections.sessions.count_by_target()).items()
 
 
@@ -125,7 +125,7 @@ def _of_luns(read: Callable[[LogicalUnit], Iterable[Sample]]) -> Read:
     """Sample each LUN of each target. A disk that is mapped twice is reported twice."""
 
     def samples(sources: Sources) -> Iterator[Sample]:
-        for name, target in sources.service.config.targets.items():
+        for name, target in sources.running.config.targets.items():
             for lun, disk in target.all_luns:
                 if disk in sources.disks.by_name:
                     for sample in read(sources.disks.by_name[disk].unit):

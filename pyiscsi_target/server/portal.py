@@ -61,6 +61,13 @@ class Peer:
     local_address: str
     portal: Portal
 
+    @property
+    def local_endpoint(self) -> Endpoint:
+        """The portal that the peer connected to, with a wildcard replaced by the actual address."""
+        bound = self.portal.endpoint
+        is_wildcard = bound.host in ("0.0.0.0", "::")
+        return Endpoint(self.local_address, bound.port) if is_wildcard else bound
+
     def __str__(self) -> str:
         return str(Endpoint(self.address, self.port))
 

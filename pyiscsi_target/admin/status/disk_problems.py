@@ -22,8 +22,8 @@ _DELETED = " (deleted)"  # the suffix that proc(5) adds to the link of a deleted
 class DiskProblems:
     """Detects the alerts about disks. `config_file` appears in suggested commands."""
 
-    def __init__(self, service: RunningConfig, config_file: str) -> None:
-        self._service = service
+    def __init__(self, running: RunningConfig, config_file: str) -> None:
+        self._running = running
         self._config_file = config_file
 
     def _command(self, command: str, *words: str) -> str:
@@ -194,11 +194,11 @@ class DiskProblems:
         if state.reservation is None:
             return
         holders = {device_name(key[0]) for key in state.registrations if state.is_holder(key)}
-        removed = held_by_denied(holders, disk.name, self._service.targets, self._config_file)
+        removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
         present = {nexus.initiator_name for nexus in disk.unit.attentions.nexuses}
         if removed is not None:
             yield removed
-        elif holders and holders.isdisjoint(present) and disk.name not in self._service.offline:
+        elif holders and holders.isdisjoint(present) and disk.name not in self._running.offline:
             holder = min(holders)
             yield Problem(
                 "holder_gone",

@@ -1,7 +1,7 @@
 """Builds the single list of alerts that `status`, the web UI, the metrics and the log share."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from ...disks.disk import ServedDisk
@@ -24,14 +24,18 @@ class Problems:
     """Detects the server's alerts."""
 
     def __init__(
-        self, service: RunningConfig, disks: ServedDisks, config_file: Path | None
+        self, running: RunningConfig, disks: ServedDisks, config_file: Path | None
     ) -> None:
         self._disks = disks
         self._config_file = str(config_file.absolute()) if config_file else "CONFIG"
-        self._of_disks = DiskProblems(service, self._config_file)
-        self.of_initiators = HostProblems(service, self._config_file)
-        self.notifier = Notifier(lambda: service.config.server.on_problem)
+        self._of_disks = DiskProblems(running, self._config_file)
+        self.of_initiators = HostProblems(running, self._config_file)
+        self.notifier = Notifier(lambda: running.config.server.on_problem)
         self.portals: Portals | None = None
+        # Merges the alerts of the backup jobs into those of the destinations
+        self.with_jobs: Callable[[str, Iterable[Problem]], Iterable[Problem]] = lambda _, found: (
+            found
+        )
         self.gateway: Gateway | None = None  # set if this server is one of a gateway pair
         self.late: DeferredTargets | None = None  # set if Ceph did not respond at startup
         self.backups: LastBackups | None = None  # set once the backup history is loaded
@@ -48,7 +52,8 @@ class Problems:
         found += self.notifier.problems(self._command("notify"))
         is_standby = self.gateway is not None and not self.gateway.is_active
         if self.backups is not None and not is_standby:  # backups run on the active gateway
-            found += self.backups.problems(self._config_file, time.time())
+            of_destinations = self.backups.problems(self._config_file, time.time())
+            found += self.with_jobs(self._config_file, of_destinations)
         return sorted(found, key=lambda problem: _ORDER[problem.kind])
 
     def harm(self, disk: ServedDisk) -> str | None:
