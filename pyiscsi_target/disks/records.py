@@ -4,7 +4,7 @@ All disks share one document, so each save rewrites every entry. When many disks
 `DiskRecords.together` batches the reads and writes, and lists each directory only once.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Lock
@@ -71,19 +71,22 @@ class DiskRecords:
         self.store = store
         self._lock = Lock()
         self._is_together = False
+        self._deferred: frozenset[str] | None = None  # the disks of `together`; None for all
         self._read: Mapping[str, Entry] | None = None  # cached during `together`
         self._names: SimilarNames | None = None  # during `together`
         self._neighbors: Neighbors | None = None  # during `together`
         self._changes: dict[str, dict[str, Any]] = {}  # not saved yet
 
     @contextmanager
-    def together(self) -> Iterator[None]:
-        """Read the entries only once during the block, and save all changes when it ends.
+    def together(self, disks: Collection[str] | None = None) -> Iterator[None]:
+        """Read the entries only once during the block, and save the changes when it ends.
 
-        Leaving the block is blocking. Raises StateError.
+        If `disks` is given, changes to other disks are still saved immediately. Leaving the block
+        is blocking. Raises StateError.
         """
         with self._lock:
             self._is_together, self._names, self._neighbors = True, SimilarNames(), Neighbors()
+            self._deferred = None if disks is None else frozenset(disks)
         try:
             yield
         finally:
@@ -112,10 +115,11 @@ class DiskRecords:
     def change(self, disk: str, changes: Entry) -> None:
         """Update a disk's entry, deferred during `together`. Blocking. Raises StateError."""
         with self._lock:
-            if not self._is_together:
-                self._save({disk: dict(changes)})
-            else:
+            if self._is_together and (self._deferred is None or disk in self._deferred):
                 self._changes.setdefault(disk, {}).update(changes)
+            else:
+                self._read = None
+                self._save({disk: dict(changes)})
 
     @property
     def names(self) -> SimilarNames:
