@@ -67,7 +67,7 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
         "multi_writer": True,
         "copy_offload": False,
         "max_iops": 500,
-        "max_throughput": "50 MiB",
+        "max_throughput": "50 MiB/s",
         "space_warning": "2 GiB",
         "vendor": "LAB",
         "product": "Disk",
