@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ..admin.channel import FOLDER_NAME as CONTROL_DIRECTORY
+from ..admin.control.channel import FOLDER_NAME as CONTROL_DIRECTORY
 from ..admin.web_process import TOKEN_FILE
 from ..config.create import secret_file
 from ..config.model import Config

@@ -27,6 +27,7 @@ from ...server.sessions import Session
 from ...server.stale_registrations import left_registrations
 from ...util.printable import one_line
 from ..control import ControlError, Json
+from ..control.requests import HistoryRequest, LiveRequest, Request
 from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
@@ -137,20 +138,19 @@ class ServerStatus:
 
     # The report
 
-    async def answer(self, request: Json) -> Json:
+    async def answer(self, request: Request) -> Json:
         return {**self.report()}
 
-    async def answer_live(self, request: Json) -> Json:
+    async def answer_live(self, request: LiveRequest) -> Json:
         """Return the `status`, the `samples` since the time `after`, and the time this took."""
         began_s = time.perf_counter()
-        after = request.get("after")
-        samples = self.samples.later_than(after if isinstance(after, int | float) else 0.0)
+        samples = self.samples.later_than(request.after)
         answer = {"status": self.report(), "samples": samples}
         return {**answer, "busy_s": time.perf_counter() - began_s}
 
-    async def answer_history(self, request: Json) -> Json:
+    async def answer_history(self, request: HistoryRequest) -> Json:
         """Return the `samples` of a `disk` over a `span`, one for each `step_s`."""
-        disk, span = str(request.get("disk")), str(request.get("span"))
+        disk, span = request.disk, request.span
         if disk not in self._disks.by_name:
             raise unknown_disk(disk, self._disks.by_name)
         if span not in SPANS:
@@ -237,7 +237,7 @@ class ServerStatus:
             "known_luns": [] if nexus is None else _known_luns(nexus),
             "started": iso_time(session.started_s),
             "address": str(peer),
-            "portal": str(peer.portal.endpoint),
+            "portal": str(peer.local_endpoint),
             "parameters": {
                 **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
                 "chap_user": login_result.chap_user,
