@@ -4,12 +4,11 @@ import datetime
 import os
 import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic import BeforeValidator, Field
 
-from .fields import ConfigPath
+from .fields import Destination
 from .section import Section
 
 DEFAULT_TIME = "03:00"
@@ -30,15 +29,10 @@ def parse_time_of_day(value: object) -> str:
     return f"{found[1]:0>2}:{found[2]}"
 
 
-def _without_parent_references(path: Path) -> Path:
-    """Spell a destination as the `backup` command does, because its results are stored by path."""
-    return Path(os.path.realpath(path)) if ".." in path.parts else path
-
-
 class BackupJobConfig(Section):
     """[backup_jobs.NAME]: a backup that the server makes every day or every week."""
 
-    destination: Annotated[ConfigPath, AfterValidator(_without_parent_references)] = Field(
+    destination: Destination = Field(
         examples=["/srv/backups"],
         description="The directory for the backups. Each job needs a different one.",
     )

@@ -81,6 +81,19 @@ def _read_path(value: object, info: ValidationInfo) -> Path:
     return path
 
 
+def _read_destination(value: object, info: ValidationInfo) -> Path:
+    """Parse a path without accessing it, because a hung backup share must not block the server.
+
+    The result has no `..`, as in the `backup` command, because results are stored by path.
+    """
+    text, base_dir = _as_path(value), context_of(info).base_dir
+    reject_foreign_path(text)
+    if ".." in (base_dir / text).parts:
+        base_dir = Path(os.path.realpath(base_dir))
+    with _known_home():
+        return Path(os.path.normpath(base_dir / Path(text).expanduser()))
+
+
 def _resolve_program(words: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
     """Resolve the program's path like other paths. A bare name is left to the PATH search."""
     if not words or not re.match(r"[^\s/\\]*[/\\]", words[0]):
@@ -223,6 +236,7 @@ DiskName = Annotated[str, AfterValidator(_check_disk_name)]
 LunNumber = Annotated[int, BeforeValidator(_read_lun_number)]
 LunMap = Annotated[dict[LunNumber, DiskName], AfterValidator(_check_lun_map)]
 ConfigPath = Annotated[Path, BeforeValidator(_read_path)]
+Destination = Annotated[Path, BeforeValidator(_read_destination)]
 Program = Annotated[
     tuple[Annotated[str, Field(min_length=1)], ...], AfterValidator(_resolve_program)
 ]

@@ -58,6 +58,8 @@ class Digests:
             for dotted, value, is_of_disks in _values(name, getattr(config, name), False):
                 if not isinstance(value, Secret):
                     digests[not is_of_disks][dotted] = _digest(value)
+        for name in config.backup_jobs:  # a job's only key may be a path
+            digests[1][f"backup_jobs.{name}"] = _digest(name)
         return cls(*digests, None if key is None else _of_passwords(config, key))
 
     @property

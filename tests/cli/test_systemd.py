@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main, mounts
-from tests.support.servers.server import Setup
+from tests.support.servers.server import Setup, toml_document
 from tests.support.system.process import run_tool
 
 
@@ -104,6 +104,17 @@ def writable_paths(config):
     lines = CliRunner().invoke(main, ["systemd", str(config)]).stdout.splitlines()
     lists = [line.partition("=")[2] for line in lines if line.startswith("ReadWritePaths=")]
     return {path.removeprefix("-") for paths in lists for path in paths.split()}
+
+
+def test_the_unit_lets_the_server_write_to_the_destinations_of_its_jobs(tmp_path):
+    for name in ("lab", "nas", "nas/backups", "usb"):
+        (tmp_path / name).mkdir()
+    config = Setup({}).write(tmp_path / "lab")
+    jobs = {"a": "../nas/backups", "b": "../usb/not-created-yet"}
+    tables = {f"backup_jobs.{name}": {"destination": path} for name, path in jobs.items()}
+    config.write_text(config.read_text() + toml_document(tables))
+    expected = {str(tmp_path / name) for name in ("lab", "nas/backups", "usb")}
+    assert writable_paths(config) == {*expected, "/tmp", "/var/tmp"}
 
 
 def test_the_unit_lets_the_server_write_wherever_it_needs_to(tmp_path):
