@@ -1,24 +1,32 @@
-"""Determines whether a path refers to a config file or to a disk image.
+"""Finds config files, and tells them apart from disk images.
 
 Initiators control the content of disks, so content alone never makes a file a config: a file with
 an image suffix, or one that has been served before, is always a disk.
 """
 
 import os
+import re
+import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ..config.load import ConfigError, disk_files, load_config
+from ..config.load import ConfigError, disk_files, load_config, read_content
 from ..config.model import Config
 from ..config.pipe import is_pipe
 from ..disks.images import DOCUMENT, KnownDisks
 from ..state.store import StateError
 from ..storage.schemes import image_path
 from ..storage.text_file import is_text_file
+from ..util.user_text import TextFileError, decode_text
 
 SUFFIX = ".toml"
 CONFIG_SUFFIXES = (SUFFIX, ".conf", ".cfg", ".config")
+# Also matches misspelled tables, such as [disk.data] and [Targets."iqn..."].
+_CONFIG_TABLE = re.compile(
+    r"""^[\s\["']*(server|disks?|gateways?|targets|target\W+(iqn|eui|naa))\b["'\s]*[\].]""",
+    re.IGNORECASE | re.MULTILINE,
+)
 
 
 def is_config(path: Path) -> bool:
@@ -41,6 +49,37 @@ def _is_served(path: Path) -> bool:
                 if any(KnownDisks(document.parent).names_of(path)):
                     return True
     return False
+
+
+def server_configs(directory: Path) -> list[Path]:
+    """Return the files in `directory` that may be server configs, valid or not. Blocking.
+
+    A file that is in doubt counts, so that a typo in one config never makes another the only one.
+    """
+    try:
+        paths = sorted(directory.iterdir())
+    except OSError:
+        return []
+    found: dict[str, Path] = {}
+    for path in paths:
+        is_hidden = path.name.startswith(".")  # such as an editor's lock file
+        if path.suffix.lower() in CONFIG_SUFFIXES and not is_hidden and _may_be_config(path):
+            found.setdefault(os.path.realpath(path), path)
+    return list(found.values())
+
+
+def _may_be_config(path: Path) -> bool:
+    is_toml = path.suffix.lower() == SUFFIX
+    if os.path.exists(path) and not os.path.isfile(path):
+        return False
+    try:
+        text = decode_text(read_content(path))
+        if _CONFIG_TABLE.search(text):
+            return is_config(path)
+        keys = tomllib.loads(text).keys()
+    except (OSError, TextFileError, ValueError, RecursionError):
+        return is_toml
+    return is_toml and (not keys or not keys.isdisjoint(Config.model_fields))
 
 
 def configs_with(images: Sequence[Path]) -> Iterator[tuple[Path, Config]]:

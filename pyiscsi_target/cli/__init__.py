@@ -7,8 +7,9 @@ and sets the exit status.
 """
 
 import sys
+from functools import partial
 from importlib import import_module
-from logging import ERROR
+from logging import ERROR, WARNING
 from typing import Any
 
 import click
@@ -16,38 +17,48 @@ import click
 from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
-from .group import Group
+from .group import Group, add_related
 from .output import inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
 # order, starting with those that a new user needs.
 _COMMANDS = {
-    "serve": "Run the server.",
-    "init": "Create a config file.",
-    "check": "Check a config file without starting the server.",
-    "status": "Show sessions, disks, reservations and alerts.",
-    "web": "Print the URL of the web UI, with its access token.",
-    "target": "Manage targets and their CHAP secrets.",
-    "disk": "Manage disks, snapshots and image files.",
-    "initiator": "List initiators, and dismiss denied logins.",
-    "allow": "Allow initiators, or list the denied logins.",
-    "deny": "Revoke an initiator's access to a target.",
-    "reservations": "Show or remove persistent reservations.",
-    "events": "Show the server's recent log events.",
-    "notify": "Send a test notification.",
-    "reload": "Apply config changes to the running server.",
-    "move": "Fail over to the standby gateway.",
-    "stop": "Stop the running server.",
-    "backup": "Back up the disks, the config and the state.",
-    "backups": "List, verify and delete backups, or restore one disk.",
-    "restore": "Restore a server from a backup.",
-    "validate": "Check whether a target is ready for a cluster.",
-    "bench": "Benchmark a disk, or compare two.",
-    "fault": "Inject latency and errors into disks.",
-    "demo": "Simulate a cluster failover on this computer.",
-    "report": "Create a support bundle (secrets excluded).",
-    "systemd": "Print a systemd unit for the server.",
-    "service": "Install or remove the Windows service.",
+    "Set up and run the server": {
+        "serve": "Run the server.",
+        "init": "Create a config file.",
+        "check": "Check a config file without starting the server.",
+        "reload": "Apply config changes to the running server.",
+        "stop": "Stop the running server.",
+        "systemd": "Print a systemd unit for the server.",
+        "service": "Install or remove the Windows service.",
+        "move": "Fail over to the standby gateway.",
+    },
+    "Manage disks and access": {
+        "disk": "Manage disks, snapshots and image files.",
+        "target": "Manage targets and their CHAP secrets.",
+        "allow": "Allow initiators, or list the denied logins.",
+        "deny": "Revoke an initiator's access to a target.",
+        "initiator": "List initiators, and dismiss denied logins.",
+        "reservations": "Show or remove persistent reservations.",
+    },
+    "Monitor": {
+        "status": "Show sessions, disks, reservations and alerts.",
+        "web": "Print the URL of the web UI, with its access token.",
+        "events": "Show the server's recent log events.",
+        "notify": "Send a test notification.",
+        "report": "Create a support bundle (secrets excluded).",
+    },
+    "Back up and restore": {
+        "backup": "Back up the disks, the config and the state.",
+        "backups": "List, verify and delete backups, or restore one disk.",
+        "restore": "Restore a whole server from a backup.",
+    },
+    "Test": {
+        "validate": "Check whether a target is ready for a cluster.",
+        "bench": "Benchmark a disk, or compare two.",
+        "fault": "Inject latency and errors into disks.",
+        "demo": "Simulate a cluster failover on this computer.",
+    },
 }
 
 
@@ -68,7 +79,10 @@ class _Main(Group):
         return name, listed and load(str(listed.name)), rest
 
     def invoke(self, ctx: click.Context) -> object:
+        from ..admin.control.client import on_delay  # --help does not need it
+
         prepare_output()
+        token = on_delay.set(partial(inform, WARNING))
         try:
             return super().invoke(ctx)
         except ExpectedError as error:
@@ -80,22 +94,31 @@ class _Main(Group):
                 raise
             inform(ERROR, why)
             sys.exit(UsageError.exit_status)
+        finally:
+            on_delay.reset(token)
 
 
 def load(name: str) -> click.Command:
     """Import a command."""
     command: click.Command = getattr(import_module(f".{name}", __name__), name)
+    add_related(command, name)
     return command
 
 
 @click.group(
     cls=_Main,
-    commands=[click.Command(name, short_help=text) for name, text in _COMMANDS.items()],
+    commands=[
+        click.Command(name, short_help=text)
+        for section in _COMMANDS.values()
+        for name, text in section.items()
+    ],
+    sections=_COMMANDS,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(__version__, prog_name="pyiscsi-target")
 def main() -> None:
     """An iSCSI target in pure Python that provides shared disks for clusters.
 
-    Commands that take a CONFIG use ./config.toml if it is omitted.
+    Specify the config as a command's first argument or with --config. Otherwise, commands use
+    $PYISCSI_TARGET_CONFIG, ./config.toml, or the only config in the current directory.
     """

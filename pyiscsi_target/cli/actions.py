@@ -11,6 +11,7 @@ from pydantic.fields import FieldInfo
 
 from ..admin.actions.action import (
     FROM_CLI,
+    INITIATOR,
     Action,
     Flags,
     FromStdin,
@@ -21,20 +22,40 @@ from ..admin.actions.action import (
     option_of,
 )
 from ..admin.actions.all import ACTIONS
-from ..admin.actions.context import ActionContext
+from ..admin.actions.context import ActionContext, Outcome
 from ..admin.actions.image_files import ImageFiles
 from ..admin.control import ControlError, Json
 from ..admin.validation import describe_error
 from ..config.values import MAX_SECRET_FILE_BYTES
 from ..util.user_text import TextFileError, decode_text, nonblank_lines
-from .config_file import config_argument, config_for_disks, config_option
-from .options import Parsed, parent_folders_option
+from . import completion
+from .config_file import (
+    config_argument,
+    config_for_disks,
+    disk_config_argument,
+    image_config_argument,
+)
+from .options import INITIATOR_NAME, Parsed, parent_folders_option
 from .output import echo, inform, on_terminal, print_table, progress_bar
+from .results import add_result, json_result, wants_json
 
 EXIT_REFUSED = 1
 
 Decorator = Callable[[Any], Any]
 T = TypeVar("T", bound=Action)
+
+# Tab completion, by the name of a field, or by a command and the name of its field.
+_COMPLETERS: Mapping[str, completion.Completer | None] = {
+    "disk": completion.disks,
+    "disks": completion.disks,
+    "snapshot": completion.snapshots,
+    "target": completion.targets,
+    "disk attach disk": completion.disks_or_files,
+    "disk snapshot snapshot": None,
+    "target disable name": completion.targets,
+    "target enable name": completion.targets,
+    "target remove name": completion.targets,
+}
 
 dry_run_option = click.option(
     "--dry-run", is_flag=True, help="Show the changes and affected sessions, but change nothing."
@@ -44,12 +65,14 @@ dry_run_option = click.option(
 def command_of(action: type[Action]) -> click.Command:
     """Build an action's command. Required fields become arguments, and the others options."""
 
+    @json_result
     def run(
         config: Path | None, dry_run: bool, parent_folders: tuple[Path, ...] = (), **given: Any
     ) -> None:
         wanted = make(action, given)
         disks = given.get("disks") or [given.get("disk", "")]
         if (config := config or config_for_disks(disks)) is not None:
+            add_result(config=config)
             context = ActionContext(config, None, parent_folders, dry_run, inform, progress_bar)
         else:
             context = ImageFiles(Path(), None, parent_folders, dry_run, inform, names=disks)
@@ -58,13 +81,13 @@ def command_of(action: type[Action]) -> click.Command:
     arguments: list[Decorator] = []
     options: list[Decorator] = []
     for name, field in fields_of(action):
-        (arguments if option_of(name, field) is None else options).extend(_parameters(name, field))
+        parameters = _parameters(name, field, _completer(action, name))
+        (arguments if option_of(name, field) is None else options).extend(parameters)
     if action.takes_files:
-        text = "The config that defines DISK. Its server may be running."
-        arguments.append(config_option(text, required=False))
+        arguments.insert(0, image_config_argument)
         options.append(parent_folders_option)
     elif has_config_option(action):
-        arguments.append(config_option("The config to change.", required=True))
+        arguments.insert(0, disk_config_argument)
     else:
         arguments.insert(0, config_argument)
     for decorate in reversed([*arguments, *options, dry_run_option]):
@@ -80,7 +103,16 @@ def add_commands(group: click.Group) -> None:
             group.add_command(command_of(action))
 
 
-def _parameters(name: str, field: FieldInfo) -> Iterator[Decorator]:
+def _completer(action: type[Action], field: str) -> completion.Completer | None:
+    completer = _COMPLETERS.get(f"{action.command} {field}", _COMPLETERS.get(field))
+    if completer is completion.disks and action.takes_files:
+        return completion.disks_or_files
+    return completer
+
+
+def _parameters(
+    name: str, field: FieldInfo, completer: completion.Completer | None
+) -> Iterator[Decorator]:
     """Yield the click argument or options for a field."""
     if (flags := annotation_of(field, Flags)) is not None:
         for flag, text in flags.options.values():
@@ -91,14 +123,15 @@ def _parameters(name: str, field: FieldInfo) -> Iterator[Decorator]:
         return
     is_list = get_origin(field.annotation) is tuple
     kind, option = _type(field), option_of(name, field)
+    common = {"type": kind, "shell_complete": completer}
     if option is None:
         metavar = f"{name.removesuffix('s').upper()}..." if is_list else None
         nargs = -1 if is_list else 1
-        yield click.argument(name, type=kind, required=True, nargs=nargs, metavar=metavar)
+        yield click.argument(name, required=True, nargs=nargs, metavar=metavar, **common)
     elif field.annotation is bool:
         yield click.option(option, is_flag=True, help=field.description)
     else:
-        yield click.option(option, type=kind, multiple=is_list, help=field.description)
+        yield click.option(option, multiple=is_list, help=field.description, **common)
 
 
 def _type(field: FieldInfo) -> Any:
@@ -106,7 +139,7 @@ def _type(field: FieldInfo) -> Any:
     if get_origin(kind) is not Literal:
         kind = next(iter(get_args(kind)), kind)  # unwrap `X | None` and `tuple[X, ...]`
     if (value := annotation_of(field, Value)) is not None:
-        return Parsed(value.name, value.check)
+        return INITIATOR_NAME if value is INITIATOR else Parsed(value.name, value.check)
     if get_origin(kind) is Literal:
         return click.Choice(get_args(kind))
     return click.INT if kind is int else None
@@ -161,11 +194,18 @@ def run_action(action: Action, context: ActionContext) -> None:
     Raises ExpectedError if nothing was changed, and ControlError if the server applied the change
     but part of it then failed.
     """
-    outcome = action.run(context)
+    print_outcome(action.run(context), dry_run=context.dry_run)
+
+
+def print_outcome(outcome: Outcome, *, dry_run: bool) -> None:
+    """Print the result of an action, and exit with an error if any part of it has failed."""
+    add_result(**outcome.result)
     for line in outcome.lines:
         echo(line)
-    if context.dry_run:
-        print_changes(outcome.changes, planned=True)
+    if dry_run:
+        add_result(changes=outcome.changes, harmful=outcome.harmful)
+        if not wants_json():
+            print_changes(outcome.changes, planned=True)
         for line in outcome.harmful:
             echo(line, err=True)
         echo("Dry run: nothing was changed.")

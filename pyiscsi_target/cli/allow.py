@@ -14,19 +14,27 @@ from ..config.model import Config
 from ..iscsi.constants import LoginStatus
 from ..server.access.acl import ConfiguredTargets
 from ..util.printable import one_line
+from . import completion
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
 from .output import echo, echo_json, inform, json_option, local_time, print_table
+from .results import result_as_json
 
 _NONE_DENIED = "there are no recent denied logins"
 
 
 @click.command()
 @config_argument
-@click.argument("initiators", nargs=-1, metavar="[INITIATOR]...")
+@click.argument(
+    "initiators", nargs=-1, metavar="[INITIATOR]...", shell_complete=completion.initiators
+)
 @click.option("--last", is_flag=True, help="Allow the most recently denied initiator.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation with --last.")
-@click.option("--target", help="Full or short name of the target. Optional if there is only one.")
+@click.option(
+    "--target",
+    shell_complete=completion.targets,
+    help="Full or short name of the target. Optional if there is only one.",
+)
 @dry_run_option
 @json_option
 def allow(
@@ -41,21 +49,24 @@ def allow(
     """Allow each INITIATOR to connect to a target.
 
     INITIATOR is an iSCSI name, the short name of a known initiator, the DNS name of a Windows node,
-    a pattern, an IP address or a network. It is added to CONFIG, and a running server applies the
-    change immediately.
+    a pattern, an IP address or a network. Microsoft's forms IQN:NAME, IPAddress:ADDRESS,
+    IPv6Address:ADDRESS and DNSName:HOST are accepted too. A DNS name is not looked up; it stands for
+    the default IQN of that Windows computer. A running server applies the change immediately.
 
     Without INITIATOR, list the logins that the running server has denied, oldest first. This
     includes discovery sessions that found no target.
     """
     if initiators and last:
         raise click.UsageError("INITIATOR and --last cannot be used together")
-    context = ActionContext(config, dry_run=dry_run, inform=inform)
-    if initiators:
-        run_action(make(Allow, {"initiators": initiators, "target": target}), context)
-    elif last:
-        _allow_last(context, target, confirmed=yes or dry_run)
-    else:
+    if not (initiators or last):
         _print_denied(_denied_logins(load_config(config)), config, as_json=as_json)
+        return
+    context = ActionContext(config, dry_run=dry_run, inform=inform)
+    with result_as_json(as_json, config, dry_run=dry_run):
+        if last:
+            _allow_last(context, target, confirmed=yes or dry_run)
+        else:
+            run_action(make(Allow, {"initiators": initiators, "target": target}), context)
 
 
 def _allow_last(context: ActionContext, target: str | None, *, confirmed: bool) -> None:

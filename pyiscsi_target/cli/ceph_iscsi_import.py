@@ -12,6 +12,7 @@ from ..config.ceph_iscsi_import import take_over
 from ..config.create import require_unused
 from ..config.values import MIN_SECRET_BYTES
 from .output import echo, inform, on_terminal
+from .results import wants_json
 
 _OBJECT = "gateway.conf"
 _IN_CEPH = "rbd:"
@@ -23,7 +24,7 @@ def import_from(source: str, config: Path, portals: Sequence[str]) -> None:
     require_unused(config)
     in_ceph = source.startswith(_IN_CEPH)
     gateways = _from_cluster(source) if in_ceph else read_gateways(Path(source))
-    if on_terminal():
+    if on_terminal() and not wants_json():
         gateways = gateways.with_passwords(_ask)
     done = take_over(gateways, config, portals)
     echo(f"{config}: written, with the disks and targets of ceph-iscsi")

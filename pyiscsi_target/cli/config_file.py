@@ -1,19 +1,145 @@
-"""The CONFIG argument and the --config option, which default to config.toml."""
+"""How every command finds its config.
+
+The config is the first of these that is present:
+
+1. the --config option or the CONFIG argument, which exclude each other;
+2. the environment variable PYISCSI_TARGET_CONFIG;
+3. config.toml in the current directory;
+4. the only server config in the current directory.
+
+A config that is not on the command line is always reported on stderr before it is used.
+"""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from ..admin.config_detection import CONFIG_SUFFIXES, configs_with, is_config
+from ..admin.actions.configs import listed
+from ..admin.config_detection import CONFIG_SUFFIXES, configs_with, is_config, server_configs
 from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
+from ..storage.base import StorageError
+from ..storage.images.snapshots import list_snapshots
 from .output import echo
 
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
 DEFAULT_CONFIG = Path("config.toml")
-_NO_DEFAULT = f"There is no {DEFAULT_CONFIG} in the current directory."
+CONFIG_VARIABLE = "PYISCSI_TARGET_CONFIG"
+_FROM_OPTION = f"{__name__}.option"  # the key of --config's value in `Context.meta`
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+
+# The search
+
+
+def _from_environment() -> Path | None:
+    value = os.environ.get(CONFIG_VARIABLE)
+    return Path(value) if value else None
+
+
+def _candidates() -> list[Path]:
+    """Return the configs that an omitted CONFIG can mean. It is ambiguous if there are several."""
+    if (config := _from_environment()) is not None:
+        return [config]
+    if os.path.lexists(DEFAULT_CONFIG):  # even a broken link, so that no other config replaces it
+        return [DEFAULT_CONFIG]
+    return server_configs(Path())
+
+
+def _report(config: Path) -> Path:
+    if config == _from_environment():
+        echo(f"Using {config} from {CONFIG_VARIABLE}.", err=True)
+    else:
+        echo(f"Using {config} in the current directory.", err=True)
+    return config
+
+
+def find_config() -> Path | None:
+    """Return the default config without reporting it, or None if it is missing or ambiguous."""
+    found = _candidates()
+    return found[0] if len(found) == 1 else None
+
+
+def environment_config() -> Path | None:
+    """Return and report the config that the environment specifies, for commands that never guess."""
+    config = _from_environment()
+    return config and _report(config)
+
+
+def default_config(context: click.Context | None = None) -> Path:
+    """Return and report the default config. Raises UsageError if it is missing or ambiguous."""
+    found = _candidates()
+    if len(found) == 1:
+        return _report(found[0])
+    why = f"There is no {DEFAULT_CONFIG} in the current directory"
+    if found:
+        why = f"The current directory has several configs: {listed([*map(str, found)])}"
+    raise click.UsageError(f"{why}. Specify one with --config or {CONFIG_VARIABLE}.", context)
+
+
+def optional_config() -> Path | None:
+    """Return and report the default config, for a command that also works without one.
+
+    The directory's only config is ignored if it is invalid, because nobody has asked for it.
+    """
+    config = find_config()
+    if config is not None and config not in (_from_environment(), DEFAULT_CONFIG):
+        try:
+            load_config(config)
+        except ConfigError:
+            return None
+    return config and _report(config)
+
+
+def config_for_disks(disks: Sequence[str]) -> Path | None:
+    """Return and report the default config if `disks` are disk names rather than image files.
+
+    A missing file is still a file if it looks like a path and the config has no such disk.
+    """
+    if any(map(_is_file, disks)) or not (found := _candidates()):
+        return None
+    paths = {disk for disk in disks if Path(disk).suffix or Path(disk).name != disk}
+    if paths and not paths.issubset(_default_disks()):
+        return None
+    if found != [DEFAULT_CONFIG] and any(map(_has_snapshots, disks)):
+        return None  # a lost image, which can be restored
+    return default_config()
+
+
+def _default_disks() -> Collection[str]:
+    with suppress(ConfigError):
+        if (config := find_config()) is not None:
+            return load_config(config).disks
+    return ()
+
+
+def _has_snapshots(file: str) -> bool:
+    with suppress(StorageError, ValueError):  # ValueError: "." has no file name
+        return bool(list_snapshots(Path(file)))
+    return False
+
+
+def _is_file(word: str) -> bool:
+    return os.path.lexists(word) and not os.path.isdir(word)  # including pipes and devices
+
+
+def names_config(word: str) -> bool:
+    """Return whether a command's first argument is meant as CONFIG."""
+    return _is_file(word) or _has_config_suffix(word)
+
+
+def _has_config_suffix(word: str) -> bool:
+    return word.lower().endswith(CONFIG_SUFFIXES)
+
+
+# The parameters
 
 
 class ConfigPath(click.Path):
@@ -25,22 +151,20 @@ class ConfigPath(click.Path):
     def convert(
         self, value: Any, param: click.Parameter | None, context: click.Context | None
     ) -> Path:
+        if value == "":  # as from an unset shell variable
+            self.fail("must not be empty", param, context)
         path = Path(os.fsdecode(super().convert(value, param, context)))
-        if path.name[:4].lower() in PREFIXES and not path.exists():
-            self.fail(f"{path} is an iSCSI name; specify the config before it", param, context)
-        if context and _may_mean_target(context.command, str(path)):
-            self.fail(f"{path} does not exist; to select a target, use --target", param, context)
+        if isinstance(param, click.Argument):
+            if path.name[:4].lower() in PREFIXES and not path.exists():
+                self.fail(f"{path} is an iSCSI name; specify the config before it", param, context)
+            if context and _may_mean_target(context.command, str(path)):
+                message = f"{path} does not exist; to select a target, use --target"
+                self.fail(message, param, context)
         if path.is_file() and path.stat().st_size and not is_config(path):
             names = " or ".join(str(config) for config, _ in configs_with([path]))
             hint = f"; its config is {names}" if names else ""
             self.fail(f"{path} is a disk, not a config{hint}", param, context)
         return path
-
-
-def names_config(word: str) -> bool:
-    """Return whether a command's first argument is meant as CONFIG."""
-    is_file = os.path.lexists(word) and not os.path.isdir(word)  # including pipes
-    return is_file or word.lower().endswith(CONFIG_SUFFIXES)
 
 
 def _may_mean_target(command: click.Command, word: str) -> bool:
@@ -49,88 +173,146 @@ def _may_mean_target(command: click.Command, word: str) -> bool:
         any("--target" in one.opts for one in command.params)
         and sum(isinstance(one, click.Argument) for one in command.params) == 1
         and not names_config(word)
-        and DEFAULT_CONFIG.is_file()
+        and find_config() is not None
     )
 
 
-def default_config(context: click.Context | None = None) -> Path:
-    """Return config.toml, and report that it is being used. Raises UsageError if it is missing."""
-    if not DEFAULT_CONFIG.is_file():
-        raise click.UsageError(f"Missing argument 'CONFIG'. {_NO_DEFAULT}", context)
-    echo(f"Using {DEFAULT_CONFIG} in the current directory.", err=True)
-    return DEFAULT_CONFIG
-
-
 class _ConfigArgument(click.Argument):
-    """An optional first argument. click itself can only omit arguments from the end."""
+    """An optional first argument. click itself can only omit arguments from the end.
+
+    The arguments are parsed twice, with and without CONFIG, and `is_given` picks one result.
+    """
 
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
         super().add_to_parser(parser, ctx)
         parse = parser.parse_args
 
         def parse_optional(args: list[str]) -> Any:
-            as_given = values, _, _ = parse(list(args))
-            first = values.get(self.name)
-            if not isinstance(first, str) or names_config(first):
-                return as_given
-            shifted = shifted_values, surplus, _ = parse([str(DEFAULT_CONFIG), *args])
-            if surplus or (not DEFAULT_CONFIG.is_file() and _is_complete(ctx, values)):
-                return as_given  # the first argument is probably a misspelled CONFIG
-            del shifted_values[self.name]
-            return shifted
+            with_config = values, _, _ = parse(list(args))
+            if not isinstance(values.get(self.name), str):
+                return with_config
+            without = other_values, surplus, _ = parse([str(DEFAULT_CONFIG), *args])
+            del other_values[self.name]
+            if "config_option" in values:  # a second config is rejected later
+                is_given = bool(surplus) and names_config(values[self.name])
+            else:
+                is_given = self.is_given(ctx, values, other_values, too_many=bool(surplus))
+            return with_config if is_given else without
 
         parser.parse_args = parse_optional
 
+    def is_given(
+        self,
+        ctx: click.Context,
+        with_config: Mapping[str, Any],
+        without: Mapping[str, Any],
+        *,
+        too_many: bool,
+    ) -> bool:
+        """Return whether the first argument is CONFIG. `too_many`: otherwise one is left over."""
+        return too_many or names_config(with_config["config"])
 
-def _is_complete(context: click.Context, values: dict[str, object]) -> bool:
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+        """Complete the next argument instead, if it has a match, because CONFIG is optional."""
+        for param in ctx.command.params:
+            if isinstance(param, click.Argument) and param is not self:
+                if param.nargs != -1 and isinstance(ctx.params.get(param.name or ""), str | Path):
+                    continue
+                if found := param.shell_complete(ctx, incomplete):
+                    return found
+                break
+        return super().shell_complete(ctx, incomplete)
+
+
+class _ConfigBeforeDisk(_ConfigArgument):
+    """CONFIG in the `disk` commands, whose own first argument is often a file too.
+
+    These commands were released without CONFIG, so a command line that makes sense without it keeps
+    that meaning.
+    """
+
+    def is_given(
+        self,
+        ctx: click.Context,
+        with_config: Mapping[str, Any],
+        without: Mapping[str, Any],
+        *,
+        too_many: bool,
+    ) -> bool:
+        first = with_config["config"]
+        if too_many:
+            return _has_config_suffix(first) or is_config(Path(first))
+        if not _has_config_suffix(first) or not _is_file(first):
+            return False
+        if ctx.resilient_parsing:  # the other arguments have not been typed yet
+            return True
+        disks = without.get("disks")
+        return (
+            isinstance(disks, tuple)
+            and _is_complete(ctx, with_config)
+            and not all(map(_is_disk, disks))
+        )
+
+
+def _is_complete(context: click.Context, values: Mapping[str, object]) -> bool:
     """Return whether the parser found a value for every required argument."""
     required = (one for one in context.command.params if isinstance(one, click.Argument))
     given = {name for name, value in values.items() if value and isinstance(value, str | tuple)}
     return all(one.name in given for one in required if one.required)
 
 
-def _or_default(context: click.Context, param: click.Parameter, config: Path | None) -> Path | None:
-    return default_config(context) if config is None and not context.resilient_parsing else config
+def _is_disk(word: str) -> bool:
+    return (_is_file(word) and not is_config(Path(word))) or word in _default_disks()
 
 
-config_argument = click.argument(
-    "config", cls=_ConfigArgument, type=ConfigPath(), required=False, callback=_or_default
-)
-"""CONFIG as a command's first argument. Further arguments may follow it."""
+def _remember(context: click.Context, param: click.Parameter, config: Path | None) -> None:
+    context.meta[_FROM_OPTION] = config
 
 
-def config_for_disks(disks: Sequence[str]) -> Path | None:
-    """Return config.toml if `disks` are disk names rather than image files, otherwise None.
+def given_config(context: click.Context, argument: Path | None) -> Path | None:
+    """Return the config from --config or from the CONFIG `argument`. Raises UsageError if both.
 
-    A missing file is still a file if it looks like a path and the config has no such disk.
+    An argument's callback may call this, because click processes the given options first.
     """
-    if not DEFAULT_CONFIG.is_file() or any(map(os.path.lexists, disks)):
-        return None
-    if paths := [disk for disk in disks if Path(disk).suffix or Path(disk).name != disk]:
-        try:
-            names = load_config(DEFAULT_CONFIG).disks
-        except ConfigError:
-            return None
-        if any(path not in names for path in paths):
-            return None
-    return default_config()
+    option: Path | None = context.meta.get(_FROM_OPTION)
+    if option is not None and argument is not None:
+        raise click.UsageError("CONFIG and --config cannot be used together", context)
+    return option or argument
 
 
-def _require_config(
-    context: click.Context, param: click.Parameter, config: Path | None
-) -> Path | None:
-    if config is not None or context.resilient_parsing:
-        return config
-    if not DEFAULT_CONFIG.is_file():
-        raise click.MissingParameter(_NO_DEFAULT, context, param)
-    return default_config()
-
-
-def config_option(help_text: str, *, required: bool) -> Callable[[Any], Any]:
-    """Return the --config option. Unless it is `required`, fall back to `config_for_disks`."""
+def config_option(help_text: str = "The same as CONFIG.") -> Callable[[_Command], _Command]:
+    """Return the --config option, whose value `given_config` returns."""
     return click.option(
         "--config",
-        type=click.Path(path_type=Path, dir_okay=False),
-        callback=_require_config if required else None,
-        help=f"{help_text}  [default: ./{DEFAULT_CONFIG}]",
+        "config_option",
+        type=ConfigPath(),
+        metavar="FILE",
+        expose_value=False,
+        callback=_remember,
+        help=help_text,
     )
+
+
+def _config_parameters(
+    cls: type[_ConfigArgument], *, required: bool
+) -> Callable[[_Command], _Command]:
+    def resolve(context: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
+        config = given_config(context, value)
+        if config is None and required and not context.resilient_parsing:
+            return default_config(context)
+        return config
+
+    argument = click.argument(
+        "config", cls=cls, type=ConfigPath(), required=False, callback=resolve
+    )
+    return lambda command: argument(config_option()(command))
+
+
+# Each of these adds CONFIG as the first argument, and --config, and passes the result as `config`.
+
+config_argument = _config_parameters(_ConfigArgument, required=True)
+optional_config_argument = _config_parameters(_ConfigArgument, required=False)
+"""`config` is None unless it is on the command line. See `optional_config`."""
+disk_config_argument = _config_parameters(_ConfigBeforeDisk, required=True)
+image_config_argument = _config_parameters(_ConfigBeforeDisk, required=False)
+"""For commands that also take image files. See `config_for_disks`."""

@@ -13,14 +13,20 @@ from ..admin.handlers.faults import ErrorName
 from ..admin.inventory import current_status, list_initiators
 from ..config.iscsi_names import PREFIXES
 from ..config.load import load_config
+from . import completion
 from .config_file import config_argument
+from .options import INITIATOR_NAME
 from .output import echo, echo_json, json_option, print_table
+from .results import add_result, json_result
 
 _for_option = click.option(
     "--for",
     "duration",
     metavar="TIME",
     help="Duration, such as 30s or 5min.  [default: until cleared]",
+)
+_initiator_option = click.option(
+    "--initiator", type=INITIATOR_NAME, metavar="NAME", help="Affect only this initiator."
 )
 
 
@@ -40,8 +46,10 @@ def fault() -> None:
 @click.option(
     "--error", type=click.Choice(get_args(ErrorName)), help="Fail commands with this error."
 )
-@click.option("--disk", metavar="NAME", help="Affect only this disk.")
-@click.option("--initiator", metavar="NAME", help="Affect only this initiator.")
+@click.option(
+    "--disk", metavar="NAME", shell_complete=completion.disks, help="Affect only this disk."
+)
+@_initiator_option
 @click.option(
     "--command", metavar="NAME", help="Affect only this command, such as read or 'write same'."
 )
@@ -50,6 +58,7 @@ def fault() -> None:
 )
 @click.option("--every", type=click.IntRange(1), metavar="N", help="Affect only every Nth command.")
 @_for_option
+@json_result
 def add(config: Path, **options: object) -> None:
     """Inject a fault into the server's disks.
 
@@ -62,8 +71,11 @@ def add(config: Path, **options: object) -> None:
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="NAME", required=True, help="The initiator's name.")
+@click.option(
+    "--initiator", type=INITIATOR_NAME, metavar="NAME", required=True, help="The initiator's name."
+)
 @_for_option
+@json_result
 def freeze(config: Path, **options: object) -> None:
     """Simulate a node that has lost power or its network link.
 
@@ -79,7 +91,7 @@ def _ask(config: Path, request: str, **arguments: object) -> Json:
 
 def _full_name(config: Path, initiator: str | None) -> str | None:
     """Expand the short name of an initiator that is connected or named in the config."""
-    if initiator is None or initiator.lower().startswith(PREFIXES):
+    if initiator is None or initiator.startswith(PREFIXES):
         return initiator
     loaded = load_config(config)
     names = [one["name"] for one in list_initiators(loaded, current_status(loaded))]
@@ -90,6 +102,7 @@ def _inject(config: Path, options: Mapping[str, Any]) -> None:
     options = {**options, "initiator": _full_name(config, options["initiator"])}
     given = {name: value for name, value in options.items() if value}
     number = _ask(config, "add_fault", options=given)["fault"]
+    add_result(fault=number)
     command = shlex.join(["pyiscsi-target", "fault", "clear", str(config), str(number)])
     echo(f"Injected fault {number}. To clear it, run: {command}")
 
@@ -112,32 +125,38 @@ def list_faults(config: Path, as_json: bool) -> None:
 @fault.command()
 @config_argument
 @click.argument("number", metavar="[FAULT]", type=int, required=False)
+@json_result
 def clear(config: Path, number: int | None) -> None:
     """Clear the fault with the number FAULT, or all faults."""
     cleared = _ask(config, "clear_faults", fault=number)["cleared"]
     if number is not None and not cleared:
         raise ControlError(f"there is no fault {number}")
+    add_result(cleared=cleared)
     echo(f"Cleared faults: {', '.join(map(str, cleared)) or 'none'}")
 
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="NAME", help="Affect only this initiator.")
+@_initiator_option
+@json_result
 def drop(config: Path, initiator: str | None) -> None:
     """Drop connections to simulate a network failure. Initiators can reconnect immediately."""
     dropped = _ask(config, "drop", initiator=_full_name(config, initiator))["dropped"]
+    add_result(dropped=dropped)
     echo(f"Sessions dropped: {dropped}")
 
 
 @fault.command()
 @config_argument
-@click.option("--initiator", metavar="NAME", help="Affect only this initiator.")
+@_initiator_option
+@json_result
 def corrupt(config: Path, initiator: str | None) -> None:
     """Simulate network corruption by sending one bad data digest on each connection.
 
     This affects only initiators that use data digests.
     """
     answer = _ask(config, "corrupt", initiator=_full_name(config, initiator))
+    add_result(corrupted=answer["corrupted"])
     echo(f"Connections that will receive a bad data digest: {answer['corrupted']}")
 
 

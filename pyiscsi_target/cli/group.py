@@ -1,4 +1,7 @@
-"""A command group that suggests the right command for names that other tools use."""
+"""Helps users find a command: help sections, related commands, and names from other tools."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import click
 
@@ -37,9 +40,54 @@ _SUGGESTIONS = {
     "target password": "target secret",
 }
 
+# Commands that are easily confused. The help of each one ends with its table.
+_RELATED = (
+    {
+        "disk add": "Create a new disk and serve it.",
+        "disk attach": "Serve an existing image file or device.",
+        "disk create": "Create an image file, but do not serve it.",
+    },
+    {
+        "disk restore": "Revert disks to a snapshot.",
+        "backups restore": "Overwrite one disk of this server with its backup.",
+        "restore": "Rebuild a whole server from a backup.",
+    },
+)
+
+
+def add_related(command: click.Command, name: str) -> None:
+    """Add the related commands to the help of `command` and of its subcommands."""
+    if isinstance(command, click.Group):
+        for inner, subcommand in command.commands.items():
+            add_related(subcommand, f"{name} {inner}")
+    for related in _RELATED:
+        if name in related:
+            width = max(map(len, related))
+            rows = (f"  {other:{width}}  {text}" for other, text in related.items())
+            command.epilog = "\n".join(("\b", "Related commands:", *rows))
+
 
 class Group(click.Group):
-    """A group that suggests the right command when it is given an unknown one."""
+    """A group that suggests the right command when it is given an unknown one.
+
+    `sections` maps the headings of its help to the names of the commands under them.
+    """
+
+    def __init__(
+        self, *args: Any, sections: Mapping[str, Iterable[str]] | None = None, **extra: Any
+    ) -> None:
+        super().__init__(*args, **extra)
+        self.sections = sections or {}
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if not self.sections:
+            super().format_commands(ctx, formatter)
+            return
+        width = max(map(len, self.commands))  # align the columns of all sections
+        for heading, names in self.sections.items():
+            rows = [(f"{name:{width}}", self.commands[name].get_short_help_str()) for name in names]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -20,8 +21,10 @@ from ..config.iscsi_names import PLACEHOLDERS
 from ..disks.images import KnownDisks
 from ..util.errors import ExpectedError
 from .ceph_iscsi_import import import_from
+from .config_file import DEFAULT_CONFIG, config_option, environment_config, given_config
 from .options import DISK_SIZE, allow_option, initiators_in, portal_option
 from .output import echo, inform, on_terminal
+from .results import add_result, json_result, wants_json
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 DISKS = ("disks/quorum.vhdx=1GiB", "disks/data.vhdx=100GiB")
@@ -45,8 +48,15 @@ class _Disk(click.ParamType):  # type: ignore[type-arg]  # not generic before cl
 DISK = _Disk()
 
 
+def _new_config(context: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
+    if context.resilient_parsing:
+        return value
+    return given_config(context, value) or environment_config() or DEFAULT_CONFIG
+
+
 @click.command()
-@click.argument("config", type=click.Path(path_type=Path), default="config.toml")
+@click.argument("config", type=click.Path(path_type=Path), required=False, callback=_new_config)
+@config_option()
 @click.option(
     "--disk",
     "disks",
@@ -72,6 +82,7 @@ DISK = _Disk()
     " gateway.conf object, or rbd:POOL.",
 )
 @click.option("--empty", is_flag=True, help="Create no target or disks; add them in the web UI.")
+@json_result
 def init(
     config: Path,
     disks: Sequence[tuple[Path, int | None]],
@@ -91,6 +102,7 @@ def init(
         if disks or allow or chap or moves or empty:
             raise click.UsageError("--from can only be used together with --portal")
         import_from(source, config, portals)
+        _add_names(config)
         return
     if empty:
         if disks or allow or chap:
@@ -99,7 +111,7 @@ def init(
         _print_next_step(config)
         return
     default_disks = [str(config.parent / disk) for disk in DISKS]
-    if on_terminal() and not (disks or allow or portals or chap or moves):
+    if on_terminal() and not (wants_json() or disks or allow or portals or chap or moves):
         entries = _ask(
             "Disks, as PATH=SIZE", default_disks, lambda text: _entries(_disks_in(text), config)
         )
@@ -119,7 +131,15 @@ def init(
     _print_next_step(config)
 
 
+def _add_names(config: Path) -> None:
+    if wants_json():
+        # An imported config does not load until its missing secrets have been added.
+        tables = tomllib.loads(config.read_text(encoding="utf-8"))
+        add_result(targets=[*tables.get("targets", ())], disks=[*tables.get("disks", ())])
+
+
 def _print_next_step(config: Path) -> None:
+    _add_names(config)
     echo(f"Created {config}. Review it, then run:")
     echo(shlex.join(["pyiscsi-target", "serve", str(config)]))
 

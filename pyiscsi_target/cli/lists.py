@@ -19,24 +19,21 @@ from ..admin.inventory import (
 from ..admin.names import short_names
 from ..config.load import load_config
 from ..config.values import format_size
-from .config_file import ConfigPath, default_config
+from .config_file import config_argument
 from .output import echo, echo_json, json_option, local_time, print_table
 
 Row = Sequence[str | Sequence[str]]
 
 
 def _list_command(summary: str) -> Callable[[Callable[[Path, bool], None]], click.Command]:
-    """Build a `list` command. It accepts both CONFIG and --config, since its groups differ."""
+    """Build a `list` command from a function that takes the config and the --json flag."""
 
     def decorate(show: Callable[[Path, bool], None]) -> click.Command:
         @click.command("list", help=show.__doc__, short_help=summary)
-        @click.argument("config", type=ConfigPath(), required=False)
-        @click.option("--config", "option", type=ConfigPath(), help="The same as CONFIG.")
+        @config_argument
         @json_option
-        def command(config: Path | None, option: Path | None, as_json: bool) -> None:
-            if config is not None and option is not None:
-                raise click.UsageError("CONFIG and --config cannot be used together")
-            show(config or option or default_config(click.get_current_context()), as_json)
+        def command(config: Path, as_json: bool) -> None:
+            show(config, as_json)
 
         return command
 

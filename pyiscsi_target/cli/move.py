@@ -9,6 +9,7 @@ from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from .config_file import config_argument
 from .output import echo
+from .results import add_result, json_result
 
 INTERVAL_S = 0.2
 TIMEOUT_S = 60.0
@@ -22,6 +23,7 @@ TIMEOUT_S = 60.0
     help="Move the disks even if the two configs differ so that a LUN could map to a different"
     " disk. This also lets such a standby take over from a gateway that is not responding.",
 )
+@json_result
 def move(config: Path, force: bool) -> None:
     """Move the disks of CONFIG to the standby gateway.
 
@@ -37,6 +39,7 @@ def move(config: Path, force: bool) -> None:
         if time.monotonic() > ends_s:
             raise ControlError(f'gateway "{to}" is not active yet; check the logs of both gateways')
         time.sleep(INTERVAL_S)
+    add_result(gateway=to)
     echo(f'{config}: gateway "{to}" is active')
 
 

@@ -8,10 +8,12 @@ from ..admin.control import ControlError, ask
 from ..config.load import load_config
 from .config_file import config_argument
 from .output import echo
+from .results import add_result, json_result
 
 
 @click.command()
 @config_argument
+@json_result
 def notify(config: Path) -> None:
     """Send a test notification through the `on_problem` program.
 
@@ -24,6 +26,7 @@ def notify(config: Path) -> None:
     program = [*server.on_problem]
     answer = ask(server.state_dir, "test_message", program=program)
     name, output = program[0].partition(" ")[0], f": {answer['output']}" if answer["output"] else ""
+    add_result(exit_status=answer["status"], output=answer["output"])
     if answer["status"]:
         raise ControlError(f"{name} failed with exit status {answer['status']}{output}")
     echo(f"Sent a test notification through {name}{output}")

@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar, cast
 
 import click
+from click.shell_completion import CompletionItem
 
-from ..admin.names import expand_initiator
+from ..admin.names import expand_initiator, initiator_name
 from ..config.create import DEFAULT_PORTALS
 from ..config.edit import EnteredSize, size_warning
 from ..config.fields import WEB_PORT
@@ -17,6 +18,7 @@ from ..storage.base import ImageKind
 from ..storage.create import ImageFormat, format_of
 from ..storage.images.source import FORMATS
 from ..storage.schemes import is_in_ceph
+from . import completion
 from .output import echo
 
 KINDS = {kind.value: kind for kind in ImageKind}
@@ -69,7 +71,6 @@ class Parsed(click.ParamType, Generic[T]):  # type: ignore[type-arg]
 SIZE = Parsed("size", parse_disk_size)
 DISK_SIZE = Parsed[int]("size", EnteredSize, size_warning)
 
-path_argument = click.argument("path", type=ImagePath())
 ceph_conf_option = click.option(
     "--ceph-conf",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -111,6 +112,16 @@ parent_folders_option = click.option(
 )
 
 
+class _InitiatorName(Parsed[str]):
+    """An initiator that the config or the server knows, in any form and letter case."""
+
+    def shell_complete(
+        self, ctx: click.Context, param: click.Parameter, incomplete: str
+    ) -> list[CompletionItem]:
+        return completion.initiators(ctx, param, incomplete)
+
+
+INITIATOR_NAME = _InitiatorName("initiator", initiator_name)
 INITIATOR = Parsed("initiator", expand_initiator)
 PORTAL = Parsed("portal", lambda value: str(parse_endpoint(value, ISCSI_PORT)))
 

@@ -15,6 +15,7 @@ import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the ou
 
 _ANY_WIDTH = 10_000
 _IN_ASCII = {"░": ".", "▒": ":", "▓": "*", "█": "#"}  # others are escaped
+_warnings: ContextVar[list[str] | None] = ContextVar("warnings", default=None)
 
 
 class OutputError(ExpectedError, OSError):
@@ -99,7 +101,20 @@ def _echo(text: str, *, err: bool = False) -> None:
 
 def echo(line: object, *, err: bool = False) -> None:
     """Print one line. Raises OutputError."""
+    if err and (warnings := _warnings.get()) is not None:
+        warnings.append(one_line(line))
     _echo(one_line(line), err=err)
+
+
+@contextmanager
+def recorded_warnings() -> Iterator[list[str]]:
+    """Yield a list that receives a copy of each line that `echo` prints to stderr."""
+    warnings: list[str] = []
+    token = _warnings.set(warnings)
+    try:
+        yield warnings
+    finally:
+        _warnings.reset(token)
 
 
 def inform(level: int, line: object) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from ..admin.control import ControlError, Json, NotRunning, ask
+from ..admin.control import ControlError, Json, NotRunning, ask_for_change
 from ..config.load import ConfigError, Problem, load_config
 from .actions import print_changes
 from .check import check_host
@@ -36,7 +36,7 @@ def reload(config: Path, dry_run: bool, force: bool, as_json: bool) -> None:
     loaded = load_config(config)
     state_dir = loaded.server.state_dir
     try:
-        answer = ask(
+        answer = ask_for_change(
             state_dir, "reload", config=str(config.absolute()), dry_run=dry_run, force=force
         )
     except NotRunning as error:

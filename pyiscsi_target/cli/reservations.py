@@ -10,19 +10,22 @@ import click
 from rich.console import Console
 
 from .. import log
-from ..admin.actions.configs import listed
+from ..admin.actions.configs import full_initiator_name, listed
 from ..admin.actions.context import ActionContext
 from ..admin.actions.reservations import PurgeRegistrations, read_reservations
-from ..admin.compatibility import ask_if_supported
-from ..admin.control import ControlError, NotRunning
+from ..admin.control import ControlError, NotRunning, ask
+from ..admin.inventory import current_status
 from ..admin.schema import ReservationReport
 from ..config.load import load_config
 from ..config.model import Config
 from ..state.store import require_state_dir
 from ..util.printable import one_line
+from . import completion
 from .actions import dry_run_option, make, run_action
 from .config_file import config_argument
+from .options import INITIATOR_NAME
 from .output import echo, echo_json, inform, json_option, plain, print_table
+from .results import result_as_json
 
 _QUESTION = """\
 The reservations of disk "{disk}" are lost, so it is not known which initiator owns it.
@@ -36,7 +39,7 @@ Continue without reservations?"""
 @click.option(
     "--purge",
     "purged",
-    metavar="INITIATOR",
+    type=INITIATOR_NAME,
     help="Remove the registrations of an initiator (full or short name), or of one of its ports"
     " (IQN,i,0xISID), from all disks, and abort its running commands.",
 )
@@ -44,6 +47,7 @@ Continue without reservations?"""
     "--clear-lost",
     "lost",
     metavar="DISK|INITIATOR",
+    shell_complete=completion.disks,
     help="For a DISK whose stored reservations are damaged, serve it without reservations, so that"
     " every allowed initiator can write to it. For an INITIATOR, clear its lost-writes alert.",
 )
@@ -75,12 +79,13 @@ def reservations(
             echo_json({"purged": found})
             if found:
                 return
-        run_action(purge, context)
-    elif lost is not None and lost not in loaded.disks and _clear_lost_writes(loaded, lost):
+        with result_as_json(as_json and dry_run, config, dry_run=dry_run):
+            run_action(purge, context)
+    elif lost and lost not in loaded.disks and (initiator := _clear_lost_writes(loaded, lost)):
         if as_json:
-            echo_json({"cleared": lost})
+            echo_json({"cleared": initiator})
         else:
-            echo(f"Cleared the lost-writes alert for {lost}.")
+            echo(f"Cleared the lost-writes alert for {initiator}.")
     elif lost is not None:
         running = _check_lost(loaded, lost)
         if not yes:
@@ -95,13 +100,17 @@ def reservations(
             print_reservations(disks, running, Console())
 
 
-def _clear_lost_writes(config: Config, initiator: str) -> bool:
-    """Clear the initiator's lost-writes alert, and return whether there was one."""
+def _clear_lost_writes(config: Config, text: str) -> str | None:
+    """Clear an initiator's lost-writes alert. Return its full name, or None if it had no alert."""
+    status = current_status(config)
+    problems = status.get("summary", ()) if status else ()
+    names = {str(one["initiator"]) for one in problems if one["kind"] == "writes_lost"}
+    initiator = full_initiator_name(text, names, config)
     try:
-        answer = ask_if_supported(config.server.state_dir, "writes_checked", initiator=initiator)
+        answer = ask(config.server.state_dir, "writes_checked", initiator=initiator)
     except NotRunning:
-        return False
-    return bool(answer["reported"])
+        return None
+    return initiator if answer["reported"] else None
 
 
 # Clear lost reservations

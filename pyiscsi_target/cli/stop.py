@@ -6,12 +6,12 @@ from pathlib import Path
 
 import click
 
-from ..admin.compatibility import ask_if_supported
 from ..admin.control import ControlError, Json, ask
 from ..config.load import load_config
 from ..state.store import is_in_use
 from .config_file import config_argument
 from .output import echo
+from .results import add_result, json_result
 
 INTERVAL_S = 0.1
 EXIT_HARMFUL = 1
@@ -24,6 +24,7 @@ EXIT_HARMFUL = 1
     is_flag=True,
     help="Show which initiators a shutdown or reboot would affect, and what would be lost.",
 )
+@json_result
 def stop(config: Path, dry_run: bool) -> None:
     """Stop the server, and wait until it has exited.
 
@@ -37,7 +38,7 @@ def stop(config: Path, dry_run: bool) -> None:
     if dry_run:
         _explain(ask(state_dir, "status"))
         return
-    ask_if_supported(state_dir, "stop")
+    ask(state_dir, "stop")
     while is_in_use(state_dir):  # until all disks are closed
         time.sleep(INTERVAL_S)
     echo("The server has stopped.")
@@ -48,6 +49,7 @@ def _explain(report: Json) -> None:
     restart = report.get("if_stopped")
     if restart is None:
         raise ControlError("the running server is too old to support --dry-run; see `status`")
+    add_result(harmful=restart["harmful"])
     for line in restart["lines"]:
         echo(line)
     for line in restart["harmful"]:

@@ -29,7 +29,8 @@ from ..validate.reports.html import as_html
 from ..validate.reports.json import as_json
 from ..validate.reports.text import print_report
 from ..validate.run import Progress
-from .config_file import ConfigPath, default_config, names_config
+from . import completion
+from .config_file import ConfigPath, config_option, default_config, given_config, names_config
 from .login_options import chap_file_option, credentials_of, target_url, timeout_option
 from .output import echo
 from .own_target import find_access
@@ -43,15 +44,22 @@ def _url_or_config(
     if context.resilient_parsing:
         return None
     if value is None:
-        return default_config(context)
+        return given_config(context, None) or default_config(context)
     if "://" not in value and names_config(value):
-        return ConfigPath().convert(value, param, context)
+        return given_config(context, ConfigPath().convert(value, param, context))
+    if given_config(context, None) is not None:
+        raise click.UsageError("URL and --config cannot be used together", context)
     return target_url(context, param, value)
 
 
 @click.command()
 @click.argument("url", metavar="[CONFIG|URL]", required=False, callback=_url_or_config)
-@click.option("--target", help="With CONFIG: the target to validate, if there are several.")
+@config_option()
+@click.option(
+    "--target",
+    shell_complete=completion.targets,
+    help="With CONFIG: the target to validate, if there are several.",
+)
 @click.option(
     "--lun", type=click.IntRange(0, 16383), help="LUN of the disk.  [default: the first disk]"
 )

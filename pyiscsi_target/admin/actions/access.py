@@ -14,11 +14,10 @@ from ...config.model import Config, InitiatorRule, is_pattern
 from ...server.access.acl import ConfiguredTargets
 from ...server.access.acl_index import RuleIndex
 from ...util.errors import UsageError
-from ..compatibility import ask_if_supported
-from ..control import ControlError
+from ..control import ControlError, ask
 from ..inventory import denied_logins, named_initiators
 from ..names import WINDOWS_AUTHORITY, expand_initiator
-from .action import Action, Button, FormField, Target, Text
+from .action import INITIATOR, Action, Button, FormField, Target, Text
 from .configs import full_initiator_name, listed, require_target
 from .context import ActionContext, Outcome, change
 from .reservations import read_reservations
@@ -28,7 +27,7 @@ class Allow(Action):
     """Allow each INITIATOR to connect to a target.
 
     INITIATOR is an iSCSI name or its short form, the DNS name of a Windows node, a pattern, an IP
-    address or a network.
+    address, a network, or an initiator ID of Microsoft's iSCSI Target Server such as IQN:NAME.
     """
 
     command = "allow"
@@ -101,8 +100,9 @@ def initiator_entries(texts: Sequence[str], config: Config, context: ActionConte
                 entry = expand_initiator(word, known)
             except ValueError as error:
                 raise UsageError(f"{word!r} {error}") from None
-            if entry == f"{WINDOWS_AUTHORITY}:{word.lower()}" and entry not in known:
-                _warn_if_unqualified(word, context)
+            host = word.lower().removeprefix("dnsname:")
+            if entry == f"{WINDOWS_AUTHORITY}:{host}" and entry not in known:
+                _warn_if_unqualified(host, context)
             entries.append(entry)
     return list(dict.fromkeys(entries))
 
@@ -126,7 +126,8 @@ def _allow(context: ActionContext, edit: ConfigEdit, target: str, entries: list[
         is_covered = name is not None and not is_pattern(name) and index.first(name, None)
         if entry not in present and not is_covered:
             add_initiator(edit.document, target, entry)
-    return context.apply(edit, f"Allowed {', '.join(new)} on target {target}.")
+    outcome = context.apply(edit, f"Allowed {', '.join(new)} on target {target}.")
+    return outcome.with_result(target=target, initiators=[*new])
 
 
 class Deny(Action):
@@ -142,7 +143,7 @@ class Deny(Action):
     button = Button("allowed initiator", "Remove", "Remove {initiator} from {target}", "Remove")
 
     action: Literal["deny"] = "deny"
-    initiator: Text
+    initiator: Annotated[Text, INITIATOR]
     target: Target = None
 
     def run(self, context: ActionContext) -> Outcome:
@@ -160,7 +161,7 @@ class Deny(Action):
         if outcome.config is not None:
             _warn_if_still_allowed(context, outcome.config, target, normalise(entry))
             _warn_of_reservations(context, outcome.config)
-        return outcome
+        return outcome.with_result(target=target, initiator=entry)
 
 
 def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, name: str) -> None:
@@ -193,18 +194,19 @@ class DismissDeniedLogin(Action):
     button = Button("denied login", "Dismiss", "Dismiss the denied login of {initiator}", "Dismiss")
 
     action: Literal["dismiss"] = "dismiss"
-    initiator: Text
+    initiator: Annotated[Text, INITIATOR]
 
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         names = {login["initiator"] for login in denied_logins(config)}
         name = full_initiator_name(self.initiator, names, config)
-        response = ask_if_supported(
+        response = ask(
             config.server.state_dir, "dismiss_denied_login", initiator=name, dry_run=context.dry_run
         )
         if not response["dismissed"]:
             raise ControlError(f"there is no denied login for {self.initiator!r}")
+        facts = {"initiator": name}
         if context.dry_run:
             context.explain("It will be listed again if it makes another attempt.")
-            return Outcome(changes=(change("removed", f"denied login of {name}"),))
-        return Outcome((f"Dismissed the denied login of {name}.",))
+            return Outcome(changes=(change("removed", f"denied login of {name}"),), result=facts)
+        return Outcome((f"Dismissed the denied login of {name}.",), result=facts)

@@ -97,6 +97,8 @@ def requested_size(text: str, context: ActionContext) -> EnteredSize:
 
 Text = Annotated[str, AfterValidator(_check_text)]
 SIZE = Value("size", EnteredSize)
+INITIATOR = Value("initiator")
+"""Marks a field that refers to a known initiator. `full_initiator_name` resolves it."""
 Disk = Annotated[Text, Field(description="The name of a disk in the config.")]
 Target = Annotated[
     Text | None,
@@ -168,7 +170,7 @@ class Action(BaseModel, ABC):
 
 
 def has_config_option(action: type[Action]) -> bool:
-    """Return whether the command takes the config as --config rather than as an argument."""
+    """Return whether the command is usually written with --config rather than with CONFIG."""
     return action.command.startswith("disk ")
 
 
@@ -186,4 +188,4 @@ def option_of(name: str, field: FieldInfo) -> str | None:
     """Return the field's command-line option, or None if it is a positional argument."""
     if (secret := annotation_of(field, FromStdin)) is not None:
         return secret.flag
-    return None if field.is_required() else f"--{name}"
+    return None if field.is_required() else f"--{name.replace('_', '-')}"

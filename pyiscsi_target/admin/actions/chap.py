@@ -80,12 +80,20 @@ class SetChapSecret(Action):
         config = context.load()
         target = require_target(config, context.file, self.target)
         if self.old in ("replaced", "kept"):
-            return self._set_secret(context, config, target)
-        if self.secret is not None or self.user is not None:
+            outcome = self._set_secret(context, config, target)
+        elif self.secret is not None or self.user is not None:
             raise UsageError("a new secret or user cannot be combined with --drop-old or --remove")
-        if self.old == "dropped":
-            return _drop_old(context, config, target)
-        return _turn_off(context, target)
+        elif self.old == "dropped":
+            outcome = _drop_old(context, config, target)
+        else:
+            outcome = _turn_off(context, target)
+        new = outcome.password
+        return outcome.with_result(
+            target=target,
+            chap_users=[chap.user for chap in (outcome.config or config).targets[target].chap],
+            user=new and new.user,
+            secret_file=new and str(new.file.absolute()),
+        )
 
     def _set_secret(self, context: ActionContext, config: Config, target: str) -> Outcome:
         chaps, key = config.targets[target].chap, ("targets", target, "chap")

@@ -3,14 +3,16 @@
 from collections.abc import Collection
 from pathlib import Path
 
+from ...config.iscsi_names import PREFIXES
 from ...config.load import ConfigError, config_error
-from ...config.model import Config
+from ...config.model import Config, DiskConfig
+from ...config.pipe import folder_of
 from ...storage.schemes import image_path, is_in_ceph, without_filters
 from ...util.errors import UsageError
 from ..command_line import command_line
 from ..config_detection import disks_by_file
 from ..inventory import current_status
-from ..names import expand_name
+from ..names import expand_name, initiator_name
 
 _MAX_LISTED = 20
 
@@ -61,12 +63,21 @@ def no_such_disk(config: Config, path: Path, disk: str) -> ConfigError:
 
 
 def full_initiator_name(text: str, names: Collection[str], config: Config) -> str:
-    """Return the member of `names` that `text` abbreviates, or else `text`. Raises UsageError."""
+    """Return the member of `names` that `text` refers to, or else `text` in its normal form.
+
+    Raises UsageError.
+    """
     if text in names:
         return text
-    status = current_status(config)
     try:
-        return expand_name(text, names, status.get("aliases", {}) if status else {}) or text
+        name = initiator_name(text)
+        spellings = {initiator_name(one): one for one in names if one.strip()}
+        if name in names or name in spellings:
+            return name if name in names else spellings[name]
+        if name.startswith(PREFIXES):
+            return name
+        status = current_status(config)
+        return expand_name(name, names, status.get("aliases", {}) if status else {}) or name
     except ValueError as error:
         raise UsageError(f"{text!r} {error}") from None
 
@@ -75,6 +86,11 @@ def listed(names: Collection[str]) -> str:
     """Join names for a message, abbreviating a long list."""
     text = ", ".join(list(names)[:_MAX_LISTED]) or "none"
     return text if len(names) <= _MAX_LISTED else f"{text} and {len(names) - _MAX_LISTED} more"
+
+
+def disk_path(disk: DiskConfig, config: Path) -> str:
+    """Return the absolute path of a disk's file, or its `path` if it has no file."""
+    return str(image_path(disk.path, folder_of(config)) or disk.path)
 
 
 def relative_path(image: Path, config: Path) -> str:

@@ -21,7 +21,7 @@ from ...storage.schemes import is_volatile
 from ..control import ControlError
 from ..names import operating_system, rescan_command
 from .action import SIZE, Action, Button, Disk, Force, FormField, Target, Text, requested_size
-from .configs import find_disk, no_such_disk, relative_path, require_disk, require_target
+from .configs import disk_path, find_disk, no_such_disk, relative_path, require_disk, require_target
 from .context import ActionContext, Outcome, change
 from .luns import free_lun
 from .new_disk import new_disk, new_image_path, require_creatable, unused_name, warn_of_known_name
@@ -54,7 +54,7 @@ class CreateDisk(Action):
     """
 
     command = "disk add"
-    summary = "Create a disk and map it to a target."
+    summary = "Create a new disk and map it to a target."
     button = Button("disks", "Create disk", "Create disk", "Create disk")
 
     action: Literal["create-disk"] = "create-disk"
@@ -89,7 +89,9 @@ class CreateDisk(Action):
             result = f'Added disk "{name}" ({format_size(size)}) to target {target} as LUN {lun}.'
             outcome = context.apply(edit, result)
         _explain_rescan(outcome, context)
-        return outcome
+        return outcome.with_result(
+            disk=name, path=str(image.absolute()), size_bytes=int(size), target=target, lun=lun
+        )
 
 
 class Attach(Action):
@@ -122,6 +124,13 @@ class Attach(Action):
         Literal["raw", "vhd", "vhdx"] | None,
         Field(description="Image format.  [default: by extension (.vhd, .vhdx), otherwise raw]"),
     ] = None
+    ignore_children: Annotated[
+        bool,
+        Field(
+            description="Attach an image that has a checkpoint or another child, which the first"
+            " write makes unusable."
+        ),
+    ] = False
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
@@ -138,7 +147,9 @@ class Attach(Action):
             result = f'Attached disk "{disk}" to target {target} as LUN {lun}.'
             outcome = context.apply(edit, result)
         _explain_rescan(outcome, context)
-        return outcome
+        assert outcome.config is not None
+        path = disk_path(outcome.config.disks[disk], context.file)
+        return outcome.with_result(disk=disk, path=path, target=target, lun=lun)
 
     def _add_image(self, context: ActionContext, edit: ConfigEdit) -> str:
         """Add an image that is not in the config yet, and return the name of its disk."""
@@ -158,10 +169,13 @@ class Attach(Action):
             format_name=self.format,
             parent_folders=config.server.parent_folders,
             login=Login(config.server.ceph_conf, config.server.ceph_user),
+            ignore_children=self.ignore_children,
         )
         if self.name:
             warn_of_known_name(name, image, known, context.inform)
         add_disk(edit.document, name, new.path, new.block_size, self.format, new.size_bytes)
+        if self.ignore_children:
+            edit.document["disks"][name]["ignore_children"] = True
         if new.size_bytes is not None:
             if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
                 require_creatable(edit.draft()[1].disks[name], context.file)
@@ -201,7 +215,9 @@ class Detach(Action):
             if not context.dry_run:
                 record_image(name, disk, edit.config.server.state_dir)
             remove_disk(edit.document, name)
-            return context.apply(edit, f'Detached disk "{name}" ({disk.path}).', force=self.force)
+            result = f'Detached disk "{name}" ({disk.path}).'
+            outcome = context.apply(edit, result, force=self.force)
+        return outcome.with_result(disk=name, path=disk_path(disk, context.file))
 
 
 def explain_removal(name: str, disk: DiskConfig, context: ActionContext) -> None:
@@ -242,9 +258,10 @@ class AcceptDevice(Action):
         options = {"disk": name, "force": self.force, "dry_run": context.dry_run}
         response = context.ask(config, "accept_device", opens=[name], **options)
         device = response["device"]
+        facts = {"disk": name, "device": device}
         if context.dry_run:
             row = change(
                 "changed", f"disk {name}", [f"device: {device}"], response.get("users", ())
             )
-            return Outcome(changes=(row,), harmful=tuple(response.get("harmful", ())))
-        return Outcome((f'Accepted {device} as the device of disk "{name}".',))
+            return Outcome(changes=(row,), harmful=tuple(response.get("harmful", ())), result=facts)
+        return Outcome((f'Accepted {device} as the device of disk "{name}".',), result=facts)

@@ -35,13 +35,14 @@ class Rename(Action):
                 raise ControlError("a disk cannot be renamed while the server runs; stop it first")
             rename_disk(edit.document, disk, self.name)
             edit.draft()  # validates the name before the stored state is changed
+        facts = {"disk": self.name, "old_name": disk}
         if context.dry_run:
             require_unused_name(config, disk, self.name)
             details = [f"name: {disk} -> {self.name}"]
-            return Outcome(changes=(change("changed", f"disk {disk}", details),))
+            return Outcome(changes=(change("changed", f"disk {disk}", details),), result=facts)
         with renamed(config, disk, self.name) as state, context.edit() as edit:
             rename_disk(edit.document, disk, self.name)
             config = edit.write()
             if state is not None:
                 remember_luns(config, state)
-        return Outcome((f'Renamed disk "{disk}" to "{self.name}".',))
+        return Outcome((f'Renamed disk "{disk}" to "{self.name}".',), result=facts)

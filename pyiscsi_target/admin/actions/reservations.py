@@ -11,6 +11,7 @@ from ..command_line import command_line
 from ..control import ControlError, Json, NotRunning, ask
 from ..handlers.disks import report
 from ..inventory import current_status
+from ..names import initiator_name
 from ..schema import ReservationReport
 from .action import Action, Button, FormField, Text
 from .configs import full_initiator_name
@@ -60,9 +61,10 @@ class PurgeRegistrations(Action):
             disk: f"{count} registration{'' if count == 1 else 's'} of {name}"
             for disk, count in response["purged"].items()
         }
+        facts = {"initiator": name, "purged": response["purged"]}
         if not context.dry_run:
             lines = (f'Removed {count} from disk "{disk}".' for disk, count in counts.items())
-            return Outcome(tuple(lines))
+            return Outcome(tuple(lines), result=facts)
         context.explain(
             "Other initiators will be able to write to these disks. Make sure that this initiator"
             " is powered off or no longer uses them."
@@ -76,12 +78,12 @@ class PurgeRegistrations(Action):
             change("changed", f"disk {disk}", [f"{count} will be removed", *freed.get(disk, [])])
             for disk, count in counts.items()
         ]
-        return Outcome(changes=tuple(changes))
+        return Outcome(changes=tuple(changes), result=facts)
 
     def ask(self, context: ActionContext) -> Json:
         """Send the request. In the response, `purged` counts the registrations by disk."""
-        config, name = context.load(), self.initiator
-        if not name.lower().startswith(PREFIXES):
+        config, name = context.load(), initiator_name(self.initiator)
+        if not name.startswith(PREFIXES):
             disks = read_reservations(config)[0]
             names = {one["initiator"] for disk in disks for one in disk["registrations"]}
             name = full_initiator_name(name, names, config)

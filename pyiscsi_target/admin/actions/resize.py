@@ -11,13 +11,18 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ...config.edit import edit_config, set_size
+from ...config.edit import EnteredSize, edit_config, set_size
 from ...config.load import ConfigError, config_error
-from ...config.model import Config
-from ...config.values import format_size
-from ...storage.schemes import is_volatile
-from ..compatibility import OutdatedServer
-from ..control import ControlError
+from ...config.model import Config, DiskConfig
+from ...config.pipe import folder_of
+from ...config.values import format_size, parse_disk_size
+from ...storage.base import StorageError
+from ...storage.create import SECTOR_BYTES, ImageFormat
+from ...storage.images.orphans import unlocked
+from ...storage.schemes import image_path, is_volatile
+from ...storage.vhdx.header import read_headers
+from ...storage.vhdx.metadata import read_metadata, read_regions
+from ..control import ControlError, OutdatedServer
 from .action import SIZE, Action, Button, Disk, FormField, Text, requested_size
 from .configs import no_such_disk
 from .context import ActionContext, Outcome, change
@@ -42,7 +47,7 @@ class Resize(Action):
     size: Annotated[Text, SIZE, FormField("New size (currently {size_bytes})", "20 GiB")]
 
     def run(self, context: ActionContext) -> Outcome:
-        config, size = context.load(), requested_size(self.size, context)
+        config, entered = context.load(), requested_size(self.size, context)
         if self.disk not in config.disks:
             raise no_such_disk(config, context.file, self.disk)
         if is_volatile(config.disks[self.disk].path):
@@ -50,13 +55,16 @@ class Resize(Action):
                 "a RAM disk cannot be resized with this command; change its size in the config"
             )
             raise config_error(context.file, ("disks", self.disk), message)
+        size = in_whole_blocks(entered, _block_bytes(config.disks[self.disk], context.file))
         request = partial(
             context.ask, config, "resize", opens=[self.disk], disk=self.disk, size_bytes=size
         )
+        facts = {"disk": self.disk, "size_bytes": int(size)}
         if context.dry_run:
             checked = request(dry_run=True)
             check_sizes_in_config(context.file, config, {self.disk: size})
-            return self._preview(context, checked["before_bytes"], size, checked["initiators"])
+            preview = self._preview(context, checked["before_bytes"], size, checked["initiators"])
+            return preview.with_result(**facts, before_bytes=checked["before_bytes"])
         checked = {"initiators": []}
         with suppress(OutdatedServer):  # check first, or a bad size is reported as a config error
             checked = request(dry_run=True)
@@ -65,7 +73,7 @@ class Resize(Action):
         lines = [f'Resized disk "{self.disk}" to {format_size(size)}.']
         if checked["initiators"] and size > response["before_bytes"]:
             lines.append(_next_steps(checked["initiators"]))
-        return Outcome(tuple(lines))
+        return Outcome(tuple(lines)).with_result(**facts, before_bytes=response["before_bytes"])
 
     def _preview(
         self, context: ActionContext, old_bytes: int, new_bytes: int, initiators: list[str]
@@ -81,6 +89,28 @@ class Resize(Action):
         sessions = [f"{initiator} will be notified of the new size" for initiator in initiators]
         row = change("changed", f"disk {self.disk}", [f"size: {old} -> {new}"], sessions)
         return Outcome(changes=(row,))
+
+
+def in_whole_blocks(size_bytes: int, block_bytes: int) -> int:
+    """Round a size that was typed with a unit, such as 50GB, up as the config would round it."""
+    if isinstance(size_bytes, EnteredSize) and size_bytes % block_bytes:
+        return parse_disk_size(size_bytes.text, block_bytes)
+    return size_bytes
+
+
+def sector_bytes_of(image: Path, image_format: ImageFormat) -> int:
+    """Return the logical sector size that an image records. It may be in use. Blocking."""
+    if image_format is ImageFormat.VHDX:
+        # An image that cannot be read is reported when it is opened.
+        with suppress(OSError, StorageError), unlocked(image) as file:
+            regions = read_regions(file, read_headers(file).current)
+            return read_metadata(file, regions.metadata).logical_sector_bytes
+    return SECTOR_BYTES
+
+
+def _block_bytes(disk: DiskConfig, config: Path) -> int:
+    image = image_path(disk.path, folder_of(config))
+    return max(disk.block_size, sector_bytes_of(image, disk.image_format) if image else 0)
 
 
 def _next_steps(initiators: list[str]) -> str:

@@ -2,6 +2,7 @@
 
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -17,7 +18,7 @@ from ...storage.create import ImageFormat
 from ...storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ...storage.schemes import image_path, is_in_ceph
 from ...util.errors import UsageError
-from ..control import Json
+from ..control import Json, OutdatedServer
 from .action import Action, Button, Force, FormField, Text
 from .configs import no_such_disk
 from .context import ActionContext, Outcome, change
@@ -51,11 +52,15 @@ class _SnapshotAction(Action):
         config = context.load()
         images = images_with_snapshots(config, context.file, self.disks)
         sizes_bytes = self.new_sizes(config, images)
+        facts = {"snapshot": self.snapshot, "disks": [*images]}
         if not context.dry_run:
+            if sizes_bytes:  # wait for a busy disk before the config is locked
+                with suppress(OutdatedServer):
+                    self._ask(context, config, dry_run=True)
             with sizes_in_config(context.file, config, sizes_bytes):
                 self._ask(context, config)
             lines = (self.result.format(snapshot=self.snapshot, disk=disk) for disk in images)
-            return Outcome(tuple(lines))
+            return Outcome(tuple(lines), result=facts)
         response = self._ask(context, config, dry_run=True)
         check_sizes_in_config(context.file, config, sizes_bytes)
         if self.advice:
@@ -64,7 +69,9 @@ class _SnapshotAction(Action):
         changes = tuple(
             self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
         )
-        return Outcome(changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s))
+        return Outcome(
+            changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
+        )
 
     def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
         """Return the sizes to write to the config. Blocking. Raises StorageError."""
@@ -119,7 +126,7 @@ class Restore(_SnapshotAction):
     """
 
     command = "disk restore"
-    summary = "Revert disks to a snapshot."
+    summary = "Revert disks to a snapshot (not to a backup)."
     button = Button("image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore")
     result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
     advice = "To keep the current data, create a snapshot first."

@@ -10,8 +10,7 @@ from ...config.edit import add_target, remove_disk, remove_target, set_enabled
 from ...config.load import config_error
 from ...config.model import Config
 from ...disks.identities import record_image
-from ..compatibility import require_support
-from ..control import ControlError, NotRunning
+from ..control import ControlError, NotRunning, require_support
 from ..inventory import current_status
 from ..names import new_target_name
 from .access import initiator_entries
@@ -56,7 +55,8 @@ class AddTarget(Action):
             add_target(edit.document, name, allow)
             access = f"Allowed initiators: {', '.join(allow) or 'none'}."
             context.explain(access)
-            return context.apply(edit, f"Created target {name}. {access}")
+            outcome = context.apply(edit, f"Created target {name}. {access}")
+        return outcome.with_result(target=name, initiators=allow)
 
 
 class DisableTarget(Action):
@@ -84,6 +84,7 @@ class DisableTarget(Action):
                 raise ControlError(in_use)
             set_enabled(edit.document, target, False)
             outcome = context.apply(edit, f"Disabled target {target}.", force=self.force)
+        outcome = outcome.with_result(target=target)
         return outcome if in_use is None else replace(outcome, harmful=(in_use,))
 
 
@@ -110,7 +111,7 @@ class EnableTarget(Action):
         with context.edit() as edit:
             target = require_target(edit.config, context.file, self.name)
             set_enabled(edit.document, target, True)
-            return context.apply(edit, f"Enabled target {target}.")
+            return context.apply(edit, f"Enabled target {target}.").with_result(target=target)
 
 
 class RemoveTarget(Action):
@@ -140,4 +141,5 @@ class RemoveTarget(Action):
                     record_image(disk, config.disks[disk], config.server.state_dir)
                 remove_disk(edit.document, disk)
             result = f"Removed target {target}. Detached disks: {listed(disks)}."
-            return context.apply(edit, result, force=self.force)
+            outcome = context.apply(edit, result, force=self.force)
+        return outcome.with_result(target=target, disks=disks)

@@ -17,15 +17,34 @@ from .identity import new_identity
 from .images import check, compact, convert, create, info, merge, repair
 from .snapshots import snapshots
 
+_SECTIONS = {
+    "Disks in the config": (
+        "list",
+        "add",
+        "attach",
+        "clone",
+        "resize",
+        "rename",
+        "detach",
+        "accept-device",
+        "new-identity",
+    ),
+    "Snapshots": ("snapshot", "snapshots", "restore", "delete-snapshot"),
+    "Image files": ("create", "info", "convert", "check", "repair", "compact", "merge"),
+}
 
-@click.group(cls=Group)
+
+@click.group(cls=Group, sections=_SECTIONS)
 @click.pass_context
 def disk(context: click.Context) -> None:
     """Manage disks, snapshots and image files (VHDX, VHD and raw).
 
-    Commands with a --config option work while the server is running, except for `rename` and
-    `new-identity`. The other commands work on image files, which must not be in use; `info` and
-    `check` only require that nothing is writing to the image.
+    DISK is the name of a disk in the config, or an image file. If it could be either, it is the
+    file, unless you specify the config.
+
+    The commands for disks and snapshots work while the server is running, except for `rename` and
+    `new-identity`. The commands for image files require that the image is not in use; `info` and
+    `check` only require that nothing is writing to it.
     """
     # Without a handler, Python would print the log to stderr and duplicate the commands' output.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())

@@ -13,8 +13,10 @@ from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import state_to_change
 from ...scsi.identifiers import Identity
 from ...state.store import StateError, is_in_use
-from ..config_file import config_option
+from .. import completion
+from ..config_file import disk_config_argument
 from ..output import echo
+from ..results import add_result, json_result
 
 _NOTICE = (
     "Initiators will see these as new disks. Disconnect any that are still logged in first.",
@@ -24,9 +26,10 @@ _NOTICE = (
 
 
 @click.command(short_help="Give copied disks new serial numbers and WWNs.")
-@click.argument("disks", nargs=-1, metavar="[DISK]...")
+@disk_config_argument
+@click.argument("disks", nargs=-1, metavar="[DISK]...", shell_complete=completion.disks)
 @click.option("--all", "all_disks", is_flag=True, help="Select all disks in the config.")
-@config_option("The config that contains the disks. The server must be stopped.", required=True)
+@json_result
 def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     """Generate a new serial number and WWN for each DISK.
 
@@ -59,6 +62,9 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
             changed = regenerate_identities(chosen, state)
             known = KnownReservations(state, read_boot_id())
             reserved = [name for name in changed if known.load(name).registrations]
+    add_result(
+        disks={name: _describe(changed[name][1]) if name in changed else None for name in chosen}
+    )
     for name, disk in chosen.items():
         if name not in changed:
             echo(
@@ -74,6 +80,10 @@ def new_identity(disks: tuple[str, ...], all_disks: bool, config: Path) -> None:
     if changed:
         for line in _NOTICE:
             echo(line)
+
+
+def _describe(identity: Identity) -> dict[str, str | None]:
+    return {"serial": identity.serial, "wwn": identity.naa.hex().upper() if identity.naa else None}
 
 
 def _warn_of_configured_ids(name: str, disk: DiskConfig) -> None:

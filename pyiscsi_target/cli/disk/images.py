@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from ...admin.actions.resize import in_whole_blocks, sector_bytes_of
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault
 from ...storage.ceph.disk import CephDisk
@@ -23,13 +24,15 @@ from ...storage.images.in_ceph import describe_in_ceph, name_in_ceph, new_in_cep
 from ...storage.images.inspect import ImageDescription, describe_chain, mapped_shares
 from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
-from ...storage.images.source import FORMATS, open_source
+from ...storage.images.source import FORMATS
 from ...storage.open import open_image
 from ...storage.schemes import is_in_ceph
 from ...storage.truncation import why_incomplete
 from ...storage.vhd.check import FOOTER_MISSING
 from ...storage.vhd.disk import VhdDisk
 from ...storage.vhd.format import DYNAMIC_MAX_BYTES
+from .. import completion
+from ..config_file import image_config_argument
 from ..options import (
     DISK_SIZE,
     KINDS,
@@ -40,19 +43,21 @@ from ..options import (
     force_option,
     format_option,
     parent_folders_option,
-    path_argument,
     sector_size_option,
     warn_of_name,
 )
 from ..output import echo, echo_json, json_option, progress_bar
+from ..results import add_result, json_result
+from .by_name import find_image, image_argument
 
 EXIT_DAMAGED = 1
 
 # Create
 
 
-@click.command(short_help="Create a disk image.")
-@path_argument
+@click.command(short_help="Create an image file only, without serving it.")
+@image_config_argument
+@click.argument("path", type=ImagePath())
 @click.option(
     "--size",
     type=DISK_SIZE,
@@ -65,24 +70,36 @@ EXIT_DAMAGED = 1
     help="fixed: allocate all space now. dynamic (default): allocate space as data is written."
     " differencing (default with --parent): store only the differences from the parent.",
 )
-@click.option("--parent", type=ImagePath(), help="The parent of a differencing image.")
+@click.option(
+    "--parent",
+    "parent_name",
+    metavar="DISK",
+    shell_complete=completion.disks_or_files,
+    help="The parent of a differencing image: an image file, or a disk in CONFIG.",
+)
 @block_size_option
 @sector_size_option
 @format_option
 @force_option
 @parent_folders_option
+@json_result
 def create(
+    config: Path | None,
     path: Path,
     size: int | None,
     kind_name: str | None,
-    parent: Path | None,
+    parent_name: str | None,
     block_size: int,
     sector_size: int,
     format_name: str | None,
     force: bool,
     parent_folders: tuple[Path, ...],
 ) -> None:
-    """Create a raw, VHD or VHDX disk image at PATH."""
+    """Create a raw, VHD or VHDX disk image at PATH. The config is not changed."""
+    parent = None
+    if parent_name is not None:
+        found = find_image(parent_name, config, parent_folders)
+        parent, parent_folders = found.path, found.parent_folders
     kind = (
         KINDS[kind_name] if kind_name else ImageKind.DIFFERENCING if parent else ImageKind.DYNAMIC
     )
@@ -97,6 +114,8 @@ def create(
                 f"{path.name} must have the format of its parent,"
                 f" which is {format_of(parent).name.lower()}"
             )
+        if size is not None:
+            size = in_whole_blocks(size, sector_bytes_of(parent, image_format))
         create_child(
             path,
             parent,
@@ -110,12 +129,15 @@ def create(
             raise click.UsageError(f"a {kind.value} disk has no parent; remove --kind or --parent")
         if size is None:
             raise click.UsageError("--size is required")
+        size = in_whole_blocks(size, sector_size or SECTOR_BYTES)
         image = NewImage(image_format, kind, size, block_size, sector_size)
         create_image(path, image, overwrite=force)
         if image_format is ImageFormat.VHD and size > DYNAMIC_MAX_BYTES:
             most = DYNAMIC_MAX_BYTES >> 30
             limit = f"Hyper-V and QEMU cannot open a VHD larger than {most} GiB"
             echo(f"{path}: {limit}; use a .vhdx file", err=True)
+    add_result(path=path, format=image_format.name.lower(), kind=kind.value)
+    add_result(size_bytes=size, parent=parent)
     size_text = "" if size is None else f", {format_size(size)}"
     echo(f"{path}: {kind.value} {image_format.name.lower()}{size_text}")
     warn_of_name(path, image_format)
@@ -142,7 +164,7 @@ _SOURCE_FORMAT = "--source-format"
 
 
 @click.command(short_help="Convert a disk to another format or allocation type.")
-@click.argument("source", type=ImagePath(in_ceph=True))
+@image_argument("source")
 @click.argument("target", type=ImagePath(in_ceph=True))
 @click.option(
     "--kind",
@@ -164,8 +186,10 @@ _SOURCE_FORMAT = "--source-format"
 @parent_folders_option
 @ceph_conf_option
 @ceph_user_option
+@json_result
 def convert(
-    source: Path,
+    config: Path | None,
+    source: str,
     target: Path,
     kind_name: str,
     block_size: int,
@@ -179,28 +203,32 @@ def convert(
 ) -> None:
     """Copy the disk SOURCE to a new image TARGET, and verify the copy.
 
-    The copy of a differencing disk is a standalone image without parents. If the command fails or
-    is interrupted, TARGET is not created. SOURCE and TARGET may be Ceph images (rbd:POOL/IMAGE),
-    and SOURCE may be a Ceph snapshot (rbd:POOL/IMAGE@SNAPSHOT).
+    SOURCE is an image file or a disk in CONFIG. The copy of a differencing disk is a standalone
+    image without parents. If the command fails or is interrupted, TARGET is not created. SOURCE and
+    TARGET may be Ceph images (rbd:POOL/IMAGE), and SOURCE may be a Ceph snapshot
+    (rbd:POOL/IMAGE@SNAPSHOT).
     """
+    image = find_image(source, config, parent_folders, any_format=True, in_ceph=True)
     login = Login(ceph_conf, ceph_user)
     if (name := name_in_ceph(target)) is not None:
         is_dynamic = kind_name == ImageKind.DYNAMIC.value
         if not is_dynamic or any((block_size, sector_size, format_name, force)):
             options = "--kind, --block-size, --sector-size, --format and --force"
             raise click.UsageError(f"{options} do not apply to Ceph images")
-        disk = open_source(source, source_format, _SOURCE_FORMAT, parent_folders, login)
+        disk = image.open(source_format, _SOURCE_FORMAT, login)
         asyncio.run(_convert_to_ceph(disk, name, login))
+        add_result(path=str(target), format="rbd", kind=kind_name)
         echo(f"{target}: verified copy of {source}")
         return
     image_format = FORMATS[format_name] if format_name else format_of(target)
     wanted = NewImage(image_format, KINDS[kind_name], 0, block_size, sector_size)
     if force:
         require_no_orphans(target)
-    disk = open_source(source, source_format, _SOURCE_FORMAT, parent_folders, login)
+    disk = image.open(source_format, _SOURCE_FORMAT, login)
     if isinstance(disk, VhdDisk) and disk.may_be_incomplete:
         echo(f"{source}: warning: {FOOTER_MISSING}", err=True)
     asyncio.run(_convert(disk, target, wanted, force))
+    add_result(path=target, format=image_format.name.lower(), kind=kind_name)
     echo(f"{target}: {kind_name} {image_format.name.lower()}, verified copy of {source}")
     warn_of_name(target, image_format)
 
@@ -245,30 +273,32 @@ _SHADES = " ░▒▓█"
 
 
 @click.command(short_help="Show format, size, parents and allocation.")
-@click.argument("path", type=ImagePath(in_ceph=True))
+@image_argument("disk")
 @json_option
 @format_option
 @parent_folders_option
 @ceph_conf_option
 @ceph_user_option
 def info(
-    path: Path,
+    config: Path | None,
+    disk: str,
     as_json: bool,
     format_name: str | None,
     parent_folders: tuple[Path, ...],
     ceph_conf: Path | None,
     ceph_user: str,
 ) -> None:
-    """Show the format, size, parents and allocation of the image PATH.
+    """Show the format, size, parents and allocation of DISK.
 
-    PATH may be a Ceph image (rbd:POOL/IMAGE). The map shows which parts of the disk contain data,
-    in the image or in its parents.
+    DISK is an image file, a Ceph image (rbd:POOL/IMAGE) or a disk in CONFIG. The map shows which
+    parts of the disk contain data, in the image or in its parents.
     """
     # Fit the map on one line.
     width = shutil.get_terminal_size().columns - len("[] 100% mapped") - 1
     cells = MAP_CELLS if as_json else max(8, min(MAP_CELLS, width))
-    disk = open_source(path, format_name, "--format", parent_folders, Login(ceph_conf, ceph_user))
-    chain, shares = asyncio.run(_inspect(disk, cells))
+    found = find_image(disk, config, parent_folders, any_format=True, in_ceph=True)
+    path, store = found.path, found.open(format_name, "--format", Login(ceph_conf, ceph_user))
+    chain, shares = asyncio.run(_inspect(store, cells))
     if as_json:
         described = [_describe(image) for image in chain]
         mapped = [round(share, 4) for share in shares]
@@ -332,23 +362,29 @@ def bar(shares: list[float]) -> str:
 
 
 @click.command(short_help="Check an image for damage.")
-@path_argument
+@image_argument("disk")
 @json_option
 @format_option
 @parent_folders_option
 def check(
-    path: Path, as_json: bool, format_name: str | None, parent_folders: tuple[Path, ...]
+    config: Path | None,
+    disk: str,
+    as_json: bool,
+    format_name: str | None,
+    parent_folders: tuple[Path, ...],
 ) -> None:
-    """Check the image PATH and its parents for damage, without changing them.
+    """Check DISK, an image file or a disk in CONFIG, and its parents for damage. Changes nothing.
 
     Exit status: 0 if the image is intact (it may contain unused space), 1 if it is damaged.
     """
-    image_format = FORMATS[format_name] if format_name else None
-    _report(path, asyncio.run(check_image(path, parent_folders, image_format)), as_json=as_json)
+    image = find_image(disk, config, parent_folders, any_format=True)
+    image_format = FORMATS.get(format_name or image.format_name or "")
+    found = asyncio.run(check_image(image.path, image.parent_folders, image_format))
+    _report(image.path, found, as_json=as_json)
 
 
 @click.command(short_help="Repair the metadata of an image.")
-@path_argument
+@image_argument("disk")
 @click.option(
     "--accept-parent",
     is_flag=True,
@@ -356,12 +392,17 @@ def check(
     " know that the parent contains the right data.",
 )
 @parent_folders_option
-def repair(path: Path, accept_parent: bool, parent_folders: tuple[Path, ...]) -> None:
-    """Repair the metadata of the image PATH after a crash or a bad sector.
+@json_result
+def repair(
+    config: Path | None, disk: str, accept_parent: bool, parent_folders: tuple[Path, ...]
+) -> None:
+    """Repair the metadata of DISK, an image file or a disk in CONFIG, after a crash or a bad sector.
 
     This restores a damaged header or footer from its copy, and replays the log. It never changes or
     guesses data. Exit status: 0 if the image is now intact, 1 if some damage cannot be repaired.
     """
+    image = find_image(disk, config, parent_folders)
+    path, parent_folders = image.path, image.parent_folders
     found = before = asyncio.run(check_image(path, parent_folders))
     if accept_parent or any(finding.remedy is Remedy.REPAIR for finding in before):
         with Locks() as locks:
@@ -370,17 +411,19 @@ def repair(path: Path, accept_parent: bool, parent_folders: tuple[Path, ...]) ->
                 repair_image(path, parent_folders, accepts_parent=accept_parent, locks=locks)
             )
             found = asyncio.run(check_image(path, parent_folders, locks=locks))
-    for finding in before:
-        if finding not in found:
-            echo(f"{path}: repaired: {finding.text}")
+    repaired = [finding.text for finding in before if finding not in found]
+    for text in repaired:
+        echo(f"{path}: repaired: {text}")
+    add_result(path=path, repaired=repaired)
     _report(path, found, as_json=False)
 
 
 def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
     """Print the findings, and exit with an error if the image is damaged."""
     damaged = any(finding.remedy is not Remedy.COMPACT for finding in found)
+    listed = [{"text": one.text, "remedy": one.remedy.value} for one in found]
+    add_result(sound=not damaged, findings=listed)
     if as_json:
-        listed = [{"text": one.text, "remedy": one.remedy.value} for one in found]
         echo_json({"path": str(path), "sound": not damaged, "findings": listed})
     else:
         for finding in found:
@@ -397,28 +440,39 @@ def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:
 
 
 @click.command(short_help="Reduce the size of an image file.")
-@path_argument
+@image_argument("disk")
 @parent_folders_option
-def compact(path: Path, parent_folders: tuple[Path, ...]) -> None:
-    """Shrink the image file PATH by freeing blocks that contain only zeroes.
+@json_result
+def compact(config: Path | None, disk: str, parent_folders: tuple[Path, ...]) -> None:
+    """Shrink the image file of DISK by freeing blocks that contain only zeroes.
 
-    It is safe to interrupt the command.
+    DISK is an image file or a disk in CONFIG. It is safe to interrupt the command.
     """
+    image = find_image(disk, config, parent_folders)
+    path = image.path
     with progress_bar("compacting") as progress:
-        before = asyncio.run(compact_image(path, progress, parent_folders))
+        before = asyncio.run(compact_image(path, progress, image.parent_folders))
+    add_result(path=path, file_bytes=path.stat().st_size, before_bytes=before)
     echo(f"{path}: {format_size(path.stat().st_size)}, was {format_size(before)}")
 
 
 @click.command(short_help="Merge a differencing image into its parent.")
-@click.argument("child", type=ImagePath())
+@image_argument("child")
 @parent_folders_option
-def merge(child: Path, parent_folders: tuple[Path, ...]) -> None:
+@json_result
+def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> None:
     """Merge the differencing image CHILD into its parent, then delete CHILD.
 
-    The parent is resized to match CHILD. The parent must have no other children, and CHILD must
-    have none. If the command is interrupted, CHILD is still intact; run the command again.
+    CHILD is an image file or a disk in CONFIG. The parent is resized to match CHILD. The parent must
+    have no other children, and CHILD must have none. If the command is interrupted, CHILD is still
+    intact; run the command again.
     """
+    image = find_image(child, config, parent_folders)
     with progress_bar("merging") as progress:
-        parent = asyncio.run(merge_image(child, progress, parent_folders=parent_folders))
-        child.unlink()
-    echo(f"{child}: merged into {parent} and deleted")
+        parent = asyncio.run(merge_image(image.path, progress, parent_folders=image.parent_folders))
+        image.path.unlink()
+    add_result(path=image.path, parent=parent)
+    echo(f"{image.path}: merged into {parent} and deleted")
+    if image.disk is not None:
+        advice = "set its path to the parent and remove any differencing_of, or detach it"
+        echo(f'warning: disk "{image.disk}" still refers to the deleted file; {advice}', err=True)

@@ -11,13 +11,16 @@ from ...admin.control import Json
 from ...config.values import format_size
 from ...log import iso_time
 from ...storage.images.snapshots import Snapshot, list_snapshots
-from ..config_file import config_for_disks, config_option
+from .. import completion
+from ..config_file import config_for_disks, image_config_argument
 from ..output import echo, echo_json, json_option, local_time, print_table
 
 
 @click.command(short_help="List the snapshots of disks.")
-@click.argument("disks", nargs=-1, required=True, metavar="DISK...")
-@config_option("The config that defines DISK.", required=False)
+@image_config_argument
+@click.argument(
+    "disks", nargs=-1, required=True, metavar="DISK...", shell_complete=completion.disks_or_files
+)
 @json_option
 def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> None:
     """List the snapshots of each DISK, oldest first."""

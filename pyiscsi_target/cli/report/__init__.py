@@ -23,6 +23,7 @@ from ...util.threads import run_in_thread
 from ..config_file import config_argument
 from ..options import ImagePath
 from ..output import echo
+from ..results import add_result, json_result
 from . import parts
 from .secrets import Cleaner
 
@@ -37,6 +38,7 @@ Part = Callable[[], object]
 @click.option(
     "--output", type=ImagePath(), help="ZIP file to create.  [default: in the current directory]"
 )
+@json_result
 def report(config: Path, output: Path | None) -> None:
     """Create a support bundle to attach to a bug report.
 
@@ -74,6 +76,7 @@ def report(config: Path, output: Path | None) -> None:
     with new_file(path) as temporary, zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as file:
         for name, content in found.items():
             file.writestr(name, _text(name, cleaner.clean(content)))
+    add_result(path=path, files=[*found])
     echo(f"Created {path} with {', '.join(found)}.")
     echo(
         "It contains no secrets, but does contain names and addresses. Review it before sharing it."

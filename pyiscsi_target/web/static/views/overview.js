@@ -46,7 +46,7 @@ export function overviewView(context) {
 
 function tiles({ status, targets, disks, initiators }) {
   const all = [...disks.values()];
-  const known = [...initiators.values()].filter((one) => one.sessions.length || one.targets.size || !one.denied.length);
+  const connected = [...initiators.values()].filter((one) => one.sessions.length).length;
   const disabled = [...targets.values()].filter((one) => !one.enabled).length;
   const tile = (view, label, value, note) =>
     h("a.card.tile", { href: href(view) }, h("span.soft", label), h("b", value), h("span.soft", note));
@@ -54,7 +54,7 @@ function tiles({ status, targets, disks, initiators }) {
     tile("targets", "Targets", number(targets.size), disabled ? `${disabled} disabled` : count(sum([...targets.values()], (one) => one.luns.length), "LUN")),
     tile("disks", "Disks", number(all.length),
       `${bytes(sum(all, (one) => one.allocated_bytes))} of ${bytes(sum(all, (one) => one.size_bytes))} used`),
-    tile("initiators", "Initiators connected", `${known.filter((one) => one.sessions.length).length} of ${known.length}`,
+    tile("initiators", "Initiators connected", `${connected} of ${connected + status.missing.length}`,
       count(status.sessions.length, "session")),
     tile("disks", "IOPS", number(sum(all, iopsOf)), `${bytes(sum(all, throughputOf))}/s`));
 }

@@ -1,0 +1,94 @@
+"""Lets the commands for image files take the name of a disk instead."""
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ...admin.actions.configs import listed
+from ...config.load import config_error, load_config
+from ...config.pipe import folder_of
+from ...storage.base import BackingStore, StorageError, StorageFault
+from ...storage.ceph.image import Login
+from ...storage.create import format_of
+from ...storage.images.source import open_source
+from ...storage.schemes import image_path, is_in_ceph, without_filters
+from .. import completion
+from ..config_file import config_for_disks, image_config_argument
+from ..options import ImagePath
+from ..output import echo
+from ..results import add_result
+
+
+def image_argument(name: str) -> Callable[[Any], Any]:
+    """Add CONFIG, and an argument for `find_image`. It stays text, so `./data` is always a file."""
+    argument = click.argument(name, shell_complete=completion.disks_or_files)
+    return lambda command: image_config_argument(argument(command))
+
+
+@dataclass(frozen=True, slots=True)
+class Image:
+    """An image, with the settings that are needed to open it."""
+
+    path: Path
+    parent_folders: tuple[Path, ...]
+    format_name: str | None = None
+    """The format, if the file extension does not determine it."""
+    login: Login | None = None
+    """For a Ceph image in a config, the server's Ceph settings."""
+    disk: str | None = None
+    """The name of the disk, if the image was specified by name."""
+
+    def open(self, format_name: str | None, option: str, login: Login) -> BackingStore:
+        """Open the image read-only, with the settings from the command line. See `open_source`."""
+        format_name = format_name or self.format_name
+        if self.login is not None and login == Login():
+            login = self.login
+        return open_source(self.path, format_name, option, self.parent_folders, login)
+
+
+def find_image(
+    name: str,
+    file: Path | None,
+    parent_folders: Sequence[Path],
+    *,
+    any_format: bool = False,
+    in_ceph: bool = False,
+) -> Image:
+    """Return the image that `name` refers to: a file, or a disk in the config `file`.
+
+    An existing file wins unless the config is on the command line. `any_format` and `in_ceph` say
+    whether the command supports a disk's `format` key and Ceph images. Raises ExpectedError.
+    """
+    if file is None and not is_in_ceph(name):
+        file = config_for_disks([name])
+    if file is None:
+        return Image(_as_path(name, in_ceph), tuple(parent_folders))
+    config = load_config(file)
+    if (disk := config.disks.get(name)) is None:
+        if os.path.lexists(name) or is_in_ceph(name):
+            return Image(_as_path(name, in_ceph), (*parent_folders, *config.server.parent_folders))
+        message = f"no such file, and no such disk in {file}, which has: {listed(config.disks)}"
+        raise StorageError(StorageFault.MISSING, f"{name}: {message}")
+    add_result(config=file, disk=name)
+    if in_ceph and is_in_ceph(disk.path):
+        login = Login(config.server.ceph_conf, config.server.ceph_user)
+        return Image(Path(without_filters(disk.path)), (), login=login, disk=name)
+    path = image_path(disk.path, folder_of(file))
+    if path is None:
+        raise config_error(file, ("disks", name), f"has no image file; its path is {disk.path}")
+    if not any_format and disk.image_format is not format_of(path):
+        # Initiators can write anything to a raw disk, so it must never be opened as a VHD or VHDX.
+        message = f"this command requires a file whose extension matches its format: {path}"
+        raise config_error(file, ("disks", name), message)
+    echo(f'Disk "{name}" is {path}.', err=True)
+    folders = disk.parent_folders((*parent_folders, *config.server.parent_folders))
+    return Image(path, folders, disk.format, disk=name)
+
+
+def _as_path(name: str, in_ceph: bool) -> Path:
+    path: Path = ImagePath(in_ceph=in_ceph).convert(name, None, click.get_current_context())
+    return path
