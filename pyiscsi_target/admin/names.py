@@ -102,7 +102,8 @@ def expand_name(
 def initiator_name(text: str) -> str:
     """Normalize what a user typed to refer to a known initiator. Raises ValueError if it is empty.
 
-    The result may be a short name. It is not validated, because a denied initiator can have any name.
+    The result may be a short name. It is not validated, because a denied initiator may have any
+    name.
     """
     if not text.strip():
         raise ValueError("must not be empty")

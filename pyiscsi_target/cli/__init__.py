@@ -23,7 +23,7 @@ from .output import inform, prepare_output
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
 # order, starting with those that a new user needs.
 _COMMANDS = {
-    "Set up and run the server": {
+    "Server Commands": {
         "serve": "Run the server.",
         "init": "Create a config file.",
         "check": "Check a config file without starting the server.",
@@ -33,7 +33,7 @@ _COMMANDS = {
         "service": "Install or remove the Windows service.",
         "move": "Fail over to the standby gateway.",
     },
-    "Manage disks and access": {
+    "Disk and Access Commands": {
         "disk": "Manage disks, snapshots and image files.",
         "target": "Manage targets and their CHAP secrets.",
         "allow": "Allow initiators, or list the denied logins.",
@@ -41,19 +41,20 @@ _COMMANDS = {
         "initiator": "List initiators, and dismiss denied logins.",
         "reservations": "Show or remove persistent reservations.",
     },
-    "Monitor": {
+    "Monitoring Commands": {
         "status": "Show sessions, disks, reservations and alerts.",
         "web": "Print the URL of the web UI, with its access token.",
         "events": "Show the server's recent log events.",
         "notify": "Send a test notification.",
         "report": "Create a support bundle (secrets excluded).",
     },
-    "Back up and restore": {
+    "Backup Commands": {
         "backup": "Back up the disks, the config and the state.",
+        "schedule": "Create, list, run and remove backup jobs.",
         "backups": "List, verify and delete backups, or restore one disk.",
         "restore": "Restore a whole server from a backup.",
     },
-    "Test": {
+    "Test Commands": {
         "validate": "Check whether a target is ready for a cluster.",
         "bench": "Benchmark a disk, or compare two.",
         "fault": "Inject latency and errors into disks.",

@@ -50,8 +50,8 @@ def allow(
 
     INITIATOR is an iSCSI name, the short name of a known initiator, the DNS name of a Windows node,
     a pattern, an IP address or a network. Microsoft's forms IQN:NAME, IPAddress:ADDRESS,
-    IPv6Address:ADDRESS and DNSName:HOST are accepted too. A DNS name is not looked up; it stands for
-    the default IQN of that Windows computer. A running server applies the change immediately.
+    IPv6Address:ADDRESS and DNSName:HOST are accepted too. A DNS name is not looked up; it stands
+    for the default IQN of that Windows computer. A running server applies the change immediately.
 
     Without INITIATOR, list the logins that the running server has denied, oldest first. This
     includes discovery sessions that found no target.

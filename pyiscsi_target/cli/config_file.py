@@ -68,7 +68,7 @@ def find_config() -> Path | None:
 
 
 def environment_config() -> Path | None:
-    """Return and report the config that the environment specifies, for commands that never guess."""
+    """Return and report the config in the environment, for commands that never guess."""
     config = _from_environment()
     return config and _report(config)
 
@@ -78,7 +78,7 @@ def default_config(context: click.Context | None = None) -> Path:
     found = _candidates()
     if len(found) == 1:
         return _report(found[0])
-    why = f"There is no {DEFAULT_CONFIG} in the current directory"
+    why = f"Missing argument 'CONFIG'. There is no {DEFAULT_CONFIG} in the current directory"
     if found:
         why = f"The current directory has several configs: {listed([*map(str, found)])}"
     raise click.UsageError(f"{why}. Specify one with --config or {CONFIG_VARIABLE}.", context)
@@ -183,6 +183,10 @@ class _ConfigArgument(click.Argument):
     The arguments are parsed twice, with and without CONFIG, and `is_given` picks one result.
     """
 
+    def __init__(self, *args: Any, needs_config: bool, **extra: Any) -> None:
+        super().__init__(*args, **extra)
+        self.needs_config = needs_config
+
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
         super().add_to_parser(parser, ctx)
         parse = parser.parse_args
@@ -210,7 +214,11 @@ class _ConfigArgument(click.Argument):
         too_many: bool,
     ) -> bool:
         """Return whether the first argument is CONFIG. `too_many`: otherwise one is left over."""
-        return too_many or names_config(with_config["config"])
+        if too_many or names_config(with_config["config"]):
+            return True
+        # Without any default, a command line that is complete with it has a misspelled CONFIG.
+        needs_config = self.needs_config and not ctx.resilient_parsing
+        return needs_config and not _candidates() and _is_complete(ctx, with_config)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
         """Complete the next argument instead, if it has a match, because CONFIG is optional."""
@@ -303,7 +311,12 @@ def _config_parameters(
         return config
 
     argument = click.argument(
-        "config", cls=cls, type=ConfigPath(), required=False, callback=resolve
+        "config",
+        cls=cls,
+        needs_config=required,
+        type=ConfigPath(),
+        required=False,
+        callback=resolve,
     )
     return lambda command: argument(config_option()(command))
 

@@ -17,6 +17,7 @@ from .disks import AcceptDevice, Attach, CreateDisk, Detach
 from .rename import Rename
 from .reservations import PurgeRegistrations
 from .resize import Resize
+from .schedule import AddJob, RemoveJob, RunJob
 from .snapshots import DeleteSnapshot, Restore, TakeSnapshot
 from .targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
 
@@ -45,7 +46,10 @@ AnyAction = Annotated[
     | VerifyBackups
     | RestoreDisk
     | DeleteBackup
-    | ForgetDestination,
+    | ForgetDestination
+    | AddJob
+    | RunJob
+    | RemoveJob,
     Field(discriminator="action"),
 ]
 ACTIONS: tuple[type[Action], ...] = get_args(get_args(AnyAction)[0])

@@ -18,7 +18,7 @@ from .images import check, compact, convert, create, info, merge, repair
 from .snapshots import snapshots
 
 _SECTIONS = {
-    "Disks in the config": (
+    "Disk Commands": (
         "list",
         "add",
         "attach",
@@ -29,8 +29,8 @@ _SECTIONS = {
         "accept-device",
         "new-identity",
     ),
-    "Snapshots": ("snapshot", "snapshots", "restore", "delete-snapshot"),
-    "Image files": ("create", "info", "convert", "check", "repair", "compact", "merge"),
+    "Snapshot Commands": ("snapshot", "snapshots", "restore", "delete-snapshot"),
+    "Image File Commands": ("create", "info", "convert", "check", "repair", "compact", "merge"),
 }
 
 

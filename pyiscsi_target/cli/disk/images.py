@@ -396,7 +396,7 @@ def check(
 def repair(
     config: Path | None, disk: str, accept_parent: bool, parent_folders: tuple[Path, ...]
 ) -> None:
-    """Repair the metadata of DISK, an image file or a disk in CONFIG, after a crash or a bad sector.
+    """Repair the metadata of DISK, an image file or a disk in CONFIG, after a crash or bad sector.
 
     This restores a damaged header or footer from its copy, and replays the log. It never changes or
     guesses data. Exit status: 0 if the image is now intact, 1 if some damage cannot be repaired.
@@ -463,9 +463,9 @@ def compact(config: Path | None, disk: str, parent_folders: tuple[Path, ...]) ->
 def merge(config: Path | None, child: str, parent_folders: tuple[Path, ...]) -> None:
     """Merge the differencing image CHILD into its parent, then delete CHILD.
 
-    CHILD is an image file or a disk in CONFIG. The parent is resized to match CHILD. The parent must
-    have no other children, and CHILD must have none. If the command is interrupted, CHILD is still
-    intact; run the command again.
+    CHILD is an image file or a disk in CONFIG. The parent is resized to match CHILD. The parent
+    must have no other children, and CHILD must have none. If the command is interrupted, CHILD is
+    still intact; run the command again.
     """
     image = find_image(child, config, parent_folders)
     with progress_bar("merging") as progress:

@@ -216,8 +216,8 @@ def test_the_config_has_the_larger_size_before_the_disk(tmp_path, monkeypatch):
     done("snapshot", "large", "data", "--config", config)
     done("resize", "data", MIB, "--config", config)
     done("restore", "large", "data", "--config", config)
-    # Each resize is checked first.
-    expected = [(2, 2), (3, 3), (3, 3), (3, 3), (3, 1), (3, 3)]
+    # Each resize and restore is checked first.
+    expected = [(2, 2), (3, 3), (3, 3), (3, 3), (3, 1), (1, 1), (3, 3)]
     assert sizes == [(before * MIB, after * MIB) for before, after in expected]
 
 
