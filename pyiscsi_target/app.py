@@ -203,6 +203,7 @@ class Application:
         self._background.start(sample_loop_lag(self.status.measure))
         self._background.start(self.status.problems.notifier.run())
         self.status.backup_jobs = self._schedule.report
+        self.status.problems.with_jobs = self._schedule.problems
         await self._schedule.start(state.local)
         await self._start_control()
         self._background.start(self.connections.watch())

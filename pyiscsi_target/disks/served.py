@@ -98,7 +98,7 @@ class ServedDisks:
 
     def together(self, names: Collection[str] | None = None) -> AbstractContextManager[None]:
         """The blocking form of `opening_together`. Raises StateError."""
-        return self._records.together()
+        return self._records.together(names)
 
     def use_state(self, state: StateRouter) -> None:
         self._state = state

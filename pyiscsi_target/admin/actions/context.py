@@ -3,12 +3,13 @@
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from ...config.edit import ConfigEdit, edit_config
 from ...config.load import load_config
 from ...config.model import Config
+from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan
 from ..control import ControlError, Json, NotRunning, ask_for_change
 from ..offline import change_disks
@@ -58,10 +59,13 @@ class Outcome:
 
 
 def change(
-    action: str, what: str, details: Sequence[str] = (), sessions: Sequence[str] = ()
+    action: str,
+    subject: Subject | str,
+    details: Sequence[Detail] = (),
+    sessions: Sequence[str] = (),
 ) -> Json:
     """Return an entry for `Outcome.changes`."""
-    return {"action": action, "what": what, "details": [*details], "sessions": [*sessions]}
+    return Change(action, subject, tuple(details), tuple(sessions)).report()
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,10 +158,10 @@ class ActionContext:
                 raise
             unused = dict.fromkeys(edit.config.disks, DiskUse(None))
             plan = make_plan(edit.config, config, unused, ())
-            return Outcome(config=config, changes=tuple(map(asdict, plan.changes)))
+            return Outcome(config=config, changes=tuple(one.report() for one in plan.changes))
         if response["problems"]:
             raise self._rejected(response["problems"])
-        harmful = tuple(map(_describe, response["harmful"]))
+        harmful = tuple(response.get("reasons") or map(_describe, response["harmful"]))
         return Outcome(config=config, changes=tuple(response["changes"]), harmful=harmful)
 
     def _request_reload(self, config: Config, **options: object) -> Json:

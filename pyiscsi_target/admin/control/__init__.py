@@ -8,10 +8,11 @@ Released container health checks import `ask` from here.
 """
 
 from .client import Incoming, ask, ask_for_change, asking, require_support
-from .messages import ControlError, Json, NotRunning, OutdatedServer, answer_in
+from .messages import OR_FORCE, ControlError, Json, NotRunning, OutdatedServer, answer_in
 from .transition import Handler, LongAnswer, one_at_a_time
 
 __all__ = [
+    "OR_FORCE",
     "ControlError",
     "Handler",
     "Incoming",

@@ -7,6 +7,9 @@ from ...util.errors import ExpectedError
 
 Json = dict[str, Any]
 
+OR_FORCE = ", or use --force"
+"""Ends each reason why a request needs `force`. The web UI shows a check box instead."""
+
 
 class ControlError(ExpectedError):
     """A request was rejected, or the connection failed. The message is for the operator."""

@@ -15,7 +15,7 @@ from ...server.access.denied_logins import DeniedLogins
 from ...storage.base import StorageError
 from ...storage.images.orphans import NO_IMAGES, Images
 from ...storage.images.snapshots import COPY_LIMIT_BYTES
-from ..control import ControlError, Json
+from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import (
     AcceptDeviceRequest,
@@ -189,14 +189,14 @@ def _reasons_against(device: NewDevice, unit: LogicalUnit) -> Iterator[str]:
     if device.owner is not None:
         yield (
             f'{device.description} is recorded as the device of disk "{device.owner}", so disk'
-            f' "{unit.name}" would expose that disk\'s data; correct the path in the config, or use'
-            " --force if you have reassigned the device"
+            f' "{unit.name}" would expose that disk\'s data; unless you have reassigned the'
+            f" device, correct the path in the config{OR_FORCE}"
         )
     if device.replaces_open and (initiators := initiators_of(unit)):
         yield (
             f'disk "{unit.name}" is still served from the old device and is in use by'
             f" {' and '.join(initiators)}, so a copy may lack recent writes; disconnect the"
-            " initiators and copy the data again, or use --force"
+            f" initiators and copy the data again{OR_FORCE}"
         )
 
 

@@ -1,8 +1,9 @@
 """The `reload` request: read the config file again and apply it.
 
 The response lists the `changes`, whether they were `applied`, and what prevented that: `problems`
-in the file, or `harmful` changes, which need `force`. `errors` lists what is not working yet, such
-as hung disks. Everything is also logged, because a reload triggered by a signal has no client.
+in the file, or `harmful` changes, which need `force` and which `reasons` repeats without their
+locations. `errors` lists what is not working yet, such as hung disks. Everything is also logged,
+because a reload triggered by a signal has no client.
 """
 
 import logging
@@ -23,7 +24,7 @@ from ...server.reload.reloader import HarmfulReload, Reloader
 from ...state.store import StateError
 from ...storage.base import StorageError
 from ...util.threads import run_in_thread
-from ..control import ControlError, Json
+from ..control import OR_FORCE, ControlError, Json
 from ..control.requests import ReloadRequest
 
 _log = logging.getLogger(__name__)
@@ -38,7 +39,7 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
     try:
         config = await run_in_thread(partial(load_config, file))
     except ConfigError as error:
-        return _answer(file, problems=error.problems, logs=not dry_run)
+        return _response(file, problems=error.problems, logs=not dry_run)
     plan = await reloader.plan(config)
     errors: list[str] = []
     applied = not (dry_run or plan.impossible or (plan.harmful and not force))
@@ -50,11 +51,12 @@ async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) 
         except (PortalError, StateError, StorageError) as error:
             log_event(_log, logging.ERROR, "reload_failed", file=file, reason=error)
             raise ControlError(f"nothing has changed: {error}") from error
-    return _answer(
+    harmful = [] if force else [(key, text + OR_FORCE) for key, text in plan.harmful]
+    return _response(
         file,
         plan,
         problems=await _locate(plan.impossible, config, file),
-        harmful=await _locate(plan.harmful, config, file) if not force else [],
+        harmful=await _locate(harmful, config, file),
         errors=errors,
         applied=applied,
         logs=not dry_run,
@@ -67,6 +69,12 @@ def _require_same_file(wanted: str | None, file: Path) -> None:
             raise ControlError(f"the server was started with {file}, not with {wanted}")
 
 
+def _reason(harmful: Message) -> str:
+    """Describe a harmful change without referring to the config file."""
+    (table, name, *_), text = harmful
+    return f'{"disk" if table == "disks" else "target"} "{name}" {text}{OR_FORCE}'
+
+
 async def _locate(messages: Sequence[Message], config: Config, file: Path) -> list[Problem]:
     """Add line numbers to the messages."""
     if not messages:
@@ -74,7 +82,7 @@ async def _locate(messages: Sequence[Message], config: Config, file: Path) -> li
     return await run_in_thread(partial(warnings_of, config, file, lambda _: messages))
 
 
-def _answer(
+def _response(
     file: Path,
     plan: Plan | None = None,
     *,
@@ -84,7 +92,7 @@ def _answer(
     applied: bool = False,
     logs: bool,
 ) -> Json:
-    changes = [asdict(change) for change in plan.changes] if plan is not None else []
+    changes = plan.changes if plan is not None else ()
     if logs:
         for problem in (*problems, *harmful):
             log_event(_log, logging.WARNING, "reload_refused", file=file, **asdict(problem))
@@ -95,16 +103,18 @@ def _answer(
                 _log,
                 logging.INFO,
                 "config_changed",
-                what=f"{change['what']} {change['action']}",
-                details="; ".join(change["details"]) or None,
-                sessions="; ".join(change["sessions"]) or None,
+                what=f"{change.what} {change.action}",
+                details="; ".join(map(str, change.details)) or None,
+                sessions="; ".join(change.sessions) or None,
+                summary=". ".join(change.description("was")),
             )
         if applied:
             log_event(_log, logging.INFO, "reloaded", file=file)
     return {
         "applied": applied,
-        "changes": changes,
+        "changes": [change.report("was" if applied else "will be") for change in changes],
         "problems": [asdict(problem) for problem in problems],
         "harmful": [asdict(problem) for problem in harmful],
+        "reasons": [_reason(one) for one in plan.harmful] if plan is not None and harmful else [],
         "errors": list(errors),
     }

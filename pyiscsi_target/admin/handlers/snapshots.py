@@ -26,7 +26,7 @@ from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotCh
 from ...storage.images.snapshot_deletion import delete_snapshot, require_deletable
 from ...storage.images.snapshots import COPY_LIMIT_BYTES, snapshot_path, snapshot_size
 from ...util.threads import run_in_thread, shielded
-from ..control import ControlError, Json
+from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import SnapshotRequest
 
@@ -202,17 +202,12 @@ class SnapshotRequests:
         unit = self._disks.units[disk]
         initiators = initiators_of(unit)
         if not initiators and self._disks.by_name[disk].tracker.is_being_copied:
-            return (
-                f'disk "{disk}" is being backed up; wait, or use --force and the backup will fail'
-            )
+            return f'disk "{disk}" is being backed up, and the backup would fail; wait{OR_FORCE}'
         if not initiators:
             return None
         owners = [host for host in initiators if host in reserved_by(unit)]
         who = f"{owners[0]}, which has reserved it" if owners else " and ".join(initiators)
-        return (
-            f'disk "{disk}" is in use by {who}; disconnect it first, or use --force and then'
-            " rescan the disk on each initiator"
-        )
+        return f'disk "{disk}" is in use by {who}; disconnect it first{OR_FORCE}'
 
 
 @asynccontextmanager

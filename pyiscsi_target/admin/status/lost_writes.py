@@ -21,6 +21,7 @@ from ...state.store import Document, StateError, StateStore
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import Json
+from ..control.requests import InitiatorRequest
 
 DOCUMENT = "hosts"
 KEPT_S = 60.0  # after a session ends; by then, Linux has written back its cached data
@@ -97,9 +98,9 @@ class LostWrites:
         except StateError as error:
             log_event(_log, logging.WARNING, "hosts_not_stored", reason=error)
 
-    async def answer_checked(self, request: Json) -> Json:
+    async def answer_checked(self, request: InitiatorRequest) -> Json:
         """Clear the alert of an `initiator`, and return whether one was `reported`."""
-        return {"reported": self._lost_at.pop(str(request.get("initiator")), None) is not None}
+        return {"reported": self._lost_at.pop(request.initiator, None) is not None}
 
 
 def _later_than(time_s: float, events: dict[str, float]) -> dict[str, float]:

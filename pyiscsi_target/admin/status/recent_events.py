@@ -5,6 +5,7 @@ from collections import deque
 
 from ...log import RateLimitFilter, fields_of
 from ..control import Json
+from ..control.requests import EventsRequest
 from ..schema import Event
 
 EVENTS_MAX = 500
@@ -46,7 +47,6 @@ class RecentEvents(logging.Handler):
     def last(self, count: int) -> list[Event]:
         return self.later_than(max(0, self._count - count))
 
-    async def answer(self, request: Json) -> Json:
+    async def answer(self, request: EventsRequest) -> Json:
         """Return the events after number `after`. Clients poll this to follow the log."""
-        after = request.get("after")
-        return {"events": self.later_than(after if isinstance(after, int) else 0)}
+        return {"events": self.later_than(request.after)}

@@ -28,7 +28,7 @@ from ...config.model import (
     TargetLimits,
 )
 from ...config.pipe import folder_of
-from ...server.reload.plan import SECRET_KEYS
+from ...server.reload.change import SECRET_KEYS
 from ...util.os_errors import reason
 from ...util.user_text import decode_text
 

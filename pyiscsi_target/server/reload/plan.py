@@ -7,16 +7,15 @@ with an `Effect`.
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, Literal
 
 from pydantic import BaseModel
 
 from ...config.fields import Effect, keys_with
 from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
-from ...config.values import format_size
 from ...disks.changes import reopens
 from ..access.acl import ConfiguredTargets
+from .change import Change, Detail, Subject, compare
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,16 +37,6 @@ class DiskUse:
     initiators: tuple[str, ...] = ()
     reserved: bool = False
     is_replaced: bool = False  # a different file is now at its path
-
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """One difference. `details` describes it, and `sessions` lists the affected initiators."""
-
-    action: Literal["added", "changed", "removed"]
-    what: str
-    details: tuple[str, ...] = ()
-    sessions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +106,7 @@ def _remapped(fates: _Fates) -> Iterator[Message]:
             yield (
                 ("targets", session.target, "luns"),
                 f"maps a different disk to a LUN that {session.initiator} uses or has used, which"
-                " it may not notice; use another LUN, log the initiator out, or use --force",
+                " it may not notice; use another LUN or log the initiator out",
             )
 
 
@@ -125,25 +114,25 @@ def _remapped(fates: _Fates) -> Iterator[Message]:
 
 
 def _server(before: Config, after: Config) -> Iterator[Change]:
-    if details := differences(before.server, after.server):
+    if details := compare(before.server, after.server):
         yield Change("changed", "server", details)
 
 
 def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iterator[Change]:
     for name in before.disks:
         if name not in after.disks:
-            yield Change("removed", f"disk {name}", sessions=disks[name].initiators)
+            yield Change("removed", Subject("disk", name), sessions=disks[name].initiators)
     for name, disk in after.disks.items():
         if name not in before.disks:
-            yield Change("added", f"disk {name}", (disk.path,))
+            yield Change("added", Subject("disk", name), (disk.path,))
             continue
-        details = differences(before.disks[name], disk)
+        details: tuple[Detail, ...] = compare(before.disks[name], disk)
         if disks[name].is_replaced:
             details = (*details, f"{disk.path} is now a different file")
         if details:
             if _needs_reopening(before, disk, name, disks[name]):
                 details = (*details, "requires reopening the disk")
-            yield Change("changed", f"disk {name}", details, disks[name].initiators)
+            yield Change("changed", Subject("disk", name), details, disks[name].initiators)
 
 
 def _targets(before: Config, after: Config, fates: _Fates) -> Iterator[Change]:
@@ -155,58 +144,29 @@ def _targets(before: Config, after: Config, fates: _Fates) -> Iterator[Change]:
     for name in {**before.targets, **after.targets}:
         sessions = tuple(touched.get(name, ()))
         if name not in after.targets:
-            yield Change("removed", f"target {name}", sessions=sessions)
+            yield Change("removed", Subject("target", name), sessions=sessions)
         elif name not in before.targets:
-            yield Change("added", f"target {name}")
-        elif details := differences(before.targets[name], after.targets[name]):
-            yield Change("changed", f"target {name}", details, sessions)
+            yield Change("added", Subject("target", name))
+        elif details := compare(before.targets[name], after.targets[name]):
+            yield Change("changed", Subject("target", name), details, sessions)
 
 
 def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
     for name in {**before.backup_jobs, **after.backup_jobs}:
         old, new = before.backup_jobs.get(name), after.backup_jobs.get(name)
         if new is None:
-            yield Change("removed", f"backup job {name}")
+            yield Change("removed", Subject("backup job", name))
         elif old is None:
             kept = f"keeps {new.keep} copies of each disk" if new.keep else "deletes nothing"
-            yield Change("added", f"backup job {name}", (str(new.destination), new.schedule, kept))
-        elif details := differences(old, new):
-            yield Change("changed", f"backup job {name}", details)
-
-
-SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential
+            yield Change(
+                "added", Subject("backup job", name), (str(new.destination), new.schedule, kept)
+            )
+        elif details := compare(old, new):
+            yield Change("changed", Subject("backup job", name), details)
 
 
 def differences(before: BaseModel, after: BaseModel) -> tuple[str, ...]:
-    """Describe the differences between two config tables, without revealing secrets."""
-    return tuple(
-        f"{field.alias or key}"
-        + ("" if key in SECRET_KEYS else _difference(getattr(before, key), getattr(after, key)))
-        for key, field in type(before).model_fields.items()
-        if getattr(before, key) != getattr(after, key)
-    )
-
-
-def _difference(before: Any, after: Any) -> str:
-    if isinstance(before, dict) and isinstance(after, dict):
-        before = [f"{key} = {value}" for key, value in before.items()]
-        after = [f"{key} = {value}" for key, value in after.items()]
-    if isinstance(before, list | tuple) and isinstance(after, list | tuple):
-        old, new = list(map(str, before)), list(map(str, after))
-        changed = [f"-{one}" for one in old if one not in new]
-        changed += [f"+{one}" for one in new if one not in old]
-        return f": {', '.join(changed)}" if changed else ""
-    if isinstance(before, BaseModel) or isinstance(after, BaseModel):
-        return ""
-    return f": {_value(before)} -> {_value(after)}"
-
-
-def _value(value: object) -> str:
-    if isinstance(value, int) and value >= 1 << 20:  # only sizes are that large
-        return format_size(value)
-    if isinstance(value, bool):
-        return str(value).lower()
-    return "not set" if value is None else str(value)
+    return tuple(map(str, compare(before, after)))
 
 
 # Obstacles
@@ -246,9 +206,9 @@ def _in_use(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Iter
         does = "would be removed" if disk is None else "would be replaced"
         if use.initiators:
             who = ", ".join(use.initiators)
-            yield ("disks", name), f"{does}, but is in use by {who}; log out first, or use --force"
+            yield ("disks", name), f"{does}, but is in use by {who}; log out first"
         elif use.reserved:
-            yield ("disks", name), f"{does}, but is reserved; release it, or use --force"
+            yield ("disks", name), f"{does}, but is reserved; release it first"
 
 
 def _needs_reopening(before: Config, after: DiskConfig, name: str, use: DiskUse) -> bool:

@@ -52,8 +52,8 @@ class _Entry:
 class Previews:
     """The recent previews, by ID."""
 
-    def __init__(self, site: ActionContext) -> None:
-        self.site = site
+    def __init__(self, context: ActionContext) -> None:
+        self.context = context
         self._entries: dict[str, _Entry] = {}
         self._changing = asyncio.Lock()
 
@@ -74,13 +74,15 @@ class Previews:
     async def _dry_run(self, action: Action) -> Preview:
         def run() -> Preview:
             notes: list[str] = []
-            site = replace(self.site, dry_run=True, inform=lambda level, text: notes.append(text))
+            context = replace(
+                self.context, dry_run=True, inform=lambda level, text: notes.append(text)
+            )
             try:
-                config_hash = sha256(site.file.read_bytes()).hexdigest()
+                config_hash = sha256(context.file.read_bytes()).hexdigest()
             except OSError as error:
-                raise ControlError(f"{site.file}: {reason(error)}") from error
-            checked = action.for_web_ui(site)
-            outcome = checked.run(site)
+                raise ControlError(f"{context.file}: {reason(error)}") from error
+            checked = action.for_web_ui(context)
+            outcome = checked.run(context)
             if not outcome.changes:
                 raise ControlError("nothing would change, because this is already configured")
             return Preview(checked, outcome, tuple(notes), config_hash)
@@ -113,7 +115,7 @@ class Previews:
             raise Outdated("nothing was changed, because another change is in progress") from None
         try:
             await self._require_current(preview)
-            return await run_in_thread(partial(preview.action.run, self.site))
+            return await run_in_thread(partial(preview.action.run, self.context))
         finally:
             self._changing.release()
 

@@ -1,6 +1,7 @@
 """The routes for actions. `access` has already checked the admin token."""
 
 import asyncio
+import re
 from functools import partial
 from http import HTTPStatus
 from typing import Any
@@ -10,12 +11,14 @@ from fastapi.responses import JSONResponse, Response
 from typing_extensions import TypedDict
 
 from ...admin.actions.all import AnyAction
-from ...admin.control import Json
+from ...admin.control import OR_FORCE, Json
 from ...config.values import read_secret
 from ...util.errors import ExpectedError
 from ..access import ACTIONS, is_local
 from .choices import Choices, choices_of
 from .previews import Outdated, Previews, read_in_thread
+
+_OPTION = re.compile(r"(?<!\S)--(?=(name|size|format|target|lun)\b)")  # labelled alike in forms
 
 
 class PreviewReport(TypedDict):
@@ -56,7 +59,7 @@ def action_routes(previews: Previews) -> APIRouter:
     @router.get(ACTIONS)
     async def choices(disk: str | None = None) -> Choices:
         """List the targets and unattached images, or the snapshots of a disk."""
-        return await read_in_thread(partial(choices_of, previews.site, disk))
+        return await read_in_thread(partial(choices_of, previews.context, disk))
 
     @router.post(ACTIONS, name="look", summary="Preview an action")
     async def preview_action(action: AnyAction) -> PreviewReport:
@@ -70,8 +73,8 @@ def action_routes(previews: Previews) -> APIRouter:
             "id": number,
             "changes": [*preview.outcome.changes],
             "warnings": [*preview.warnings],
-            "harmful": [*preview.outcome.harmful],
-            "command": preview.action.command_line(previews.site.file),
+            "harmful": [text.removesuffix(OR_FORCE) for text in preview.outcome.harmful],
+            "command": preview.action.command_line(previews.context.file),
         }
 
     @router.post(ACTIONS + "/{number}", name="do", summary="Apply a previewed action")
@@ -90,7 +93,7 @@ def action_routes(previews: Previews) -> APIRouter:
         return {
             "text": "\n".join(done.lines),
             "errors": [*done.errors],
-            "command": preview.action.command_line(previews.site.file),
+            "command": preview.action.command_line(previews.context.file),
             "password": password,
         }
 
@@ -98,7 +101,18 @@ def action_routes(previews: Previews) -> APIRouter:
 
 
 async def refused_action(request: Request, error: Any) -> Response:
-    """Respond with the error message that the equivalent command would print."""
+    """Respond with the error message that the equivalent command would print.
+
+    `form_detail` is the same message for a form, which has fields instead of options.
+    """
     assert isinstance(error, ExpectedError)
     status = HTTPStatus.CONFLICT if isinstance(error, Outdated) else HTTPStatus.BAD_REQUEST
-    return JSONResponse({"detail": "\n".join(error.lines)}, status)
+    detail = "\n".join(error.lines)
+    return JSONResponse({"detail": detail, "form_detail": _for_form(detail)}, status)
+
+
+def _for_form(message: str) -> str:
+    """Name fields instead of options, unless the message contains a command to paste."""
+    if "pyiscsi-target " in message:
+        return message
+    return _OPTION.sub("", message.removesuffix(OR_FORCE))

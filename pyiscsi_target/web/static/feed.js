@@ -45,7 +45,8 @@ export async function send(method, path, body) {
 async function reason(response) {
   const text = await response.text();
   try {
-    const { detail } = JSON.parse(text);
+    const { form_detail: forForm, detail } = JSON.parse(text);
+    if (forForm) return forForm;
     return typeof detail === "string" ? detail : detail.map((one) => one.msg).join("; ");
   } catch {
     return text || `the server responded with status ${response.status}`;

@@ -59,7 +59,7 @@ function render() {
   if (afterToken === connect) return draw(main, tokenForm());
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
   const model = buildModel(status);
-  learn(status, [...model.targets.keys(), ...model.initiators.keys()]);
+  learn(status);
   updateDialog(model);
   draw(main,
     outage && outageBanner(),

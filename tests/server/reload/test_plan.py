@@ -7,7 +7,6 @@ import pytest
 from pyiscsi_target.config.fields import Effect, keys_with
 from pyiscsi_target.config.model import Config, DiskConfig
 from pyiscsi_target.server.reload.plan import (
-    Change,
     DiskUse,
     Fate,
     OpenSession,
@@ -61,16 +60,31 @@ def test_the_same_config_changes_nothing(tmp_path):
 
 def test_only_sessions_that_notice_something_are_listed(tmp_path):
     targets = {ONE: {"luns": {0: "a"}, "initiators": [NODE_A]}}
-    assert plan(tmp_path, tables(targets=targets)) == Plan(
-        (
-            Change(
-                "changed",
-                f"target {ONE}",
-                (f"initiators: -{NODE_B}",),
-                (f"{NODE_B} at 192.0.2.2 must log out",),
-            ),
-        )
-    )
+    found = plan(tmp_path, tables(targets=targets))
+    assert not found.harmful
+    assert [change.report() for change in found.changes] == [
+        {
+            "action": "changed",
+            "what": f"target {ONE}",
+            "details": [f"initiators: -{NODE_B}"],
+            "sessions": [f"{NODE_B} at 192.0.2.2 must log out"],
+            "kind": "target",
+            "name": ONE,
+            "differences": [
+                {
+                    "key": "initiators",
+                    "before": None,
+                    "after": None,
+                    "removed": [{"key": None, "value": NODE_B}],
+                    "added": [],
+                }
+            ],
+            "description": [
+                f'Target "{ONE}" will be changed',
+                f"{NODE_B} will be removed from the allowed initiators",
+            ],
+        }
+    ]
 
 
 def test_a_removed_target_and_its_disk(tmp_path):
@@ -120,7 +134,7 @@ def test_secrets_are_not_shown(tmp_path):
     chap = {"chap": {"user": "u", "secret_file": "secret"}}
     after = tables(targets={TWO: {"luns": {0: "b"}, "initiators": [NODE_A], **chap}})
     (change,) = plan(tmp_path, after).changes
-    assert change.details == (f"chap: +u ({tmp_path / 'secret'})",)
+    assert change.report()["details"] == [f"chap: +u ({tmp_path / 'secret'})"]
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ import { connectCommands, rescanCommands } from "../parts/connect.js";
 import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
 import { icon } from "../widgets.js";
-import { describeDetail, forForm, quoteNames } from "./change_text.js";
 import { drawField, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
 
 const PATH = "api/actions";
@@ -180,7 +179,7 @@ const STEPS = {
       firstFew("ul.changes", changes.map(drawChange)),
       changes.every(({ sessions }) => !sessions.length) && h("p.soft", "No sessions will be affected."),
       firstFew("div.notes", warnings.map((text) => h("p", withCode(sentence(text))))),
-      firstFew("div.complaint", harmful.map((text) => h("p", shorten(forForm(text))))),
+      firstFew("div.complaint", harmful.map((text) => h("p", shorten(sentence(text))))),
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
         h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
       buttons(
@@ -240,15 +239,15 @@ function withCode(text) {
 }
 
 function drawError(text) {
-  return text ? h("p.complaint", { role: "alert" }, forForm(text.replace(`${model.status.server.config}: `, ""))) : null;
+  return text ? h("p.complaint", { role: "alert" }, sentence(text.replace(`${model.status.server.config}: `, ""))) : null;
 }
 
-function drawChange({ action, what, details, sessions }) {
-  // A first detail such as "will be reverted to ..." is more specific than "will be changed".
-  const [predicate, ...rest] = details[0]?.startsWith("will ") ? details : [`will be ${action}`, ...details];
+// The defaults are for a server that has not been restarted since it was upgraded.
+function drawChange({ action, what, details, sessions, description = [`${what} will be ${action}`, ...details] }) {
+  const [headline, ...rest] = description;
   return h("li",
-    h("b", shorten(`${capitalized(quoteNames(what))} ${predicate}`)),
-    rest.flatMap((detail) => describeDetail(detail, "will be")).map((text) => h("div", text)),
+    h("b", shorten(headline)),
+    rest.map((text) => h("div", capitalized(text))),
     sessions.map((text) => h("div", h("span.soft", "Affected session: "), shorten(text))));
 }
 
@@ -269,7 +268,7 @@ function drawSecret({ user, secret, file }, { target, secret: typed }) {
 function rescan({ action, disk }) {
   if (action === "grow") return rescanCommands(model.inventory, model.disks.get(disk)?.users ?? [], { isExpanded: true });
   if (!ADDS_LUN.includes(action)) return null;
-  const targets = [...model.targets.values()].filter(({ name }) => current.preview.changes.some(({ what }) => what === `target ${name}`));
+  const targets = [...model.targets.values()].filter(({ name }) => current.preview.changes.some((one) => one.kind === "target" && one.name === name));
   const initiators = new Set(targets.flatMap(({ sessions }) => sessions.map((one) => one.initiator)));
   return rescanCommands(model.inventory, initiators, { isExpanded: false });
 }

@@ -1,7 +1,6 @@
 // Describes log events as sentences.
 
-import { describeDetail, quoteNames } from "../actions/change_text.js";
-import { bytes, count, list, sentence, wait } from "../format.js";
+import { bytes, count, list, wait } from "../format.js";
 import { initiatorOf, nameOf, shorten } from "../names.js";
 
 // One row for each log event. `describe` appends the event's reason.
@@ -14,9 +13,7 @@ const SENTENCES = {
   ceph_answers: () => "The Ceph cluster is responding again",
   ceph_does_not_answer: () => "The Ceph cluster is not responding",
   ceph_not_checked: () => "The server could not check for other clients of its Ceph images",
-  config_changed: ({ what, details }) =>
-    [sentence(quoteNames(what).replace(/ (added|changed|removed)$/, " was $1")).slice(0, -1),
-      ...(details?.split("; ") ?? []).flatMap((one) => describeDetail(one, "was"))].map(shorten).join(". "),
+  config_changed: ({ what, summary = what }) => shorten(summary),
   config_differs: ({ key, other }) => `The configuration of gateway "${other}" differs in ${key}`,
   config_warning: ({ key, message }) => `Configuration warning for ${key}: ${message}`,
   connection_dropped: ({ peer }) => `The server closed the connection from ${peer}`,
@@ -83,6 +80,7 @@ const SENTENCES = {
   reload_failed: () => "The new configuration could not be applied",
   reload_refused: ({ key, message }) => `The new configuration was rejected: ${key ? `${key}: ` : ""}${message}`,
   reload_unfinished: () => "The new configuration was only partly applied",
+  request_cancelled: ({ request }) => `The request "${request}" was cancelled before it began`,
   reloaded: () => "The configuration was reloaded",
   replaced: () => "The server is stopping, because another server has taken over",
   reservation_changed: ({ disk, action, by, removed, holder }) => {

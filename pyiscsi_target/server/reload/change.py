@@ -1,0 +1,185 @@
+"""One change that a reload or an action makes, in the forms that the front ends need.
+
+`what` and `details` are the terse form that commands print, which scripts may parse. `kind`, `name`
+and `differences` are the same facts as values, and `description` states them in sentences.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple
+
+from pydantic import BaseModel
+
+from ...config.authentication import ChapConfig
+from ...config.values import format_size
+
+SECRET_KEYS = {"on_problem"}  # a webhook URL is a credential
+
+# By key: the sentences for an added and for a removed entry.
+_ENTRY_SENTENCES: Mapping[str, tuple[str, str]] = {
+    "luns": (
+        'Disk "{value}" {be} mapped as LUN {key}',
+        'Disk "{value}" {be} unmapped from LUN {key}',
+    ),
+    "initiators": ("{value} {be} allowed", "{value} {be} removed from the allowed initiators"),
+    "chap": (
+        'A CHAP secret for user "{key}" {be} added',
+        'A CHAP secret for user "{key}" {be} removed',
+    ),
+}
+_OTHER_ENTRY_SENTENCES = ("{text} {be} added to {setting}", "{text} {be} removed from {setting}")
+_SETTING_NAMES: Mapping[str, str] = {"chap": "CHAP secret", "mutual_chap": "mutual CHAP secret"}
+
+
+class Subject(NamedTuple):
+    """Something with a name, such as a disk. A snapshot's `parent` is its disk."""
+
+    kind: str
+    name: str
+    parent: "Subject | None" = None
+
+    def describe(self, quote: str = "") -> str:
+        text = f"{self.kind} {quote}{self.name}{quote}"
+        return text if self.parent is None else f"{text} of {self.parent.describe(quote)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """An entry of a list or table. `text` is its terse form."""
+
+    text: str
+    key: str | None
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A changed setting. It has no values if they are secret, or are tables themselves."""
+
+    key: str
+    before: str | None = None
+    after: str | None = None
+    removed: tuple[Entry, ...] = ()
+    added: tuple[Entry, ...] = ()
+
+    def __str__(self) -> str:
+        entries = [f"-{one.text}" for one in self.removed] + [f"+{one.text}" for one in self.added]
+        if entries:
+            return f"{self.key}: {', '.join(entries)}"
+        if self.after is None:
+            return self.key
+        before = "" if self.before is None else f"{self.before} -> "
+        return f"{self.key}: {before}{self.after}"
+
+    def sentences(self, be: str) -> Iterator[str]:
+        """Describe the difference. `be` is "will be" or "was"."""
+        setting = _SETTING_NAMES.get(self.key, self.key.replace("_", " "))
+        if self.removed or self.added:
+            added, removed = _ENTRY_SENTENCES.get(self.key, _OTHER_ENTRY_SENTENCES)
+            for sentence, entries in ((removed, self.removed), (added, self.added)):
+                for entry in entries:
+                    yield sentence.format(be=be, setting=self.key, **asdict(entry))
+        elif self.key == "enabled":
+            yield f"It {be} {'enabled' if self.after == _value(True) else 'disabled'}"
+        else:
+            before = "" if self.before is None else f" from {self.before}"
+            after = "" if self.after is None else f" to {self.after}"
+            yield f"The {setting} {be} changed{before}{after}"
+
+
+class Predicate(str):
+    """A detail that says what will happen to the subject: "will be merged into ..."."""
+
+    __slots__ = ()
+
+
+Detail = Difference | str
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What happens to one `subject`. `sessions` describes the affected initiators."""
+
+    action: str
+    """A past participle, usually "added", "changed" or "removed"."""
+    subject: Subject | str
+    details: tuple[Detail, ...] = ()
+    sessions: tuple[str, ...] = ()
+
+    @property
+    def what(self) -> str:
+        return self.subject if isinstance(self.subject, str) else self.subject.describe()
+
+    def description(self, be: str = "will be") -> list[str]:
+        """Return a headline, followed by a sentence for each detail."""
+        subject = self.subject if isinstance(self.subject, str) else self.subject.describe('"')
+        effect, details = f"{be} {self.action}", self.details
+        if details and isinstance(details[0], Predicate):
+            effect, details = details[0], details[1:]
+        lines = [f"{subject[0].upper()}{subject[1:]} {effect}"]
+        for detail in details:
+            lines += [detail] if isinstance(detail, str) else detail.sentences(be)
+        return lines
+
+    def report(self, be: str = "will be") -> dict[str, Any]:
+        """Return the change as JSON."""
+        named = None if isinstance(self.subject, str) else self.subject
+        return {
+            "action": self.action,
+            "what": self.what,
+            "details": [str(detail) for detail in self.details],
+            "sessions": [*self.sessions],
+            "kind": named and named.kind,
+            "name": named and named.name,
+            "differences": [_plain(one) for one in self.details if isinstance(one, Difference)],
+            "description": self.description(be),
+        }
+
+
+def _plain(difference: Difference) -> dict[str, Any]:
+    def entries(some: tuple[Entry, ...]) -> list[dict[str, str | None]]:
+        return [{"key": one.key, "value": one.value} for one in some]
+
+    changed = {"removed": entries(difference.removed), "added": entries(difference.added)}
+    return asdict(difference) | changed
+
+
+def compare(before: BaseModel, after: BaseModel) -> tuple[Difference, ...]:
+    """Return the differences between two config tables, without revealing secrets."""
+    return tuple(
+        _difference(info.alias or key, getattr(before, key), getattr(after, key))
+        for key, info in type(before).model_fields.items()
+        if getattr(before, key) != getattr(after, key)
+    )
+
+
+def _difference(key: str, before: object, after: object) -> Difference:
+    if key in SECRET_KEYS or isinstance(before, BaseModel) or isinstance(after, BaseModel):
+        return Difference(key)
+    old, new = _entries(before), _entries(after)
+    if old is None or new is None:
+        return Difference(key, _value(before), _value(after))
+    removed = tuple(entry for entry in old if entry not in new)
+    return Difference(key, removed=removed, added=tuple(one for one in new if one not in old))
+
+
+def _entries(value: object) -> dict[Entry, None] | None:
+    """Return the entries of a list or table as an ordered set, or None for any other value."""
+    if isinstance(value, dict):
+        return {Entry(f"{key} = {one}", str(key), str(one)): None for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return dict.fromkeys(
+            Entry(str(one), one.user, str(one.secret.path))
+            if isinstance(one, ChapConfig)
+            else Entry(str(one), None, str(one))
+            for one in value
+        )
+    return None
+
+
+def _value(value: object) -> str:
+    if isinstance(value, int) and value >= 1 << 20:  # only sizes are that large
+        return format_size(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return "not set" if value is None else str(value)
