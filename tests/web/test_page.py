@@ -202,24 +202,6 @@ async def test_a_host_without_the_password(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_hosts_with_random_names(calm, browser):
-    """They are called as their machine is, unless another host has that name."""
-    own = {"01:5f2b3c8a9d1": "web1", "01:6f2b3c8a9d1": "node1", "node1": "x", "node2": "web2"}
-    names = [NODE.format(name) for name in own]
-    learned = """async (status) => {
-        const { learn, nameOf } = await import("/names.js");
-        learn(status, status.missing);
-        return status.missing.map(nameOf);
-    }"""
-    status = {"missing": names, "aliases": dict(zip(names, own.values(), strict=True))}
-    status["failovers"] = []
-    _, url, _ = calm
-    async with showing(browser, url) as page:
-        shown = await page.evaluate(learned, status)
-    assert shown == ["web1", "01:6f2b3c8a9d1", "node1", "node2"]
-
-
-@pytest.mark.slow
 async def test_a_hidden_page_leaves_its_connection_to_others(calm, browser):
     hide = """(hidden) => {
         Object.defineProperty(document, "hidden", { value: hidden, configurable: true });

@@ -150,6 +150,8 @@ class RestoreDiskRequest(DiskRequest):
 
     size_bytes: int
     force: bool = False
+    connected: bool = False
+    """Proceed although initiators are connected, but not during a backup."""
     file_is_missing: bool = False
     """The client will create a new file, so the disk need not be writable."""
 
