@@ -11,6 +11,7 @@ from ..iscsi.constants import ISCSI_PORT
 from ..server.local_addresses import address, in_container
 from ..server.running_config import RunningConfig
 from .control import ControlError, Json
+from .control.requests import ConnectRequest
 
 _WILDCARDS = ("0.0.0.0", "::")
 _UNKNOWN = "ADDRESS"
@@ -49,9 +50,9 @@ def connect_lines(
     return _instructions(name, target, portals, has_two_gateways).lines()
 
 
-async def answer_connect(running: RunningConfig, request: Json) -> Json:
+async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Json:
     """Return the connection commands for a `target`, as `lines`, and as `systems` and `notes`."""
-    config, name = running.config, str(request.get("target"))
+    config, name = running.config, request.target
     if name not in config.targets:
         known = ", ".join(config.targets) or "none"
         raise ControlError(f'target "{name}" does not exist; available targets: {known}')

@@ -17,11 +17,12 @@ from ..disks.disk import ServedDisk
 from ..disks.served import ServedDisks
 from ..iscsi.constants import LoginStatus
 from ..scsi.logical_unit import LogicalUnit
-from ..scsi.monitoring.statistics import DURATIONS_S, Durations
+from ..scsi.monitoring.statistics import Durations
 from ..server.connections import Connections
 from ..server.running_config import RunningConfig
 from ..util.tasks import periodically
 from .control import Json
+from .control.requests import MetricsRequest
 from .handlers.faults import ActiveFaults
 from .status.problem import KINDS
 from .status.problems import Problems
@@ -59,7 +60,7 @@ class MetricRow:
 
 def _histogram(durations: Durations) -> Sample:
     """Return the cumulative buckets and the sum."""
-    bounds = [*map(str, DURATIONS_S), "+Inf"]
+    bounds = [*map(str, durations.bounds_s), "+Inf"]
     return list(zip(bounds, accumulate(durations.counts), strict=True)), durations.total_s
 
 
@@ -113,7 +114,15 @@ def _logins(sources: Sources) -> Iterable[Sample]:
 
 def _problems(sources: Sources) -> Iterable[Sample]:
     found = Counter(problem.kind for problem in sources.problems.find())
-    return [(kind, found[kind]) for kind in KINDS]
+    return [
+        (label, found[name]) for name, kind in KINDS.items() for label in (name, *kind.former_names)
+    ]
+
+
+def _parent_bytes(disk: ServedDisk) -> int | None:
+    if disk.allocated_bytes is None or disk.own_bytes is None:
+        return None
+    return disk.allocated_bytes - disk.own_bytes
 
 
 def _disks_with_problems(sources: Sources) -> Iterator[Sample]:
@@ -180,14 +189,18 @@ METRICS: tuple[MetricRow, ...] = (
               "1 if the disk is unavailable or its data is at risk. `status` shows the cause.",
               _disks_with_problems),
     MetricRow("gauge", "pyiscsi_problems", ("kind",),
-              "Active alerts. `status` describes each alert and its remedy.",
+              "Active alerts. `status` describes each alert and its remedy. The kind `local_writer`"
+              " is also exported under its former name, `used_here`.",
               _problems),
     MetricRow("gauge", "pyiscsi_disk_size_bytes", _DISK,
               "Disk capacity as seen by initiators.",
               _of_disks(lambda disk: disk.unit.store.size_bytes)),
     MetricRow("gauge", "pyiscsi_disk_allocated_bytes", _DISK,
-              "Space that the disk occupies on the server, including its snapshots.",
-              _of_disks(lambda disk: disk.allocated_bytes)),
+              "Space that the disk's current image occupies on the server, without its snapshots.",
+              _of_disks(lambda disk: disk.own_bytes)),
+    MetricRow("gauge", "pyiscsi_disk_parent_bytes", _DISK,
+              "Space that the parents of a VHD or VHDX image occupy, such as its snapshots.",
+              _of_disks(_parent_bytes)),
     MetricRow("gauge", "pyiscsi_disk_available_bytes", _DISK,
               "Free space on the disk's file system, or the space left under `space_limit`.",
               _of_disks(lambda disk: disk.available_bytes)),
@@ -237,12 +250,12 @@ BY_LUN: tuple[MetricRow, ...] = (
 # fmt: on
 
 
-async def answer_metrics(sources: Sources, request: Json) -> Json:
+async def answer_metrics(sources: Sources, request: MetricsRequest) -> Json:
     """Return all `metrics`, each with the fields of its row and its `samples`.
 
     If the request sets `by_lun`, the rows of `BY_LUN` replace those of the same name.
     """
-    by_lun = {row.name: row for row in BY_LUN if request.get("by_lun")}
+    by_lun = {row.name: row for row in BY_LUN if request.by_lun}
     metrics: list[Json] = []
     for row in METRICS:
         row = by_lun.get(row.name, row)

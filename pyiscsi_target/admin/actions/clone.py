@@ -26,8 +26,7 @@ from ...storage.images.snapshots import existing_snapshot, list_snapshots, snaps
 from ...storage.open import open_image, require_place
 from ...storage.schemes import image_path, is_volatile
 from ..backup_client import point_in_time_of
-from ..compatibility import require_support
-from ..control import ControlError
+from ..control import ControlError, require_support
 from ..inventory import current_status, list_disks
 from .action import Action, Button, Disk, FormField, Target, Text
 from .configs import relative_path, require_disk, require_target

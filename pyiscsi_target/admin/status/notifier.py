@@ -32,6 +32,7 @@ from ...util.printable import one_line
 from ...util.tasks import periodically
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
+from ..control.requests import NotifyRequest
 from ..schema import Event
 from .problem import Problem, summary
 
@@ -121,13 +122,10 @@ class Notifier:
             self._undelivered, self._backoff_s = [], None
         await asyncio.sleep(INTERVAL_S)
 
-    async def answer_test(self, request: Json) -> Json:
-        """Send a test notification, and return the program's exit `status` and `output`.
-
-        The request carries the `program` from the config file, which must match the server's.
-        """
+    async def answer_test(self, request: NotifyRequest) -> Json:
+        """Send a test notification, and return the program's exit `status` and `output`."""
         program = self._program()
-        if [*program] != request["program"]:
+        if [*program] != request.program:
             raise ControlError("on_problem has changed; reload the config and try again")
         if not program:
             raise ControlError("on_problem is not set; add it under [server]")

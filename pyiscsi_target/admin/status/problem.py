@@ -21,6 +21,7 @@ class Kind:
     ends: bool = False  # a dedicated log event already reports the end
     settles_s: float = 0.0  # how long the alert must be present, or absent, before that is logged
     spreads: bool = False  # one cause can affect many disks, which `summary` merges
+    former_names: tuple[str, ...] = ()  # also exported as metrics, because alert rules match them
 
 
 # fmt: off
@@ -32,7 +33,7 @@ KINDS: dict[str, Kind] = {
     "disk_errors":       Kind(begins=True, spreads=True),  # disk_error
     "disk_file_lost":    Kind(begins=True),
     "image_harmed":      Kind(begins=True),
-    "local_writer":         Kind(),
+    "local_writer":      Kind(former_names=("used_here",)),
     "two_writers":       Kind(begins=True),
     "writes_lost":       Kind(),
     "ceph_silent":       Kind(begins=True, ends=True),  # waiting_for_ceph, ceph_answers

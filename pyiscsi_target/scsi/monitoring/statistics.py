@@ -3,20 +3,23 @@
 from bisect import bisect_left
 from dataclasses import dataclass, field
 
+# The upper bounds of histogram buckets. Users' queries name them, so none may be removed.
 DURATIONS_S = (0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0)
+FINE_DURATIONS_S = tuple(sorted((*DURATIONS_S, 0.0025, 0.005, 0.025, 0.05, 0.25, 0.5, 2.5)))
 
 
 class Durations:
-    """A histogram. `counts` has an element for each of `DURATIONS_S`, and one for longer times."""
+    """A histogram. `counts` has an element for each of `bounds_s`, and one for longer times."""
 
-    __slots__ = ("counts", "total_s")
+    __slots__ = ("bounds_s", "counts", "total_s")
 
-    def __init__(self) -> None:
-        self.counts = [0] * (len(DURATIONS_S) + 1)
+    def __init__(self, bounds_s: tuple[float, ...] = DURATIONS_S) -> None:
+        self.bounds_s = bounds_s
+        self.counts = [0] * (len(bounds_s) + 1)
         self.total_s = 0.0
 
     def add(self, duration_s: float) -> None:
-        self.counts[bisect_left(DURATIONS_S, duration_s)] += 1
+        self.counts[bisect_left(self.bounds_s, duration_s)] += 1
         self.total_s += duration_s
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from pyiscsi_target.admin.control.requests import NotifyRequest
 from pyiscsi_target.admin.status import notifier
 from pyiscsi_target.admin.status.notifier import Notifier
 from pyiscsi_target.admin.status.problem import Problem
@@ -78,7 +79,7 @@ async def test_notify_sends_a_test_notification(tmp_path):
 async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch, host):
     monkeypatch.setattr(socket, "gethostname", lambda: host)
     program = [sys.executable, "-Sc", PROGRAM, str(tmp_path)]
-    answer = await Notifier(lambda: program).answer_test({"program": program})
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
     assert answer == {"status": 0, "output": "sent"}
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
     assert mail["Subject"].startswith(f"{one_line(host)}:")
@@ -102,14 +103,14 @@ async def test_a_program_that_hangs_is_killed(monkeypatch):
     """Its children are killed too."""
     monkeypatch.setattr(notifier, "TIMEOUT_S", 0.2)
     program = ["sh", "-c", "sleep 1000 & sleep 1000"]
-    answer = await Notifier(lambda: program).answer_test({"program": program})
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
     assert answer["status"]
     assert "took longer" in answer["output"]
 
 
 async def test_a_missing_program_is_reported():
     program = ["/missing/program"]
-    answer = await Notifier(lambda: program).answer_test({"program": program})
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
     assert answer["status"]
     assert "No such file" in answer["output"]
 
@@ -121,7 +122,7 @@ async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
     os.mkfifo(gate)
     os.mkfifo(done)
     program = ["sh", "-c", f"(cat {gate}; echo late; echo alive > {done}) & echo queued"]
-    answer = await Notifier(lambda: program).answer_test({"program": program})
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
     assert answer == {"status": 0, "output": "queued"}
     await asyncio.to_thread(gate.write_text, "")
     assert await asyncio.to_thread(done.read_text) == "alive\n"
