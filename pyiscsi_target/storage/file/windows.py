@@ -62,6 +62,7 @@ _volume_information = _function(
     "GetVolumeInformationByHandleW", BOOL, HANDLE, LPVOID, DWORD, *[_COUNT] * 3, LPVOID, DWORD
 )
 _stored_size = _function("GetCompressedFileSizeW", DWORD, wintypes.LPCWSTR, _COUNT)
+_get_information = _function("GetFileInformationByHandleEx", BOOL, HANDLE, DWORD, LPVOID, DWORD)
 
 
 def _last_error() -> OSError:
@@ -179,3 +180,11 @@ class OverlappedFile:
     def __del__(self) -> None:
         if hasattr(self, "_handle"):
             self.close()
+
+
+def change_time(fd: int) -> int:
+    """Return when a file's data or attributes last changed, or 0 if that is not recorded (FAT)."""
+    information = (ctypes.c_int64 * 5)()  # FILE_BASIC_INFO, whose information class is 0
+    if not _get_information(msvcrt.get_osfhandle(fd), 0, information, ctypes.sizeof(information)):
+        raise _last_error()
+    return int(information[3])
