@@ -269,7 +269,7 @@ class ServedDisk:
         await run_in_thread(self.image)  # raises if the file was replaced
         self._is_exchanging = True
         try:
-            with Locks() as locks:  # otherwise a waiting server could take the lock
+            async with Locks() as locks:  # otherwise a waiting server could take the lock
                 await self._exchange(change, locks, keeps_content)
         finally:
             self._is_exchanging = False

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
 from ..devices.writers import local_writers
 from .errors import open_error
@@ -46,7 +47,8 @@ class Locks:
     """The images that one operation keeps locked until its outermost `with` block ends.
 
     Each participating function has such a block, whether or not it was passed `locks`: `with locks
-    or Locks() as locks`. After the block, an image stays locked only while it is open.
+    or Locks() as locks`. After the block, an image stays locked only while it is open. On the event
+    loop, use `async with`.
     """
 
     def __init__(self) -> None:
@@ -70,6 +72,13 @@ class Locks:
             os.close(one.fd)
         for fd in others:
             os.close(fd)
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, *exception: object) -> None:
+        """Like `__exit__`, in a thread: the last close of a deleted file frees all its blocks."""
+        await run_in_thread(self.__exit__)
 
     def keep(self, path: Path, fd: int | None) -> None:
         """Keep the image that is open as `fd` locked, even after `fd` is closed. Blocking.
