@@ -1,4 +1,4 @@
-"""What a scrape returns, and that the dashboard and the alerts for it work."""
+"""The metrics and the dashboard. `tests/releases` evaluates the alert rules."""
 
 import asyncio
 import json
@@ -10,10 +10,13 @@ import pytest
 from pyiscsi_target import __version__
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.metrics import sample_loop_lag
+from pyiscsi_target.admin.status.problem import Problem
 from pyiscsi_target.client import LoginRefused
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.task import Status
+from pyiscsi_target.storage.file.allocation import space_used
 from pyiscsi_target.web.metrics import metrics_text
+from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import ROOT, TARGET
@@ -118,44 +121,23 @@ def test_the_rules_and_the_queries_of_the_dashboard(tmp_path):
     run_tool(["promtool", "check", "rules", ALERTS, path])
 
 
-# Metrics, their values when all is well, and those that cause an alert; one value a minute
-HEALTHY_AND_NOT = {
-    'up{job="pyiscsi-target"}': ("1x20", "0x20"),
-    "pyiscsi_disk_problem": ("0x20", "1x20"),
-    "pyiscsi_disk_errors_total": ("3x20", "3+1x20"),
-    "pyiscsi_disk_size_bytes": ("1000x20", "1000x20"),
-    "pyiscsi_disk_allocated_bytes": ("1000x20", "500x20"),
-    "pyiscsi_disk_available_bytes": ("10x20", "10x20"),
-    'pyiscsi_problems{kind="holder_gone"}': ("0x20", "1x20"),
-    'pyiscsi_reservation_holder{initiator="a"}': ("1x20", "1x17 stale"),
-    'pyiscsi_reservation_holder{initiator="b"}': ("_x20", "_x18 1 1"),
-    'pyiscsi_logins_total{result="not_found"}': ("5x20", "5+1x20"),
-    "pyiscsi_memory_used_bytes": ("50x20", "95x20"),
-    "pyiscsi_memory_budget_bytes": ("100x20", "100x20"),
-    'pyiscsi_event_loop_lag_seconds_bucket{le="0.1"}': ("0+120x20", "0+100x20"),
-    'pyiscsi_event_loop_lag_seconds_bucket{le="0.3"}': ("0+120x20", "0+120x20"),
-    'pyiscsi_event_loop_lag_seconds_bucket{le="+Inf"}': ("0+120x20", "0+120x20"),
-}
+@pytest.mark.parametrize("live", ["disk.vhdx"], indirect=True)
+async def test_a_snapshot_moves_the_allocated_space_to_the_parent(live, tmp_path):
+    peer = await live.log_in()
+    await peer.command(write_16(0, 1), data=b"x" * 512, immediate_bytes=512)
+    await succeeds("disk", "snapshot", "monday", "disk", "--config", tmp_path / "config.toml")
+    await asyncio.to_thread(live.app._disks.by_name["disk"].check_file)
+    text = await scrape(live)
+    for metric, file in (("allocated", "disk.vhdx"), ("parent", "disk@monday.vhdx")):
+        (value,) = re.findall(rf'pyiscsi_disk_{metric}_bytes{{disk="disk"}} (.*)', text)
+        assert float(value) == space_used(tmp_path / file, (tmp_path / file).stat())
 
 
-@pytest.mark.parametrize("healthy", [True, False])
-def test_alerts(tmp_path, healthy):
-    alerts = re.findall(r"- alert: (\w+)", ALERTS.read_text(encoding="utf-8"))
-    series = [
-        {"series": name, "values": good if healthy else bad}
-        for name, (good, bad) in HEALTHY_AND_NOT.items()
-    ]
-    firing = {
-        "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
-        "eval_time": "19m",
-        "exp_samples": []
-        if healthy
-        else [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in alerts],
-    }
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
-    path = tmp_path / "test.yml"
-    path.write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [test]}), encoding="utf-8")
-    run_tool(["promtool", "test", "rules", path])
+async def test_a_renamed_kind_of_alert_is_counted_under_both_names(live, monkeypatch):
+    monkeypatch.setattr(live.app.status.problems, "find", lambda: [Problem("local_writer", "", "")])
+    lines = (await scrape(live)).splitlines()
+    assert 'pyiscsi_problems{kind="local_writer"} 1.0' in lines
+    assert 'pyiscsi_problems{kind="used_here"} 1.0' in lines
 
 
 async def test_all_metrics_of_dashboard_and_alerts_exist(live):

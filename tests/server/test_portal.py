@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.config.own_addresses import has_address
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.server.portal import Peer as Ends
@@ -20,7 +21,8 @@ from pyiscsi_target.server.portal import (
     bind,
     bound_endpoint,
 )
-from tests.support.servers.live import recording
+from tests.support.servers.live import config_of, recording, serving
+from tests.support.servers.server import TARGET
 from tests.support.system.network import ip, needs_root, own_network
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
@@ -257,3 +259,13 @@ async def test_an_address_that_is_still_tentative(monkeypatch):
         assert has_address(endpoint.host)
         await portals.wait_for_tentative([endpoint])
         assert portals.prepare([endpoint]) == {}
+
+
+async def test_a_session_at_a_wildcard_portal_reports_the_address_that_it_connected_to(tmp_path):
+    targets = {TARGET: {"initiators": ["127.0.0.1"]}}
+    config = config_of(tmp_path, server={"portals": ["0.0.0.0:0"]}, targets=targets)
+    async with serving(config, tmp_path) as live:
+        port = live.address()[1]
+        await live.log_in(address=("127.0.0.1", port))
+        status = await asyncio.to_thread(ask, config.server.state_dir, "status")
+    assert [session["portal"] for session in status["sessions"]] == [f"127.0.0.1:{port}"]

@@ -18,7 +18,7 @@ from pyiscsi_target.admin.status.notifier import Notifier
 from pyiscsi_target.admin.status.problem import Problem
 from pyiscsi_target.cli import main
 from pyiscsi_target.cli.report.secrets import Cleaner
-from pyiscsi_target.server.reload.plan import differences
+from pyiscsi_target.server.reload.change import Difference, compare
 from pyiscsi_target.util.printable import one_line
 from tests.support.servers.live import config_of, serving
 
@@ -71,7 +71,7 @@ async def test_notify_sends_a_test_notification(tmp_path):
     assert done.stdout == f"Sent a test notification through {sys.executable}: sent\n", done.output
     assert b"This is a test." in (tmp_path / "mail").read_bytes()
     other = config.server.model_copy(update={"on_problem": ()})
-    assert differences(config.server, other) == ("on_problem",)  # the address may be a secret
+    assert compare(config.server, other) == (Difference("on_problem"),)  # a URL may be a secret
     assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
 
 

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.control.requests import ConnectRequest
 from pyiscsi_target.admin.status.disk_problems import FULL_BYTES
 from pyiscsi_target.admin.status.problem import KINDS, TRANSIENT_S, Problem
 from pyiscsi_target.admin.status.problem_log import ProblemLog
@@ -402,7 +403,7 @@ async def test_an_address_that_the_host_does_not_have(tmp_path):
         assert await peer.discover() == [("TargetName", TARGET), ("TargetAddress", f"{portal},2")]
         assert (await reload(live, tmp_path, portals=portals))["errors"] == []
         for name in (portal, "192.0.2.1"):  # the second, when the host has lost all
-            lines = (await live.app.handlers["connect"]({"target": TARGET}))["lines"]
+            lines = (await live.app.handlers["connect"](ConnectRequest(target=TARGET)))["lines"]
             assert any(name in line for line in lines)
             live.app.service.portals = []
         added = await reload(live, tmp_path, portals=[*portals, "[2001:db8::1]:3260"])
