@@ -13,6 +13,7 @@ from ..check import check_host
 from ..config_file import config_argument
 from ..group import Group
 from ..output import echo
+from ..results import add_result, json_result
 
 _NOT_WINDOWS = "services exist only on Windows; on Linux, use: pyiscsi-target systemd CONFIG"
 
@@ -45,6 +46,7 @@ def service() -> None:
 @_name_option
 @click.option("--firewall", is_flag=True, help="Add a firewall rule for the iSCSI portals.")
 @_dry_run_option
+@json_result
 def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
     """Install a Windows service that serves CONFIG.
 
@@ -66,7 +68,7 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
     steps = windows_install.install_steps(name, loaded, file, firewall=firewall)
     for warning in windows_install.warnings_about(loaded, file):
         echo(f"Warning: {warning}", err=True)
-    _perform(steps, dry_run=dry_run)
+    _perform(name, steps, dry_run=dry_run)
     if not firewall:
         rule, ports = windows_install.rule_name(name), windows_install.portal_ports(loaded)
         echo("To let initiators connect, add --firewall or run:")
@@ -81,13 +83,14 @@ def install(config: Path, name: str, firewall: bool, dry_run: bool) -> None:
 @service.command(short_help="Stop and remove the service.")
 @_name_option
 @_dry_run_option
+@json_result
 def uninstall(name: str, dry_run: bool) -> None:
     """Stop and remove the Windows service. The config, the disks and the state are not changed."""
     if sys.platform != "win32":
         raise UsageError(_NOT_WINDOWS)
     from ...service import windows_install
 
-    _perform(windows_install.uninstall_steps(name), dry_run=dry_run)
+    _perform(name, windows_install.uninstall_steps(name), dry_run=dry_run)
 
 
 @service.command(hidden=True)
@@ -102,7 +105,10 @@ def run(name: str, config: Path) -> None:
     host.run_service(name, config)
 
 
-def _perform(steps: Sequence[tuple[str, Callable[[], object]]], *, dry_run: bool) -> None:
+def _perform(
+    name: str, steps: Sequence[tuple[str, Callable[[], object]]], *, dry_run: bool
+) -> None:
+    add_result(service=name, steps=[description for description, _ in steps])
     for description, perform in steps:
         if not dry_run:
             try:
