@@ -5,6 +5,7 @@ import os
 import sys
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -39,6 +40,12 @@ def _require_job(config: Config, file: Path, name: str) -> BackupJobConfig:
         known = ", ".join(config.backup_jobs) or "none"
         raise UsageError(f'{file}: has no backup job "{name}"; its jobs are: {known}')
     return config.backup_jobs[name]
+
+
+def _kept(job: BackupJobConfig) -> str:
+    if job.keep is None:
+        return "all backups"
+    return f"the last {'copy' if job.keep == 1 else f'{job.keep} copies'} of each disk"
 
 
 class AddJob(Action):
@@ -125,9 +132,9 @@ class AddJob(Action):
             table.add(tomlkit.nl())
             edit.document.setdefault(_TABLE, tomlkit.table(is_super_table=True))[self.name] = table
             job = edit.draft()[1].backup_jobs[self.name]
-            kept = "all backups" if job.keep is None else f"the last {job.keep} copies of each disk"
-            details = f"It backs up to {folder} {job.schedule}, and keeps {kept}."
-            return context.apply(edit, f'Created backup job "{self.name}". {details}')
+            details = f"It backs up to {folder} {job.schedule}, and keeps {_kept(job)}."
+            outcome = context.apply(edit, f'Created backup job "{self.name}". {details}')
+        return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
     def _check(self, context: ActionContext, folder: Path) -> Json:
         """Ask the server whether it can write to the destination. Raises ControlError."""
@@ -193,23 +200,29 @@ class RunJob(Action):
     def run(self, context: ActionContext) -> Outcome:
         config = context.load()
         job = _require_job(config, context.file, self.name)
-        waits = context.web_state_dir is None  # a backup may take hours
-        answer = ask(
-            config.server.state_dir,
-            "run_backup_job",
-            name=self.name,
-            wait=waits,
-            dry_run=context.dry_run,
+        return self._request(context, config, job).with_result(
+            job=self.name, destination=str(job.destination)
         )
+
+    def _request(self, context: ActionContext, config: Config, job: BackupJobConfig) -> Outcome:
+        request = partial(ask, config.server.state_dir, "run_backup_job", name=self.name)
         if context.dry_run:
-            details = [f"will keep the last {job.keep} copies of each disk"] if job.keep else []
+            request(dry_run=True)
+            details = [f"will keep {_kept(job)}"]
             return Outcome(changes=(change("added", f"a backup in {job.destination}", details),))
-        if not waits:
+        if context.web_state_dir is not None:  # a backup may take hours
+            request()
             return Outcome(
                 (f'Started backup job "{self.name}". An alert will appear if it fails.',)
             )
-        errors = (f'backup job "{self.name}" failed: {error}' for error in answer["errors"])
-        return Outcome(tuple(answer["output"]), tuple(errors))
+        try:
+            result = request(wait=True)
+        except KeyboardInterrupt:
+            text = "If the job has started, it continues; `schedule list` shows its result."
+            context.inform(logging.WARNING, text)
+            raise
+        errors = (f'backup job "{self.name}" failed: {error}' for error in result["errors"])
+        return Outcome(tuple(result["output"]), tuple(errors))
 
 
 class RemoveJob(Action):
@@ -228,7 +241,9 @@ class RemoveJob(Action):
             if len(edit.config.backup_jobs) == 1 and not edit.document[_TABLE]:
                 del edit.document[_TABLE]  # older versions reject even an empty table
             result = f'Removed backup job "{self.name}". Its backups in {folder} were not deleted.'
-            outcome = context.apply(edit, result)
+            outcome = context.apply(edit, result).with_result(
+                job=self.name, destination=str(folder)
+            )
         results = known_destinations(edit.config).get(folder)
         if context.dry_run or results is None or not (results.times_s or results.error):
             return outcome

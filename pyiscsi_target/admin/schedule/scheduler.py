@@ -206,7 +206,7 @@ class Scheduler:
             if result.verified:
                 self._change(name, verified_s=running.began_s)
         if error is None:
-            summary = _shorten(" ".join(result.output))
+            summary = _shorten("; ".join(line.removesuffix(".") for line in result.output))
             log_event(_log, logging.INFO, "backup_job_finished", job=name, result=summary)
         else:
             log_event(_log, logging.WARNING, "backup_job_failed", job=name, reason=error)

@@ -88,7 +88,7 @@ DONE: list[list[dict[str, Any]]] = [  # the last one is the subject of the test
 def test_no_action_is_forgotten():
     """Some have their own tests, because they need a device, a backup or a denied login."""
     tested = {type(action_of(actions[-1])) for actions in DONE}
-    backups = {one for one in ACTIONS if one.command.startswith(BackUp.command)}
+    backups = {one for one in ACTIONS if one.command.startswith((BackUp.command, "schedule"))}
     assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin} == {*ACTIONS}
 
 

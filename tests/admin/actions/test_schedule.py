@@ -1,0 +1,148 @@
+"""The `schedule` commands and their API actions."""
+
+import asyncio
+import json
+
+import pytest
+
+from pyiscsi_target.admin.control import ask
+from pyiscsi_target.backup.destination import backups_in
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.admin_page import administered
+from tests.support.frontends.commands import fails, succeeds
+from tests.support.protocol.peer import PATIENCE_S
+from tests.support.servers.live import config_of, serving
+
+DISKS = {"data": {"path": "data.img", "size": "4 MiB"}}
+
+
+async def jobs_of(file):
+    return json.loads((await succeeds("schedule", "list", file, "--json")).stdout)["jobs"]
+
+
+async def alerts_of(config):
+    return (await asyncio.to_thread(ask, config.server.state_dir, "status"))["problems"]
+
+
+async def test_job_is_added_run_and_removed(tmp_path):
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    before, folder = file.read_text("utf-8"), tmp_path / "back ups"
+    async with serving(config, tmp_path):
+        add = "schedule", "add", file, "weekly", folder, "--day", "sunday", "--time", "1:30"
+        await succeeds(*add, "--dry-run")
+        assert await jobs_of(file) == []
+        await succeeds(*add, "--keep", 3)
+        await succeeds("schedule", "run", file, "weekly", "--dry-run")
+        assert not folder.exists()
+        await succeeds("schedule", "run", file, "weekly")
+        (job,) = await jobs_of(file)
+        assert (job["day"], job["time"], job["keep"], job["error"]) == ("sunday", "01:30", 3, None)
+        assert job["last_verified"] == job["last_run"] < job["next_run"]
+        assert "weekly" in (await succeeds("status", file)).stdout
+        assert str(folder) in (await succeeds("backups", "list", file)).stdout
+    assert await jobs_of(file) == [{**job, "next_run": None}]
+    await succeeds("schedule", "remove", file, "weekly")
+    assert file.read_text("utf-8") == before
+    (backup,) = backups_in(folder)
+    assert backup.manifest.format == job["format"]
+
+
+async def test_typo_in_the_config_fails_the_job_and_raises_an_alert(tmp_path):
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    async with serving(config, tmp_path):
+        await succeeds("schedule", "add", file, "nightly", tmp_path / "backups")
+        file.write_text(file.read_text("utf-8") + "kepp = 7\n", "utf-8")
+        request = {"name": "nightly", "wait": True}
+        await asyncio.to_thread(ask, config.server.state_dir, "run_backup_job", **request)
+        (alert,) = await alerts_of(config)
+        assert alert["kind"] == "backup_failed"
+        assert "backup_jobs.nightly.kepp" in alert["text"]
+
+
+@pytest.mark.slow
+async def test_only_a_job_with_retention_deletes_backups(tmp_path):
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    async with serving(config, tmp_path):
+        for name, options, expected in (("all", (), 2), ("one", ("--keep", 1), 1)):
+            await succeeds("backup", file, tmp_path / name, "--format", "vhdx")
+            added = await succeeds("schedule", "add", file, name, tmp_path / name, *options)
+            assert (str(tmp_path / name) in added.stderr) == bool(options)  # the warning
+            await succeeds("schedule", "run", file, name)
+            assert len(backups_in(tmp_path / name)) == expected
+
+
+@pytest.mark.slow
+async def test_job_fails_and_raises_one_alert_if_verification_finds_damage(tmp_path):
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    async with serving(config, tmp_path):
+        await succeeds("backup", file, tmp_path / "backups", "--format", "raw")
+        backups_in(tmp_path / "backups")[0].images["data"].path.unlink()
+        await succeeds("schedule", "add", file, "nightly", tmp_path / "backups")
+        await fails("schedule", "run", file, "nightly", status=1)
+        assert [alert["kind"] for alert in await alerts_of(config)] == ["backup_failed"]
+
+
+@pytest.mark.slow
+async def test_unusable_destination_needs_force_and_then_fails_its_job(tmp_path):
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    add = "schedule", "add", file, "nightly", tmp_path / "no/such/directory"
+    await fails(*add, status=1)  # without a server
+    async with serving(config, tmp_path):
+        assert str(tmp_path / "no/such") in await fails(*add, status=1)
+        assert not load_config(file).backup_jobs
+        await succeeds(*add, "--force")
+        await fails("schedule", "run", file, "nightly", status=1)
+        assert [alert["kind"] for alert in await alerts_of(config)] == ["backup_failed"]
+        await succeeds("schedule", "remove", file, "nightly")
+        assert not await alerts_of(config)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("add", "nightly", "other"),
+        ("add", "other", "backups"),
+        ("add", "other", "link"),
+        ("add", "a b", "other"),
+        ("add", "other", "other", "--time", "25:00"),
+        ("add", "other", "other", "--keep", "0"),
+        ("add", "other", "nas:/backups"),
+        ("remove", "other"),
+        ("run", "other"),
+    ],
+    ids=" ".join,
+)
+async def test_invalid_command_changes_nothing(tmp_path, monkeypatch, words):
+    config_of(tmp_path, disks=DISKS)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "link").symlink_to("backups")
+    await succeeds("schedule", "add", "config.toml", "nightly", "backups")
+    before = (tmp_path / "config.toml").read_bytes()
+    await fails("schedule", words[0], "config.toml", *words[1:], status=2)
+    assert (tmp_path / "config.toml").read_bytes() == before
+
+
+async def test_api_schedules_backups_only_within_backup_folder(tmp_path):
+    allowed = tmp_path / "backups"
+    allowed.mkdir()
+    (allowed / "link").symlink_to(tmp_path)
+    async with administered(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
+        for name in ("..", "../other", "link", "link/x", ".unfinished", "2027-01-01T03-00-00Z"):
+            await page.refused("add-backup-job", name="a", folder=f"{allowed}/{name}", force=True)
+        await page.refused("add-backup-job", name="a", folder=str(allowed), time="noon")
+        for name, folder in (("a", allowed), ("b", allowed / "weekly")):
+            await page.do(await page.look("add-backup-job", name=name, folder=str(folder)))
+        await page.do(await page.look("remove-backup-job", name="a"))
+        assert [job["name"] for job in await jobs_of(page.config)] == ["b"]
+
+
+@pytest.mark.slow
+async def test_api_starts_a_job_in_a_backup_folder_that_does_not_exist_yet(tmp_path):
+    folder = tmp_path / "backups/nightly"
+    async with administered(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
+        await page.do(await page.look("add-backup-job", name="a", folder=str(folder)))
+        await page.do(await page.look("run-backup-job", name="a"))
+        async with asyncio.timeout(PATIENCE_S):
+            while (await jobs_of(page.config))[0]["running"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+    assert len(backups_in(folder)) == 1
