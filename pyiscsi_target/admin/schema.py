@@ -319,6 +319,8 @@ class StatusReport(TypedDict):
     sessions: list[SessionReport]
     aliases: dict[str, str]
     """initiator aliases by initiator name; Linux sends its host name"""
+    short_names: dict[str, str]
+    """the shortest unique form of each initiator's and target's name"""
     missing: list[str]
     """initiators that are named in the config or registered on a disk, but not connected"""
     failovers: list[FailoverReport]

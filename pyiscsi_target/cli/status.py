@@ -56,7 +56,7 @@ def print_status(report: Json, console: Console) -> None:
 
     Reports from older servers lack `summary`, `if_stopped` and `ready`.
     """
-    names = _short_names(report)
+    names = report.get("short_names") or _short_names(report)
 
     def line(text: str = "") -> None:
         console.print(plain(text), soft_wrap=True)
@@ -209,7 +209,7 @@ def _initiator(port: str) -> str:
 
 
 def _short_names(report: Json) -> dict[str, str]:
-    """Map each initiator and target in the report to its short name."""
+    """Return the short names of the initiators and targets, which older servers do not report."""
     names = set(report["missing"]) | {target["name"] for target in report["targets"]}
     names |= {session["initiator"] for session in report["sessions"]}
     names |= {one[end] for one in report["failovers"] for end in ("from", "to") if one[end]}

@@ -18,7 +18,7 @@ from ...iscsi.keys import Parameters
 from ...log import iso_time
 from ...scsi.logical_unit import MappedNexus
 from ...scsi.monitoring.failovers import KEPT, Failover
-from ...scsi.monitoring.statistics import Durations
+from ...scsi.monitoring.statistics import FINE_DURATIONS_S, Durations
 from ...scsi.transport_ids import device_name
 from ...server.connection import Connection
 from ...server.connections import Connections
@@ -48,6 +48,7 @@ from .rates import Counters, Rates, disk_counters
 from .recent_events import RecentEvents
 from .restart import if_stopped
 from .samples import SPANS, Samples
+from .short_names import short_names_in
 
 ALIASES_KEPT = 1000
 ALIAS_LENGTH = 64
@@ -92,7 +93,7 @@ class ServerStatus:
         self.problems.of_initiators.update(
             [], self._loop.time()
         )  # a session may drop before `measure`
-        self.loop_lag = Durations()
+        self.loop_lag = Durations(FINE_DURATIONS_S)
         self.samples = Samples(disks.units, self._loop.time())
         self._rates = Rates(self._counters, self._loop.time())
 
@@ -190,6 +191,7 @@ class ServerStatus:
             "disks": disks,
             "sessions": [self._session(*one, now_s) for one in sessions],
             "aliases": self._aliases,
+            "short_names": {},
             "missing": self._missing(connected),
             "failovers": self._failovers(),
             "backup_jobs": self.backup_jobs(),
@@ -197,6 +199,7 @@ class ServerStatus:
             "allows_faults": self.allows_faults,
             "events": self._events.last(EVENTS),
         }
+        report["short_names"] = short_names_in(report, self._service.config)
         if self.demo is not None:
             report["demo"] = self.demo()
         return report
