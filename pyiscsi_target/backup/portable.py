@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequenc
 from pathlib import Path
 from typing import Any
 
-import tomlkit
-
 from ..config.create import numbers
 from ..config.edit import set_portals
 from ..config.model import Config
 from ..config.pipe import folder_of
+from ..config.toml_layout import dump_toml, parse_toml
 from ..disks.records import DiskRecord
+from ..disks.restore_marker import RECORD_KEY
 from ..state.store import Document
 from ..storage.create import ImageFormat
 from ..storage.schemes import is_volatile, without_filters
@@ -25,10 +25,18 @@ from .point_in_time import PointInTimeDisk
 _RAW_DEFAULTS = {"block_size": 512, "physical_block_size": 4096}
 
 # Config keys that do not apply to an image next to the config
-_IMAGE_KEYS = ("format", "size", "kind", "data_pool", "differencing_of", "space_limit")
+_IMAGE_KEYS = (
+    "format",
+    "size",
+    "kind",
+    "data_pool",
+    "differencing_of",
+    "space_limit",
+    "ignore_children",
+)
 _SERVER_KEYS = ("ceph_conf", "ceph_user", "ceph_object", "parent_folders", "backup_folder")
 
-_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes")  # in a disk's record
+_OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", RECORD_KEY)  # in a disk's record
 # Documents about the old server itself. With "place", a restored server would warn of a clone.
 LOCAL_DOCUMENTS = ("hosts", "backups", "backup-jobs", "place")
 
@@ -49,7 +57,7 @@ def portable_config(
     text: str, path: Path, config: Config, disks: Iterable[PointInTimeDisk]
 ) -> tuple[str, dict[str, bytes]]:
     """Return the converted `text` of the config at `path`, and its secret files. Raises OSError."""
-    document = tomlkit.parse(text.replace("\r\n", "\n"))
+    document = parse_toml(text.replace("\r\n", "\n"))
     server = document.get("server", {})
     if "state_dir" in server:
         server["state_dir"] = STATE
@@ -73,7 +81,7 @@ def portable_config(
             names = (f"{SECRETS}/{old.stem}{number}{old.suffix}" for number in numbers())
             files[old] = next(name for name in names if name not in files.values())
         chap["secret_file"] = files[old]
-    return tomlkit.dumps(document), {name: file.read_bytes() for file, name in files.items()}
+    return dump_toml(document), {name: file.read_bytes() for file, name in files.items()}
 
 
 def remove_keys(table: MutableMapping[str, Any], keys: Sequence[str]) -> None:

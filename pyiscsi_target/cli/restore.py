@@ -9,8 +9,8 @@ import click
 from ..admin.command_line import command_line
 from ..backup.destination import local_directory
 from ..backup.manifest import CONFIG
-from ..backup.restoring import RestoreOptions
-from ..backup.restoring import restore as restore_server
+from ..backup.restore.server import RestoreOptions
+from ..backup.restore.server import restore as restore_server
 from ..util.errors import ExpectedError
 from .options import PORTAL
 from .output import echo, inform, progress_bar
@@ -66,9 +66,9 @@ def restore(
 ) -> None:
     """Restore a server from FOLDER into the directory INTO, by default the current one.
 
-    FOLDER is a single backup, or a destination, whose newest intact backup is used. If none is
-    intact, the intact disks of the best one are restored, and the exit status is 1. Nothing is
-    overwritten. Backups do not include snapshots.
+    FOLDER is a single backup, or a destination, whose newest complete and intact backup is used.
+    If there is none, the intact disks of the best one are restored, and the exit status is 1.
+    Nothing is overwritten. Backups do not include snapshots.
 
     To restore one disk of an existing server, use `backups restore`.
     """
@@ -82,6 +82,9 @@ def restore(
     )
     with progress_bar("restoring") as progress:
         restored = restore_server(source, options, inform, progress)
+    for disk, backup in restored.newer_copies.items():
+        command = command_line("backups", "restore", str(directory / CONFIG), str(backup), disk)
+        inform(logging.WARNING, f'Disk "{disk}" has a newer copy. To use it, run: {command}')
     for problem in restored.problems:
         inform(logging.ERROR, f"{restored.backup}: {problem}")
     if dry_run:

@@ -1,4 +1,4 @@
-"""Moves a disk's stored identity and reservations to a new name.
+"""Moves a disk's stored identity, reservations and restore marker to a new name.
 
 They are first copied to the new name, then the config is written, and then they are removed from
 the old name. Whenever the power fails, the name that is in the config has them.
@@ -13,6 +13,7 @@ from ..util.errors import UsageError
 from .identities import regenerate_identities
 from .images import DOCUMENT
 from .reservations import document_name
+from .restore_marker import RECORD_KEY, marker_renamed
 from .state_router import state_to_change
 
 
@@ -48,18 +49,20 @@ def renamed(config: Config, old: str, new: str) -> Iterator[StateStore | None]:
         state.locate_disks(config.model_copy(update={"disks": disks}))
         _require_unused_name(state, old, new)
         entries = (state.load(DOCUMENT) or {}).get("disks", {})
-        if old in entries:
-            entries[new] = entries[old]
-            state.save(DOCUMENT, {"disks": entries})
-        if (reservations := state.load(document_name(old))) is not None:
-            state.save(document_name(new), {**reservations, "disk": new})
-        yield state
+        entry = dict(entries.get(old, {}))
+        with marker_renamed(directory, old, new, entry):
+            if entry:
+                state.save(DOCUMENT, {"disks": {**entries, new: entry}})
+            if (reservations := state.load(document_name(old))) is not None:
+                state.save(document_name(new), {**reservations, "disk": new})
+            yield state
         if reservations is not None:
             state.save(document_name(old), {**reservations, "type": None, "registrations": []})
         if old in entries:  # the old name may be reused for another disk
             regenerate_identities({old: config.disks[old]}, state)
             entries = (state.load(DOCUMENT) or {})["disks"]
             entries[old].update(format=None, size_bytes=None, image={"now": new})
+            entries[old].pop(RECORD_KEY, None)
             state.save(DOCUMENT, {"disks": entries})
             del entries[old]  # Ceph state objects keep the entry saved above
             state.save(DOCUMENT, {"disks": entries})

@@ -1,11 +1,14 @@
 """A restored server is the same for hosts, and a restore never destroys anything."""
 
+import asyncio
 import json
 import stat
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from pyiscsi_target.backup.output_file import FileSystem
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import seeds_of
 from pyiscsi_target.state.store import StateReader, StateStore
@@ -13,8 +16,9 @@ from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, crea
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhd.fixed import FixedVhd
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
-from tests.support.storage.backups import Lab, content, images_in, run
-from tests.support.storage.images import MIB
+from tests.support.storage.backups import Lab, content, flip_bit, images_in, run
+from tests.support.storage.images import GIB, MIB
+from tests.support.system.small_file_system import small_file_system
 
 CONFIG = """\
 [server]
@@ -140,15 +144,71 @@ def test_the_files_of_a_running_server_are_not_moved(lab, tmp_path, in_use):
 
 
 @pytest.mark.slow
-def test_disks_can_be_selected(lab):
+def test_only_the_selected_disks_are_restored(lab):
     lab.back_up()
-    assert lab.restored("--disk", "b") == {"b": lab.disks["b"]}
-    lab.back_up("--disk", "a")
-    assert lab.restored() == {"a": lab.disks["a"]}
-    assert 'not selected for it: "b"' in lab.output
     assert lab.restored("--disk", "b") == {"b": lab.disks["b"]}
     assert lab.restored("--disk", "c", status=2) is None
     assert "in memory" in lab.back_up("--disk", "scratch", status=2)
+
+
+def overwrite(lab, disk, seed, file=None):
+    lab.disks[disk] = content(seed)
+    (lab.directory / f"{file or disk}.img").write_bytes(lab.disks[disk])
+
+
+def test_a_complete_backup_is_preferred_to_a_newer_partial_one(lab):
+    lab.back_up()
+    complete = lab.disks.copy()
+    overwrite(lab, "a", 3)
+    lab.back_up("--disk", "a")
+    partial = lab.backups()[-1]
+    assert lab.restored() == complete
+    assert f"backups restore {lab.into / 'config.toml'} {partial} a" in lab.output
+    assert lab.restored("--disk", "a") == {"a": lab.disks["a"]}
+    assert lab.restored("--disk", "b") == {"b": lab.disks["b"]}
+    assert lab.restored(source=partial) == {"a": lab.disks["a"]}
+
+
+def test_a_partial_backup_fails_the_restore_only_if_another_one_has_the_rest(lab):
+    lab.back_up("--disk", "a")
+    assert lab.restored() == {"a": lab.disks["a"]}
+    assert '"b"' in lab.output
+    lab.back_up("--disk", "b")
+    assert lab.restored(status=1) == {"b": lab.disks["b"]}
+
+
+def test_a_selected_disk_is_found_under_its_old_and_its_new_name(lab):
+    lab.back_up()
+    before = lab.disks["a"]
+    run("disk", "rename", "a", "c", "--config", lab.config)
+    overwrite(lab, "c", 3, file="a")
+    lab.back_up()
+    assert lab.restored("--disk", "a") == {"c": lab.disks["c"]}
+    flip_bit(lab.backups()[-1] / "config.disks" / "c.img", 0)
+    assert lab.restored("--disk", "c") == {"a": before}
+
+
+def test_a_disk_that_is_too_large_for_a_raw_image_becomes_a_vhdx(lab, monkeypatch):
+    lab.back_up()
+    monkeypatch.setattr(FileSystem, "fits_raw", lambda *_: False)
+    assert lab.restored() == lab.disks
+    assert load_config(lab.into / "config.toml").disks["b"].image_format is ImageFormat.VHDX
+
+
+@pytest.mark.slow
+def test_a_disk_of_20_tib_is_restored_on_ext4(tmp_path):
+    size_bytes = 20 * 1024 * GIB
+    lab = Lab(tmp_path, {"huge": {"path": "huge.vhdx", "size": size_bytes}})
+    with lab.serving():
+        lab.write("huge", size_bytes - 512, b"last" * 128)
+        lab.back_up("--format", "vhdx")
+    with small_file_system(tmp_path, size_bytes=128 * MIB) as mounted:
+        run("restore", lab.destination, mounted / "new", "--yes")
+        path = load_config(mounted / "new" / "config.toml").disks["huge"].path
+        with open_image(Path(path), read_only=True) as image:
+            last = memoryview(bytearray(512))
+            asyncio.run(image.read(size_bytes - 512, last))
+    assert last == b"last" * 128
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 
 from pyiscsi_target.admin.actions.backup import BackUp
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.backup.restoring import RestoreOptions, restore
+from pyiscsi_target.backup.restore.server import RestoreOptions, restore
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, create_image
 from pyiscsi_target.storage.images.children import create_child

@@ -1,8 +1,10 @@
 """The actions of the `backups` group: verify, delete, forget, and restore a single disk."""
 
+import asyncio
 import logging
 import os
-from contextlib import suppress
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import replace
 from pathlib import Path
 from threading import Thread
 from typing import Annotated, Literal, Self
@@ -21,28 +23,31 @@ from ...backup.destination import (
     require_unused,
 )
 from ...backup.offline_lock import holding
+from ...backup.output_file import FileSystem
 from ...backup.pruning import configured_files, plan_removal, remove_backup
-from ...backup.restoring import extract
-from ...backup.verification import changed_files, problems_of, verify_images
-from ...backup.writing import seeds_in
+from ...backup.restore.extraction import extract
+from ...backup.restore.recovery import Content, Inspector
+from ...backup.restore.selection import copies_of, seed_of
+from ...backup.verification import Progress, changed_files, problems_of, verify_images
 from ...config.model import Config
 from ...config.pipe import folder_of
 from ...config.values import format_size
+from ...disks.identities import seeds_of
 from ...disks.images import DOCUMENT
+from ...disks.restore_marker import delete_marker
 from ...state.store import StateReader
 from ...storage.base import ImageKind
-from ...storage.create import NewImage, require_possible
+from ...storage.create import ImageFormat, NewImage, require_possible
 from ...storage.file.new_file import new_file
 from ...storage.open import require_place
 from ...storage.schemes import image_path
 from ...util.errors import ExpectedError, UsageError
-from ..backup_client import send_image
 from ..backup_report import known_destinations
-from ..compatibility import ask_if_supported
-from ..control import ControlError, Json, NotRunning
+from ..control import ControlError, Incoming, Json, NotRunning, answer_in, ask
+from ..handlers.restore import PIECE
 from ..offline import ask_for_data
 from ..status.last_backups import report, try_report
-from .action import Action, Button, Disk, Force, FormField, Text
+from .action import Action, Button, Disk, FormField, Text
 from .context import ActionContext, Outcome, change
 from .resize import sizes_in_config
 
@@ -157,9 +162,7 @@ class ForgetDestination(Action):
             return Outcome(changes=(change("removed", f"destination {folder}", details),))
         report(config.server.state_dir, folder, forget=True)
         with suppress(NotRunning):
-            ask_if_supported(
-                config.server.state_dir, "forget_changes", destination=known[folder].id
-            )
+            ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
         return Outcome((f"Forgot the destination {folder}. Its backups were not deleted.",))
 
 
@@ -205,9 +208,10 @@ class DeleteBackup(Action):
 class RestoreDisk(Action):
     """Replace the content of DISK with its newest intact copy in FOLDER.
 
-    FOLDER is a destination or a single backup. The server may be running: DISK is not ready while
-    it is restored, and its hosts then receive a unit attention. The disk keeps its serial number,
-    WWN, reservations, image format and snapshots. If its image file is missing, it is recreated.
+    FOLDER is a destination or a single backup. Copies are found by the disk's WWN, so it may have
+    been renamed. The server may be running: DISK is not ready while it is restored, and its hosts
+    then receive a unit attention. The disk keeps its serial number, WWN, reservations, image format
+    and snapshots. If its image file is missing, it is recreated.
     """
 
     command = "backups restore"
@@ -216,7 +220,19 @@ class RestoreDisk(Action):
     action: Literal["restore-disk"] = "restore-disk"
     folder: Folder
     disk: Disk
-    force: Force = False
+    connected: Annotated[
+        bool,
+        Field(
+            description="Proceed although initiators are connected. Take the disk offline there."
+        ),
+    ] = False
+    force: Annotated[
+        bool,
+        Field(
+            description="Like --connected, but also accept a copy with another WWN, and let a"
+            " running backup of the disk fail."
+        ),
+    ] = False
     damaged: Annotated[
         bool, Field(description="If there is no intact copy, restore the newest damaged one.")
     ] = False
@@ -226,43 +242,69 @@ class RestoreDisk(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)
+        backups = _existing_backups(folder)
+        seeds = seeds_of(StateReader(config.server.state_dir))
         if self.disk not in config.disks:
-            known = ", ".join(config.disks)
-            raise UsageError(f'{context.file}: has no disk "{self.disk}", only: {known}')
-        images = [
-            one.images[self.disk] for one in _existing_backups(folder) if self.disk in one.images
-        ]
-        if not images:
+            name = self._new_name(context, config, seeds, backups)
+            return self.model_copy(update={"disk": name}).run(context)
+        seed = seeds.get(self.disk)
+        if not (images := copies_of(self.disk, seed, backups)):
             raise UsageError(f'{folder}: contains no copy of disk "{self.disk}"')
         file = image_path(config.disks[self.disk].path, folder_of(context.file))
         if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
             file = None  # the disk is overwritten in place
-        answer = self._check(context, config, images[0], file)  # fail before reading for hours
-        if answer["harmful"] and not context.dry_run:
-            raise ControlError(answer["harmful"])
-        image = self._choose(context, images)
-        answer = self._check(context, config, image, file)
-        errors = tuple(f"{image.backup.path}: {problem}" for problem in problems_of(image))
-        size_bytes = image.entry.size_bytes
+        self._check_identity(images[0], seed)  # fail before reading for hours
+        response = self._check(context, config, images[0], file)
+        if response["harmful"] and not context.dry_run:
+            raise ControlError(response["harmful"])
+        content = self._choose(context, images)
+        image = content.image
+        if foreign := self._check_identity(image, seed):
+            context.inform(logging.WARNING, f"{foreign}; it is used because of --force")
+        elif image.disk != self.disk:
+            context.inform(
+                logging.INFO, f'In {image.backup.path}, the disk is named "{image.disk}".'
+            )
+        response = self._check(context, config, image, file)
         if context.dry_run:
-            details = [f"will be restored from {image.backup.path}"]
-            if answer["size_bytes"] not in (0, size_bytes):
-                details += [
-                    f"size: {format_size(answer['size_bytes'])} -> {format_size(size_bytes)}"
-                ]
-            sessions = [f"{one} will receive a unit attention" for one in answer["users"]]
-            changes = (change("changed", f'disk "{self.disk}"', details, sessions),)
-            harmful = (answer["harmful"],) if answer["harmful"] else ()
-            return Outcome(errors=errors, changes=changes, harmful=harmful)
-        largest = max(size_bytes, answer["size_bytes"], config.disks[self.disk].size_bytes or 0)
-        with sizes_in_config(context.file, config, {self.disk: largest}):
-            if file is None:
-                self._overwrite(context, config, image)
-            else:
-                self._recreate(context, config, image, file, largest, is_open=answer["is_open"])
-        if largest > size_bytes:
-            self._shrink(context, size_bytes)
-        return Outcome((f'Restored disk "{self.disk}" from {image.backup.path}.',), errors)
+            outcome = self._preview(image, response)
+        elif response["harmful"]:  # an initiator has connected meanwhile
+            raise ControlError(response["harmful"])
+        else:
+            outcome = self._restore(context, config, content, file, response)
+        errors = tuple(f"{image.backup.path}: {problem}" for problem in content.problems)
+        return replace(outcome, errors=errors).with_result(
+            disk=self.disk, backup=str(image.backup.path), size_bytes=image.entry.size_bytes
+        )
+
+    def _new_name(
+        self, context: ActionContext, config: Config, seeds: dict[str, str], backups: list[Backup]
+    ) -> str:
+        """Return the current name of a disk that has been renamed. Raises UsageError."""
+        names = {seeds[name]: name for name in config.disks if name in seeds}
+        for image in copies_of(self.disk, None, backups)[:1]:
+            if name := names.get(seed_of(image) or ""):
+                context.inform(logging.INFO, f'Disk "{self.disk}" is now named "{name}".')
+                return name
+        known = ", ".join(config.disks)
+        raise UsageError(f'{context.file}: has no disk "{self.disk}", only: {known}')
+
+    def _check_identity(self, image: Image, seed: str | None) -> str | None:
+        """Describe a copy with another identity. Raises ExpectedError unless it is forced."""
+        if seed is None or seed_of(image) in (None, seed):
+            return None
+        text = (
+            f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another'
+            f" disk or from another server (config {image.manifest.config} on"
+            f" {image.manifest.host})"
+        )
+        if not self.force:
+            raise ExpectedError(f"{text}; use --force to restore it anyway")
+        return text
+
+    def _request(self, image: Image) -> Json:
+        request = {"disk": self.disk, "size_bytes": image.entry.size_bytes, "force": self.force}
+        return {**request, "connected": True} if self.connected else request
 
     def _check(
         self, context: ActionContext, config: Config, image: Image, new_file: Path | None
@@ -272,65 +314,95 @@ class RestoreDisk(Action):
         if entry.block_size not in (None, disk.block_size) or entry.size_bytes % disk.block_size:
             message = f'disk "{self.disk}" had another block_size in {image.backup.path}'
             raise UsageError(f"{message}; change the config first")
-        identities = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
-        record = identities.get(self.disk, {})
-        seeds = {seeds_in(image.backup).get(self.disk), record.get("seed")} - {None}
-        if len(seeds) > 1 and not self.force:
-            raise ExpectedError(
-                f'{image.backup.path}: its disk "{self.disk}" has another WWN, so it may be from'
-                " another server; use --force to restore it anyway"
-            )
-        request = {
-            "disk": self.disk,
-            "size_bytes": entry.size_bytes,
-            "force": self.force,
-            "dry_run": True,
-        }
+        request = {**self._request(image), "dry_run": True}
         if new_file is None:
             return context.ask(config, "restore_disk", opens=[self.disk], **request)
         if disk.differencing_of is not None:
             raise UsageError(f"{new_file}: is missing; create it with `disk create`, then restore")
         require_place(new_file, folder_of(context.file))
         require_possible(new_file, self._new_image(config, image, entry.size_bytes))
-        answer: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
+        if disk.image_format is ImageFormat.RAW:
+            directory = next(one for one in new_file.parents if one.is_dir())
+            if not FileSystem.probe(directory).fits_raw(entry.size_bytes, 0):
+                raise ExpectedError(
+                    f"{new_file}: a raw image of {format_size(entry.size_bytes)} does not fit"
+                    ' there; in the config, give the disk a .vhdx path and format = "vhdx"'
+                )
+        response: Json = {"users": [], "harmful": None, "size_bytes": 0, "is_open": False}
         with suppress(NotRunning):
-            answer = ask_if_supported(
-                config.server.state_dir, "restore_disk", file_is_missing=True, **request
-            )
-        return {**answer, "size_bytes": max(answer["size_bytes"], record.get("size_bytes") or 0)}
+            response = ask(config.server.state_dir, "restore_disk", file_is_missing=True, **request)
+        records = (StateReader(config.server.state_dir).load(DOCUMENT) or {}).get("disks", {})
+        served_bytes = records.get(self.disk, {}).get("size_bytes") or 0
+        return {**response, "size_bytes": max(response["size_bytes"], served_bytes)}
 
-    def _choose(self, context: ActionContext, images: list[Image]) -> Image:
+    def _choose(self, context: ActionContext, images: list[Image]) -> Content:
+        """Return the first copy that is intact, or with `damaged`, that has any data."""
         with context.progress("verifying") as progress:
+            inspector = Inspector(context.inform, progress)
             for image in images:
-                verify_images([image], context.inform, progress)
-                if image.is_good:
-                    return image
-                for problem in problems_of(image):
+                problems = inspector.known_problems(image) or inspector.read(image).problems
+                for problem in problems:
                     context.inform(logging.WARNING, f"{image.backup.path}: {problem}")
-        if not self.damaged:
-            raise ExpectedError(
-                f'no copy of disk "{self.disk}" is intact; use --damaged to restore one anyway'
-            )
-        for image in images:
-            if image.check and image.check.damaged != [(0, image.entry.size_bytes)]:
-                return image
+                if not problems:
+                    content = inspector.read(image)
+                    if content.recovery_warning:
+                        context.inform(logging.WARNING, content.recovery_warning)
+                    return content
+            if not self.damaged:
+                raise ExpectedError(
+                    f'no copy of disk "{self.disk}" is intact; use --damaged to restore one anyway'
+                )
+            for image in images:
+                if not (content := inspector.read(image)).is_lost:
+                    return content
         raise ExpectedError(f'no copy of disk "{self.disk}" has any intact data')
 
-    def _overwrite(self, context: ActionContext, config: Config, image: Image) -> None:
-        with (
-            ask_for_data(
-                config,
-                context.file,
-                "restore_disk",
-                opens=[self.disk],
-                disk=self.disk,
-                size_bytes=image.entry.size_bytes,
-                force=self.force,
-            ) as (_, incoming),
-            context.progress("restoring") as progress,
-        ):
+    def _preview(self, image: Image, response: Json) -> Outcome:
+        old_bytes, new_bytes = response["size_bytes"], image.entry.size_bytes
+        details = [f"will be restored from {image.backup.path}"]
+        if old_bytes not in (0, new_bytes):
+            details.append(f"size: {format_size(old_bytes)} -> {format_size(new_bytes)}")
+        sessions = [f"{one} will receive a unit attention" for one in response["users"]]
+        return Outcome(
+            changes=(change("changed", f'disk "{self.disk}"', details, sessions),),
+            harmful=(response["harmful"],) if response["harmful"] else (),
+        )
+
+    def _restore(
+        self,
+        context: ActionContext,
+        config: Config,
+        content: Content,
+        file: Path | None,
+        response: Json,
+    ) -> Outcome:
+        size_bytes = content.image.entry.size_bytes
+        largest = max(size_bytes, response["size_bytes"], config.disks[self.disk].size_bytes or 0)
+        if file is None:
+            self._overwrite(context, config, content, largest)
+        else:
+            self._recreate(context, config, content, file, largest)
+            if response["is_open"]:  # the server still has the deleted file open
+                context.reload(config, force=True)
+            else:  # this opens the disk without waiting for the server's next attempt
+                with suppress(ControlError):
+                    ask(config.server.state_dir, "resize", disk=self.disk, size_bytes=largest)
+        if largest > size_bytes:
+            self._shrink(context, size_bytes)
+        return Outcome((f'Restored disk "{self.disk}" from {content.image.backup.path}.',))
+
+    def _overwrite(
+        self, context: ActionContext, config: Config, chosen: Content, size_bytes: int
+    ) -> None:
+        request = self._request(chosen.image)
+        with ExitStack() as stack:
+            # This block locks the config, so it ends before the transfer.
+            with sizes_in_config(context.file, config, {self.disk: size_bytes}):
+                _, incoming = stack.enter_context(
+                    ask_for_data(config, context.file, "restore_disk", opens=[self.disk], **request)
+                )
             try:
-                send_image(incoming, image, progress)
+                _send(incoming, chosen, stack.enter_context(context.progress("restoring")))
             except ExpectedError as error:
                 message = f'disk "{self.disk}" stays offline until it is restored again: {error}'
                 raise ControlError(message) from error
@@ -341,31 +413,19 @@ class RestoreDisk(Action):
         return NewImage(disk.image_format, kind, size_bytes, sector_bytes=disk.block_size)
 
     def _recreate(
-        self,
-        context: ActionContext,
-        config: Config,
-        image: Image,
-        file: Path,
-        size_bytes: int,
-        *,
-        is_open: bool,
+        self, context: ActionContext, config: Config, chosen: Content, file: Path, size_bytes: int
     ) -> None:
-        """Create the missing file of the disk, and make a running server serve it."""
-        was_good, wanted = image.is_good, self._new_image(config, image, size_bytes)
+        """Create the missing file of the disk."""
+        wanted = self._new_image(config, chosen.image, size_bytes)
         file.parent.mkdir(parents=True, exist_ok=True)
-        with new_file(file) as temporary, context.progress("restoring") as progress:
+        with ExitStack() as resized, new_file(file) as temporary:
             temporary.unlink()
-            extract(image, temporary, wanted, context.inform, progress)
-            if was_good and not image.is_good:
-                raise ExpectedError(f"{image.path}: was damaged while it was being read")
+            with context.progress("restoring") as progress:
+                content = extract(chosen.image, temporary, wanted, context.inform, progress)
+            _require_unchanged(chosen, content)
             hand_over(temporary, file.parent)
-        if is_open:  # the server still has the deleted file open
-            context.reload(config, force=True)
-        else:  # this opens the disk without waiting for the server's next attempt
-            with suppress(ControlError):
-                ask_if_supported(
-                    config.server.state_dir, "resize", disk=self.disk, size_bytes=size_bytes
-                )
+            resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
+        delete_marker(config.server.state_dir, self.disk)
 
     def _shrink(self, context: ActionContext, size_bytes: int) -> None:
         config = context.load()
@@ -377,3 +437,31 @@ class RestoreDisk(Action):
         except ExpectedError as error:
             text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
             context.inform(logging.WARNING, text)
+
+
+def _require_unchanged(chosen: Content, again: Content) -> None:
+    """Raise ExpectedError if an image has lost more data since it was chosen."""
+    if again.problems and again.problems != chosen.problems:
+        raise ExpectedError(f"{chosen.image.path}: was damaged while it was being read")
+
+
+def _send(incoming: Incoming, chosen: Content, progress: Progress) -> None:
+    """Send an image after a `restore_disk` request. Raises ExpectedError."""
+    content = Content(chosen.image)
+
+    async def send_pieces() -> None:
+        async with aclosing(content.pieces()) as pieces:
+            async for piece in pieces:
+                assert piece.data is not None
+                header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
+                incoming.send(header + piece.data)
+                progress(piece.offset_bytes, chosen.image.entry.size_bytes)
+
+    with suppress(OSError):  # the server has failed, and its response says why
+        asyncio.run(send_pieces())
+        _require_unchanged(chosen, content)
+        incoming.send(PIECE.pack(0, 0, 0, 0, 0))
+    try:
+        answer_in(incoming.line())
+    except OSError as error:
+        raise ControlError("the server closed the connection; see its log") from error

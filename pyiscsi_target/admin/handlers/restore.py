@@ -10,21 +10,20 @@ import json
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from functools import partial
-from pathlib import Path
 from struct import Struct
 
-from ...backup.manifest import write_private
 from ...disks.disk import ServedDisk
+from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
 from ...storage.dirty_bitmap import BLOCK_BYTES
-from ...storage.file.durability import sync_directory
-from ...storage.file.errors import open_error
 from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
-from ..control import ControlError, Handler, Json, LongAnswer
+from ..control import ControlError, Json
+from ..control.dispatcher import Handler
+from ..control.requests import RestoreDiskRequest
+from ..control.streams import StreamingResponse
 from .snapshots import initiators_of, reserved_by, unknown_disk
 
 PIECE = Struct(">QQQQI")
@@ -37,54 +36,41 @@ _log = logging.getLogger(__name__)
 
 
 class RestoreRequests:
-    """Restores disks, one at a time. Other changes to disks wait until it has finished."""
+    """Restores disks. The dispatcher locks each disk until its transfer has ended."""
 
     def __init__(self, disks: ServedDisks) -> None:
         self._disks = disks
         self.handlers: dict[str, Handler] = {"restore_disk": self._restore}
 
-    async def _restore(self, request: Json) -> Json:
-        """Overwrite a `disk` with content of `size_bytes`, and expand it if necessary.
-
-        A disk that is in use needs `force`. `dry_run` only checks, and reports who uses the disk.
-        With `file_is_missing`, the client creates a new file, so the disk need not be writable.
-        """
-        await self._disks.changing.acquire()
-        answer: Json = {}
+    async def _restore(self, request: RestoreDiskRequest) -> Json:
+        """Overwrite a disk, and expand it if necessary. A dry run reports who uses the disk."""
+        if (disk := self._disks.by_name.get(request.disk)) is None:
+            raise unknown_disk(request.disk, self._disks.by_name)
         try:
-            answer = await self._begin(request)
+            return await _begin(disk, request)
         except StorageError as error:
-            raise ControlError(f'disk "{request.get("disk")}": {error}') from error
-        finally:
-            if not isinstance(answer, _Restore):
-                self._disks.changing.release()
-        return answer
+            raise ControlError(f'disk "{disk.name}": {error}') from error
 
-    async def _begin(self, request: Json) -> Json:
-        name, size_bytes = str(request.get("disk")), int(request.get("size_bytes", 0))
-        if (disk := self._disks.by_name.get(name)) is None:
-            raise unknown_disk(name, self._disks.by_name)
-        if not request.get("file_is_missing"):
-            await _require_restorable(disk, size_bytes)
-        is_forced = bool(request.get("force"))
-        answer = {
-            "users": initiators_of(disk.unit),
-            "harmful": None if is_forced else _use_of(disk),
-            "size_bytes": disk.unit.store.size_bytes,
-            "is_open": disk.unit.store.is_ready,
-        }
-        if request.get("dry_run"):
-            return answer
-        try:
-            async with disk.unit.tasks.quiesce():
-                if not is_forced and (use := _use_of(disk)):
-                    raise ControlError(use)
-                store = await _take_offline(disk, size_bytes)
-        except TimeoutError:
-            raise ControlError(f'disk "{name}" is not responding, and was not changed') from None
-        return _Restore(
-            {**answer, "size_bytes": store.size_bytes}, disk, store, self._disks.changing
-        )
+
+async def _begin(disk: ServedDisk, request: RestoreDiskRequest) -> Json:
+    if not request.file_is_missing:
+        await _require_restorable(disk, request.size_bytes)
+    response = {
+        "users": initiators_of(disk.unit),
+        "harmful": _obstacle(disk, request),
+        "size_bytes": disk.unit.store.size_bytes,
+        "is_open": disk.unit.store.is_ready,
+    }
+    if request.dry_run:
+        return response
+    try:
+        async with disk.unit.tasks.quiesce():
+            if obstacle := _obstacle(disk, request):
+                raise ControlError(obstacle)
+            store = await _take_offline(disk, request.size_bytes)
+    except TimeoutError:
+        raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
+    return _Restore({**response, "size_bytes": store.size_bytes}, disk, store)
 
 
 async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
@@ -93,24 +79,26 @@ async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
     if disk.unit.store.is_ready:
         if size_bytes > disk.unit.store.size_bytes:
             await disk.check_resize(size_bytes)
-    elif not await run_in_thread(disk.tracker.restore_marker.exists):
+    elif not await run_in_thread(RestoreMarker(disk.backend).exists):
         raise ControlError(
             f'disk "{disk.name}" cannot be opened: {disk.why_not_ready}. If its image file is'
             " beyond repair, move the file away and restore again"
         )
 
 
-def _use_of(disk: ServedDisk) -> str | None:
-    """Return why restoring the disk needs --force, if it does."""
+def _obstacle(disk: ServedDisk, request: RestoreDiskRequest) -> str | None:
+    """Return why the disk cannot be restored without another option, if that is so."""
+    if request.force:
+        return None
     if disk.tracker.is_being_copied:
         return (
             f'disk "{disk.name}" is being backed up; wait, or use --force and the backup will fail'
         )
-    if not disk.unit.store.is_ready or not (hosts := initiators_of(disk.unit)):
+    if request.connected or not disk.unit.store.is_ready or not (hosts := initiators_of(disk.unit)):
         return None
     owners = [host for host in hosts if host in reserved_by(disk.unit)]
     who = f"{owners[0]}, which has reserved it" if owners else " and ".join(hosts)
-    return f'disk "{disk.name}" is in use by {who}; take it offline there, then use --force'
+    return f'disk "{disk.name}" is in use by {who}; take it offline there, then use --connected'
 
 
 async def _take_offline(disk: ServedDisk, size_bytes: int) -> BackingStore:
@@ -123,7 +111,7 @@ async def _take_offline(disk: ServedDisk, size_bytes: int) -> BackingStore:
             await disk.open()
         if size_bytes > disk.unit.store.size_bytes:
             await disk.resize(size_bytes)
-        await run_in_thread(partial(_set_marker, disk.tracker.restore_marker, exists=True))
+        await run_in_thread(RestoreMarker(disk.backend).set)
     except BaseException as error:
         disk.tracker.is_restoring = False
         if not was_ready:
@@ -144,40 +132,26 @@ async def _keep_offline(disk: ServedDisk, reason: str) -> None:
     disk.start_opening()
 
 
-def _set_marker(marker: Path, *, exists: bool) -> None:
-    try:
-        if exists:
-            write_private(marker, b"")
-        else:
-            marker.unlink(missing_ok=True)
-        sync_directory(marker.parent)
-    except OSError as error:
-        raise open_error(error, str(marker)) from error
-
-
-class _Restore(LongAnswer):
+class _Restore(StreamingResponse):
     """Receives the pieces that have data, zeroes the rest, and responds with a line of JSON."""
 
-    def __init__(
-        self, answer: Json, disk: ServedDisk, store: BackingStore, lock: asyncio.Lock
-    ) -> None:
-        super().__init__(answer, _nothing(), self._end)
-        self._disk, self._store, self._lock = disk, store, lock
+    def __init__(self, response: Json, disk: ServedDisk, store: BackingStore) -> None:
+        super().__init__(response, _nothing(), self._end)
+        self._disk, self._store = disk, store
         self._stopped: str | None = None
 
     def _end(self, reason: str) -> None:
         self._stopped = reason
 
     async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        disk, result = self._disk, {}
+        disk = self._disk
+        result: Json = {}
         try:
             await self._receive(reader)
             await self._store.flush()
-            await run_in_thread(partial(_set_marker, disk.tracker.restore_marker, exists=False))
-        except (StorageError, OSError, EOFError) as error:
-            reason = (
-                str(error) if isinstance(error, StorageError) else "the command was interrupted"
-            )
+            await run_in_thread(RestoreMarker(disk.backend).clear)
+        except Exception as error:  # whatever it is, the disk must be closed and retried
+            reason = _describe(error)
             result = {"error": reason}
             disk.tracker.is_restoring = False
             await _keep_offline(disk, reason)
@@ -186,8 +160,6 @@ class _Restore(LongAnswer):
             disk.unit.take_store(self._store, disk.unit.settings)
             disk.unit.content_replaced()
             log_event(_log, logging.INFO, "backup_restored", disk=disk.name)
-        finally:
-            self._lock.release()
         with suppress(OSError):
             writer.write(json.dumps(result).encode() + b"\n")
 
@@ -215,6 +187,12 @@ class _Restore(LongAnswer):
     def _require_running(self) -> None:
         if self._stopped is not None:
             raise StorageError(StorageFault.GONE, self._stopped)
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, OSError | EOFError):
+        return "the command was interrupted"
+    return str(error) if isinstance(error, StorageError) else repr(error)
 
 
 async def _nothing() -> AsyncGenerator[Buffer, None]:

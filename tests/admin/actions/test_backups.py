@@ -1,12 +1,18 @@
 """`backups restore` brings one disk back, even while the server runs."""
 
 import asyncio
+import shutil
 import socket
 
 import pytest
 
+from pyiscsi_target.admin.actions import backups
 from pyiscsi_target.admin.control import ask, asking
+from pyiscsi_target.admin.offline import ask_for_data
 from pyiscsi_target.client import cdbs
+from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.load import load_config
+from pyiscsi_target.disks import restore_marker
 from tests.support.storage.backups import SIZE, Lab, flip_bit, read_image, run
 from tests.support.storage.images import MIB
 
@@ -20,8 +26,8 @@ def lab(tmp_path):
     return lab
 
 
-def restore(lab, *options, status=0):
-    return run("backups", "restore", lab.config, lab.destination, "a", *options, status=status)
+def restore(lab, *options, disk="a", status=0):
+    return run("backups", "restore", lab.config, lab.destination, disk, *options, status=status)
 
 
 def served(lab):
@@ -33,7 +39,7 @@ def served(lab):
     return asyncio.run(read())
 
 
-def test_a_disk_in_use_needs_force_and_keeps_its_reservation(lab):
+def test_a_disk_in_use_needs_an_option_and_keeps_its_reservation(lab):
     expected = lab.disks["a"].copy()
 
     async def host():
@@ -49,7 +55,7 @@ def test_a_disk_in_use_needs_force_and_keeps_its_reservation(lab):
                 assert "has reserved it" in await asyncio.to_thread(
                     restore, lab, *options, status=1
                 )
-            await asyncio.to_thread(restore, lab, "--force")
+            await asyncio.to_thread(restore, lab, "--connected")
             assert MEDIUM_MAY_HAVE_CHANGED in await session.ready(0)
             assert await session.read(0, 0, SIZE // 512) == expected
             after = ask(lab.state_dir, "reservations"), await session.vital_product_data(0, 0x83)
@@ -113,10 +119,113 @@ def test_hosts_never_see_a_partly_restored_disk(lab):
         assert served(lab) == lab.disks["a"]
 
 
-def test_a_disk_of_another_server_needs_force(lab, tmp_path):
+def test_a_disk_of_another_server_needs_force_and_gets_a_warning(lab, tmp_path):
     (tmp_path / "other").mkdir()
     other = Lab(tmp_path / "other")
     other.back_up()
     other.destination = lab.destination
-    assert "another WWN" in restore(other, status=1)
-    restore(other, "--force")
+    for options in ((), ("--connected",)):
+        assert "WWN" in restore(other, *options, status=1)
+    assert "WWN" in restore(other, "--force")
+
+
+def rename(lab, old, new):
+    run("disk", "rename", old, new, "--config", lab.config)
+
+
+@pytest.mark.parametrize("name", ["a", "c"])
+def test_a_renamed_disk_is_restored_under_either_name(lab, name):
+    rename(lab, "a", "c")
+    (lab.directory / "a.img").write_bytes(bytes(SIZE))
+    restore(lab, disk=name)
+    assert read_image(lab.directory / "a.img") == lab.disks["a"]
+
+
+def test_disks_that_swapped_names_get_their_own_content(lab):
+    for old, new in (("a", "c"), ("b", "a"), ("c", "b")):
+        rename(lab, old, new)
+    (lab.directory / "b.img").write_bytes(bytes(SIZE))
+    restore(lab, "--force")
+    assert read_image(lab.directory / "b.img") == lab.disks["b"]
+
+
+def interrupt_restore(lab):
+    request = {"opens": ["a"], "disk": "a", "size_bytes": SIZE}
+    with ask_for_data(load_config(lab.config), lab.config, "restore_disk", **request) as (_, data):
+        data.close_output()
+        assert b"error" in data.line()
+
+
+def can_be_opened(lab, disk="a"):
+    command = "backup", lab.config, lab.destination, "--disk", disk, "--dry-run"
+    return "interrupted" not in run(*command, status=None)
+
+
+@pytest.mark.parametrize("is_from_older_version", [False, True])
+def test_a_partly_restored_disk_stays_offline_when_it_is_renamed(lab, is_from_older_version):
+    if is_from_older_version:
+        (lab.state_dir / "a.restoring").touch()
+    else:
+        interrupt_restore(lab)
+    rename(lab, "a", "c")
+    assert not can_be_opened(lab, "c")
+    restore(lab, disk="c")
+    assert can_be_opened(lab, "c")
+    assert not [*lab.state_dir.glob("*.restoring")]
+
+
+def test_a_partly_restored_disk_comes_online_when_its_file_is_recreated(lab):
+    image = lab.directory / "a.img"
+    interrupt_restore(lab)
+    image.unlink()
+    restore(lab)
+    assert can_be_opened(lab)
+    interrupt_restore(lab)
+    shutil.copy(image.rename(lab.directory / "moved"), image)
+    assert not can_be_opened(lab)  # a copy is still partly restored
+    run("disk", "create", image, "--size", SIZE, "--force")
+    assert can_be_opened(lab)
+
+
+def test_a_partly_restored_disk_comes_online_when_a_snapshot_is_restored(lab):
+    run("disk", "snapshot", "before", "a", "--config", lab.config)
+    interrupt_restore(lab)
+    run("disk", "restore", "before", "a", "--config", lab.config)
+    assert can_be_opened(lab)
+
+
+def test_the_marker_follows_the_record_of_the_disk_to_another_gateway(lab, monkeypatch):
+    """Gateways share the records of Ceph disks, but each has its own state directory."""
+    marker = lab.state_dir / "a.restoring"
+    interrupt_restore(lab)
+    on_first_gateway = marker.read_bytes()
+    marker.unlink()
+    with monkeypatch.context() as second_gateway:
+        second_gateway.setattr(restore_marker, "gethostname", lambda: "second")
+        assert not can_be_opened(lab)
+        restore(lab)
+    marker.write_bytes(on_first_gateway)
+    assert can_be_opened(lab)
+
+
+def test_deleting_the_marker_serves_the_disk_as_it_is(lab):
+    interrupt_restore(lab)
+    assert not can_be_opened(lab)
+    (lab.state_dir / "a.restoring").unlink()
+    assert can_be_opened(lab)
+
+
+def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
+    lab = Lab(tmp_path, {"a": {"path": "a.img", "size": 2 * MIB}})
+    lab.back_up()
+    run("disk", "resize", "a", "1MiB", "--config", lab.config)
+    send, sizes = backups._send, []
+
+    def edit_and_send(*arguments):
+        with edit_config(lab.config) as edit:
+            sizes.append(edit.config.disks["a"].size_bytes)
+        send(*arguments)
+
+    monkeypatch.setattr(backups, "_send", edit_and_send)
+    restore(lab)
+    assert sizes == [2 * MIB]

@@ -1,0 +1,143 @@
+"""Adapts the config and the state of a backup to the machine on which it is restored."""
+
+import logging
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ...config.edit import set_portals, set_web
+from ...config.load import load_config
+from ...config.model import Config
+from ...config.own_addresses import has_address
+from ...config.toml_layout import dump_toml, parse_toml
+from ...config.values import Endpoint
+from ...disks.images import DOCUMENT
+from ...disks.records import DiskRecord
+from ...state.state_file import decode, encode
+from ...storage.create import ImageFormat
+from ..destination import (
+    Backup,
+    Image,
+    remove_tree,
+)
+from ..manifest import (
+    CONFIG,
+    STATE,
+    read_small,
+    write_private,
+)
+from ..portable import LOCAL_DOCUMENTS, persistent_disks, remove_keys, set_image, with_new_images
+from ..verification import Inform, changed_files
+
+_COPY_PORT = 3261
+_NAMING_AUTHORITY = "iqn.2026-11.org.pyiscsi-target"
+_IDENTITY_KEYS = ("serial", "naa", "eui64", "t10_id")
+
+
+def write_config(
+    backup: Backup,
+    new: Path,
+    formats: Mapping[str, ImageFormat],
+    inform: Inform,
+    *,
+    as_copy: bool,
+    portals: Sequence[str],
+) -> None:
+    """Write the config, the secrets and the state of a backup into the directory `new`.
+
+    `formats` has the image format of each disk in the backup. See `RestoreOptions` for the rest.
+    """
+    manifest = backup.manifest
+    assert manifest is not None
+    for name in manifest.files:
+        write_private(new / name, manifest.content_of(name))
+    for name in manifest.file_digests:
+        with suppress(FileNotFoundError):  # it is reported as changed
+            write_private(new / name, read_small(backup.path / name))
+    for name in changed_files(backup) if manifest.files else ():
+        inform(logging.WARNING, f"{backup.path / name}: has changed; the original was used instead")
+    for name in LOCAL_DOCUMENTS:
+        (new / STATE / f"{name}.json").unlink(missing_ok=True)
+    records = _adapt_config(new / CONFIG, backup.images, formats, inform, as_copy, portals)
+    identities = new / STATE / f"{DOCUMENT}.json"
+    if as_copy:
+        remove_tree(new / STATE)  # so that the server generates new identities
+    elif identities.exists():
+        document = decode(
+            identities.read_bytes(), str(backup.path / STATE / identities.name)
+        ).document
+        write_private(identities, encode(1, with_new_images(document, records)))
+
+
+def _adapt_config(
+    file: Path,
+    images: Mapping[str, Image],
+    formats: Mapping[str, ImageFormat],
+    inform: Inform,
+    as_copy: bool,
+    portals: Sequence[str],
+) -> dict[str, DiskRecord]:
+    """Adapt the config to this machine and to the options. Returns the new record of each disk."""
+    config = load_config(file)
+    text = config.source.text
+    if as_copy:
+        for name in config.targets:
+            quoted = rf"([\"']){re.escape(name)}\1"
+            text = re.sub(quoted, f'"{_name_of_copy(name)}"', text, flags=re.IGNORECASE)
+    document = parse_toml(text)
+    tables, records = document.get("disks", {}), {}
+    for name in persistent_disks(text):
+        records[name] = DiskRecord(ImageFormat.RAW)
+        if (image := images.get(name)) is not None:
+            image_format, entry = formats[name], image.entry
+            set_image(tables[name], name, image_format)
+            if image_format is ImageFormat.RAW:
+                records[name] = DiskRecord(image_format, entry.size_bytes)
+            else:
+                records[name] = DiskRecord(image_format)
+                if entry.physical_block_size is not None:
+                    tables[name]["physical_block_size"] = entry.physical_block_size
+            if entry.fixed and not entry.thin:
+                tables[name]["thin"] = False
+    if as_copy:
+        set_web(document, "off")  # the old server has its port
+        remove_keys(document["server"], ("metrics", "on_problem"))
+        for table in tables.values():
+            remove_keys(table, _IDENTITY_KEYS)
+    if portals := portals or _default_portals(config, inform, as_copy=as_copy):
+        set_portals(document, portals)
+        remove_keys(document["server"], ("advertise",))
+    write_private(file, dump_toml(document).encode())
+    return records
+
+
+def _default_portals(config: Config, inform: Inform, *, as_copy: bool) -> list[str]:
+    """Return the portals to use without --portal. Empty: those of the config."""
+    old = config.server.portals
+    hosts = dict.fromkeys(portal.host for portal in old if has_address(portal.host))
+    if as_copy:  # a copy must not be reachable from more networks than its original
+        port = _COPY_PORT
+        while any(portal.port == port for portal in old):
+            port += 1
+        if not hosts:
+            text = "the copy listens on 127.0.0.1 only; use --portal for another address"
+            inform(logging.WARNING, f"This machine has none of the old addresses, so {text}")
+        return [str(Endpoint(host, port)) for host in hosts or ["127.0.0.1"]]
+    if hosts:
+        for address in config.server.advertise:
+            if not has_address(address.host):
+                text = (
+                    f"advertise lists {address}; change it if hosts cannot reach the server there"
+                )
+                inform(logging.WARNING, f"{CONFIG}: {text}")
+        return []
+    known = ", ".join(map(str, old))
+    text = f"This machine has none of the old addresses ({known}), so the server listens on all"
+    inform(logging.WARNING, text)
+    return [f"0.0.0.0:{old[0].port}", f"[::]:{old[0].port}"]
+
+
+def _name_of_copy(target: str) -> str:
+    """Return a new target name. With the old one, hosts would treat both targets as one."""
+    return f"{target if target.startswith('iqn.') else f'{_NAMING_AUTHORITY}:{target}'}-copy"

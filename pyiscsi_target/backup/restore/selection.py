@@ -1,0 +1,114 @@
+"""Finds the backups and the images that a restore can use, and what they lack."""
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ...util.errors import ExpectedError, UsageError
+from ..destination import Backup, Image, backups_in
+from ..verification import Inform, changed_files
+from ..writing import seeds_in
+
+
+@dataclass(frozen=True, eq=False)
+class Candidate:
+    """A backup, and the images that would be restored from it."""
+
+    backup: Backup
+    images: Sequence[Image]
+    gaps: Sequence[str]  # what it lacks, as far as that is known without reading its images
+
+
+def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Image]:
+    """Return the copies of a disk: those with its identity `seed`, then others with its name.
+
+    Each group is in the order of `backups`, and each backup contributes at most one image.
+    """
+    same, named = [], []
+    for backup in backups:
+        images, seeds = backup.images, seeds_in(backup)
+        if own := [one for name, one in images.items() if seed and seeds.get(name) == seed]:
+            same.append(own[0])
+        elif disk in images:
+            named.append(images[disk])
+    return [*same, *named]
+
+
+def seed_of(image: Image) -> str | None:
+    """Return the identity seed of the disk in an image, if it is known."""
+    return seeds_in(image.backup).get(image.disk)
+
+
+def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Candidate]:
+    """Return the backups in `source` that have any of `disks`, newest first. Raises ExpectedError.
+
+    Without `disks`, all disks are wanted.
+    """
+    backups = _readable(source, inform)
+    if not disks:
+        saved = {key for backup in backups for key in _names_and_seeds(backup)}
+        return [Candidate(one, [*one.images.values()], [*_gaps(one, saved)]) for one in backups]
+    copies = {name: _copies_by_backup(name, backups, source) for name in disks}
+    candidates = []
+    for backup in backups:
+        assert backup.manifest is not None
+        images = {one[backup].disk: one[backup] for one in copies.values() if backup in one}
+        gaps = [
+            _missing(name, backup.manifest.missing.get(name, "it was not backed up"))
+            for name, found in copies.items()
+            if backup not in found
+        ]
+        if images or any(name in backup.manifest.missing for name in disks):
+            candidates.append(Candidate(backup, [*images.values()], [*gaps, *_changes(backup)]))
+    return candidates
+
+
+def _readable(source: Path, inform: Inform) -> list[Backup]:
+    backups = backups_in(source)
+    if not backups:
+        raise UsageError(f"{source}: contains no backup")
+    readable = [backup for backup in backups if backup.manifest is not None]
+    for backup in backups[: backups.index(readable[0])] if readable else backups[:-1]:
+        inform(logging.WARNING, str(backup.error))
+    if not readable:
+        raise ExpectedError(str(backups[-1].error))
+    return readable
+
+
+def _copies_by_backup(disk: str, backups: Sequence[Backup], source: Path) -> Mapping[Backup, Image]:
+    """Return the copies of the disk that last had this name."""
+    newest = next((backup for backup in backups if disk in backup.images), None)
+    if newest is None:
+        known = dict.fromkeys(name for backup in backups for name in backup.images)
+        raise UsageError(f'{source}: contains no disk "{disk}", only: {", ".join(known)}')
+    seeds = seeds_in(newest)
+    others = {seed for name, seed in seeds.items() if name != disk} - {seeds.get(disk)}
+    copies = copies_of(disk, seeds.get(disk), backups)
+    return {image.backup: image for image in copies if seed_of(image) not in others}
+
+
+def _names_and_seeds(backup: Backup) -> set[str]:
+    images = backup.images
+    return {*images, *(seed for name, seed in seeds_in(backup).items() if name in images)}
+
+
+def _gaps(backup: Backup, saved: set[str]) -> Iterator[str]:
+    """A disk that was not selected is a gap only if it is among those `saved` in other backups."""
+    assert backup.manifest is not None
+    yield from (_missing(name, why) for name, why in backup.manifest.missing.items())
+    seeds = seeds_in(backup) if backup.manifest.excluded else {}
+    for name in backup.manifest.excluded:
+        if name in saved or seeds.get(name) in saved:
+            yield _missing(name, "it was not selected for this partial backup")
+    yield from _changes(backup)
+
+
+def _missing(disk: str, why: str) -> str:
+    return f'disk "{disk}" is missing: {why}'
+
+
+def _changes(backup: Backup) -> Iterator[str]:
+    assert backup.manifest is not None
+    if backup.manifest.file_digests:  # newer manifests contain the originals
+        yield from (f"{name} has changed since the backup" for name in changed_files(backup))

@@ -1,0 +1,288 @@
+"""Restores a server from a backup, in another directory and perhaps on another machine."""
+
+import logging
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from ...config.create import numbers
+from ...config.load import load_config
+from ...config.values import format_size
+from ...state.store import StateError, is_in_use
+from ...storage.base import ImageKind, StorageError, StorageFault
+from ...storage.create import ImageFormat, NewImage
+from ...storage.file.durability import sync_directory
+from ...storage.vhdx.format import DISK_BYTES_MAX
+from ...util.errors import ExpectedError, UsageError
+from ...util.user_text import read_text
+from ..destination import (
+    UNFINISHED,
+    Image,
+    hand_over,
+    is_backup,
+    locked,
+    remove_tree,
+    require_unused,
+)
+from ..manifest import (
+    CONFIG,
+    DISKS,
+    MAX_MANIFEST_BYTES,
+    SECRETS,
+    STATE,
+)
+from ..output_file import FileSystem
+from ..pruning import StillNeeded, require_unlocked
+from ..verification import Inform, Progress
+from .config import write_config
+from .extraction import extract
+from .recovery import Content, Inspector
+from .selection import Candidate, candidates_in
+
+_REPLACED = "config.replaced"
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOptions:
+    """How to restore a server."""
+
+    into: Path
+    as_copy: bool = False  # with new target names and identities, to run next to the old server
+    portals: Sequence[str] = ()  # empty: the old ones, if this machine has them
+    replaces: bool = False  # an existing config may be moved away, with its state and disks
+    disks: Sequence[str] = ()  # empty: all
+    original_format: bool = False
+    includes_damaged: bool = False
+    dry_run: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """Which backup was restored, and what is missing from the result or damaged in it."""
+
+    backup: Path
+    disks: Sequence[str]
+    problems: Sequence[str]
+    newer_copies: Mapping[str, Path]  # by disk: a later backup that has it, but was not usable
+
+
+def restore(source: Path, options: RestoreOptions, inform: Inform, progress: Progress) -> Restored:
+    """Restore the backup `source`, or the newest complete and intact backup in that destination.
+
+    If there is none, the one with the most intact disks is restored as far as possible. A dry run
+    reads the same data, but writes no images. Raises ExpectedError, and then nothing has changed.
+    """
+    candidates = candidates_in(source, options.disks, inform)
+    file_system = FileSystem.probe(options.into)
+    if warning := file_system.secrets_warning:
+        inform(logging.WARNING, warning)
+    _in_the_way(options, source)
+    if options.dry_run:
+        require_unused(options.into)
+        with TemporaryDirectory(prefix="pyiscsi-target-") as temporary:
+            new = Path(temporary) / "new"
+            return _Restore(new, options, file_system, inform, progress).best_of(candidates)
+    with locked(options.into):
+        new = options.into / UNFINISHED
+        try:
+            restored = _Restore(new, options, file_system, inform, progress).best_of(candidates)
+            _move_into_place(new, _in_the_way(options, source), inform)
+        finally:
+            remove_tree(new)
+    return restored
+
+
+class _Restore:
+    """Builds a server in the temporary directory `new`."""
+
+    def __init__(
+        self,
+        new: Path,
+        options: RestoreOptions,
+        file_system: FileSystem,
+        inform: Inform,
+        progress: Progress,
+    ) -> None:
+        self._new, self._options, self._file_system = new, options, file_system
+        self._inform, self._progress = inform, progress
+        self._inspector = Inspector(inform, progress)
+
+    def best_of(self, candidates: Sequence[Candidate]) -> Restored:
+        """Restore the first candidate that is intact, or else as much as possible of the best."""
+        best = candidates[0]
+        if len(candidates) > 1:
+            reported: set[tuple[str, ...]] = set()
+            for candidate in candidates:
+                if not self._problems(candidate) and self._write(candidate, strict=True):
+                    return self._result(candidate, candidates)
+                if (problems := tuple(self._problems(candidate))) not in reported:
+                    reported.add(problems)  # a nightly partial backup is mentioned once
+                    for problem in problems:
+                        text = f"{candidate.backup.path}: skipped, because {problem}"
+                        self._inform(logging.WARNING, text)
+            self._inspector.inspect([image for one in candidates for image in one.images])
+            best = max(candidates, key=self._rank)
+        self._write(best, strict=False)
+        result = self._result(best, candidates)
+        if not result.disks and result.problems:
+            problems_text = "; ".join(result.problems)
+            raise ExpectedError(f"{best.backup.path}: no disk is intact: {problems_text}")
+        return result
+
+    def _problems(self, candidate: Candidate) -> list[str]:
+        known = self._inspector.known_problems
+        return [*candidate.gaps, *(text for image in candidate.images for text in known(image))]
+
+    def _rank(self, candidate: Candidate) -> tuple[int, int]:
+        inspector = self._inspector
+        intact = [image for image in candidate.images if not inspector.known_problems(image)]
+        return len(intact), sum(not inspector.is_lost(image) for image in candidate.images)
+
+    def _is_wanted(self, image: Image) -> bool:
+        if self._options.includes_damaged:
+            return not self._inspector.is_lost(image)
+        return not self._inspector.known_problems(image)
+
+    def _result(self, chosen: Candidate, candidates: Sequence[Candidate]) -> Restored:
+        problems = self._problems(chosen)
+        disks = [image.disk for image in chosen.images if self._is_wanted(image)]
+        if len(disks) < len(chosen.images) and not self._options.includes_damaged:
+            problems.append("damaged and incomplete disks are restored only with --damaged")
+        newer = {
+            image.disk: candidate.backup.path
+            for candidate in reversed(candidates[: candidates.index(chosen)])
+            for image in candidate.images
+            if not self._inspector.known_problems(image)
+        }
+        return Restored(chosen.backup.path, disks, problems, newer)
+
+    def _write(self, candidate: Candidate, *, strict: bool) -> bool:
+        """Restore a candidate. With `strict`, returns False at the first damaged disk."""
+        new, options, backup = self._new, self._options, candidate.backup
+        remove_tree(new)
+        for directory in (new, new / DISKS, new / SECRETS, new / STATE):
+            directory.mkdir(mode=0o700)
+        messages: list[tuple[int, str]] = []  # they matter only if this backup is the one
+
+        def note(level: int, text: str) -> None:
+            messages.append((level, text))
+
+        formats = {name: self._usual_format(image) for name, image in backup.images.items()}
+        wanted = {image.disk: self._new_image(image, note) for image in candidate.images}
+        formats |= {name: one.format for name, one in wanted.items()}
+        write_config(backup, new, formats, note, as_copy=options.as_copy, portals=options.portals)
+        disks = load_config(new / CONFIG).disks
+        total_bytes, done_bytes = sum(image.entry.size_bytes for image in candidate.images), 0
+        for image in candidate.images:
+            if image.disk not in disks:
+                raise ExpectedError(f'{backup.path / CONFIG}: has no disk "{image.disk}"')
+
+            def advance(position: int, size_bytes: int, before: int = done_bytes) -> None:
+                self._progress(before + position, total_bytes)
+
+            new_image = replace(wanted[image.disk], sector_bytes=disks[image.disk].block_size)
+            content = self._extract(image, new_image, advance)
+            done_bytes += image.entry.size_bytes
+            if strict and not content.is_intact:
+                return False
+            if content.recovery_warning:
+                note(logging.WARNING, content.recovery_warning)
+        assert backup.manifest is not None
+        if backup.manifest.excluded and not options.disks and not candidate.gaps:
+            names = ", ".join(f'"{name}"' for name in backup.manifest.excluded)
+            note(logging.WARNING, f"{backup.path}: these disks were not selected for it: {names}")
+        for message in messages:
+            self._inform(*message)
+        return True
+
+    def _extract(self, image: Image, wanted: NewImage, progress: Progress) -> Content:
+        if self._options.dry_run:
+            return self._inspector.read(image, progress)
+        path = self._new / DISKS / f"{image.disk}{wanted.format.value}"
+        content = extract(image, path, wanted, self._inform, progress)
+        self._inspector.add(content)
+        if not self._is_wanted(image):
+            path.unlink()
+        return content
+
+    def _usual_format(self, image: Image) -> ImageFormat:
+        name = image.entry.original_format if self._options.original_format else "raw"
+        return ImageFormat[name.upper()]
+
+    def _new_image(self, image: Image, inform: Inform) -> NewImage:
+        """Return the image to create: a dynamic VHDX if the file system cannot hold a raw one."""
+        size_bytes, image_format = image.entry.size_bytes, self._usual_format(image)
+        if image_format is not ImageFormat.RAW or self._file_system.fits_raw(size_bytes, 0):
+            kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
+            return NewImage(image_format, kind, size_bytes)
+        problem = (
+            f'disk "{image.disk}": a raw image of {format_size(size_bytes)} does not fit in'
+            f" {self._options.into}"
+        )
+        if size_bytes > DISK_BYTES_MAX:
+            remedy = "restore to a file system such as XFS, or select the other disks with --disk"
+            raise ExpectedError(f"{problem}, and VHDX is limited to 64 TiB; {remedy}")
+        inform(logging.WARNING, f"{problem}, so it becomes a dynamic VHDX image")
+        return NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, size_bytes)
+
+
+# The target directory
+
+
+def _in_the_way(options: RestoreOptions, source: Path) -> list[Path]:
+    """Return what has to be moved away. Raises ExpectedError if it must not be."""
+    into = options.into
+    found = [into / name for name in (CONFIG, STATE, SECRETS, DISKS)]
+    found = [path for path in found if os.path.lexists(path)]
+    if is_backup(into) or any(source.resolve().is_relative_to(one.resolve()) for one in found):
+        raise UsageError(f"{into}: restoring there would change the backup; use another directory")
+    if found and not options.replaces:
+        message = "already exists; restore into another directory, or use --force to move it away"
+        raise StorageError(StorageFault.INVALID, f"{found[0]}: {message}")
+    if not found:
+        return found
+    for state_dir in (into / STATE, *_state_dirs(into)):
+        if is_in_use(state_dir):
+            raise StateError(
+                f"{into}: a server is running with state_dir {state_dir}; stop it first"
+            )
+    try:
+        for directory in filter(Path.is_dir, found):
+            require_unlocked(directory.rglob("*"))
+    except StillNeeded as error:
+        raise StateError(f"{error}; stop the server or program that uses it first") from error
+    return found
+
+
+def _state_dirs(directory: Path) -> Iterator[Path]:
+    """Yield the state directories of the configs that may use the files in a directory."""
+    for path in directory.glob("*.toml"):
+        with suppress(OSError, ValueError, RuntimeError):
+            text = read_text(path, MAX_MANIFEST_BYTES)
+            if path.name == CONFIG or DISKS in text or SECRETS in text:
+                # Line by line, because the rest of the file may have errors.
+                for line in re.findall(r"^\s*state_dir\s*=.*", text, re.MULTILINE):
+                    yield (
+                        directory / Path(str(tomllib.loads(line.strip())["state_dir"])).expanduser()
+                    )
+
+
+def _move_into_place(new: Path, in_the_way: Sequence[Path], inform: Inform) -> None:
+    into = new.parent
+    hand_over(new, into)
+    if in_the_way:
+        names = (into / f"{_REPLACED}{number}" for number in numbers())
+        old = next(name for name in names if not name.exists())
+        old.mkdir(mode=0o700)
+        for path in in_the_way:
+            path.rename(old / path.name)
+        inform(logging.INFO, f"Moved the previous config, state and disks to {old}")
+    for name in (DISKS, SECRETS, STATE, CONFIG):  # the config comes last
+        if (new / name).exists():
+            (new / name).rename(into / name)
+    sync_directory(into)

@@ -1,0 +1,176 @@
+"""Keeps a disk offline after an interrupted restore, because it has both old and new content.
+
+The marker is a file in the state directory, which the operator may delete to serve the disk anyway.
+It is also recorded with the disk's identity, so that it follows a Ceph disk to another gateway,
+which then creates the file in its own state directory.
+"""
+
+import json
+import os
+import secrets
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from socket import gethostname
+from typing import Any
+
+from ..state.state_file import give_to_owner_of
+from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.blocks.content import first_data
+from ..storage.file.durability import sync_directory
+from ..storage.file.errors import open_error
+from ..storage.file.file_mark import file_mark
+from ..util.threads import run_in_thread
+from .backend import Backend
+from .records import state_errors
+
+RECORD_KEY = "restore"
+"""In a disk's record: the `id` of its last restore, and where its `marker` is, if it has one."""
+
+
+class RestoreMarker:
+    """The marker of one disk. Except for `open_store`, all methods block and raise StorageError."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._disk, self._records, self._image = backend.name, backend.records, backend.path
+        self._file = _marker_file(backend.records.store.directory, backend.name)
+
+    def set(self) -> None:
+        """Mark the disk."""
+        with self._errors():
+            self._create(_read(self._file).get("id") or secrets.token_hex(8))
+
+    def clear(self) -> None:
+        """Remove the marker, because all of the disk's content has been replaced."""
+        if self.exists():
+            with self._errors():
+                restore_id = _read(self._file).get("id")
+                _delete(self._file)
+                self._record(restore_id, None)
+
+    def exists(self) -> bool:
+        """Return whether the disk is marked, after reconciling the file with the record."""
+        with self._errors():
+            record = (self._records.of(self._disk) or {}).get(RECORD_KEY)
+            has_file = os.path.exists(self._file)
+            if not record:
+                return has_file
+            if record["marker"] is None:
+                if has_file and record["id"] and record["id"] == _read(self._file).get("id"):
+                    _delete(self._file)  # another gateway has completed the restore
+                    return False
+                return has_file
+            if record["marker"] != _location(self._file):
+                self._create(record["id"])
+                return True
+            if not has_file:  # the operator has deleted it
+                self._record(record["id"], None)
+            return has_file
+
+    async def open_store(
+        self, open_unchecked: Callable[[], Awaitable[BackingStore]]
+    ) -> BackingStore:
+        """Open the disk's store unless it is marked. Raises StorageError.
+
+        A new, empty file in place of the marked one clears the marker. A new file with data does
+        not, because it may be a copy of the marked one.
+        """
+        if not await run_in_thread(self.exists):
+            return await open_unchecked()
+        if await run_in_thread(self._is_replaced):
+            store = await open_unchecked()
+            try:
+                if await first_data(store, 0, store.size_bytes) is None:
+                    await run_in_thread(self.clear)
+                    return store
+                await run_in_thread(self.set)  # so that it is read only once
+            except BaseException:
+                await store.close()
+                raise
+            await store.close()
+        raise StorageError(
+            StorageFault.INVALID,
+            "restoring it from a backup was interrupted; run `pyiscsi-target backups restore`"
+            f" again, or delete {self._file} to serve it as it is",
+        )
+
+    def _is_replaced(self) -> bool:
+        marked = _read(self._file).get("file")
+        return bool(marked and self._image and file_mark(self._image) not in (None, marked))
+
+    def _create(self, restore_id: str) -> None:
+        _write(self._file, {"id": restore_id, "file": self._image and file_mark(self._image)})
+        self._record(restore_id, _location(self._file))
+
+    def _record(self, restore_id: str | None, location: str | None) -> None:
+        self._records.change(self._disk, {RECORD_KEY: {"id": restore_id, "marker": location}})
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            with state_errors():
+                yield
+        except OSError as error:
+            raise open_error(error, str(self._file)) from error
+
+
+def delete_marker(state_dir: Path, disk: str) -> None:
+    """Delete the marker of a disk whose file was restored anew. Raises StorageError."""
+    file = _marker_file(state_dir, disk)
+    try:
+        _delete(file)
+    except OSError as error:
+        raise open_error(error, str(file)) from error
+
+
+@contextmanager
+def marker_renamed(state_dir: Path, old: str, new: str, entry: dict[str, Any]) -> Iterator[None]:
+    """Move a marker around a block that renames its disk and saves the new `entry`.
+
+    Raises StorageError.
+    """
+    source, target = _marker_file(state_dir, old), _marker_file(state_dir, new)
+    if os.path.exists(source):
+        try:
+            _write(target, _read(source))
+        except OSError as error:
+            raise open_error(error, str(target)) from error
+    else:
+        delete_marker(state_dir, new)  # an older version may have left it
+    if (record := entry.get(RECORD_KEY)) and record["marker"] == _location(source):
+        entry[RECORD_KEY] = {**record, "marker": _location(target)}
+    yield
+    if not (os.path.exists(source) and source.samefile(target)):  # names may differ only in case
+        delete_marker(state_dir, old)
+
+
+def _marker_file(state_dir: Path, disk: str) -> Path:
+    return state_dir / f"{disk}.restoring"
+
+
+def _location(file: Path) -> str:
+    return f"{gethostname()}:{os.path.realpath(file)}"
+
+
+def _read(file: Path) -> dict[str, Any]:
+    """Return the content of a marker. Those of older versions are empty."""
+    with suppress(OSError, ValueError):
+        if isinstance(content := json.loads(file.read_bytes()), dict):
+            return content
+    return {}
+
+
+def _write(file: Path, content: dict[str, Any]) -> None:
+    with open(file, "wb", opener=partial(os.open, mode=0o600)) as stream:
+        give_to_owner_of(file.parent, stream.fileno())
+        stream.write(json.dumps(content).encode())
+        stream.flush()
+        os.fsync(stream.fileno())
+    sync_directory(file.parent)
+
+
+def _delete(file: Path) -> None:
+    if os.path.exists(file):
+        file.unlink()
+        sync_directory(file.parent)
