@@ -29,6 +29,8 @@ DISKS: Mapping[str, Mapping[str, Any]] = {
 }
 SERVER = {"portals": ["127.0.0.1:0"], "state_dir": "state", "drain_timeout_s": 1}
 NODES = "iqn.2026-11.example.test:a", "iqn.2026-11.example.test:b"
+# The values of all other labels are names that alert rules and dashboards may match.
+_LABELS_OF_THIS_SETUP = ("disk", "target", "lun", "initiator", "version", "python")
 
 # Commands with --json, and their arguments. Those that do not have it prepare the next one.
 COMMANDS = (
@@ -169,7 +171,12 @@ def _page(address):
             if sample.name.endswith("_created"):
                 continue  # some versions of the library add it
             yield f"metric {sample.name}: "
-            yield from (f"metric {sample.name}: {label}" for label in sample.labels)
+            for label, value in sample.labels.items():
+                yield f"metric {sample.name}: {label}"
+                # Which operations have had to wait depends on the page cache.
+                varies = (family.name, label) == ("pyiscsi_command_wait_seconds", "operation")
+                if label not in _LABELS_OF_THIS_SETUP and not varies:
+                    yield f"metric {sample.name}: {label}={value}"
     try:
         with urlopen(f"{address.removesuffix('/')}/api/openapi.json") as answer:
             api = json.load(answer)
