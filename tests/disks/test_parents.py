@@ -61,14 +61,16 @@ async def test_changing_the_path_of_a_known_disk_to_a_parent_is_rejected(tmp_pat
     assert child.name in await problem_of(tmp_path, path=parent.name)
 
 
-async def test_attaching_a_parent_to_a_running_server_fails(tmp_path):
+async def test_attaching_a_parent_to_a_running_server_needs_the_override(tmp_path):
     parent, child = with_checkpoint(tmp_path)
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "reload"
         assert child.name in await fails("disk", "attach", parent, "--config", file, status=1)
         assert list(await listed("disk", file)) == ["disk"]
-    assert is_child(child, parent)
+        assert is_child(child, parent)
+        await succeeds("disk", "attach", parent, "--ignore-children", "--config", file)
+        assert not (await listed("disk", file))["data"]["problem"]
 
 
 async def test_init_warns_about_a_parent(tmp_path):

@@ -76,10 +76,10 @@ class CloneDisk(Action):
             image = new_image_path(config, context.file, self.name, _clone_format(config, source))
             require_place(image, context.file.absolute().parent)
             snapshot = self._check_source(context, config, source, image)
-            self._add_to_config(
-                replace(context, inform=lambda level, text: None), edit, source, image
-            )
+            quiet = replace(context, inform=lambda level, text: None)
+            target, lun = self._add_to_config(quiet, edit, source, image)
             preview = replace(context, dry_run=True).apply(edit, "")
+        facts = {"disk": self.name, "source": source, "path": str(image.absolute())}
         context.inform(
             logging.WARNING,
             f'The clone has the same partition and file system IDs as disk "{source}". Change them'
@@ -87,7 +87,7 @@ class CloneDisk(Action):
         )
         if context.dry_run:
             context.explain(f"A copy of {self._describe(source)} will be written to {image}.")
-            return preview
+            return preview.with_result(**facts, target=target, lun=lun)
         image.parent.mkdir(parents=True, exist_ok=True)
         # The config is unlocked while the data is copied, which can take hours.
         with context.progress("copying") as progress:
@@ -97,7 +97,12 @@ class CloneDisk(Action):
                 asyncio.run(_copy_snapshot(context, config, source, snapshot, image, progress))
         try:
             with context.edit() as edit:
-                return context.apply(edit, self._add_to_config(context, edit, source, image))
+                target, lun = self._add_to_config(context, edit, source, image)
+                message = (
+                    f'Cloned {self._describe(source)} to disk "{self.name}", LUN {lun} of target'
+                    f" {target}."
+                )
+                return context.apply(edit, message).with_result(**facts, target=target, lun=lun)
         except Exception:
             image.unlink()
             raise
@@ -130,8 +135,8 @@ class CloneDisk(Action):
 
     def _add_to_config(
         self, context: ActionContext, edit: ConfigEdit, source: str, image: Path
-    ) -> str:
-        """Add the clone and its LUN to the edited config, and return the result message."""
+    ) -> tuple[str, int]:
+        """Add the clone to the edited config, and return its target and LUN."""
         config, name = edit.config, self.name
         if name in config.disks:
             raise config_error(context.file, ("disks", name), "already exists")
@@ -145,7 +150,7 @@ class CloneDisk(Action):
         inherited = {key: value for key, value in settings.items() if key in _INHERITED_KEYS}
         edit.document["disks"][name].update(inherited)
         add_lun(edit.document, target, lun, name)
-        return f'Cloned {self._describe(source)} to disk "{name}", LUN {lun} of target {target}.'
+        return target, lun
 
     def _describe(self, source: str) -> str:
         disk = f'disk "{source}"'

@@ -9,6 +9,7 @@ import click
 
 from ... import log
 from ...admin.config_detection import is_config
+from ..config_file import config_option, environment_config, given_config
 from ..options import DISK_SIZE, WEB, allow_option, portal_option
 from .images import Options, config_for, default_or_empty_config
 from .server import ServerOptions, Supervisor, run_server
@@ -23,6 +24,7 @@ _IN_OVERVIEW = ("listening", "ready", "web")  # on a terminal, the overview repl
     nargs=-1,
     type=click.Path(path_type=Path),
 )
+@config_option()
 @click.option("--size", "size_bytes", type=DISK_SIZE, help="Create missing images with this size.")
 @allow_option(default="the server's private networks")
 @portal_option
@@ -68,8 +70,8 @@ def serve(
 ) -> None:
     """Serve disk images, or the targets of a config file, until SIGTERM or Ctrl-C.
 
-    Without arguments, serve ./config.toml. If it does not exist, an empty one is created, and you
-    can add targets and disks in the web UI.
+    Without arguments, serve $PYISCSI_TARGET_CONFIG, or else ./config.toml. If config.toml does not
+    exist, an empty one is created, and you can add targets and disks in the web UI.
 
     Images are served as LUN 0, 1 and so on. Their config is saved next to the first image and
     reused at the next start. --size and --allow apply to images only. --portal and --web are saved
@@ -94,14 +96,18 @@ def serve(
 
 
 def _config(paths: Sequence[Path], options: Options) -> Path:
-    if not paths:
-        return default_or_empty_config(options)
-    if not any(map(is_config, paths)):
+    config = given_config(click.get_current_context(), None)
+    if config is not None and paths:
+        raise click.UsageError("--config cannot be used together with CONFIG or IMAGE")
+    if paths and not any(map(is_config, paths)):
         return config_for(paths, options)
     if len(paths) > 1:
         raise click.UsageError("specify either one config file or disk images, not both")
+    config = paths[0] if paths else config or environment_config()
+    if config is None:
+        return default_or_empty_config(options)
     if options != Options():
         raise click.UsageError(
-            f"--size, --allow, --portal and --web cannot be used with a config; edit {paths[0]}"
+            f"--size, --allow, --portal and --web cannot be used with a config; edit {config}"
         )
-    return paths[0]
+    return config

@@ -20,7 +20,8 @@ from pathlib import Path
 import click
 
 from ...admin.actions.new_disk import new_disk, unused_name
-from ...admin.config_detection import configs_with, disks_by_file
+from ...admin.command_line import command_line
+from ...admin.config_detection import configs_with, disks_by_file, server_configs
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.names import DEFAULT_AUTHORITY
 from ...config.create import NewDisk, create_config, create_empty_config, state_dir_for
@@ -59,6 +60,12 @@ def default_or_empty_config(options: Options) -> Path:
         raise click.UsageError("--size and --allow require an IMAGE")
     path = DEFAULT_CONFIG
     if not os.path.lexists(path):
+        for other in server_configs(Path()):
+            inform(
+                logging.WARNING,
+                f"{other} is not served. To serve it instead, stop this server, delete {path}, and"
+                f" run: {command_line('serve', str(other))}",
+            )
         create_empty_config(path, portals=options.portals, web=options.web)
         inform(logging.INFO, f"Created {path} without targets or disks.")
     elif options.portals or options.web is not None:

@@ -1,5 +1,6 @@
 """`disk clone` and `disk add`."""
 
+import json
 import tomllib
 
 import pytest
@@ -91,7 +92,9 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
     assert keys == {*inherited, *own, "data_pool", "differencing_of"}, "is the new key inherited?"
     file = tmp_path / "config.toml"
     async with serving(config_of(tmp_path, disks={"data": inherited | own}), tmp_path):
-        await succeeds("disk", "clone", "data", "copy", "--config", file)
+        result = await succeeds("disk", "clone", "data", "copy", "--config", file, "--json")
+    facts = {"disk": "copy", "source": "data", "target": TARGET, "lun": 1}
+    assert facts.items() <= json.loads(result.stdout).items()
     assert tomllib.loads(file.read_text())["disks"]["copy"] == {"path": "copy.vhdx", **inherited}
 
 
