@@ -17,6 +17,7 @@ from ..config.load import load_config
 from ..config.model import Config
 from ..storage.images.snapshots import list_snapshots
 from ..storage.schemes import image_path
+from ..storage.text_file import IMAGE_SUFFIXES
 from ..util.errors import ExpectedError
 from .config_file import find_config, given_config
 
@@ -41,7 +42,8 @@ def _matching(names: Iterable[str], incomplete: str) -> list[CompletionItem]:
 
 def _short_or_full(names: Iterable[str], incomplete: str) -> list[CompletionItem]:
     short = short_names(sorted(names))
-    return _matching(short.values(), incomplete) or _matching(short, incomplete)
+    forms = (short.values(), [name.partition(":")[2] or name for name in short], short)
+    return next(filter(None, (_matching(form, incomplete) for form in forms)), [])
 
 
 def disks(context: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -51,10 +53,10 @@ def disks(context: click.Context, param: click.Parameter, incomplete: str) -> li
 def disks_or_files(
     context: click.Context, param: click.Parameter, incomplete: str
 ) -> list[CompletionItem]:
-    """Complete disk names and files. bash cannot mix names with its own completion of files."""
+    """Complete disk names and images. bash cannot mix names with its own completion of files."""
     if found := disks(context, param, incomplete):
         with suppress(OSError):
-            files = sorted(name for name in os.listdir() if not name.startswith("."))
+            files = sorted(name for name in os.listdir() if Path(name).suffix in IMAGE_SUFFIXES)
             return _matching([*(one.value for one in found), *files], incomplete)
     return found or [CompletionItem(incomplete, type="file")]
 

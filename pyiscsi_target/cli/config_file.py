@@ -24,7 +24,8 @@ from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
 from ..storage.base import StorageError
 from ..storage.images.snapshots import list_snapshots
-from .output import echo
+from ..storage.text_file import IMAGE_SUFFIXES
+from .output import notice
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -55,9 +56,9 @@ def _candidates() -> list[Path]:
 
 def _report(config: Path) -> Path:
     if config == _from_environment():
-        echo(f"Using {config} from {CONFIG_VARIABLE}.", err=True)
+        notice(f"Using {config} from {CONFIG_VARIABLE}.")
     else:
-        echo(f"Using {config} in the current directory.", err=True)
+        notice(f"Using {config} in the current directory.")
     return config
 
 
@@ -121,9 +122,12 @@ def _default_disks() -> Collection[str]:
 
 
 def _has_snapshots(file: str) -> bool:
-    with suppress(StorageError, ValueError):  # ValueError: "." has no file name
-        return bool(list_snapshots(Path(file)))
-    return False
+    try:
+        suffixes = {one.path.suffix for one in list_snapshots(Path(file))}
+    except (StorageError, ValueError):  # ValueError: "." has no file name
+        return False
+    # The snapshot "monday" of data.vhdx looks like a snapshot "monday.vhdx" of the file "data".
+    return any(one not in IMAGE_SUFFIXES and not _is_file(file + one) for one in suffixes)
 
 
 def _is_file(word: str) -> bool:

@@ -106,6 +106,11 @@ def echo(line: object, *, err: bool = False) -> None:
     _echo(one_line(line), err=err)
 
 
+def notice(line: object) -> None:
+    """Print a line to stderr that is not a warning, such as the name of the config in use."""
+    _echo(one_line(line), err=True)
+
+
 @contextmanager
 def recorded_warnings() -> Iterator[list[str]]:
     """Yield a list that receives a copy of each line that `echo` prints to stderr."""

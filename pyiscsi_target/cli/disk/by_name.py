@@ -19,7 +19,7 @@ from ...storage.schemes import image_path, is_in_ceph, without_filters
 from .. import completion
 from ..config_file import config_for_disks, image_config_argument
 from ..options import ImagePath
-from ..output import echo
+from ..output import notice
 from ..results import add_result
 
 
@@ -41,6 +41,8 @@ class Image:
     """For a Ceph image in a config, the server's Ceph settings."""
     disk: str | None = None
     """The name of the disk, if the image was specified by name."""
+    config: Path | None = None
+    """The config of that disk."""
 
     def open(self, format_name: str | None, option: str, login: Login) -> BackingStore:
         """Open the image read-only, with the settings from the command line. See `open_source`."""
@@ -76,7 +78,7 @@ def find_image(
     add_result(config=file, disk=name)
     if in_ceph and is_in_ceph(disk.path):
         login = Login(config.server.ceph_conf, config.server.ceph_user)
-        return Image(Path(without_filters(disk.path)), (), login=login, disk=name)
+        return Image(Path(without_filters(disk.path)), (), login=login, disk=name, config=file)
     path = image_path(disk.path, folder_of(file))
     if path is None:
         raise config_error(file, ("disks", name), f"has no image file; its path is {disk.path}")
@@ -84,9 +86,9 @@ def find_image(
         # Initiators can write anything to a raw disk, so it must never be opened as a VHD or VHDX.
         message = f"this command requires a file whose extension matches its format: {path}"
         raise config_error(file, ("disks", name), message)
-    echo(f'Disk "{name}" is {path}.', err=True)
+    notice(f'Disk "{name}" is {path}.')
     folders = disk.parent_folders((*parent_folders, *config.server.parent_folders))
-    return Image(path, folders, disk.format, disk=name)
+    return Image(path, folders, disk.format, disk=name, config=file)
 
 
 def _as_path(name: str, in_ceph: bool) -> Path:

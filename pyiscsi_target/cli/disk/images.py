@@ -7,7 +7,10 @@ from pathlib import Path
 
 import click
 
+from ...admin.actions.configs import disk_path
 from ...admin.actions.resize import in_whole_blocks, sector_bytes_of
+from ...admin.inventory import current_status, list_disks
+from ...config.load import load_config
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault
 from ...storage.ceph.disk import CephDisk
@@ -291,13 +294,20 @@ def info(
     """Show the format, size, parents and allocation of DISK.
 
     DISK is an image file, a Ceph image (rbd:POOL/IMAGE) or a disk in CONFIG. The map shows which
-    parts of the disk contain data, in the image or in its parents.
+    parts of the disk contain data, in the image or in its parents. For a disk that is being served,
+    only the format and the sizes are shown.
     """
     # Fit the map on one line.
     width = shutil.get_terminal_size().columns - len("[] 100% mapped") - 1
     cells = MAP_CELLS if as_json else max(8, min(MAP_CELLS, width))
     found = find_image(disk, config, parent_folders, any_format=True, in_ceph=True)
-    path, store = found.path, found.open(format_name, "--format", Login(ceph_conf, ceph_user))
+    try:
+        path, store = found.path, found.open(format_name, "--format", Login(ceph_conf, ceph_user))
+    except StorageError as error:
+        if error.fault is not StorageFault.BUSY or found.config is None:
+            raise
+        _print_in_use(found.config, disk, as_json=as_json)
+        return
     chain, shares = asyncio.run(_inspect(store, cells))
     if as_json:
         described = [_describe(image) for image in chain]
@@ -308,6 +318,35 @@ def info(
         is_raw = chain[0].format is ImageFormat.RAW and not is_in_ceph(str(path))
         if is_raw and (why := why_incomplete(path)) is not None:
             echo(f"{path}: warning: {why}", err=True)
+
+
+def _print_in_use(file: Path, name: str, *, as_json: bool) -> None:
+    """Print what can be known without the allocation tables, which the server is changing."""
+    config = load_config(file)
+    disk = next(
+        one for one in list_disks(config, file, current_status(config)) if one["name"] == name
+    )
+    path, size_bytes = disk_path(config.disks[name], file), disk["size_bytes"] or 0
+    if as_json:
+        known = {"format": disk["format"], "kind": disk["provisioning"], "size_bytes": size_bytes}
+        unknown = ("block_bytes", "file_bytes", "allocated_bytes", "identity", "chain", "mapped")
+        sector = {"sector_bytes": disk["block_size"]}
+        echo_json({"path": path, **known, **sector, **dict.fromkeys(unknown), "in_use": True})
+        return
+    used_bytes = disk["allocated_bytes"]
+    _print_rows(
+        ("file", path),
+        ("format", ", ".join(filter(None, (disk["format"], disk["provisioning"])))),
+        ("size", f"{format_size(size_bytes)} ({size_bytes} bytes)"),
+        ("sector size", f"{disk['block_size']} bytes"),
+        ("used", "unknown" if used_bytes is None else f"{format_size(used_bytes)} with snapshots"),
+    )
+    echo("The disk is in use, so its parents and its map are not shown.")
+
+
+def _print_rows(*rows: tuple[str, str]) -> None:
+    for name, value in rows:
+        echo(f"{name:<11}  {value}")
 
 
 async def _inspect(disk: BackingStore, cells: int) -> tuple[list[ImageDescription], list[float]]:
@@ -342,8 +381,7 @@ def _print_info(chain: list[ImageDescription], shares: list[float]) -> None:
         ("identity", str(image.identity or "none")),
         *(("parent", f"{parent.path}, {_allocated(parent)}") for parent in chain[1:]),
     ]
-    for name, value in rows:
-        echo(f"{name:<11}  {value}")
+    _print_rows(*rows)
     echo(f"[{bar(shares)}] {sum(shares) / len(shares):.0%} mapped")
 
 
