@@ -14,6 +14,7 @@ from ...config.load import config_error, load_config
 from ...config.model import ChapConfig, Config
 from ...config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, likely_typo
 from ...server.access.acl import ConfiguredTargets
+from ...server.reload.change import Difference, Subject
 from ...util.errors import UsageError
 from ...util.os_errors import reason
 from ..inventory import address_of, current_status
@@ -167,7 +168,7 @@ def _overwrite_secret(
         with new_content(file, secret.encode(), dry_run=context.dry_run):
             errors = context.reload(load_config(context.file))
         if context.dry_run:
-            changes = (change("changed", f"target {target}", ["chap"]),)
+            changes = (change("changed", Subject("target", target), [Difference("chap")]),)
             return Outcome(changes=changes, based_on=str(file.stat().st_mtime_ns))
     except OSError as error:
         message = f"{file}: cannot be changed: {reason(error)}"

@@ -14,6 +14,7 @@ from ...config.model import DiskConfig
 from ...config.values import format_size
 from ...disks.identities import record_image
 from ...disks.images import KnownDisks
+from ...server.reload.change import Difference, Subject
 from ...state.store import is_in_use
 from ...storage.ceph.image import Login
 from ...storage.images.source import FORMATS
@@ -261,7 +262,10 @@ class AcceptDevice(Action):
         facts = {"disk": name, "device": device}
         if context.dry_run:
             row = change(
-                "changed", f"disk {name}", [f"device: {device}"], response.get("users", ())
+                "changed",
+                Subject("disk", name),
+                [Difference("device", after=device)],
+                response.get("users", ()),
             )
             return Outcome(changes=(row,), harmful=tuple(response.get("harmful", ())), result=facts)
         return Outcome((f'Accepted {device} as the device of disk "{name}".',), result=facts)

@@ -6,6 +6,7 @@ from ...config.edit import rename_disk
 from ...config.load import config_error
 from ...disks.renaming import renamed, require_unused_name
 from ...server.identity.lun_history import remember_luns
+from ...server.reload.change import Difference, Subject
 from ...state.store import is_in_use
 from ..control import ControlError
 from .action import Action, Disk, FormField, Text
@@ -38,8 +39,10 @@ class Rename(Action):
         facts = {"disk": self.name, "old_name": disk}
         if context.dry_run:
             require_unused_name(config, disk, self.name)
-            details = [f"name: {disk} -> {self.name}"]
-            return Outcome(changes=(change("changed", f"disk {disk}", details),), result=facts)
+            details = [Difference("name", disk, self.name)]
+            return Outcome(
+                changes=(change("changed", Subject("disk", disk), details),), result=facts
+            )
         with renamed(config, disk, self.name) as state, context.edit() as edit:
             rename_disk(edit.document, disk, self.name)
             config = edit.write()

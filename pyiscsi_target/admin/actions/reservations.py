@@ -7,6 +7,7 @@ from ...config.iscsi_names import PREFIXES
 from ...config.model import Config
 from ...disks.reservations import KnownReservations, read_boot_id
 from ...disks.state_router import state_to_read
+from ...server.reload.change import Subject
 from ..command_line import command_line
 from ..control import ControlError, Json, NotRunning, ask
 from ..handlers.disks import report
@@ -75,7 +76,9 @@ class PurgeRegistrations(Action):
             context.explain("It is still connected. Its running commands will be aborted.")
         freed = {disk: ["the reservation will be released"] for disk in response["freed"]}
         changes = [
-            change("changed", f"disk {disk}", [f"{count} will be removed", *freed.get(disk, [])])
+            change(
+                "changed", Subject("disk", disk), [f"{count} will be removed", *freed.get(disk, [])]
+            )
             for disk, count in counts.items()
         ]
         return Outcome(changes=tuple(changes), result=facts)

@@ -16,6 +16,7 @@ from ...config.load import ConfigError, config_error
 from ...config.model import Config, DiskConfig
 from ...config.pipe import folder_of
 from ...config.values import format_size, parse_disk_size
+from ...server.reload.change import Difference, Subject
 from ...storage.base import StorageError
 from ...storage.create import SECTOR_BYTES, ImageFormat
 from ...storage.images.orphans import unlocked
@@ -87,7 +88,9 @@ class Resize(Action):
         if new_bytes > old_bytes:
             context.explain(_next_steps(initiators))
         sessions = [f"{initiator} will be notified of the new size" for initiator in initiators]
-        row = change("changed", f"disk {self.disk}", [f"size: {old} -> {new}"], sessions)
+        row = change(
+            "changed", Subject("disk", self.disk), [Difference("size", old, new)], sessions
+        )
         return Outcome(changes=(row,))
 
 

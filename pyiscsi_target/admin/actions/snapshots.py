@@ -13,6 +13,7 @@ from ...config.load import config_error
 from ...config.model import Config
 from ...config.pipe import folder_of
 from ...config.values import format_size
+from ...server.reload.change import Predicate, Subject
 from ...storage.base import StorageError, StorageFault
 from ...storage.create import ImageFormat
 from ...storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
@@ -81,6 +82,9 @@ class _SnapshotAction(Action):
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         """Return the disk's entry for `Outcome.changes`, given the response to the dry run."""
 
+    def _subject(self, disk: str) -> Subject:
+        return Subject("snapshot", self.snapshot, Subject("disk", disk))
+
     def _taken_s(self, image: Path) -> float | None:
         found = (one.taken_s for one in list_snapshots(image) if one.name == self.snapshot)
         return next(found, None)
@@ -115,7 +119,7 @@ class TakeSnapshot(_SnapshotAction):
         is_raw = config.disks[disk].image_format is ImageFormat.RAW
         pause = "will be paused while the file is copied, unless its file system supports reflinks"
         sessions = [f"{user} {pause}" for user in response["users"][disk]] if is_raw else []
-        return change("added", f"snapshot {self.snapshot} of disk {disk}", sessions=sessions)
+        return change("added", self._subject(disk), sessions=sessions)
 
 
 class Restore(_SnapshotAction):
@@ -143,7 +147,7 @@ class Restore(_SnapshotAction):
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         details = [
-            f'will be reverted to snapshot "{self.snapshot}", created {taken}',
+            Predicate(f'will be reverted to snapshot "{self.snapshot}", created {taken}'),
             "all data written since then will be lost",
         ]
         sizes = response.get("sizes", {}).get(disk)
@@ -152,7 +156,7 @@ class Restore(_SnapshotAction):
             verb = "shrink" if new < old else "expand"
             details.append(f"the disk will {verb} from {format_size(old)} to {format_size(new)}")
         sessions = [f"{user} must discard its cached data" for user in response["users"][disk]]
-        return change("changed", f"disk {disk}", details, sessions)
+        return change("changed", Subject("disk", disk), details, sessions)
 
 
 class DeleteSnapshot(_SnapshotAction):
@@ -171,7 +175,7 @@ class DeleteSnapshot(_SnapshotAction):
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         details = [f"created {taken}", "the disk and its other snapshots will not be affected"]
-        return change("removed", f"snapshot {self.snapshot} of disk {disk}", details)
+        return change("removed", self._subject(disk), details)
 
 
 def _format_time(time_s: float | None) -> str:

@@ -10,7 +10,7 @@ from ...config.edit import add_target, remove_disk, remove_target, set_enabled
 from ...config.load import config_error
 from ...config.model import Config
 from ...disks.identities import record_image
-from ..control import ControlError, NotRunning, require_support
+from ..control import OR_FORCE, ControlError, NotRunning, require_support
 from ..inventory import current_status
 from ..names import new_target_name
 from .access import initiator_entries
@@ -94,7 +94,7 @@ def _why_in_use(config: Config, target: str) -> str | None:
     initiators = sorted({one["initiator"] for one in sessions if one["target"] == target})
     if not initiators:
         return None
-    return f"target {target} is in use by {listed(initiators)}; log out first, or use --force"
+    return f"target {target} is in use by {listed(initiators)}; log out first{OR_FORCE}"
 
 
 class EnableTarget(Action):
