@@ -1,7 +1,6 @@
 """`pyiscsi-target backups`: list, verify and delete backups, and restore single disks."""
 
 import logging
-from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -14,10 +13,11 @@ from ..backup.destination import local_directory
 from ..config.load import load_config
 from ..config.values import format_size
 from ..util.errors import ExpectedError
-from .actions import add_commands, dry_run_option, make, print_changes
-from .config_file import DEFAULT_CONFIG, default_config, names_config
+from .actions import add_commands, dry_run_option, make, print_outcome
+from .config_file import default_config, optional_config, optional_config_argument
 from .group import Group
 from .output import echo, echo_json, inform, print_table, progress_bar
+from .results import add_result, json_result
 
 # Without a handler, Python would print log events that repeat the commands' own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
@@ -28,23 +28,13 @@ def backups() -> None:
     """List, verify and delete backups, or restore one disk."""
 
 
-def _config_and_folder(words: Sequence[str]) -> tuple[Path | None, str | None]:
-    """Split the arguments. A FOLDER needs no CONFIG, because the server may be lost."""
-    if len(words) > 2:
-        raise click.UsageError(f"Got unexpected extra argument ({words[2]})")
-    if len(words) == 2 or (words and names_config(words[0])):
-        return Path(words[0]), next(iter(words[1:]), None)
-    return default_config() if DEFAULT_CONFIG.is_file() or not words else None, next(
-        iter(words), None
-    )
-
-
 @backups.command("list", short_help="List backups with their disks and sizes.")
-@click.argument("words", nargs=-1, metavar="[CONFIG] [FOLDER]", type=click.Path())
+@optional_config_argument
+@click.argument("folder", type=click.Path(), required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-def list_backups(words: Sequence[str], as_json: bool) -> None:
+def list_backups(config: Path | None, folder: str | None, as_json: bool) -> None:
     """List the backups in FOLDER, or in every destination that the server of CONFIG has used."""
-    config, folder = _config_and_folder(words)
+    config = config or (optional_config() if folder else default_config())
     directory = None if folder is None else local_directory(folder)
     report = backup_report(load_config(config) if config else None, directory)
     if directory is not None and (unavailable := report["destinations"][0]["unavailable"]):
@@ -91,19 +81,14 @@ add_commands(backups)
 
 
 @backups.command("verify", help=VerifyBackups.__doc__, short_help=VerifyBackups.summary)
-@click.argument("words", nargs=-1, metavar="[CONFIG] FOLDER", type=click.Path())
+@optional_config_argument
+@click.argument("folder", type=click.Path())
 @dry_run_option
-def verify(words: Sequence[str], dry_run: bool) -> None:
-    """Replaces the generated command, which would require a config."""
-    config, folder = _config_and_folder(words)
-    if folder is None:
-        raise click.UsageError("Missing argument 'FOLDER'.")
+@json_result
+def verify(config: Path | None, folder: str, dry_run: bool) -> None:
+    """Replaces the generated command, which would require a config: the server may be lost."""
+    config = config or optional_config()
+    add_result(config=config)
     context = ActionContext(config or Path(), None, (), dry_run, inform, progress_bar)
-    outcome = make(VerifyBackups, {"folder": folder}).verify(
-        context, context.load() if config else None
-    )
-    print_changes(outcome.changes)
-    for line in outcome.lines:
-        echo(line)
-    if outcome.errors:
-        raise ExpectedError("; ".join(outcome.errors))
+    action = make(VerifyBackups, {"folder": folder})
+    print_outcome(action.verify(context, context.load() if config else None), dry_run=dry_run)

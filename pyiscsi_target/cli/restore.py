@@ -14,6 +14,7 @@ from ..backup.restore.server import restore as restore_server
 from ..util.errors import ExpectedError
 from .options import PORTAL
 from .output import echo, inform, progress_bar
+from .results import add_result, json_result
 
 # Without a handler, Python would print log events that repeat the command's own messages.
 logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
@@ -52,6 +53,7 @@ Are all hosts shut down, and will the old server never start again?"""
 @click.option(
     "--dry-run", is_flag=True, help="Make all checks and read the backup, but restore nothing."
 )
+@json_result
 def restore(
     folder: str,
     into: str,
@@ -82,6 +84,13 @@ def restore(
     )
     with progress_bar("restoring") as progress:
         restored = restore_server(source, options, inform, progress)
+    add_result(
+        config=directory / CONFIG,
+        backup=restored.backup,
+        disks=[*restored.disks],
+        problems=[*restored.problems],
+        newer_copies={disk: str(backup) for disk, backup in restored.newer_copies.items()},
+    )
     for disk, backup in restored.newer_copies.items():
         command = command_line("backups", "restore", str(directory / CONFIG), str(backup), disk)
         inform(logging.WARNING, f'Disk "{disk}" has a newer copy. To use it, run: {command}')

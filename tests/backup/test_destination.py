@@ -159,8 +159,10 @@ def test_a_file_system_without_permissions_gets_a_warning(lab, tmp_path):
 
 
 @pytest.mark.slow
-def test_vhdx_images_on_ntfs_are_not_sparse(lab, tmp_path):
+def test_vhdx_images_on_ntfs_are_not_sparse(tmp_path):
     """Windows refuses to mount an image with FILE_ATTRIBUTE_SPARSE_FILE."""
+    lab = Lab(tmp_path, {"a": {"path": "a.img", "size": 4 * MIB}})
+    lab.disks = {"a": bytearray(4 * MIB)}
     with small_file_system(tmp_path, "ntfs", size_bytes=128 * MIB) as mounted, lab.serving():
         lab.destination = mounted / "backups"
         for night in range(3):  # a full image, a differencing one, and a merge that adds a block

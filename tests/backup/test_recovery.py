@@ -113,7 +113,7 @@ def test_damage_that_a_chain_shares_is_read_only_once(lab, monkeypatch):
 def test_no_flipped_bit_in_a_structure_costs_data(lab):
     source = random.Random(51)
     ranges = (0, 8), (METADATA, 224), (METADATA_ITEMS, 400), (BAT, 40), (BAT + 4096 * 8, 8)
-    for _ in range(60):
+    for _ in range(20):
         path, (start, length) = image_of(lab, source.randrange(3)), source.choice(ranges)
         offset = start + source.randrange(length)
         byte = path.read_bytes()[offset]

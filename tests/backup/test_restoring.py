@@ -198,7 +198,9 @@ def test_a_disk_that_is_too_large_for_a_raw_image_becomes_a_vhdx(lab, monkeypatc
 @pytest.mark.slow
 def test_a_disk_of_20_tib_is_restored_on_ext4(tmp_path):
     size_bytes = 20 * 1024 * GIB
-    lab = Lab(tmp_path, {"huge": {"path": "huge.vhdx", "size": size_bytes}})
+    lab = Lab(
+        tmp_path, {"huge": {"path": "huge.vhdx", "size": size_bytes, "space_warning": "1 MiB"}}
+    )
     with lab.serving():
         lab.write("huge", size_bytes - 512, b"last" * 128)
         lab.back_up("--format", "vhdx")

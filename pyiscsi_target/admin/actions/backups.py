@@ -35,6 +35,7 @@ from ...config.values import format_size
 from ...disks.identities import seeds_of
 from ...disks.images import DOCUMENT
 from ...disks.restore_marker import delete_marker
+from ...server.reload.change import Detail, Difference, Predicate
 from ...state.store import StateReader
 from ...storage.base import ImageKind
 from ...storage.create import ImageFormat, NewImage, require_possible
@@ -96,9 +97,8 @@ class VerifyBackups(Action):
         folder = local_directory(self.folder)
         backups = _existing_backups(folder)
         if context.dry_run:
-            return Outcome(
-                changes=tuple(change("verified", f"backup {one.path}") for one in backups)
-            )
+            changes = tuple(change("verified", f"backup {one.path}") for one in backups)
+            return Outcome(changes=changes).with_result(folder=str(folder), damaged=[])
         if context.web_state_dir is None:
             return _verify(context, config, folder, backups)
 
@@ -133,7 +133,9 @@ def _verify(
     is_conclusive = damaged or folder == destination  # one intact backup clears no alert
     if config is not None and is_conclusive and destination in known_destinations(config):
         try_report(config.server.state_dir, destination, damage=summary)
-    return Outcome(tuple(lines), (summary,) if summary else ())
+    outcome = Outcome(tuple(lines), (summary,) if summary else ())
+    paths = [str(destination / name) for name in damaged]
+    return outcome.with_result(folder=str(folder), damaged=paths)
 
 
 class ForgetDestination(Action):
@@ -159,11 +161,13 @@ class ForgetDestination(Action):
             raise UsageError(f"{folder}: is not a known destination; the server knows: {others}")
         if context.dry_run:
             details = ["its alerts will be cleared, and its backups will not be deleted"]
-            return Outcome(changes=(change("removed", f"destination {folder}", details),))
+            changes = (change("removed", f"destination {folder}", details),)
+            return Outcome(changes=changes).with_result(folder=str(folder))
         report(config.server.state_dir, folder, forget=True)
         with suppress(NotRunning):
             ask(config.server.state_dir, "forget_changes", destination=known[folder].id)
-        return Outcome((f"Forgot the destination {folder}. Its backups were not deleted.",))
+        line = f"Forgot the destination {folder}. Its backups were not deleted."
+        return Outcome((line,)).with_result(folder=str(folder))
 
 
 class DeleteBackup(Action):
@@ -195,11 +199,12 @@ class DeleteBackup(Action):
 
         if context.dry_run:
             require_unused(path.parent)
-            merges = [f"will be merged into {child.path}" for child in plan().values()]
-            return Outcome(changes=(change("removed", f"backup {path}", merges),))
+            merges = [Predicate(f"will be merged into {child.path}") for child in plan().values()]
+            changes = (change("removed", f"backup {path}", merges),)
+            return Outcome(changes=changes).with_result(backup=str(path))
         with locked(path.parent):
             remove_backup(path, plan())
-        return Outcome((f"Deleted {path}.",))
+        return Outcome((f"Deleted {path}.",)).with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:
         raise ControlError("backups can be deleted only with `pyiscsi-target backups delete`")
@@ -215,7 +220,7 @@ class RestoreDisk(Action):
     """
 
     command = "backups restore"
-    summary = "Restore one disk in place."
+    summary = "Overwrite one disk with its backup."
 
     action: Literal["restore-disk"] = "restore-disk"
     folder: Folder
@@ -359,9 +364,9 @@ class RestoreDisk(Action):
 
     def _preview(self, image: Image, response: Json) -> Outcome:
         old_bytes, new_bytes = response["size_bytes"], image.entry.size_bytes
-        details = [f"will be restored from {image.backup.path}"]
+        details: list[Detail] = [Predicate(f"will be restored from {image.backup.path}")]
         if old_bytes not in (0, new_bytes):
-            details.append(f"size: {format_size(old_bytes)} -> {format_size(new_bytes)}")
+            details.append(Difference("size", format_size(old_bytes), format_size(new_bytes)))
         sessions = [f"{one} will receive a unit attention" for one in response["users"]]
         return Outcome(
             changes=(change("changed", f'disk "{self.disk}"', details, sessions),),

@@ -20,7 +20,7 @@ from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
 from ...storage.dirty_bitmap import BLOCK_BYTES
 from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
-from ..control import ControlError, Json
+from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import RestoreDiskRequest
 from ..control.streams import StreamingResponse
@@ -91,9 +91,7 @@ def _obstacle(disk: ServedDisk, request: RestoreDiskRequest) -> str | None:
     if request.force:
         return None
     if disk.tracker.is_being_copied:
-        return (
-            f'disk "{disk.name}" is being backed up; wait, or use --force and the backup will fail'
-        )
+        return f'disk "{disk.name}" is being backed up, and the backup would fail; wait{OR_FORCE}'
     if request.connected or not disk.unit.store.is_ready or not (hosts := initiators_of(disk.unit)):
         return None
     owners = [host for host in hosts if host in reserved_by(disk.unit)]

@@ -217,6 +217,7 @@ def test_deleting_the_marker_serves_the_disk_as_it_is(lab):
 
 def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
     lab = Lab(tmp_path, {"a": {"path": "a.img", "size": 2 * MIB}})
+    (lab.directory / "a.img").write_bytes(bytes(2 * MIB))
     lab.back_up()
     run("disk", "resize", "a", "1MiB", "--config", lab.config)
     send, sizes = backups._send, []
