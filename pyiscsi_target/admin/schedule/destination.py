@@ -68,7 +68,9 @@ def check_destination(config: Config, file: str, destination: Path) -> Json:
             "warning": FileSystem.probe(probed).secrets_warning,
         }
     except StorageError as error:
-        return _unusable(f"the server cannot write to {error}; {_remedy(file, destination)}")
+        has_job = any(job.destination == destination for job in config.backup_jobs.values())
+        remedy = _remedy(file, destination, has_job=has_job)
+        return _unusable(f"the server cannot write to {error}; {remedy}")
 
 
 def _unusable(problem: str) -> Json:
@@ -79,27 +81,30 @@ def _is_outside_volumes(destination: Path) -> bool:
     return VOLUME in os.environ and mount_point(destination) == "/"
 
 
-def _remedy(file: str, destination: Path) -> str:
+def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
     """Explain how to give this process access to a directory."""
-    if os.path.lexists(destination) and not os.path.isdir(destination):
+    if any(map(os.path.isfile, (destination, *destination.parents))):
         return "specify a directory"
+    # A service gets access only to the destinations that are already in the config.
+    add = "" if has_job else "add the job with --force, "
     if sys.platform == "win32":
-        return (
-            "if it runs as a service, add the job with --force, and then run"
-            f' `pyiscsi-target service install "{file}"` again to grant it access'
-        )
-    owner = f"-o {os.geteuid()} -g {os.getegid()}"
+        install = f'pyiscsi-target service install "{file}"'
+        return f"if it runs as a service, {add}run `{install}` again, and test with `schedule run`"
+    user = os.geteuid()
     if VOLUME in os.environ:
-        return f"mount a writable volume there that belongs to user {os.geteuid()}"
-    create = f"`sudo install -d -m 700 {owner} {quote(str(destination))}`"
+        return f"mount a writable volume there that belongs to user {user}"
+    if os.path.lexists(destination):  # others may use it, so do not suggest taking it over
+        grant = f"make sure that user {user} can write to {destination}"
+    else:
+        options = f"-d -m 700 -o {user} -g {os.getegid()}"
+        grant = f"create the directory with `sudo install {options} {quote(str(destination))}`"
     if not _is_read_only(destination):
-        return f"create a directory that belongs to the server's user: {create}"
+        return grant
     if "INVOCATION_ID" not in os.environ:  # systemd sets it for every service
         return "mount its file system read-write"
     return (
-        f"its systemd unit does not permit that yet. Create the directory with {create}, add the"
-        f" job with --force, regenerate the unit with `{command_line('systemd', file)}`, and"
-        " restart the service"
+        f"its systemd unit does not permit that yet: {grant}, {add}regenerate the unit with"
+        f" `{command_line('systemd', file)}`, and restart the service"
     )
 
 

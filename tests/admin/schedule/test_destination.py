@@ -46,7 +46,8 @@ def test_remedy_depends_on_how_the_server_runs(tmp_path, monkeypatch, variable, 
     monkeypatch.setattr(FileSystem, "probe", deny)
     monkeypatch.setattr(destination, "mount_point", lambda path: str(tmp_path))
     monkeypatch.setattr(destination, "_is_read_only", lambda path: number == errno.EROFS)
-    assert remedy in check(tmp_path)["problem"]
+    assert remedy in check(tmp_path / "new")["problem"]
+    assert "install -d" not in check(tmp_path)["problem"]  # it would change the owner
 
 
 def test_container_rejects_a_destination_outside_its_volumes(tmp_path, monkeypatch):
