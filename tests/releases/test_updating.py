@@ -37,7 +37,8 @@ def test_hosts_always_see_the_same_disks(tmp_path, monkeypatch):
         put(folder / f"disks/{name}.vhd", image)
 
     def disk(source, *arguments):
-        command = [sys.executable, "-m", "pyiscsi_target", "disk", *arguments, "--config", config]
+        python = sys.executable, "-P"  # the current directory must not supply the package
+        command = [*python, "-m", "pyiscsi_target", "disk", *arguments, "--config", config]
         run_tool(command, env={"PYTHONPATH": str(source)})
 
     def seen(source, use=lambda portals: None):
