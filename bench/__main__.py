@@ -52,6 +52,8 @@ MEASUREMENTS = {
     "many-disks": many_disks.many_disks,
     "copy-offload": copy_offload.copy_offload,
 }
+# This builds and boots a guest, and without KVM it measures only the emulator.
+ON_REQUEST = {"fio"}
 ROUNDS = 3
 RESULTS = ROOT / "bench" / "RESULTS.md"
 
@@ -83,7 +85,9 @@ def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     if options.rounds < 1 or not options.seconds > 0:
         parser.error("--rounds and --seconds must be positive")
     only = options.only + cluster_names * options.cluster + cached_names * options.loads
-    options.wanted = [name for name in names if name in only or not only]
+    options.wanted = [name for name in names if name in only] or [
+        name for name in names if name not in ON_REQUEST
+    ]
     if options.output is None and not (options.quick or only or options.against or options.format):
         options.output = RESULTS
     return options

@@ -15,7 +15,7 @@ from tests.support.servers.server import Setup, serving
 from tests.support.storage.images import KIB, MIB
 
 IMAGE = "bench"
-IMAGE_BYTES = 512 * MIB
+IMAGE_BYTES = 256 * MIB
 LOADS: tuple[tuple[str, str, Client, int, int], ...] = (
     ("4 KiB random read, QD 32", "read", perf_random, 4 * KIB, 32),
     ("4 KiB write, QD 32", "write", qemu_write, 4 * KIB, 32),

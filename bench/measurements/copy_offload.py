@@ -19,9 +19,9 @@ from tests.support.storage.images import GIB, sparse_image
 from tests.support.system.process import run_tool
 from tests.support.system.small_file_system import small_file_system
 
-COPIED_BYTES = 10 * GIB
+COPIED_BYTES = GIB
 FILE_SYSTEMS = ("xfs", "ext4")  # only XFS shares blocks between files
-TIMEOUT_S = 1800
+TIMEOUT_S = 120
 
 
 def copy_offload(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]:

@@ -20,10 +20,10 @@ from bench.clients import (
 from bench.sampling import Figure, RunOptions, measure
 from bench.targets import TargetUnderTest, disk_command, filled_image
 from tests.support.servers.server import Setup, serving
-from tests.support.storage.images import GIB, KIB, MIB
+from tests.support.storage.images import KIB, MIB
 from tests.support.system.process import child, tool
 
-NEW_BYTES = GIB  # the size of a disk whose blocks are written for the first time
+IMAGE_BYTES = 512 * MIB
 MIN_FIXED, MIN_DYNAMIC, MIN_FIRST_WRITES = 0.97, 0.9, 0.5
 
 
@@ -70,7 +70,7 @@ def image_formats(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Measure reads and writes of allocated blocks, relative to the raw disk."""
     with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
         directory = Path(temporary)
-        source = filled_image(directory / "source.img")
+        source = filled_image(directory / "source.img", IMAGE_BYTES)
         # One program writes all, because this determines the size of the page cache's folios.
         for kind in (RAW, *FORMATS):
             disk_command(target.source, "convert", source, directory / kind.name, *kind.options)
@@ -124,18 +124,18 @@ def first_writes(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
 def _first_write_s(target: TargetUnderTest, name: str, options: Sequence[str]) -> float:
     with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
         image = Path(temporary) / name
-        disk_command(target.source, "create", image, "--size", NEW_BYTES, *options)
+        disk_command(target.source, "create", image, "--size", IMAGE_BYTES, *options)
         with serving_images(target, Path(temporary), [image]) as served:
             load = Load(MIB, 8, 60)
             # Not zeroes, because some formats do not write them.
-            return qemu_count(served.url(), load, NEW_BYTES // MIB, "-w", "--pattern=165")
+            return qemu_count(served.url(), load, IMAGE_BYTES // MIB, "-w", "--pattern=165")
 
 
 def compare_with_qemu_nbd(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """For comparison, measure the same image and client with qemu-nbd."""
     with tempfile.TemporaryDirectory(dir=target.directory) as temporary:
         directory = Path(temporary)
-        raw = filled_image(directory / "raw.img")
+        raw = filled_image(directory / "raw.img", IMAGE_BYTES)
         images = [directory / "ours.vhdx", directory / "theirs.vhdx"]
         for image in images:
             disk_command(target.source, "convert", raw, image)

@@ -18,11 +18,12 @@ from tests.support.storage.images import MIB
 from tests.support.system.meter import cpu_seconds, resident_bytes
 from tests.support.system.process import Child, child
 
-SIZES = (250, 2500)
+SIZES = (100, 1000)
 LUNS = 250  # of each target
 MAX_RATIO = 12.0
 START_TIMEOUT_S = 600
 STATUSES = 20
+CPU_RESOLUTION_S = 0.01  # a shorter CPU time reads as 0
 IDLE_S = 10  # long enough for one periodic check of every disk's file
 
 
@@ -99,7 +100,7 @@ def many_disks(target: TargetUnderTest, options: RunOptions) -> Iterator[Figure]
             costs.append(_cost(target, folder, size))
     for title, unit, read in _ROWS:
         less, more = map(read, costs)
-        ratio = more / less
+        ratio = more / max(less, CPU_RESOLUTION_S / STATUSES)
         yield Figure(
             f"{title}, {many:,} disks compared with {few}",
             f"{ratio:.1f}x ({more:.2f} {unit})",
