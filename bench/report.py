@@ -28,7 +28,7 @@ def paired_table(names: tuple[str, str], results: Sequence[Paired]) -> str:
     """Make the table of throughput, CPU time and memory of both servers."""
     a, b = names
     head = ["name", "workload", a, b, "ratio", "each round", "goal", "met"]
-    head += [f"CPU us per command, {a}", b, f"peak MiB {a}", b]
+    head += ["CPU us per command", b, "peak MiB", b]
     return table(head, [_paired_row(result) for result in results])
 
 
@@ -101,7 +101,8 @@ def sections(progress: Progress, against: str | None) -> dict[str, str]:
         )
     if cached := [result for result in progress.results if isinstance(result, Paired)]:
         found[f"Cached workloads compared with {reference}"] = (
-            "Raw images of 1 GiB in the page cache.\n\n" + paired_table(("this", reference), cached)
+            "Raw images of 1 GiB in the page cache.\n\n"
+            + paired_table(("this server", reference), cached)
         )
     if figures := [result for result in progress.results if isinstance(result, Figure)]:
         found["Other measurements"] = figure_table(figures)

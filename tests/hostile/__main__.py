@@ -1,7 +1,7 @@
 """`python -m tests.hostile`: run each attack for some time, and measure a correct client.
 
-The good client has this process for itself, and the attackers another one at a low priority: so the
-latencies are the server's. Exit status 1 if a promise was broken.
+The correct client runs in this process and the attackers in another one at a low priority, so that
+the latencies are the server's. The exit status is 1 if a guarantee was violated.
 """
 
 import argparse
@@ -42,7 +42,7 @@ def arguments(argv=None):
     return options
 
 
-def say(text):
+def log(text):
     print(text, file=sys.stderr, flush=True)
 
 
@@ -57,8 +57,8 @@ async def measure(name, seconds, seed, pool):
     """Run an attack. Return its row of the table. Raises if a check fails."""
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory() as directory:
-        async with besieged(Path(directory)) as (place, outcome):
-            sent = await loop.run_in_executor(pool, play_alone, place, name, seconds, seed)
+        async with besieged(Path(directory)) as (endpoint, outcome):
+            sent = await loop.run_in_executor(pool, play_alone, endpoint, name, seconds, seed)
             latencies_s = sorted(outcome.good.latencies_s)
     worst_s = latencies_s[-1]
     late = latencies_s[math.ceil(len(latencies_s) * 0.99) - 1]
@@ -83,13 +83,13 @@ def main():
             try:
                 row = asyncio.run(measure(name, options.seconds, options.seed, pool))
             except Exception as error:
-                say(f"{name}: {reason_of(error)}")
+                log(f"{name}: {reason_of(error)}")
                 row = [name.replace("_", " "), *[""] * (len(HEAD) - 2), "**no**"]
-        say("  ".join(row))
+        log("  ".join(row))
         rows.append(row)
     facts = dict(machine(Path(tempfile.gettempdir())))
-    terms = f"{options.seconds:g} s each, {facts['date']}, {facts['processor']}, {facts['system']}:"
-    text = f"{terms}\n\n{table(HEAD, rows)}"
+    conditions = f"{options.seconds:g} s each, {facts['date']}, {facts['processor']}, {facts['system']}:"
+    text = f"{conditions}\n\n{table(HEAD, rows)}"
     print(text)
     if options.write:
         before, mark, _ = RESULTS.read_text("utf-8").partition(MARK)
