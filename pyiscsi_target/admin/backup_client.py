@@ -1,25 +1,19 @@
 """The command's side of backups: reads a point in time, and sends a disk that is restored."""
 
-import asyncio
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, nullcontext, suppress
-from functools import partial
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
-from ..backup.destination import Image
-from ..backup.manifest import Check
 from ..backup.offline_lock import is_offline_backup, is_server_waiting, offline_backup
 from ..backup.point_in_time import DiskLost, Piece, PointInTime, PointInTimeDisk, PointInTimeLost
-from ..backup.reading import read_image
 from ..config.model import Config
 from ..state.store import is_in_use
-from ..storage.dirty_bitmap import BLOCK_BYTES
+from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
 from ..storage.schemes import is_volatile
-from .channel import connect
-from .compatibility import require_support
-from .control import ControlError, Incoming, NotRunning, answer_in
+from .control import ControlError, Incoming, Json, NotRunning, require_support
+from .control.channel import connect
 from .handlers.restore import PIECE
 from .offline import ask_for_data
 
@@ -64,7 +58,7 @@ def point_in_time_of(
     is_offline = not wait_for_server(state_dir)
     with suppress(NotRunning):
         require_support(state_dir, "forget_changes")  # older servers send another format
-    options |= {"disks": [*names], "yields": is_offline}
+    options |= {"disks": [*names], "yields": is_offline, "bitmaps": True}
     try:
         with (
             offline_backup(state_dir) if is_offline else nullcontext(),
@@ -72,15 +66,16 @@ def point_in_time_of(
                 config, path, "backup", opens=opens, needs_server=needs_server, **options
             ) as (answer, incoming),
         ):
-            disks = [PointInTimeDisk(**disk) for disk in answer["disks"]]
+            stream = _Stream(answer, incoming, accepts_unreadable="backup" in options)
             yield PointInTime(
                 answer["time_s"],
-                disks,
+                stream.disks,
                 answer["not_ready"],
                 answer["state"],
                 answer["config_text"],
                 dict(answer["reserves"]),
-                partial(_read, disks, incoming, accepts_unreadable="backup" in options),
+                stream.read,
+                stream.tracked,
             )
     except PointInTimeLost as error:
         if is_offline and wait_for_server(state_dir):
@@ -89,58 +84,86 @@ def point_in_time_of(
         raise
 
 
-def _read(
-    disks: Sequence[PointInTimeDisk], incoming: Incoming, *, accepts_unreadable: bool
-) -> Iterator[tuple[PointInTimeDisk, Iterator[Piece]]]:
-    for disk in disks:
-        pieces = _pieces(incoming, accepts_unreadable)
-        yield disk, pieces
-        with suppress(DiskLost):
-            for _ in pieces:  # skip what the caller did not read
-                pass
+class _Stream:
+    """What follows the response to a `backup` request; see `handlers.backup`."""
+
+    def __init__(self, answer: Json, incoming: Incoming, *, accepts_unreadable: bool) -> None:
+        self.disks = [PointInTimeDisk(**disk) for disk in answer["disks"]]
+        self.tracked: dict[str, DirtyBitmap] = {}
+        self._page_counts: dict[str, int] = answer.get("bitmaps", {})
+        self._incoming = incoming
+        self._accepts_unreadable = accepts_unreadable
+
+    def read(self) -> Iterator[tuple[PointInTimeDisk, Iterator[Piece]]]:
+        for disk in self.disks:
+            self.tracked.clear()
+            if (count := self._page_counts.get(disk.name)) is not None:
+                with _as_lost():
+                    self.tracked[disk.name] = DirtyBitmap.unpacked(count, self._receive)
+            pieces = self._pieces()
+            if not disk.only_changes:
+                pieces = covering(pieces, disk.size_bytes, None)
+            elif count is not None:  # older servers send no bitmap
+                pieces = covering(pieces, disk.size_bytes, self.tracked[disk.name])
+            yield disk, pieces
+            with suppress(DiskLost):
+                for _ in pieces:  # skip what the caller did not read
+                    pass
+
+    def _receive(self, length_bytes: int) -> bytes:
+        data = memoryview(bytearray(length_bytes))
+        self._incoming.fill(data)
+        return bytes(data)
+
+    def _pieces(self) -> Iterator[Piece]:
+        buffer = memoryview(bytearray(BLOCK_BYTES))
+        with _as_lost():
+            while True:
+                offset, length, mask, unreadable, size = PIECE.unpack(self._receive(PIECE.size))
+                if not length:
+                    break
+                self._incoming.fill(buffer[:size])
+                if unreadable and not self._accepts_unreadable:
+                    raise PointInTimeLost(f"the disk cannot be read near byte {offset}")
+                yield Piece(offset, length, buffer[:size] or None, mask, unreadable)
+            status = json.loads(self._incoming.line())
+        if status["ended"]:
+            raise PointInTimeLost(status["ended"])
+        if not status.get("complete", not status["lost"]):  # older servers report only failures
+            raise DiskLost(status["lost"])
 
 
-def _pieces(incoming: Incoming, accepts_unreadable: bool) -> Iterator[Piece]:
-    header, buffer = memoryview(bytearray(PIECE.size)), memoryview(bytearray(BLOCK_BYTES))
+@contextmanager
+def _as_lost() -> Iterator[None]:
     try:
-        while True:
-            incoming.fill(header)
-            offset, length, mask, unreadable, data_bytes = PIECE.unpack(header)
-            if not length:
-                break
-            incoming.fill(buffer[:data_bytes])
-            if unreadable and not accepts_unreadable:
-                raise PointInTimeLost(f"the disk cannot be read near byte {offset}")
-            yield Piece(offset, length, buffer[:data_bytes] or None, mask, unreadable)
-        status = json.loads(incoming.line())
+        yield
     except ControlError as error:
         raise PointInTimeLost(str(error)) from error
     except OSError as error:
         raise PointInTimeLost("the server exited before all data was copied") from error
-    if status["ended"]:
-        raise PointInTimeLost(status["ended"])
-    if status["lost"]:
-        raise DiskLost(status["lost"])
 
 
-def send_image(incoming: Incoming, image: Image, progress: Callable[[int, int], None]) -> None:
-    """Send a verified image after a `restore_disk` request. Raises ExpectedError."""
-    check = Check(time_s=time.time())
+def covering(
+    pieces: Iterator[Piece], size_bytes: int, changes: DirtyBitmap | None
+) -> Iterator[Piece]:
+    """Yield the pieces, and raise PointInTimeLost unless they are exactly the disk's `changes`.
 
-    async def send_pieces() -> None:
-        async with aclosing(read_image(image, check)) as pieces:
-            async for piece in pieces:
-                assert piece.data is not None
-                header = PIECE.pack(piece.offset_bytes, piece.length_bytes, 0, 0, len(piece.data))
-                incoming.send(header + piece.data)
-                progress(piece.offset_bytes, image.entry.size_bytes)
-
-    with suppress(OSError):  # the server has failed, and its response says why
-        asyncio.run(send_pieces())
-        if check.is_damaged and not (image.check and image.check.is_damaged):
-            raise ControlError(f"{image.path}: was damaged while it was being read")
-        incoming.send(PIECE.pack(0, 0, 0, 0, 0))
-    try:
-        answer_in(incoming.line())
-    except OSError as error:
-        raise ControlError("the server closed the connection; see its log") from error
+    Without `changes`, they must be the whole disk.
+    """
+    end, following = -(-size_bytes // BLOCK_BYTES), 0
+    dirty = iter(()) if changes is None else changes.blocks()
+    for piece in pieces:
+        stop = -(-(piece.offset_bytes + piece.length_bytes) // BLOCK_BYTES)
+        blocks = range(piece.offset_bytes // BLOCK_BYTES, stop)
+        if changes is None:
+            fits = (blocks.start, piece.mask) == (following, ALL_CHUNKS)
+        else:
+            fits = all((one, piece.mask) == (next(dirty, end), changes.mask(one)) for one in blocks)
+        if not fits:
+            break
+        following = stop
+        yield piece
+    else:
+        if (following if changes is None else next(dirty, end)) >= end:
+            return
+    raise PointInTimeLost(f"the server left out data after byte {following * BLOCK_BYTES}")

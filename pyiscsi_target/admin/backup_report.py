@@ -5,6 +5,7 @@ from typing import Literal
 
 from typing_extensions import TypedDict
 
+from ..backup.chains import Chains
 from ..backup.destination import VERIFY_LOCK, Backup, backups_in, is_backup
 from ..backup.offline_lock import is_locked
 from ..backup.verification import problems_of
@@ -60,11 +61,13 @@ class BackupReport(TypedDict):
 
 
 def known_destinations(config: Config) -> dict[Path, Results]:
-    """Return the destinations that the server has used, and its `backup_folder`. Blocking."""
+    """Return the destinations that the server has used, or that its config names. Blocking."""
     results = load_results(StateReader(config.server.state_dir))
     known = {Path(folder): one for folder, one in results.items()}
     if config.server.backup_folder is not None:
         known.setdefault(config.server.backup_folder, Results())
+    for job in config.backup_jobs.values():
+        known.setdefault(job.destination, Results())
     return dict(sorted(known.items()))
 
 
@@ -85,6 +88,7 @@ def _destination(folder: Path, results: Results, running: bool) -> DestinationRe
         backups = backups_in(folder)
     except StorageError as error:
         unavailable = str(error)
+    chains = Chains()
     lock = (folder.parent if is_backup(folder) else folder) / VERIFY_LOCK
     return {
         "folder": str(folder),
@@ -92,21 +96,23 @@ def _destination(folder: Path, results: Results, running: bool) -> DestinationRe
         "running": running or is_locked(lock),
         "error": INTERRUPTED
         if results.running and not running
-        else results.error or results.damage,
+        else results.error or results.damage or results.mismatch,
         "last_success": iso_time(results.times_s[-1]) if results.times_s else None,
         "unavailable": unavailable,
-        "backups": [_backup(backup) for backup in backups],
+        "backups": [_backup(backup, chains) for backup in backups],
     }
 
 
-def _backup(backup: Backup) -> OneBackupReport:
+def _backup(backup: Backup, chains: Chains) -> OneBackupReport:
     manifest, images = backup.manifest, [*backup.images.values()]
     checks = [image.check for image in images if image.check is not None]
     missing = {} if manifest is None else manifest.missing
     problems = [str(backup.error)] if manifest is None else []
+    broken = {one.disk: text for one in images if one.is_good and (text := chains.problem(one))}
+    problems += broken.values()
     problems += [problem for image in images for problem in problems_of(image)]
     problems += [f'disk "{name}" is missing: {why}' for name, why in missing.items()]
-    is_damaged = manifest is None or any(check.is_damaged for check in checks)
+    is_damaged = manifest is None or broken or any(check.is_damaged for check in checks)
     day, _, clock = backup.path.name.partition("T")
     return {
         "name": backup.path.name,
@@ -126,7 +132,7 @@ def _backup(backup: Backup) -> OneBackupReport:
                 "written_bytes": image.entry.written_bytes,
                 "format": image.entry.format,
                 "incremental": image.entry.family != image.manifest.id,
-                "damaged": not image.is_good,
+                "damaged": not image.is_good or image.disk in broken,
             }
             for image in images
         ],

@@ -18,7 +18,7 @@ from ..storage.base import ImageKind, StorageError, StorageFault
 from ..storage.blocks.chain import ParentPaths, paths_between
 from ..storage.copy_before_write import Piece
 from ..storage.create import ImageFormat, format_of
-from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, chunks, runs
+from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, chunks, runs
 from ..storage.file.allocation import PUNCH, allocate_mode, make_sparse
 from ..storage.file.engine import FileIo
 from ..storage.file.new_file import share_blocks
@@ -55,6 +55,7 @@ class Written:
     records: int = 0
     data_bytes: int = 0
     unreadable: Ranges = field(default_factory=list)
+    changes: DirtyBitmap = field(default_factory=DirtyBitmap)  # from the base, if there is one
 
 
 @dataclass(slots=True)
@@ -103,6 +104,12 @@ def write_image(
                 sums.write(sums.written_bytes, records)
                 records.clear()
 
+        def apply(update: _Update) -> None:
+            writer.update(update)
+            written.data_bytes += sum(len(data) for _, data in update.data)
+            if base is not None:
+                written.changes.add(update.block, update.changed)
+
         for piece in pieces:
             block, end_bytes = (
                 piece.offset_bytes // BLOCK_BYTES,
@@ -114,13 +121,12 @@ def write_image(
             if piece.data is None and piece.mask == ALL_CHUNKS:
                 for number, before in old.before(-(-end_bytes // BLOCK_BYTES)):
                     mask = differing(before, NO_DATA)
-                    writer.update(_Update(number, mask, mask, is_empty=True))
+                    apply(_Update(number, mask, mask, is_empty=True))
             else:
                 digests = bytearray(old.take(block))
                 update = _compare(piece, digests)
                 if update.changed:
-                    writer.update(update)
-                    written.data_bytes += sum(len(data) for _, data in update.data)
+                    apply(update)
                 record(block, digests)
             progress(end_bytes)
         for unchanged in old.before(disk.size_bytes):

@@ -58,6 +58,9 @@ class DiskEntry(BaseModel):
     records: int = 0  # in its checksum file
     written_bytes: int = 0
     unreadable: Ranges = []  # what the disk itself failed to read; stored as zeroes
+    read_s: float = 0  # when the disk was last read completely, for this backup or its bases
+    verified_s: float = 0  # when the data that it shares was last verified, or written in full
+    untracked: Ranges = []  # what differed from its base although no write had been tracked there
     whole_digest: str | None = None  # the first format has this in place of a checksum file
 
 

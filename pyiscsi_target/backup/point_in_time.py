@@ -9,6 +9,7 @@ from typing import Literal
 
 from ..state.store import Document
 from ..storage.copy_before_write import Piece
+from ..storage.dirty_bitmap import DirtyBitmap
 from ..util.errors import ExpectedError
 
 __all__ = ["DiskLost", "Piece", "PointInTime", "PointInTimeDisk", "PointInTimeLost"]
@@ -52,3 +53,5 @@ class PointInTime:
 
     A piece is valid until the next one is read. Raises PointInTimeLost.
     """
+    tracked: Mapping[str, DirtyBitmap]
+    """The changes that the server has seen on the disk that is being read, if it knows them."""

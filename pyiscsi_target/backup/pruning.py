@@ -1,46 +1,69 @@
 """Decides which backups `--keep` removes, and removes them without harming the others.
 
-A VHDX image that a later backup depends on is not deleted: its child is merged into it, and the
-result takes the child's place. The backup is first marked as being removed. Every later step leaves
-the child's content unchanged and can be repeated, so the next run finishes an interrupted merge.
+A VHDX image that a later backup depends on is not deleted, but merged (see `merging`). The backup
+is first marked as being removed, so that the next command finishes an interrupted removal.
 """
 
-import asyncio
 import os
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 from ..config.model import Config
 from ..storage.base import StorageError, StorageFault
-from ..storage.blocks.content import data_chunks
-from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap
 from ..storage.file.allocation import space_used
 from ..storage.file.durability import sync_directory
-from ..storage.file.locks import open_locked, replace_file
-from ..storage.images.merge import merge_image
-from ..storage.open import open_image
+from ..storage.file.locks import open_locked
 from ..storage.schemes import image_path
-from ..storage.vhdx.disk import VhdxDisk
 from ..util.errors import ExpectedError
-from .checksums import NO_DATA, Records, read_records
+from .chains import depends_on, other_directories
 from .destination import (
+    LOCK,
     REMOVED,
     REMOVING,
     Backup,
     Image,
     directories_in,
     images_by_disk,
+    locked,
     remove_tree,
-    seal,
 )
-from .manifest import DISKS, MANIFESTS, write_private
+from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_verification
+from .merging import merge, unshare
 from .output_file import require_space
-from .reading import has_all_records, parent_of
+from .verification import Inform, Progress, has_intact_changes, verify_images
+
+Merges = dict[Path, Image]
+"""The images of a backup that must be merged, with their children."""
 
 
 class StillNeeded(ExpectedError):
     """A backup cannot be removed now. The message says why."""
+
+
+class DamageFound(StillNeeded):
+    """The `image` that would have replaced one of the backup's images turned out to be damaged."""
+
+    def __init__(self, image: Image) -> None:
+        super().__init__(f"the damaged backup {image.backup.path.name} depends on it")
+        self.image = image
+
+
+@contextmanager
+def changing(destination: Path) -> Iterator[None]:
+    """Lock a destination, and afterwards protect its VHDX chains from versions that predate them.
+
+    Their `--keep` would delete a chain's base. They begin by deleting the directory `REMOVED`, and
+    fail if that is a symbolic link, whereas later versions delete the link.
+    """
+    with locked(destination):
+        try:
+            yield
+        finally:
+            with suppress(OSError):  # some file systems have no links
+                if any(destination.glob(f"*/{DISKS}/*.vhdx")):
+                    (destination / REMOVED).symlink_to(LOCK)
 
 
 def expired(
@@ -75,21 +98,147 @@ def configured_files(config: Config, base_dir: Path) -> dict[Path, str]:
     }
 
 
-def plan_removal(
-    path: Path, others: Iterable[Backup], configured: dict[Path, str]
-) -> dict[Path, Image]:
-    """Return the images of a backup that must be merged, with their children in `others`.
+class Pruner:
+    """Removes backups from a destination, which must be locked for that.
 
-    Raises StillNeeded if the backup is in use, or if a merge would not be safe.
+    `backups` are those in the destination; removed ones are dropped from the list. `configured` is
+    from `configured_files`.
     """
-    real = Path(os.path.realpath(path))
-    for file, disk in configured.items():
-        if file.is_relative_to(real):
-            raise StillNeeded(f'disk "{disk}" of the config uses {file}')
-    later = sorted((one for one in others if one.path > path), key=lambda one: one.path)
-    children = dict(_children(path, later))
-    require_unlocked([*(path / DISKS).rglob("*"), *(child.path for child in children.values())])
-    return children
+
+    def __init__(
+        self,
+        backups: list[Backup],
+        configured: Mapping[Path, str],
+        inform: Inform,
+        reserve_bytes: int = 0,
+    ) -> None:
+        self._backups = backups
+        self._images = {one.path: one for backup in backups for one in backup.images.values()}
+        self._configured = configured
+        self._inform = inform
+        self.reserve_bytes = reserve_bytes
+        self._verified: dict[Path, Path | None] = {}  # images with intact changes, and from what
+
+    def add(self, backup: Backup) -> None:
+        """Add the newest backup."""
+        self._backups.insert(0, backup)
+        self._images |= {image.path: image for image in backup.images.values()}
+
+    def plan(self, path: Path, *, gone: Collection[Path] = ()) -> Merges:
+        """Return the merges that the removal of a backup needs, once the backups `gone` are gone.
+
+        Raises StillNeeded if the backup is in use, or if a merge would not be safe.
+        """
+        real = Path(os.path.realpath(path))
+        for file, disk in self._configured.items():
+            if file.is_relative_to(real):
+                raise StillNeeded(f'disk "{disk}" of the config uses {file}')
+        others = [other for other in other_directories(path) if other not in gone]
+        merges = {
+            parent: child
+            for parent in sorted((path / DISKS).glob("*.vhdx"))
+            if (child := self._child_of(parent, others)) is not None
+        }
+        if merges and path.is_symlink():
+            raise StillNeeded(f"later backups depend on it, and it is a link to {real}")
+        require_unlocked([*(path / DISKS).rglob("*"), *(child.path for child in merges.values())])
+        return merges
+
+    def _child_of(self, parent: Path, others: Iterable[Path]) -> Image | None:
+        files = (other / DISKS / parent.name for other in others)
+        try:
+            children = [file for file in files if depends_on(file, parent)]
+        except StorageError as error:
+            raise StillNeeded(f"another image may depend on it: {error}") from error
+        names = [file.parents[1].name for file in children]
+        for file, name in zip(children, names, strict=True):
+            if (file.parents[1] / REMOVING).exists():
+                raise StillNeeded(f"{name} depends on it, and could not be removed completely")
+            if (child := self._images.get(file)) is None:
+                raise StillNeeded(f'the renamed or unreadable backup "{name}" depends on it')
+            if child.check and child.check.is_damaged:
+                raise StillNeeded(f"the damaged backup {name} depends on it")
+        if len(children) > 1:  # the first one was unreadable when the second was written
+            raise StillNeeded(f"both {names[0]} and {names[1]} depend on it")
+        return self._images[children[0]] if children else None
+
+    def damaged_families(self, images: Sequence[Image], old: Collection[Backup]) -> set[str]:
+        """Verify what the removal of `old` will merge, among a disk's images, newest first.
+
+        Returns the families in which that is damaged. Raises StorageError (BUSY).
+        """
+        kept = {one.entry.family for one in images if one.backup not in old or one is images[0]}
+        return {
+            child.entry.family
+            for child, parent in pairwise(images)
+            if parent.backup in old
+            and parent.entry.format == "vhdx"
+            and parent.entry.family == child.entry.family in kept
+            and child.is_good
+            and not self._has_intact_changes(parent.path, child)
+        }
+
+    def _has_intact_changes(self, file: Path, child: Image) -> bool:
+        if self._verified.get(child.path) != file:
+            parent = self._images.get(file)  # unknown if its removal was interrupted
+            if parent is None or parent.was_modified() or not has_intact_changes(child, parent):
+                return False
+            self._verified[child.path] = file
+        return True
+
+    def verify(self, merges: Merges, progress: Progress) -> None:
+        """Raise StillNeeded if a merge might overwrite good data with damaged data."""
+        try:
+            doubtful = [
+                child
+                for parent, child in merges.items()
+                if child.was_modified() or not self._has_intact_changes(parent, child)
+            ]
+            verify_images(doubtful, self._inform, progress)
+        except StorageError as error:
+            raise StillNeeded(f"{error}, so it cannot be verified before merging") from error
+        for child in doubtful:
+            if child.check and child.check.is_damaged:
+                raise DamageFound(child)
+
+    def remove(self, path: Path, progress: Progress) -> Merges:
+        """Remove a backup. Raises StillNeeded, StorageError and OSError."""
+        merges = self.plan(path)
+        self.verify(merges, progress)
+        if merges:
+            for parent in merges:
+                unshare(parent, self.reserve_bytes)
+            growth = max(space_used(child.path, child.path.stat()) for child in merges.values())
+            require_space(path, self.reserve_bytes, growth)
+            write_private(path / REMOVING, b"")
+            sync_directory(path)
+            self._forget(path)
+            for name in MANIFESTS:  # older versions do not know the marker
+                (path / name).unlink(missing_ok=True)
+            self._merge(merges)
+        path.rename(path.parent / REMOVED)  # a partly deleted backup must not look like one
+        self._forget(path)
+        remove_tree(path.parent / REMOVED)
+        return merges
+
+    def _forget(self, path: Path) -> None:
+        for backup in [one for one in self._backups if one.path == path]:
+            self._backups.remove(backup)
+            for image in backup.images.values():
+                del self._images[image.path]
+
+    def _merge(self, merges: Merges) -> None:
+        try:
+            for parent, child in merges.items():
+                merge(parent, child, self.reserve_bytes)
+                self._verified[child.path] = self._verified.pop(parent, None)
+                child.backup.verification.merged_ns[child.disk] = child.mtime_ns() or 0
+        finally:
+            for backup in {child.backup for child in merges.values()}:
+                stored = read_verification(backup.path)
+                stored.merged_ns |= backup.verification.merged_ns
+                with suppress(OSError):  # the images then count as modified, and are verified
+                    write_verification(backup.path, stored)
 
 
 def require_unlocked(paths: Iterable[Path]) -> None:
@@ -98,27 +247,6 @@ def require_unlocked(paths: Iterable[Path]) -> None:
         if path.is_file():
             with ExitStack() as stack:
                 _lock(path, stack)
-
-
-def _children(path: Path, later: Sequence[Backup]) -> Iterator[tuple[Path, Image]]:
-    for parent in sorted((path / DISKS).glob("*.vhdx")):
-        users = [one for one in later if _is_child(one.path / DISKS / parent.name, parent)]
-        if len(users) > 1:  # the first one was unreadable when the second was written
-            raise StillNeeded(f"both {users[0].path.name} and {users[1].path.name} depend on it")
-        for backup in users:
-            child = backup.images.get(parent.stem)
-            if child is None or (child.check and child.check.is_damaged):
-                raise StillNeeded(f"the damaged backup {backup.path.name} depends on it")
-            yield parent, child
-
-
-def _is_child(file: Path, parent: Path) -> bool:
-    try:
-        return parent_of(file) == parent
-    except StorageError as error:
-        if error.fault in (StorageFault.MISSING, StorageFault.INVALID):
-            return False  # no parent can make it usable
-        raise StillNeeded(f"another image may depend on it: {error}") from error
 
 
 def _lock(file: Path, stack: ExitStack) -> None:
@@ -135,43 +263,11 @@ def _lock(file: Path, stack: ExitStack) -> None:
         raise StillNeeded(f"{file}: in use by another process, or not writable") from error
 
 
-def remove_backup(path: Path, children: dict[Path, Image], reserve_bytes: int = 0) -> None:
-    """Carry out `plan_removal`. The children must have been verified.
-
-    The destination must be locked. Raises StorageError and OSError.
-    """
-    if children:
-        growth = max(space_used(child.path, child.path.stat()) for child in children.values())
-        require_space(path, reserve_bytes, growth)
-        write_private(path / REMOVING, b"")
-        sync_directory(path)
-        for name in MANIFESTS:  # older versions do not know the marker
-            (path / name).unlink(missing_ok=True)
-    for parent, child in children.items():
-        parent.chmod(0o600)
-        asyncio.run(_merge(parent, child))
-        seal(parent, child.manifest.time_s)
-        replace_file(parent, child.path)
-        sync_directory(child.path.parent)
-        sync_directory(parent.parent)
-    path.rename(path.parent / REMOVED)  # a partly deleted backup must not look like one
-    remove_tree(path.parent / REMOVED)
+def plan_removal(path: Path, others: Iterable[Backup], configured: dict[Path, str]) -> Merges:
+    return Pruner([*others], configured, lambda *_: None).plan(path)
 
 
-async def _merge(parent: Path, child: Image) -> None:
-    destination = child.backup.path.parent
-    await merge_image(child.path, lambda *_: None, adopts=True, parent_folders=(destination,))
-    if parent_of(parent) is not None or not has_all_records(child):
-        return
-    # Free the blocks that have become zero, or a full image would never shrink.
-    records = Records(read_records(child.path, child.entry.size_bytes))
-    async with open_image(parent, read_only=False) as full:
-        assert isinstance(full, VhdxDisk)
-        await full.begin_merge()  # keeps its DataWriteGuid
-        stored = DirtyBitmap()
-        async for offset, length in data_chunks(full, 0, full.size_bytes):
-            stored.mark(offset, length)
-        for block in stored.blocks():
-            if records.take(block) == NO_DATA:
-                offset = block * BLOCK_BYTES
-                await full.deallocate(offset, min(BLOCK_BYTES, full.size_bytes - offset))
+def remove_backup(path: Path, _: Merges) -> None:
+    from .destination import backups_in
+
+    Pruner(backups_in(path.parent), {}, lambda *_: None).remove(path, lambda *_: None)

@@ -5,11 +5,13 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 
 from ..config.values import format_size
 from ..storage.base import StorageError
 from ..util.os_errors import reason
+from .chains import Chains
 from .destination import Backup, Image
 from .manifest import (
     MANIFESTS,
@@ -28,6 +30,8 @@ Inform = Callable[[int, str], None]
 Progress = Callable[[int, int], None]
 """Receives the bytes that are done, and the total."""
 
+_RECORD_EVERY_S = 10.0  # a backup has one record for all disks, so writing it for each is quadratic
+
 
 def verify_images(images: Iterable[Image], inform: Inform, progress: Progress) -> None:
     """Verify images and record the results.
@@ -42,44 +46,73 @@ async def _verify(images: Sequence[Image], inform: Inform, progress: Progress) -
     time_s, done_bytes = time.time(), 0
     total_bytes = sum(image.entry.size_bytes for image in images)
     verified: dict[Path | None, Image] = {}
-    for image in images:
-        check, parent = Check(time_s=time_s), None
-        if image.entry.format == "vhdx":
-            with suppress(StorageError):  # reading it reports the same error
-                parent = verified.get(parent_of(image.path))
-        async for piece in read_image(image, check, parent):
-            progress(done_bytes + piece.offset_bytes, total_bytes)
-        done_bytes += image.entry.size_bytes
-        record(image, check, inform)
-        if check.problem is None:
-            verified[image.path] = image
+    unrecorded: list[Image] = []
+    record_s = time.monotonic() + _RECORD_EVERY_S
+    try:
+        for image in images:
+            if time.monotonic() > record_s:
+                _store(unrecorded, inform)
+                unrecorded, record_s = [], time.monotonic() + _RECORD_EVERY_S
+            check, parent = Check(time_s=time_s), None
+            if image.entry.format == "vhdx":
+                with suppress(StorageError):  # reading it reports the same error
+                    parent = verified.get(parent_of(image.path))
+            async for piece in read_image(image, check, parent):
+                progress(done_bytes + piece.offset_bytes, total_bytes)
+            done_bytes += image.entry.size_bytes
+            image.backup.verification.disks[image.disk] = check
+            unrecorded.append(image)
+            if check.problem is None:
+                verified[image.path] = image
+    finally:
+        _store(unrecorded, inform)
+
+
+def has_intact_changes(child: Image, parent: Image) -> bool:
+    """Verify only what a VHDX image adds to its parent. Raises StorageError (BUSY)."""
+    check = Check(time_s=time.time())
+
+    async def read() -> None:
+        async for _ in read_image(child, check, parent):
+            pass
+
+    asyncio.run(read())
+    return not check.is_damaged
 
 
 def record(image: Image, check: Check, inform: Inform) -> None:
     """Store the result for an image. Warns if that fails and there is damage to remember."""
-    backup = image.backup
-    backup.verification.disks[image.disk] = check
-    stored = read_verification(backup.path)  # another command may have verified other disks
-    stored.disks[image.disk] = check
-    try:
-        write_verification(backup.path, stored)
-    except OSError as error:
-        if check.is_damaged:
-            text = f"the damage cannot be recorded ({reason(error)}); back up with --full"
-            inform(logging.WARNING, f"{backup.path}: {text}")
+    image.backup.verification.disks[image.disk] = check
+    _store([image], inform)
+
+
+def _store(images: Iterable[Image], inform: Inform) -> None:
+    for backup, group in groupby(images, key=lambda image: image.backup):
+        checks = {image.disk: backup.verification.disks[image.disk] for image in group}
+        stored = read_verification(backup.path)  # another command may have verified other disks
+        stored.disks |= checks
+        try:
+            write_verification(backup.path, stored)
+        except OSError as error:
+            if any(check.is_damaged for check in checks.values()):
+                text = f"the damage cannot be recorded ({reason(error)}); back up with --full"
+                inform(logging.WARNING, f"{backup.path}: {text}")
 
 
 def recheck(
-    images: Sequence[Image], due: Collection[str], inform: Inform, progress: Progress
+    images: Sequence[Image], due: Collection[Image], inform: Inform, progress: Progress
 ) -> list[Image]:
     """Verify the doubtful images of one disk, newest first. Returns those newly found damaged.
 
-    An image is doubtful if it was modified, if its family is `due`, or if it may share damage that
-    was found in its family since. The newest one is also checked for what its successor will need.
+    An image is doubtful if it is `due`, was modified or has lost a parent, or if it may share
+    damage that was found in its family since. The newest one is also checked for what its successor
+    will need.
     """
-    good = [image for image in images if image.is_good]
+    good, chains = [image for image in images if image.is_good], Chains()
     doubtful = [
-        one for one in images if one.was_modified() or (one.entry.family in due and one in good)
+        one
+        for one in images
+        if one.was_modified() or (one.is_good and (one in due or chains.missing_file(one)))
     ]
     if images[0] in good and images[0] not in doubtful and not _can_be_base(images[0]):
         doubtful.append(images[0])

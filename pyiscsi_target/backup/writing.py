@@ -1,6 +1,7 @@
 """Writes a backup: the config, the state and the disks of a server at one point in time."""
 
 import secrets
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -14,11 +15,12 @@ from ..disks.images import DOCUMENT
 from ..state.state_file import Document, StateError, decode, encode
 from ..storage.base import StorageError, StorageFault
 from ..storage.create import ImageFormat
+from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
 from ..storage.vhdx.format import DISK_BYTES_MAX
 from ..version import find_version
 from .checksums import checksum_file
 from .destination import Backup, Image, images_by_disk, new_backup, seal
-from .images import write_image
+from .images import Written, write_image
 from .manifest import (
     CONFIG,
     DISKS,
@@ -27,6 +29,8 @@ from .manifest import (
     BackupFormat,
     DiskEntry,
     Manifest,
+    Ranges,
+    add_range,
     embedded,
     read_small,
     write_manifest,
@@ -38,6 +42,10 @@ from .portable import persistent_disks, portable_config, portable_state
 from .verification import Progress
 
 MAX_CHAIN = 32  # VHDX images that depend on each other; then a new full image begins
+CHECK_DAYS = 7  # between complete reads of a disk, and between verifications of its shared data
+
+_DAY_S = 86400
+_EARLY_S = 7200  # a nightly job starts at slightly different times, and clocks change by an hour
 
 
 @dataclass
@@ -51,6 +59,7 @@ class Job:
     earlier: list[Backup]  # newest first
     format: BackupFormat
     selected: Collection[str] = ()  # empty: all disks
+    check_days: int = CHECK_DAYS
     bases: dict[str, Image] = field(default_factory=dict)
     unverified: set[str] = field(default_factory=set)  # disks whose images are locked by a writer
     id: str = field(default_factory=lambda: secrets.token_hex(8))
@@ -65,6 +74,22 @@ class Job:
     def is_incremental(self) -> bool:
         """Whether an image in this destination can build on an earlier one."""
         return self.format == "vhdx" or self.file_system.has_reflinks
+
+    def is_due(self, last_s: float) -> bool:
+        """Return whether a periodic check is due. It is also if the clock has been set back."""
+        return not -_EARLY_S < time.time() - last_s < self.check_days * _DAY_S - _EARLY_S
+
+    def due_images(self, images: Sequence[Image]) -> list[Image]:
+        """Return those of a disk's images, newest first, whose periodic verification is due.
+
+        Verifying a whole VHDX chain costs little more than verifying its newest image.
+        """
+        newest = images[0]
+        if not (self.is_incremental and newest.entry.family and self.is_due(_verified_s(newest))):
+            return []
+        if newest.entry.format == "raw":
+            return [newest]
+        return [image for image in images if image.entry.family == newest.entry.family]
 
     def choose_bases(self) -> None:
         """Build on the newest image of each disk, unless it is damaged or its chain is full."""
@@ -116,6 +141,10 @@ class Job:
                 f"{self.destination}: has backups of another server (config {then.config} on"
                 f" {then.host}); use another directory",
             )
+
+
+def _verified_s(image: Image) -> float:
+    return max(image.entry.verified_s, image.check.time_s if image.check else 0)
 
 
 def remembered_format(backups: Sequence[Backup]) -> BackupFormat:
@@ -170,20 +199,7 @@ def write_backup(
                 done_bytes += disk.size_bytes
             seal(path, served.time_s)
             seal(checksum_file(path), served.time_s)
-            disks[disk.name] = DiskEntry(
-                size_bytes=disk.size_bytes,
-                was=disk.path,
-                format=job.format,
-                original_format=disk.format,
-                block_size=disk.block_size,
-                physical_block_size=disk.physical_block_size,
-                fixed=disk.fixed,
-                thin=disk.thin,
-                family=job.id if base is None else base.entry.family,
-                records=written.records,
-                written_bytes=written.data_bytes,
-                unreadable=written.unreadable,
-            )
+            disks[disk.name] = _entry(job, served, disk, written)
         others = [
             name for name in persistent_disks(served.config_text) if name not in {*disks, *missing}
         ]
@@ -205,6 +221,41 @@ def write_backup(
         )
         write_manifest(directory, manifest)
     return Backup(final, manifest)
+
+
+def _entry(job: Job, served: PointInTime, disk: PointInTimeDisk, written: Written) -> DiskEntry:
+    base, tracked = job.base_for(disk), served.tracked.get(disk.name)
+    return DiskEntry(
+        size_bytes=disk.size_bytes,
+        was=disk.path,
+        format=job.format,
+        original_format=disk.format,
+        block_size=disk.block_size,
+        physical_block_size=disk.physical_block_size,
+        fixed=disk.fixed,
+        thin=disk.thin,
+        family=job.id if base is None else base.entry.family,
+        records=written.records,
+        written_bytes=written.data_bytes,
+        unreadable=written.unreadable,
+        read_s=base.entry.read_s if base and disk.only_changes else served.time_s,
+        verified_s=served.time_s if base is None else _verified_s(base),
+        untracked=[] if tracked is None else _untracked(written, tracked, disk.size_bytes),
+    )
+
+
+def _untracked(written: Written, tracked: DirtyBitmap, size_bytes: int) -> Ranges:
+    """Return the ranges that differ from the base although the server saw no write to them."""
+    ranges: Ranges = []
+    unreadable = DirtyBitmap()
+    for start, end in written.unreadable:
+        unreadable.mark(start, end - start)
+    for block in written.changes.blocks():
+        if mask := written.changes.mask(block) & ~tracked.mask(block) & ~unreadable.mask(block):
+            offset = block * BLOCK_BYTES
+            for start, end in runs(mask, size_bytes - offset):
+                add_range(ranges, offset + start, offset + end)
+    return ranges
 
 
 def require_some_disk(disks: Collection[str], missing: Mapping[str, str]) -> None:

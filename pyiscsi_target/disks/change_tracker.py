@@ -2,43 +2,44 @@
 
 Tracking begins with the first backup of a disk. The bitmaps live in memory and are trusted only
 while this process has seen every write. A clean close saves them with a fingerprint of the image
-file. The next open deletes that file before any write, and uses it only if the fingerprint still
-matches. After a crash, or a change while the server was down, the next backup therefore
-reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
+and its parents. The next open deletes that file before any write, and uses it only if the
+fingerprints still match. After a crash, or a change while the server was down, the next backup
+therefore reads the whole disk. Block devices and Ceph images have no fingerprint and are not saved.
 """
 
 import asyncio
-import json
 import os
-import stat
-import sys
-import zlib
-from array import array
+from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from ..scsi.logical_unit import LogicalUnit
-from ..state.state_file import give_to_owner_of
-from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.base import BackingStore
+from ..storage.blocks.image import BlockImage
 from ..storage.copy_before_write import CopyBeforeWrite
-from ..storage.dirty_bitmap import PAGE_BYTES, DirtyBitmap
-from ..storage.file.durability import sync_directory
+from ..storage.dirty_bitmap import DirtyBitmap
+from ..storage.filters import FilterStore
+from ..storage.overlay import OverlayStore
+from ..storage.raw import RawStore
 from ..storage.scratch_file import ScratchFile
 from ..storage.tracking_store import TrackingStore
+from ..storage.vhdx.disk import VhdxDisk
 from ..util.threads import run_in_thread
 from .backend import Backend, OpenOptions
+from .restore_marker import RestoreMarker
+from .saved_bitmaps import (
+    Bitmaps,
+    Fingerprint,
+    SavedBitmaps,
+    fingerprint,
+    save_bitmaps,
+    take_bitmaps,
+)
 
 MAX_DESTINATIONS = 8  # tracked per disk; the least recently used one is dropped
 SAVE_TIMEOUT_S = 5.0  # the state directory may hang
-
-_FORMAT = f"1 {sys.byteorder}"
-
-_Bitmaps = dict[str, dict[str, DirtyBitmap]]
-"""By destination and backup ID: the changes since that backup, except for the most recent ones.
-
-A destination has up to two, because only its next backup shows whether the last one succeeded.
-"""
 
 
 class ChangeTracker:
@@ -46,14 +47,14 @@ class ChangeTracker:
 
     def __init__(self, unit: LogicalUnit, state_dir: Path) -> None:
         self.is_restoring = False  # a backup is being restored into the disk
-        self.restore_marker = state_dir / f"{unit.name}.restoring"  # exists until that is complete
         self._unit = unit
         self._file = state_dir / f"{unit.name}.changes"
-        self._bitmaps: _Bitmaps = {}
+        self._bitmaps: Bitmaps = {}  # without the most recent changes
         self._filter: TrackingStore | None = None  # has the most recent changes
         self._copy: CopyBeforeWrite | None = None
         self._is_suspended = False
         self._opened: os.stat_result | None = None  # identifies a read-only image file
+        self._parents: dict[str, Fingerprint] = {}  # as they were when the disk was opened
 
     @property
     def is_being_copied(self) -> bool:
@@ -63,29 +64,37 @@ class ChangeTracker:
     # Backups
 
     def begin_copy(
-        self, scratch: ScratchFile, destination: str | None, backup: str, since: str | None
-    ) -> tuple[CopyBeforeWrite, bool]:
+        self,
+        scratch: ScratchFile,
+        destination: str | None,
+        backup: str,
+        since: str | None,
+        *,
+        reads_all: bool = False,
+    ) -> tuple[CopyBeforeWrite, DirtyBitmap | None]:
         """Take a point in time for `backup`. The caller has quiesced the disk.
 
-        Returns the copy, and whether it has only the changes since the backup `since`. Without a
-        `destination`, the whole disk is copied and tracking is not affected.
+        Returns the copy, and the changes since the backup `since` if they are known. The copy then
+        has only those, unless it `reads_all`. Without a `destination`, tracking is not affected.
         """
         self._collect()
-        wanted = None
+        changes = None
         if destination is not None:
-            wanted = self._bitmaps.pop(destination, {}).get(since or "")
-            self._bitmaps[destination] = {backup: DirtyBitmap()}
-            if since is not None and wanted is not None:
-                self._bitmaps[destination][since] = later = DirtyBitmap()
-                later.update(wanted)
+            changes = self._bitmaps.pop(destination, {}).get(since or "")
+            bitmaps = {backup: DirtyBitmap()}
+            if since is not None and changes is not None:
+                bitmaps[since] = DirtyBitmap()
+                bitmaps[since].update(changes)
+            self._bitmaps[destination] = bitmaps  # last, so that no exception leaves half a bitmap
             for old in [*self._bitmaps][:-MAX_DESTINATIONS]:
                 del self._bitmaps[old]
         if self._filter is None:
             self._filter = TrackingStore(self._unit.store)
             self._unit.take_store(self._filter, self._unit.settings)
+        wanted = None if reads_all else changes
         self._copy = self._filter.copy = CopyBeforeWrite(self._filter.inner, scratch, wanted)
         self._copy.ended.add_done_callback(lambda _: self._end_copy())
-        return self._copy, wanted is not None
+        return self._copy, changes
 
     def copy_of_constant(self, store: BackingStore, scratch: ScratchFile) -> CopyBeforeWrite:
         """Return a copy of a store beneath the disk that hosts cannot change."""
@@ -113,9 +122,10 @@ class ChangeTracker:
                 bitmap.update(self._filter.changes)
         self._filter.changes = DirtyBitmap()
 
-    def forget(self, destination: str) -> None:
-        """Stop tracking changes for a destination."""
-        self._bitmaps.pop(destination, None)
+    def forget(self, destination: str | None) -> None:
+        """Stop tracking changes for a destination, or for all of them."""
+        for one in [*self._bitmaps] if destination is None else [destination]:
+            self._bitmaps.pop(one, None)
         self._end_copy()
 
     def invalidate(self, reason: str) -> None:
@@ -128,10 +138,32 @@ class ChangeTracker:
 
     async def open(self, backend: Backend, options: OpenOptions) -> BackingStore:
         """Open the backend's store, and load the saved bitmaps. Raises StorageError."""
+        open_store = partial(self._open, backend, options)
+        if self.is_restoring:
+            return await open_store()
+        return await RestoreMarker(backend).open_store(open_store)
+
+    async def _open(self, backend: Backend, options: OpenOptions) -> BackingStore:
+        saved = None
         if not self._is_suspended:
             self.invalidate("it was reopened")
-            self._bitmaps = await run_in_thread(partial(self._load, backend.path))
-        return await backend.open(options)
+            saved = await run_in_thread(partial(self._load, backend.path))
+        store = await backend.open(options)
+        parents, self._parents = _parents(store), {}
+        try:
+            with suppress(OSError):
+                if parents:
+                    self._parents = await run_in_thread(
+                        lambda: {name: fingerprint(name) for name in parents}
+                    )
+        except BaseException:
+            await store.close()
+            raise
+        if saved and backend.path is not None:
+            files = [os.path.abspath(backend.path), *parents]  # noqa: ASYNC240 - no I/O
+            if ([*saved.files], saved.guids) == (files, _guids(store)):
+                self._bitmaps = saved.bitmaps
+        return store
 
     def attach(self, store: BackingStore) -> BackingStore:
         """Return what the logical unit must use for a store that was just opened."""
@@ -167,58 +199,44 @@ class ChangeTracker:
             with suppress(OSError):
                 opened = await run_in_thread(partial(os.fstat, descriptor))
         await store.close()
-        if opened is not None and path is not None:
+        if opened is not None and path is not None and [*self._parents] == _parents(store):
+            saved = SavedBitmaps(bitmaps, self._parents, _guids(store))
             with suppress(OSError):  # including a timeout; the next backup then reads everything
                 async with asyncio.timeout(SAVE_TIMEOUT_S):
-                    await run_in_thread(partial(self._save, bitmaps, path, opened))
+                    await run_in_thread(partial(self._save, saved, path, opened))
 
-    def _save(self, bitmaps: _Bitmaps, image: Path, opened: os.stat_result) -> None:
-        status = image.stat()
-        if not stat.S_ISREG(status.st_mode) or not os.path.samestat(status, opened):
-            return
-        listed = [(*ids, bitmap) for ids, bitmap in _flattened(bitmaps).items()]
-        pages = [(destination, backup, [*bitmap.pages]) for destination, backup, bitmap in listed]
-        header = json.dumps([_FORMAT, _fingerprint(status), pages]).encode() + b"\n"
-        data = (page.tobytes() for *_, bitmap in listed for page in bitmap.pages.values())
-        with open(self._file, "wb", opener=partial(os.open, mode=0o600)) as file:
-            give_to_owner_of(self._file.parent, file.fileno())
-            file.write(zlib.compress(b"".join((header, *data)), 1))  # zlib adds a checksum
+    def _save(self, saved: SavedBitmaps, image: Path, opened: os.stat_result) -> None:
+        files = {os.path.abspath(image): fingerprint(image), **saved.files}
+        if os.path.samestat(image.stat(), opened):
+            save_bitmaps(self._file, replace(saved, files=files))
 
-    def _load(self, image: Path | None) -> _Bitmaps:
-        if os.path.exists(self.restore_marker) and not self.is_restoring:
-            raise StorageError(
-                StorageFault.INVALID,
-                "restoring it from a backup was interrupted; run `pyiscsi-target backups restore`"
-                f" again, or delete {self.restore_marker} to serve it as it is",
-            )
+    def _load(self, image: Path | None) -> SavedBitmaps:
         self._opened = None
         with suppress(OSError):
             self._opened = None if image is None else image.stat()
-        bitmaps: _Bitmaps = {}
-        with suppress(OSError, ValueError, zlib.error):
-            content = self._file.read_bytes()
-            self._file.unlink()
-            sync_directory(self._file.parent)
-            header, _, data = zlib.decompress(content).partition(b"\n")
-            version, fingerprint, pages = json.loads(header)
-            if not self._opened or (version, fingerprint) != (_FORMAT, _fingerprint(self._opened)):
-                return {}
-            offsets = iter(range(0, len(data), PAGE_BYTES))
-            for destination, backup, numbers in pages:
-                bitmap = bitmaps.setdefault(destination, {})[backup] = DirtyBitmap()
-                for number, at in zip(numbers, offsets, strict=False):
-                    bitmap.pages[number] = array("Q", data[at : at + PAGE_BYTES])
-        return bitmaps
+        return take_bitmaps(self._file)
 
 
-def _flattened(bitmaps: _Bitmaps) -> dict[tuple[str, str], DirtyBitmap]:
-    return {
-        (destination, backup): bitmap
-        for destination, by_backup in bitmaps.items()
-        for backup, bitmap in by_backup.items()
-    }
+def layers(store: BackingStore | None) -> Iterator[BackingStore]:
+    """Yield a store and everything beneath it, down to the oldest parent."""
+    while store is not None:
+        yield store
+        if isinstance(store, FilterStore):
+            store = store.inner
+        else:
+            store = store.parent if isinstance(store, BlockImage) else None
 
 
-def _fingerprint(status: os.stat_result) -> list[int]:
-    """Return what changes whenever a file is written or replaced."""
-    return [status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns]
+def _parents(store: BackingStore) -> list[str]:
+    """Return the paths of an image's parents, nearest first."""
+    images = [
+        one
+        for one in layers(store)
+        if isinstance(one, RawStore | BlockImage) and not isinstance(one, OverlayStore)
+    ]
+    return [os.path.abspath(image.file.name) for image in images[1:]]
+
+
+def _guids(store: BackingStore) -> list[str]:
+    """Return the DataWriteGuids. Windows may write to a mounted VHDX without updating its times."""
+    return [str(one.data_write_guid) for one in layers(store) if isinstance(one, VhdxDisk)]

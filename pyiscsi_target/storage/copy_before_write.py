@@ -64,7 +64,8 @@ class _Saved:
 class CopyBeforeWrite:
     """The current content of `store`, or only the chunks in `wanted`.
 
-    `ended` completes with the reason why the content was abandoned, or with "" after it was read.
+    `ended` completes with the reason why nothing more is saved. That is a failure unless the copy
+    `is_complete`.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class CopyBeforeWrite:
     ) -> None:
         self.size_bytes = store.size_bytes  # at the point in time
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.is_complete = False  # all pieces have been yielded, and all of them were valid
         self._store = store
         self._scratch = scratch
         self._wanted = wanted
@@ -84,10 +86,10 @@ class CopyBeforeWrite:
         self._is_open.set()
         self._calls: set[asyncio.Future[None]] = set()  # running calls to the store
 
-    def end(self, reason: str) -> None:
+    def end(self, reason: str | BaseException) -> None:
         """Abandon the content. Only the first reason counts."""
         if not self.ended.done():
-            self.ended.set_result(reason)
+            self.ended.set_result(str(reason) or repr(reason))
             self._is_open.set()
 
     async def suspend(self) -> None:
@@ -113,22 +115,22 @@ class CopyBeforeWrite:
         end = start + CHUNK_BYTES
         if block in self._busy or not offset_bytes + length_bytes <= end <= self._readable_bytes:
             return False
-        data = memoryview(bytearray(CHUNK_BYTES))
         try:
+            data = memoryview(bytearray(CHUNK_BYTES))
             if not self._store.read_now(start, data):
                 return False
             slot = _ZERO if all_zero((data,)) else self._scratch.save_now(data)
-        except StorageError:  # `save` meets the error again and handles it
+            if slot is not None:
+                self._record(block, chunk, slot)
+        except Exception:  # the write must not fail; `save` meets the error again and handles it
             return False
-        if slot is not None:
-            self._record(block, chunk, slot)
         return slot is not None
 
     async def save(self, offset_bytes: int, length_bytes: int, *, zeroing: bool = False) -> None:
         """Return when a range may change. With `zeroing`, holes in it need not be saved."""
         if self.save_now(offset_bytes, length_bytes):
             return
-        saving = asyncio.create_task(self._save(offset_bytes, offset_bytes + length_bytes, zeroing))
+        saving = asyncio.create_task(self._save_or_end(offset_bytes, length_bytes, zeroing))
         timeout_s = UNMAP_TIMEOUT_S if zeroing else WRITE_TIMEOUT_S
         ends: list[asyncio.Future[Any]] = [saving, self.ended]
         await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -137,8 +139,6 @@ class CopyBeforeWrite:
                 f"a host's command waited {timeout_s:g} s for the old content to be saved; try"
                 " again when the disk and the state directory are less busy"
             )
-        elif (error := saving.exception()) is not None:
-            self.end(str(error))
 
     def _needed(self, block: int, mask: int = ALL_CHUNKS) -> int:
         """Return those of the chunks whose old content is wanted and exists only on the disk."""
@@ -155,6 +155,14 @@ class CopyBeforeWrite:
                 if self._needed(block, mask):
                     return block
         return None
+
+    async def _save_or_end(self, offset_bytes: int, length_bytes: int, zeroing: bool) -> None:
+        try:
+            await self._save(offset_bytes, offset_bytes + length_bytes, zeroing)
+        except BaseException as error:  # the write proceeds as soon as this task ends
+            self.end(error)
+            if not isinstance(error, Exception):
+                raise
 
     async def _save(self, start: int, end: int, zeroing: bool) -> None:
         end = min(end, self.size_bytes)
@@ -231,6 +239,8 @@ class CopyBeforeWrite:
             later = (block for block in dirty if self._next <= block < self._end)
             first = self._next if self._wanted is None else next(later, self._end)
             if first >= self._end:
+                self.is_complete = True
+                self.end("it has been read")
                 return
             if (stop := await self._hole_end(first)) > first:
                 self._next = stop
@@ -261,7 +271,7 @@ class CopyBeforeWrite:
         # Saved blocks, and blocks that are not wanted, may have become a hole only since.
         blocks = range(first, stop)
         if self._wanted is None:
-            return next(filter(self._saved.__contains__, blocks), stop)
+            return next(filter(self._saved.__contains__, blocks), stop) if self._saved else stop
         return next((block for block in blocks if self._needed(block) != ALL_CHUNKS), stop)
 
     async def _read_blocks(self, masks: dict[int, int]) -> list[Piece]:
@@ -338,7 +348,7 @@ class CopyBeforeWrite:
                     await self._store.read(offset, into)
                 except StorageError as error:
                     if error.fault is not StorageFault.MEDIUM:
-                        self.end(str(error))
+                        self.end(error)
                     elif len(into) > CHUNK_BYTES:
                         parts = reversed(range(0, len(into), CHUNK_BYTES))
                         waiting.extend((offset + at, into[at : at + CHUNK_BYTES]) for at in parts)

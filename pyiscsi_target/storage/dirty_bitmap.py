@@ -9,7 +9,7 @@ random 4 KiB writes, 4% of its 16 KiB chunks are dirty, but 15% of its 64 KiB ch
 import re
 from array import array
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import compress
 
@@ -69,7 +69,11 @@ class DirtyBitmap:
             self.pages[block >> 12][block & 0xFFF] |= (1 << end) - (1 << first)
             return
         for block, mask in block_masks(offset_bytes, length_bytes):
-            self.pages[block // PAGE_BLOCKS][block % PAGE_BLOCKS] |= mask
+            self.add(block, mask)
+
+    def add(self, block: int, mask: int) -> None:
+        """Add chunks of a block."""
+        self.pages[block // PAGE_BLOCKS][block % PAGE_BLOCKS] |= mask
 
     def mask(self, block: int) -> int:
         """Return the dirty chunks of a block."""
@@ -87,3 +91,18 @@ class DirtyBitmap:
         for number, page in other.pages.items():
             union = int.from_bytes(page) | int.from_bytes(self.pages[number])
             self.pages[number] = array("Q", union.to_bytes(PAGE_BYTES))
+
+    def packed(self) -> Iterator[bytes]:
+        """Yield each page with its number, for `unpacked` on this machine."""
+        for number, page in self.pages.items():
+            yield number.to_bytes(8) + page.tobytes()
+
+    @classmethod
+    def unpacked(cls, page_count: int, read: Callable[[int], bytes]) -> "DirtyBitmap":
+        """Read what `packed` has yielded. Raises ValueError if it is truncated."""
+        bitmap = cls()
+        for _ in range(page_count):
+            if len(data := read(8 + PAGE_BYTES)) != 8 + PAGE_BYTES:
+                raise ValueError("the bitmap is truncated")
+            bitmap.pages[int.from_bytes(data[:8])] = array("Q", data[8:])
+        return bitmap

@@ -7,7 +7,7 @@ import stat
 
 import pytest
 
-from pyiscsi_target.backup import pruning
+from pyiscsi_target.backup import merging, pruning
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from tests.support.storage.backups import content, damage, flip_bit, run
@@ -104,7 +104,7 @@ def test_a_merge_survives_a_crash(lab, monkeypatch, step):
     change(lab, 2)
     if (pid := os.fork()) == 0:
         try:
-            owner = pruning if hasattr(pruning, step) else VhdxDisk
+            owner = next(one for one in (merging, pruning, VhdxDisk) if hasattr(one, step))
             real, calls = getattr(owner, step), itertools.count(step != "write_now")
             monkeypatch.setattr(owner, step, lambda *a: os._exit(9) if next(calls) else real(*a))
             lab.back_up("--keep", 1)

@@ -130,7 +130,7 @@ async def test_what_hosts_change_meanwhile_does_not_show(old, seed):
     await asyncio.gather(*changes)
     assert reader.content == before
     assert inner.content == model
-    assert not store.copy.ended.done()
+    assert store.copy.is_complete
     for at in range(0, SIZE, CHUNK_BYTES):
         if model[at : at + CHUNK_BYTES] != original[at : at + CHUNK_BYTES]:
             assert store.changes.mask(at // MIB) >> at % MIB // CHUNK_BYTES & 1

@@ -1,6 +1,7 @@
 """The `backup` action: checks the destination, writes a backup, and removes expired ones."""
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -14,10 +15,10 @@ from ...backup.destination import (
     Backup,
     InUse,
     backups_in,
+    directories_in,
     images_by_disk,
     is_backup,
     local_directory,
-    locked,
     missing_mount,
     mount_point,
     require_unused,
@@ -25,15 +26,22 @@ from ...backup.destination import (
 from ...backup.output_file import FileSystem, require_space
 from ...backup.point_in_time import PointInTime
 from ...backup.pruning import (
+    Pruner,
     StillNeeded,
+    changing,
     configured_files,
     expired,
     interrupted_removals,
-    plan_removal,
-    remove_backup,
 )
-from ...backup.verification import problems_of, recheck
-from ...backup.writing import Job, remembered_format, require_some_disk, small_files, write_backup
+from ...backup.verification import describe_ranges, problems_of, recheck
+from ...backup.writing import (
+    CHECK_DAYS,
+    Job,
+    remembered_format,
+    require_some_disk,
+    small_files,
+    write_backup,
+)
 from ...config.model import Config
 from ...config.pipe import folder_of
 from ...config.values import format_size
@@ -47,6 +55,7 @@ from ..command_line import command_line
 from ..control import ControlError
 from ..status.last_backups import running_backup, try_report
 from .action import Action, Button, FormField, Text
+from .backup_removal import remove_backups
 from .context import ActionContext, Outcome, change
 
 
@@ -57,14 +66,11 @@ class _Plan:
     job: Job
     served: PointInTime  # without content
     unfit: dict[str, str]  # the disks that the destination cannot hold, with the reasons
+    pruner: Pruner
 
     @property
     def disks(self) -> list[str]:
         return [disk.name for disk in self.served.disks if disk.name not in self.unfit]
-
-    @property
-    def reserve_bytes(self) -> int:
-        return self.served.reserves.get(self.job.file_system.device, 0)
 
 
 class BackUp(Action):
@@ -74,7 +80,8 @@ class BackUp(Action):
     the same point in time, and hosts stay online. Snapshots are not included.
 
     After the first backup, only the changes are read and stored: with --format vhdx on any file
-    system, and with raw images on XFS and btrfs.
+    system, and with raw images on XFS and btrfs. Once a week, a backup also verifies the data that
+    it builds on, and reads the disks completely to check that no change was missed.
 
     Exits with status 1 if a disk is missing or incomplete. The other disks are still saved.
     """
@@ -103,6 +110,15 @@ class BackUp(Action):
     full: Annotated[
         bool, Field(description="Read every disk completely, and share no data with older backups.")
     ] = False
+    check_every: Annotated[
+        int,
+        Field(
+            ge=0,
+            le=36500,
+            description="Days between the checks that verify the last backup and compare it with"
+            " the whole disk. 0 checks now.",
+        ),
+    ] = CHECK_DAYS
 
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)
@@ -134,7 +150,7 @@ class BackUp(Action):
         with ExitStack() as stack:
             try:
                 file_system = self._check_destination(context, config, folder)
-                stack.enter_context(locked(folder))
+                stack.enter_context(changing(folder))
                 stack.enter_context(running_backup(state_dir, folder))
                 return self._back_up(context, self._plan(context, config, folder, file_system))
             except InUse:
@@ -145,6 +161,9 @@ class BackUp(Action):
                 )
                 try_report(state_dir, folder, error=str(failure))
                 raise failure from None
+            except Exception as error:
+                try_report(state_dir, folder, error=f"internal error: {error!r}")
+                raise
 
     # Checks, for dry runs and real runs alike
 
@@ -184,6 +203,7 @@ class BackUp(Action):
         earlier = backups_in(folder) if folder.is_dir() else []
         image_format = self.format or remembered_format(earlier)
         job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
+        job.check_days = self.check_every
         needs_server = context.web_state_dir is not None
         with point_in_time_of(
             config, context.file, self.disk, needs_server=needs_server, dry_run=True
@@ -193,10 +213,13 @@ class BackUp(Action):
             if is_volatile(disk.path):
                 raise UsageError(f'disk "{disk.name}" is in memory and cannot be backed up')
         job.require_same_server(served)
+        reserve_bytes = served.reserves.get(file_system.device, 0)
+        configured = configured_files(config, folder_of(context.file))
+        pruner = Pruner(earlier, configured, context.inform, reserve_bytes)
         try:
-            plan = _Plan(job, served, job.unfit_disks(served))
+            plan = _Plan(job, served, job.unfit_disks(served), pruner)
             require_some_disk(plan.disks, {**served.not_ready, **plan.unfit})
-            require_space(folder if folder.is_dir() else folder.parent, plan.reserve_bytes, 1)
+            require_space(folder if folder.is_dir() else folder.parent, reserve_bytes, 1)
             small_files(job, served)
         except OSError as error:
             raise open_error(error, str(error.filename or folder)) from error
@@ -212,24 +235,25 @@ class BackUp(Action):
         job = plan.job
         disks = ", ".join(f'"{name}"' for name in plan.disks)
         changes = [change("added", f"a {job.format} backup in {job.destination}", [disks])]
-        configured = configured_files(job.config, folder_of(context.file))
         for old in expired(job.earlier, self.keep, plan.disks) if self.keep else ():
             try:
-                plan_removal(old.path, job.earlier, configured)
+                plan.pruner.plan(old.path, gone=interrupted_removals(job.destination))
             except StillNeeded as why:
                 context.explain(f"{old.path} will be kept: {why}")
             else:
                 changes.append(change("removed", f"backup {old.path}"))
         missing = {**plan.served.not_ready, **plan.unfit}
         errors = (f'disk "{name}" will be missing: {why}' for name, why in missing.items())
-        return Outcome(errors=tuple(errors), changes=tuple(changes))
+        outcome = Outcome(errors=tuple(errors), changes=tuple(changes))
+        return outcome.with_result(format=job.format, disks=plan.disks, missing=[*missing])
 
     # The real run
 
     def _back_up(self, context: ActionContext, plan: _Plan) -> Outcome:
         job = plan.job
         errors: list[str] = []
-        lines = _remove(context, plan, interrupted_removals(job.destination), errors)
+        before = directories_in(job.destination)
+        lines = remove_backups(context, plan.pruner, interrupted_removals(job.destination), errors)
         damage = [*self._recheck(context, plan)]
         for text in damage:
             context.inform(logging.WARNING, text)
@@ -237,42 +261,46 @@ class BackUp(Action):
             job.choose_bases()
         new = self._write(context, plan)
         assert new.manifest is not None
-        job.earlier.insert(0, new)
+        plan.pruner.add(new)
+        mismatch = _untracked_changes(context, job, new)
         lines.append(_summary(new))
         errors += [problem for image in new.images.values() for problem in problems_of(image)]
         errors += [f'disk "{name}" is missing: {why}' for name, why in new.manifest.missing.items()]
         if self.keep is not None:
-            lines += _remove(
-                context, plan, [old.path for old in expired(job.earlier, self.keep)], errors
+            lines += remove_backups(
+                context, plan.pruner, [old.path for old in expired(job.earlier, self.keep)], errors
             )
         try_report(
             job.config.server.state_dir,
             job.destination,
             error="; ".join(errors) or None,
             damage="; ".join(damage) or None,
+            mismatch=mismatch,
             mount_point=mount_point(job.destination),
             id=job.destination_id,
         )
-        return Outcome(tuple(lines), tuple(errors))
+        return Outcome(tuple(lines), tuple(errors)).with_result(
+            backup=str(new.path),
+            format=job.format,
+            disks=[*new.manifest.disks],
+            missing=[*new.manifest.missing],
+            removed=[str(path) for path in before if not os.path.lexists(path)],
+        )
 
     def _recheck(self, context: ActionContext, plan: _Plan) -> Iterator[str]:
-        """Verify doubtful images, and the VHDX chains that will be merged. Yields new damage."""
-        earlier = plan.job.earlier
+        """Verify doubtful images, and the changes that will be merged. Yields new damage."""
+        job, earlier = plan.job, plan.job.earlier
         # If a disk fails tonight, fewer backups expire than planned, but never other ones.
-        old = expired(earlier, self.keep, plan.disks) if self.keep else []
+        old = {*expired(earlier, self.keep, plan.disks)} if self.keep else set()
         with context.progress("verifying") as progress:
             for disk, images in images_by_disk(earlier).items():
-                due = {
-                    one.entry.family
-                    for one in images
-                    if one.backup in old and one.entry.format == "vhdx"
-                }
-                kept = {one.entry.family for one in images if one.backup not in old}
-                due &= kept | {images[0].entry.family}
                 try:
+                    due = job.due_images(images) if disk in plan.disks and not self.full else []
+                    families = plan.pruner.damaged_families(images, old)
+                    due += [image for image in images if image.entry.family in families]
                     damaged = recheck(images, due, context.inform, progress)
                 except StorageError as error:  # a process has opened an image for writing
-                    plan.job.unverified.add(disk)
+                    job.unverified.add(disk)
                     context.inform(logging.WARNING, f"{error}, so it cannot be verified")
                     continue
                 for image in damaged:
@@ -284,6 +312,7 @@ class BackUp(Action):
             disk: (base.manifest.id, base.entry.size_bytes, base.entry.block_size)
             for disk, base in job.bases.items()
         }
+        compare = [disk for disk, base in job.bases.items() if job.is_due(base.entry.read_s)]
         while True:
             try:
                 with (
@@ -297,12 +326,16 @@ class BackUp(Action):
                         destination=job.destination_id if job.is_incremental else None,
                         backup=job.id,
                         since=since,
+                        compare=compare,
                     ) as served,
                 ):
                     context.inform(logging.INFO, "Captured the point in time; hosts can continue.")
                     for disk in served.disks:
                         if job.base_for(disk) is not None and not disk.only_changes:
-                            text = "its changes were not tracked, so all of it is read"
+                            why = "its changes were not tracked"
+                            if disk.name in compare:
+                                why = "its periodic comparison with the last backup is due"
+                            text = f"{why}, so all of it is read"
                             context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
                     return write_backup(job, served, plan.unfit, progress)
             except ServerStarting:
@@ -311,24 +344,22 @@ class BackUp(Action):
                 )
 
 
-def _remove(context: ActionContext, plan: _Plan, paths: list[Path], errors: list[str]) -> list[str]:
-    """Remove backups, newest first. Returns what to report, and adds failures to `errors`."""
-    job, lines = plan.job, []
-    configured = configured_files(job.config, folder_of(context.file))
-    for path in paths:
-        try:
-            children = plan_removal(path, job.earlier, configured)
-            if unverified := job.unverified & {child.disk for child in children.values()}:
-                raise StillNeeded(f'disk "{min(unverified)}" could not be verified before merging')
-            remove_backup(path, children, plan.reserve_bytes)
-        except StillNeeded as why:
-            context.inform(logging.WARNING, f"Kept {path}: {why}")
-        except (StorageError, OSError) as error:
-            errors.append(f"{path} could not be removed: {error}")
-        else:
-            job.earlier[:] = [backup for backup in job.earlier if backup.path != path]
-            lines.append(f"Removed {path}" + (" and merged its images." if children else "."))
-    return lines
+def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | None:
+    """Warn of changes that tracking had missed, and return the text for an alert."""
+    texts = {
+        name: f'disk "{name}" had changed without a write from a host'
+        f" ({describe_ranges(image.entry.untracked)})"
+        for name, image in new.images.items()
+        if image.entry.untracked
+    }
+    for text in texts.values():
+        context.inform(logging.WARNING, f"Earlier backups may be outdated, because {text}.")
+    if texts:  # the other destinations have missed the same changes
+        with suppress(ExpectedError):
+            context.ask(
+                job.config, "forget_changes", opens=[*texts], destination=None, disks=[*texts]
+            )
+    return "; ".join(texts.values()) or None
 
 
 def _summary(new: Backup) -> str:

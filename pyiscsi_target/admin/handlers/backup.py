@@ -11,7 +11,7 @@ import re
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from time import monotonic, time
@@ -19,17 +19,17 @@ from typing import Any
 
 from ...backup.offline_lock import is_server_waiting
 from ...backup.point_in_time import PointInTimeDisk
+from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
 from ...disks.free_space import warning_bytes
 from ...disks.images import DOCUMENT
 from ...disks.reservations import document_name, is_per_disk
 from ...disks.served import ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
-from ...storage.base import BackingStore, Buffer, StorageError
-from ...storage.blocks.image import BlockImage
+from ...storage.base import Buffer
 from ...storage.copy_before_write import CopyBeforeWrite, Piece
+from ...storage.dirty_bitmap import DirtyBitmap
 from ...storage.file.allocation import space_used
-from ...storage.filters import FilterStore
 from ...storage.overlay import OverlayStore
 from ...storage.raw import RawStore
 from ...storage.schemes import is_volatile
@@ -37,7 +37,10 @@ from ...storage.scratch_file import ScratchFile
 from ...storage.vhd.fixed import FixedVhd
 from ...storage.vhdx.disk import VhdxDisk
 from ...util.threads import run_in_thread
-from ..control import ControlError, Handler, Json, LongAnswer, one_at_a_time
+from ..control import ControlError, Json
+from ..control.dispatcher import Handler
+from ..control.requests import BackupRequest, ForgetChangesRequest
+from ..control.streams import StreamingResponse
 from .restore import PIECE, RestoreRequests
 from .snapshots import unknown_disk
 
@@ -51,6 +54,15 @@ RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at mos
 _DOCUMENT = re.compile(r"([a-z0-9][a-z0-9-]*)\.json(\.1)?")
 
 
+@dataclass(frozen=True, slots=True)
+class _Copy:
+    """One disk at the point in time."""
+
+    content: CopyBeforeWrite
+    changes: DirtyBitmap | None = None  # since the destination's last backup, if they are known
+    only_changes: bool = False
+
+
 class BackupRequests:
     """Serves one backup at a time."""
 
@@ -58,28 +70,34 @@ class BackupRequests:
         self._disks = disks
         self._running: _Transfer | None = None
         self.handlers: dict[str, Handler] = {
-            "backup": one_at_a_time(disks.changing, self._backup),
+            "backup": self._backup,
             "forget_changes": self._forget_changes,
             **RestoreRequests(disks).handlers,
         }
 
-    async def _forget_changes(self, request: Json) -> Json:
-        """Stop tracking changes for a `destination`."""
-        for disk in self._disks.by_name.values():
-            disk.tracker.forget(str(request.get("destination")))
+    async def _forget_changes(self, request: ForgetChangesRequest) -> Json:
+        """Stop tracking changes for a `destination`, and for all destinations of `disks`."""
+        for name, disk in self._disks.by_name.items():
+            is_listed = name in request.disks
+            disk.tracker.forget(None if is_listed else str(request.destination))
         return {}
 
-    async def _backup(self, request: Json) -> Json:
-        """Take a point in time of `disks`, or of all disks that are not in memory or in `skip`.
+    async def _backup(self, request: BackupRequest) -> Json:
+        """Take a point in time of the disks, and stream their content.
 
-        With a `destination`, changes are tracked from this `backup` on, and a disk sends only its
-        changes if `since` names its last backup there, with its size and block size. With `yields`,
-        the backup ends when a server wants to start. `dry_run` only describes the disks.
+        With a `destination`, a disk sends only its changes if `since` names its last backup there,
+        unless it is in `compare`. `dry_run` only describes the disks.
         """
+        if request.yields is None:  # the first version, which expects another stream
+            raise ControlError(
+                "this command is older than the running server; upgrade the pyiscsi-target"
+                " installation that runs the backup"
+            )
         disks = self._selected(request)
         if self._running is not None and not self._running.ended.done():
             raise ControlError("another backup is running; try again when it has finished")
-        state, units = disks[0].backend.records.store, self._disks.units
+        any_disk = next(iter(self._disks.by_name.values()))
+        state, units = any_disk.backend.records.store, self._disks.units
         reserves, allocated = await _reserves([*self._disks.by_name.values()], state.directory)
 
         def response(ready: Mapping[ServedDisk, bool], documents: Mapping[str, Document]) -> Json:
@@ -88,16 +106,16 @@ class BackupRequests:
                 "disks": [asdict(_describe(one, one in allocated, ready[one])) for one in ready],
                 "not_ready": {one.name: _why_left_out(one) for one in disks if one not in ready},
                 "state": documents,
-                "config_text": disks[0].full_config.source.text,
+                "config_text": any_disk.full_config.source.text,
                 "reserves": [*reserves.items()],
             }
 
-        if request.get("dry_run"):
+        if request.dry_run:
             identities = await run_in_thread(partial(_load, state, [DOCUMENT]))
             return response({one: False for one in disks if one.unit.store.is_ready}, identities)
         before = {name: unit.reservations for name, unit in units.items()}
         documents = await run_in_thread(partial(_documents, state, [*units]))
-        device = (await run_in_thread(state.directory.stat)).st_dev
+        scratch = await run_in_thread(partial(_scratch_file, state.directory, reserves))
         async with _quiesced([disk for disk in disks if disk.unit.store.is_ready]) as quiet:
             stale = {name for name in documents if not is_per_disk(name)}
             stale |= {
@@ -110,60 +128,50 @@ class BackupRequests:
                     documents |= await run_in_thread(partial(_load, state, stale))
             except TimeoutError:
                 raise ControlError(f"{state.directory}: is not responding; try again") from None
-            scratch = ScratchFile(state.directory, reserves.get(device, 0))
             copies = {
                 disk: _begin_copy(disk, scratch, request)
                 for disk in quiet
                 if disk.unit.store.is_ready
             }
-            answer = response({disk: partly for disk, (_, partly) in copies.items()}, documents)
-        self._running = transfer = _Transfer(answer, [copy for copy, _ in copies.values()])
-        yields_in = state.directory if request.get("yields") else None
+            answer = response({disk: one.only_changes for disk, one in copies.items()}, documents)
+        named = {disk.name: copy for disk, copy in copies.items()}
+        self._running = transfer = _Transfer(answer, named, request.bitmaps)
+        yields_in = state.directory if request.yields else None
         self._disks.end(transfer.supervise(scratch, yields_in))
         return transfer
 
-    def _selected(self, request: Json) -> list[ServedDisk]:
+    def _selected(self, request: BackupRequest) -> list[ServedDisk]:
         served = self._disks.by_name
-        names = [*dict.fromkeys(map(str, request.get("disks") or ()))]
+        names = [*dict.fromkeys(request.disks)]
         for name in names:
             if name not in served:
                 raise unknown_disk(name, served)
         names = names or [name for name, one in served.items() if not is_volatile(one.config.path)]
-        names = [name for name in names if name not in (request.get("skip") or ())]
-        if not names:
-            raise ControlError("there is no disk to back up; disks in memory are never backed up")
+        names = [name for name in names if name not in request.skip]
+        if not served:
+            raise ControlError("there is no disk to back up")
         return [served[name] for name in names]
 
 
-def _begin_copy(
-    disk: ServedDisk, scratch: ScratchFile, request: Json
-) -> tuple[CopyBeforeWrite, bool]:
-    """Return the copy of a quiesced disk, and whether it has only the changes."""
+def _begin_copy(disk: ServedDisk, scratch: ScratchFile, request: BackupRequest) -> _Copy:
+    """Return the copy of a quiesced disk."""
     if disk.config.discard_on_exit:  # hosts write to an overlay, so the image never changes
-        overlay = next(one for one in _layers(disk.unit.store) if isinstance(one, OverlayStore))
+        overlay = next(one for one in layers(disk.unit.store) if isinstance(one, OverlayStore))
         assert overlay.parent is not None
-        return disk.tracker.copy_of_constant(overlay.parent, scratch), False
-    since, *geometry = (request.get("since") or {}).get(disk.name, [None])
+        return _Copy(disk.tracker.copy_of_constant(overlay.parent, scratch))
+    since, *geometry = (request.since or {}).get(disk.name, [None])
     if geometry != [disk.unit.store.size_bytes, disk.unit.block_size] or disk.local_writer:
         since = None
-    return disk.tracker.begin_copy(
-        scratch, request.get("destination"), str(request.get("backup")), since
+    compares = disk.name in request.compare
+    content, changes = disk.tracker.begin_copy(
+        scratch, request.destination, str(request.backup), since, reads_all=compares
     )
-
-
-def _layers(store: BackingStore | None) -> Iterable[BackingStore]:
-    """Yield a store and everything beneath it, down to the oldest parent."""
-    while store is not None:
-        yield store
-        if isinstance(store, FilterStore):
-            store = store.inner
-        else:
-            store = store.parent if isinstance(store, BlockImage | OverlayStore) else None
+    return _Copy(content, changes, only_changes=changes is not None and not compares)
 
 
 def _describe(disk: ServedDisk, is_allocated: bool, only_changes: bool) -> PointInTimeDisk:
     unit, config = disk.unit, disk.config
-    *_, root = _layers(unit.store)
+    *_, root = layers(unit.store)
     image_format: Any = config.image_format.name.lower()
     return PointInTimeDisk(
         disk.name,
@@ -287,6 +295,16 @@ async def _reserves(
     return reserves, allocated
 
 
+def _scratch_file(state_dir: Path, reserves: Mapping[int, int]) -> ScratchFile:
+    """Return the scratch file of a backup. Blocking.
+
+    Its space is returned when the backup ends, so it may take half of what is free even if that is
+    less than the reserve.
+    """
+    free_bytes = shutil.disk_usage(state_dir).free
+    return ScratchFile(state_dir, min(reserves.get(state_dir.stat().st_dev, 0), free_bytes // 2))
+
+
 # The state
 
 
@@ -317,22 +335,29 @@ def _load(state: StateStore, names: Iterable[str]) -> dict[str, Document]:
 # The content
 
 
-class _Transfer(LongAnswer):
+class _Transfer(StreamingResponse):
     """Sends the pieces of each disk. After them come an empty `PIECE` and a line of JSON.
 
-    The line has `lost` if the disk is incomplete, and `ended` if the whole backup has failed.
+    The line states whether the disk is `complete`. If it is not, `lost` has the reason, and so has
+    `ended` if the whole backup has failed. With `sends_bitmaps`, the response has `bitmaps`: the
+    number of bitmap pages that precede the pieces of each disk whose changes are known.
     """
 
-    def __init__(self, answer: Json, copies: Sequence[CopyBeforeWrite]) -> None:
+    def __init__(self, answer: Json, copies: Mapping[str, _Copy], sends_bitmaps: bool) -> None:
         super().__init__(answer, self._content(), self._end)
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._copies = copies
+        self._copies = {name: copy.content for name, copy in copies.items()}
+        self._bitmaps = {
+            name: copy.changes for name, copy in copies.items() if copy.changes and sends_bitmaps
+        }
         self._writer: asyncio.StreamWriter | None = None
+        if sends_bitmaps:
+            self["bitmaps"] = {name: len(bitmap.pages) for name, bitmap in self._bitmaps.items()}
 
-    def _end(self, reason: str) -> None:
+    def _end(self, reason: str | Exception) -> None:
         if not self.ended.done():
-            self.ended.set_result(reason)
-        for copy in self._copies:
+            self.ended.set_result(str(reason) or repr(reason))
+        for copy in self._copies.values():
             copy.end(reason)
 
     async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -344,8 +369,8 @@ class _Transfer(LongAnswer):
         while not (await asyncio.wait([self.ended], timeout=WATCH_S))[0]:
             try:
                 await run_in_thread(scratch.require_space)
-            except StorageError as error:
-                self._end(str(error))
+            except Exception as error:
+                self._end(error)
             if yields_in is not None and is_server_waiting(yields_in):  # no hosts are served
                 self._end("a server is starting")
                 if self._writer is not None:  # the command may be stuck on its destination
@@ -353,17 +378,19 @@ class _Transfer(LongAnswer):
         await scratch.close()
 
     async def _content(self) -> AsyncGenerator[Buffer, None]:
-        for copy in self._copies:
+        for number, (name, copy) in enumerate(self._copies.items(), start=1):
+            for page in self._bitmaps.pop(name, DirtyBitmap()).packed():
+                yield page
             batches = copy.pieces()
             while batch := await _next_batch(copy, batches):
                 yield b"".join(part for piece in batch for part in _packed(piece))
-            copy.end("")
             status = {
-                "lost": copy.ended.result(),
+                "complete": copy.is_complete,
+                "lost": not copy.is_complete and copy.ended.result(),
                 "ended": self.ended.done() and self.ended.result(),
             }
-            if copy is self._copies[-1]:
-                self._end("")  # the next backup may begin as soon as the client has this line
+            if number == len(self._copies):  # the next backup may begin once the client has this
+                self._end("it has finished")
             yield PIECE.pack(0, 0, 0, 0, 0) + json.dumps(status).encode() + b"\n"
             if status["ended"]:
                 return
@@ -375,8 +402,8 @@ async def _next_batch(copy: CopyBeforeWrite, batches: AsyncIterator[list[Piece]]
     async def read() -> list[Piece]:
         try:
             return await anext(batches, [])
-        except StorageError as error:
-            copy.end(str(error))
+        except Exception as error:
+            copy.end(error)
             return []
 
     reading = asyncio.create_task(read())  # never cancelled, because a thread may use its buffers

@@ -21,8 +21,8 @@ from ...state.store import StateError, StateReader, StateStore
 from ...util.threads import run_in_thread
 from ..backup_client import wait_for_server
 from ..command_line import command_line
-from ..compatibility import require_support
-from ..control import ControlError, Json, ask
+from ..control import ControlError, Json, ask, require_support
+from ..control.requests import BackupReportRequest
 from .problem import Problem
 
 INTERRUPTED = "it was interrupted before it finished"
@@ -42,6 +42,7 @@ class Results:
     times_s: list[float] = field(default_factory=list)  # of the last successful backups
     error: str | None = None  # of the last backup
     damage: str | None = None  # found since the last backup, or by it
+    mismatch: str | None = None  # changes that the last backup found, and tracking had missed
     running: bool = False  # a backup has begun and has not reported a result
     mount_point: str | None = None  # of the last backup that was written
     id: str | None = None  # see `Manifest.destination`
@@ -107,8 +108,10 @@ class LastBackups:
         with self._lock:
             results = dict(self._results)
             known = results.pop(folder, Results())
-            keys = change.keys() & {"error", "damage", "mount_point", "id"}
+            keys = change.keys() & {"error", "damage", "mismatch", "mount_point", "id"}
             texts: Json = {key: change[key] and str(change[key])[:_MAX_TEXT] for key in keys}
+            if texts.get("error") == "":  # only None is a success
+                texts["error"] = "no reason was reported"
             known = replace(known, **texts)
             if "error" in change:
                 times_s = [*known.times_s, now_s] if known.error is None else known.times_s
@@ -133,9 +136,9 @@ class LastBackups:
             raise ControlError(str(failure)) from failure
         return {}
 
-    async def answer_began(self, request: Json) -> Json:
+    async def answer_began(self, request: BackupReportRequest) -> Json:
         """Handle the report that a backup to a `folder` has begun."""
-        return await self.answer({"folder": request.get("folder"), "began": True})
+        return await self.answer({"folder": request.folder, "began": True})
 
     def problems(self, config_file: str, now_s: float) -> Iterator[Problem]:
         """Yield the alerts, at most one for each destination."""
@@ -150,6 +153,13 @@ class LastBackups:
             elif results.damage:
                 text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
                 remedy = "Check the drive. The next backup will not inherit the damage:"
+                yield Problem("backup_failed", text, remedy, again, cause=folder)
+            elif results.mismatch:
+                text = f"Earlier backups in {folder} may be outdated: {results.mismatch}."
+                remedy = (
+                    "The last backup is correct. Find out whether another program writes to the"
+                    " disk, or its drive is failing. The next backup clears this alert:"
+                )
                 yield Problem("backup_failed", text, remedy, again, cause=folder)
             elif _is_late(results, now_s):
                 day = datetime.fromtimestamp(results.times_s[-1]).date()

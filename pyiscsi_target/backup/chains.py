@@ -1,0 +1,93 @@
+"""Which images in a destination depend on which.
+
+The answer comes from the VHDX files themselves, not from manifests or directory names, because a
+backup that was renamed, is damaged or is half removed still needs its parent.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from ..storage.base import StorageError, StorageFault
+from ..storage.file.errors import open_error
+from .destination import REMOVED, UNFINISHED, Backup, Image, directories_in
+from .manifest import DISKS
+from .reading import parent_of
+
+
+class Chains:
+    """The images of a destination as they are now. Each header is read only once."""
+
+    def __init__(self) -> None:
+        self._parents: dict[Path, Path | None] = {}
+
+    def missing_file(self, image: Image) -> Path | None:
+        """Return the file of an image, or of one of its ancestors, if that does not exist."""
+        file: Path | None = image.path
+        if image.entry.format == "raw":
+            return None if os.path.exists(image.path) else image.path
+        seen = set()
+        while file is not None and file not in seen:
+            seen.add(file)
+            if file not in self._parents:
+                if not os.path.exists(file):
+                    return file
+                self._parents[file] = None
+                with suppress(StorageError):  # verification reports damaged headers
+                    self._parents[file] = parent_of(file)
+            file = self._parents[file]
+        return None
+
+    def problem(self, image: Image) -> str | None:
+        """Return the text for an image that has a `missing_file`."""
+        if (file := self.missing_file(image)) is None:
+            return None
+        if file == image.path:
+            return f'disk "{image.disk}" is damaged: {file} is missing'
+        return (
+            f'disk "{image.disk}" is damaged: it depends on {file}, which is missing; if that'
+            " backup was renamed or moved, move it back"
+        )
+
+
+def other_directories(backup: Path) -> list[Path]:
+    """Return the other directories in a backup's destination, whatever their names and states.
+
+    Links to one directory, such as "latest", count only once. Raises StorageError.
+    """
+    destination = backup.parent
+    try:
+        entries = sorted(destination.iterdir())
+    except OSError as error:
+        raise open_error(error, str(destination)) from error
+    found: dict[str, Path] = {}
+    for path in (backup, *directories_in(destination), *entries):
+        if path.name not in (REMOVED, UNFINISHED) and os.path.isdir(path / DISKS):
+            found.setdefault(os.path.realpath(path), path)
+    return [path for path in found.values() if path != backup]
+
+
+def depends_on(file: Path, parent: Path) -> bool:
+    """Return whether a file is a child of `parent`. Raises StorageError if that is unknown."""
+    try:
+        return parent_of(file) == parent
+    except StorageError as error:
+        if error.fault is StorageFault.MISSING or _is_unrelated(file, parent):
+            return False
+        raise
+
+
+def _is_unrelated(file: Path, parent: Path) -> bool:
+    """Return whether the manifests show that an unreadable image is not a descendant."""
+    child, other = (Backup.load(one.parents[1]).images.get(one.stem) for one in (file, parent))
+    if child is None:
+        return False
+    if child.entry.family == child.manifest.id:
+        return True
+    return other is not None and (
+        child.entry.family != other.entry.family
+        or (
+            child.backup.path in directories_in(parent.parents[2])
+            and child.backup.path < other.backup.path
+        )
+    )
