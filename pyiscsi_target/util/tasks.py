@@ -8,9 +8,11 @@ a periodic timer keeps running after one.
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 STOP = object()  # a periodic callback returns this to end its timer
 
@@ -43,6 +45,16 @@ class BackgroundTasks:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def run_inline(work: Awaitable[T]) -> T:
+    """Return the result of a coroutine that never suspends, without an event loop."""
+    try:
+        next(work.__await__())
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError(f"{work} needs an event loop")
 
 
 async def periodically(

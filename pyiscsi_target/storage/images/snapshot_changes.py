@@ -1,10 +1,6 @@
-"""Taking, restoring and deleting a snapshot of several images as one operation.
+"""The kinds of snapshot operations: what each requires, does and loses."""
 
-A change is checked for every image before it is applied to any. If taking a snapshot still fails,
-the snapshots already taken are deleted. The server uses the same table for the disks it serves.
-"""
-
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +13,6 @@ from .snapshots import (
     require_restorable,
     require_takeable,
     restore_snapshot,
-    settle,
     snapshot_path,
     supports_differencing,
     take_snapshot,
@@ -61,25 +56,3 @@ class SnapshotChange:
 TAKE = SnapshotChange(require_takeable, take_snapshot, undo=delete_snapshot)
 RESTORE = SnapshotChange(require_restorable, restore_snapshot, loses=lambda image, name: image)
 DELETE = SnapshotChange(require_deletable, delete_snapshot, loses=snapshot_path)
-
-
-def change_snapshots(change: SnapshotChange, images: Collection[Path], name: str) -> None:
-    """Apply the change to images that are not in use. Blocking. Raises StorageError."""
-    done: list[Path] = []
-    try:
-        with Locks() as locks:
-            for image in images:
-                # Others may read a raw file while it is copied.
-                locks.lock(image, shared=change is TAKE and not supports_differencing(image))
-            for image in images:
-                change.check(image, name)
-            for image in images if change is TAKE else ():
-                settle(image, locks)
-            for image in images:
-                change.apply(image, name, locks)
-                done.append(image)
-    except StorageError:
-        for image in done if change.undo else ():
-            assert change.undo is not None
-            change.undo(image, name, None)
-        raise

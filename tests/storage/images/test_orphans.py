@@ -12,13 +12,9 @@ from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.compact import compact_image
 from pyiscsi_target.storage.images.merge import merge_image
 from pyiscsi_target.storage.images.orphans import children_of
-from pyiscsi_target.storage.images.snapshot_changes import (
-    DELETE,
-    RESTORE,
-    TAKE,
-    change_snapshots,
-)
+from pyiscsi_target.storage.images.snapshot_changes import DELETE
 from pyiscsi_target.storage.open import open_image
+from tests.support.storage.snapshots import change_snapshots
 
 MIB = 1 << 20
 
@@ -36,24 +32,24 @@ async def write(path):
 
 
 def test_a_snapshot_with_a_child_that_somebody_made(image):
-    change_snapshots(TAKE, [image], "one")
-    change_snapshots(TAKE, [image], "two")
+    change_snapshots("snapshot", [image], "one")
+    change_snapshots("snapshot", [image], "two")
     snapshot, child = (image.with_stem(stem) for stem in ("data@one", "lab"))
     create_child(child, snapshot)
     assert children_of(snapshot) == [image.with_stem("data@two"), child]
     with pytest.raises(StorageError, match=rf"is the parent of {child}.*disk convert {child} COPY"):
-        change_snapshots(DELETE, [image], "one")
+        change_snapshots("delete-snapshot", [image], "one")
     open_image(child, read_only=True).close_blocking()
-    change_snapshots(DELETE, [image], "two")
+    change_snapshots("delete-snapshot", [image], "two")
     open_image(child, read_only=True).close_blocking()
     child.unlink()
-    change_snapshots(DELETE, [image], "one")
+    change_snapshots("delete-snapshot", [image], "one")
     assert list(image.parent.iterdir()) == [image]
 
 
 def test_a_child_beside_another_disk_of_the_config(image):
     """Its name may say another format than the config."""
-    change_snapshots(TAKE, [image], "one")
+    change_snapshots("snapshot", [image], "one")
     snapshot, folder = image.with_stem("data@one"), image.parent / "others"
     folder.mkdir()
     create_child(folder / image.name, snapshot)
@@ -70,16 +66,16 @@ def test_a_child_beside_another_disk_of_the_config(image):
 
 
 async def test_an_image_with_a_child_is_not_restored_until_that_is_useless(image):
-    change_snapshots(TAKE, [image], "one")
+    change_snapshots("snapshot", [image], "one")
     child = image.with_stem("lab")
     create_child(child, image)
     with pytest.raises(StorageError, match=f"{image}: is the parent of {child};"):
-        change_snapshots(RESTORE, [image], "one")
+        change_snapshots("restore", [image], "one")
     await asyncio.sleep(1.1 if image.suffix == ".vhd" else 0)  # a VHD's time stamp has seconds
     await write(image)
     with pytest.raises(StorageError, match=r"was (modified|changed)"):
         open_image(child, read_only=True)
-    change_snapshots(RESTORE, [image], "one")
+    change_snapshots("restore", [image], "one")
 
 
 async def test_a_merge_keeps_the_parents_of_others(image):
@@ -105,7 +101,7 @@ async def test_a_compacted_parent_still_fits(image):
 
 
 def test_foreign_files_are_nobodys_children(image):
-    change_snapshots(TAKE, [image], "one")
+    change_snapshots("snapshot", [image], "one")
     snapshot = image.with_stem("data@one")
     whole = image.read_bytes()
     for at in range(0, len(whole), 4096):
@@ -128,9 +124,9 @@ def test_foreign_files_are_nobodys_children(image):
     assert all(path.stem.startswith(("damaged", "cut")) for path in set(found) - {image, copy})
 
 
-@pytest.mark.parametrize("change", [RESTORE, DELETE])
+@pytest.mark.parametrize("change", ["restore", "delete-snapshot"])
 def test_raw_files_have_no_children(tmp_path, change):
     image = tmp_path / "data.img"
     image.write_bytes(bytes(MIB))
-    change_snapshots(TAKE, [image], "one")
+    change_snapshots("snapshot", [image], "one")
     change_snapshots(change, [image], "one")

@@ -2,10 +2,11 @@
 
 import pytest
 
+from pyiscsi_target.admin.control import ControlError
 from pyiscsi_target.storage.base import ImageKind, StorageError
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.images.snapshot_changes import DELETE, RESTORE, TAKE, change_snapshots
 from pyiscsi_target.storage.images.snapshots import list_snapshots
+from tests.support.storage.snapshots import change_snapshots
 
 
 @pytest.fixture(params=[".img", ".vhd", ".vhdx"])
@@ -27,18 +28,18 @@ def test_a_snapshot_is_taken_of_all_images_or_of_none(images):
     ]
     for directory in in_the_way:
         directory.mkdir()
-    with pytest.raises(StorageError):
-        change_snapshots(TAKE, images, "one")
+    with pytest.raises(ControlError):
+        change_snapshots("snapshot", images, "one")
     assert names(images) == [[], []]
     for directory in in_the_way:
         directory.rmdir()
-    change_snapshots(TAKE, images, "one")
+    change_snapshots("snapshot", images, "one")
     assert names(images) == [["one"], ["one"]]
 
 
 def test_nothing_changes_if_one_image_has_no_such_snapshot(images):
-    change_snapshots(TAKE, images[:1], "one")
-    for change in (RESTORE, DELETE):
+    change_snapshots("snapshot", images[:1], "one")
+    for change in ("restore", "delete-snapshot"):
         with pytest.raises(StorageError, match="no such snapshot of b"):
             change_snapshots(change, images, "one")
     assert names(images) == [["one"], []]

@@ -1,0 +1,148 @@
+"""The snapshot requests, for served disks and for image files alike.
+
+A change is checked for every disk before it is applied to any. If taking a snapshot still fails,
+the snapshots already taken are deleted.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from ...log import log_event
+from ...storage.base import StorageError
+from ...storage.file.locks import Locks
+from ...storage.images.orphans import Images
+from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
+from ...storage.images.snapshot_deletion import delete_snapshot, require_deletable
+from ...storage.images.snapshots import snapshot_path, snapshot_size
+from ..control import ControlError, Json
+from ..control.requests import SnapshotRequest
+
+T = TypeVar("T")
+
+_log = logging.getLogger(__name__)
+
+
+def snapshot_changes(merge_limit_bytes: int | None) -> dict[str, SnapshotChange]:
+    """Return the changes by request name. A deletion copies at most `merge_limit_bytes`."""
+    delete = replace(
+        DELETE,
+        require=partial(require_deletable, merge_limit_bytes=merge_limit_bytes),
+        apply=partial(delete_snapshot, merge_limit_bytes=merge_limit_bytes),
+    )
+    return {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": delete}
+
+
+class SnapshotDisks(Protocol):
+    """The disks that a snapshot request applies to, by name."""
+
+    async def image(self, disk: str, change: SnapshotChange) -> Path:
+        """Return the disk's image file. Raises ExpectedError if the disk cannot be changed."""
+
+    def configured_images(self) -> Images:
+        """Return the images that a change must neither delete nor orphan."""
+
+    def size_bytes(self, disk: str) -> int | None:
+        """Return the disk's current size, or None if it is unavailable."""
+
+    def users(self, disk: str) -> list[str]:
+        """Return the initiators that have a session with the disk."""
+
+    def why_in_use(self, disk: str) -> str | None:
+        """Return why replacing the disk's content needs `force`, if it does."""
+
+    async def read(self, disk: str, call: Callable[[], T]) -> T:
+        """Make a blocking call that changes nothing. Raises ExpectedError."""
+
+    def paused(
+        self, disks: Sequence[str], change: SnapshotChange
+    ) -> AbstractAsyncContextManager[object]:
+        """Make the images consistent, and keep them so during the block. Raises ExpectedError."""
+
+    async def exchange(
+        self, disk: str, step: Callable[[Locks], object], *, keeps_content: bool
+    ) -> None:
+        """Run a blocking step on the closed image of a paused disk. Raises StorageError."""
+
+
+async def change_snapshots(
+    disks: SnapshotDisks, change: SnapshotChange, request: SnapshotRequest
+) -> Json:
+    """Take, restore or delete a snapshot of several disks at one point in time.
+
+    With `dry_run`, only check the request and return the result of `_preview`.
+    """
+    name, configured = request.snapshot, disks.configured_images()
+    images = {disk: await disks.image(disk, change) for disk in request.disks}
+    for disk, image in images.items():
+        await disks.read(disk, partial(change.check, image, name, configured))
+
+    def harmful() -> list[str]:
+        needs_force = change is RESTORE and not request.force
+        return [*filter(None, map(disks.why_in_use, images))] if needs_force else []
+
+    response: Json = {"snapshot": name, "disks": [*images]}
+    if request.dry_run:
+        return response | await _preview(disks, change, images, name) | {"harmful": harmful()}
+    if reasons := harmful():
+        raise ControlError(reasons[0])
+    async with disks.paused([*images], change):
+        if reasons := harmful():  # an initiator has logged in meanwhile
+            raise ControlError(reasons[0])
+        await _apply(disks, change, images, name)
+    return response
+
+
+async def _preview(
+    disks: SnapshotDisks, change: SnapshotChange, images: Mapping[str, Path], name: str
+) -> Json:
+    """Return the `users` of each disk and, for a restore, its current and new `sizes`."""
+    preview: Json = {"users": {disk: disks.users(disk) for disk in images}}
+    if change is RESTORE:
+        preview["sizes"] = {
+            disk: {
+                "before_bytes": disks.size_bytes(disk) or 0,
+                "size_bytes": await disks.read(
+                    disk, partial(snapshot_size, image, snapshot_path(image, name))
+                ),
+            }
+            for disk, image in images.items()
+        }
+    return preview
+
+
+async def _apply(
+    disks: SnapshotDisks, change: SnapshotChange, images: Mapping[str, Path], name: str
+) -> None:
+    """Change the files of each disk in turn. Raises ControlError."""
+    done: list[str] = []
+    for disk, image in images.items():
+        # The file alone may not determine the size: see `storage.vhd.sizes`.
+        options = {"size_bytes": disks.size_bytes(disk)} if change is TAKE else {}
+        step = partial(change.apply, image, name, **options)
+        try:
+            await disks.exchange(disk, step, keeps_content=change is not RESTORE)
+        except StorageError as error:
+            if (undo := change.undo) is not None:
+                done = [
+                    other
+                    for other in done
+                    if not await _undo(disks, other, partial(undo, images[other], name))
+                ]
+            others = f"; disks already changed: {', '.join(done)}" if done else ""
+            raise ControlError(f'disk "{disk}": {error}{others}') from error
+        done.append(disk)
+
+
+async def _undo(disks: SnapshotDisks, disk: str, undo: Callable[[Locks], object]) -> bool:
+    """Revert the change to one disk. Return whether that succeeded."""
+    try:
+        await disks.exchange(disk, undo, keeps_content=True)
+    except StorageError as error:
+        log_event(_log, logging.ERROR, "snapshot_not_undone", disk=disk, reason=error)
+        return False
+    return True
