@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ..base import StorageError, StorageFault
+from ..base import BackingStore, StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain
 from ..create import ImageFormat, format_of
 from ..file import new_file
@@ -39,7 +39,7 @@ from ..vhd.fixed import FixedVhd
 from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
 from .children import create_child
-from .orphans import parents_of, unlocked
+from .orphans import FileId, identity, parent_of, parents_of, unlocked
 from .snapshot_marks import deletion_mark, is_same_file, protect, snapshots_among
 
 NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
@@ -257,10 +257,39 @@ def snapshot_size(image: Path, snapshot: Path, locks: Locks | None = None) -> in
     descendants, which works even while they are served.
     """
     with open_image(snapshot, read_only=True, parent_folders=None, locks=locks) as disk:
-        then_bytes = disk.size_bytes
-        if not isinstance(disk, FixedVhd | VhdDisk) or disk.footer.geometry_bytes is None:
-            return then_bytes
-        sizes = disk.footer.geometry_bytes, disk.footer.current_size
+        return _size_when_taken(image, disk)
+
+
+def snapshot_sizes(snapshots: Iterable[Snapshot]) -> dict[str, int]:
+    """Return the disk's size in each snapshot that can be opened, by name.
+
+    Given oldest first, each file is opened once, instead of once for each of its descendants.
+    """
+    sizes: dict[str, int] = {}
+    opened: dict[FileId | None, BackingStore] = {}  # closed again: a child needs only the headers
+    failed: set[FileId] = set()
+    for snapshot in snapshots:
+        parent = parent_of(snapshot.path)
+        own_id, parent_id = identity(snapshot.path), parent and identity(parent)
+        failed.add(own_id)
+        if parent_id in failed:
+            continue
+        with (
+            contextlib.suppress(StorageError),
+            open_image(
+                snapshot.path, read_only=True, parent=opened.get(parent_id), parent_folders=None
+            ) as disk,
+        ):
+            sizes[snapshot.name], opened[own_id] = _size_when_taken(snapshot.image, disk), disk
+            failed.remove(own_id)
+    return sizes
+
+
+def _size_when_taken(image: Path, disk: BackingStore) -> int:
+    then_bytes = disk.size_bytes
+    if not isinstance(disk, FixedVhd | VhdDisk) or disk.footer.geometry_bytes is None:
+        return then_bytes
+    sizes = disk.footer.geometry_bytes, disk.footer.current_size
     with contextlib.suppress(StorageError, OSError):  # the image is missing or damaged
         chain = Chain(image, None)
         while True:
