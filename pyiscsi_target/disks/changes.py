@@ -21,6 +21,7 @@ from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread, shielded
 from .disk import ServedDisk
 from .in_parallel import for_each
+from .offline_disks import is_released, release
 from .served import ServedDisks
 
 PREPARE_TIMEOUT_S = 30.0
@@ -41,8 +42,14 @@ class DiskChanges:
         self._reopened = [one for one in kept if one in reopened]
         self._changed = [one for one in changed if one not in reopened]
         self._new = [name for name in config.disks if name not in disks.by_name]
-        self._expanded = [one for one in kept if one.was_extended or _is_too_small(one)]
-        affected = (*self._removed, *self._reopened, *self._changed, *self._expanded)
+        self._offline = config.offline_disks
+        self._released = [  # of a disabled target; needed now, at least to apply their changes
+            one
+            for one in kept
+            if is_released(one) and (one.name not in self._offline or one in changed)
+        ]
+        expanded = [one for one in kept if one.was_extended or _is_too_small(one)]
+        affected = (*self._removed, *self._reopened, *self._changed, *self._released, *expanded)
         # Other operations may be running on all other disks, so these must be left alone.
         self.names = frozenset({*self._new, *(disk.name for disk in affected)})
         self._added: list[ServedDisk] = []
@@ -60,7 +67,7 @@ class DiskChanges:
         Raises StorageError and StateError.
         """
         async with AsyncExitStack() as held:
-            held.enter_context(self._locks)
+            await held.enter_async_context(self._locks)
             try:
                 try:
                     async with (
@@ -117,7 +124,7 @@ class DiskChanges:
             await self._close(disk)
         for disk in self._reopened:
             disk.configure(config.disks[disk.name], config)
-        for disk in (*self._reopened, *self._in_use):
+        for disk in dict.fromkeys((*self._reopened, *self._in_use, *self._released)):
             self._current = disk.name
             await disk.open(self._locks)
 
@@ -144,8 +151,13 @@ class DiskChanges:
             await disk.close()
         for disk in self._closed:
             await self._close(disk)
+        for disk in self._released:
+            release(disk)
+            await disk.close()
         for disk, config in self._closed.items():
             disk.configure(config, disk.full_config)
+            if is_released(disk):
+                continue
             with suppress(Exception):  # already logged
                 await disk.open_or_retry(self._locks)
 
@@ -155,6 +167,7 @@ class DiskChanges:
 
     def apply(self) -> None:
         """Start serving the disks of the new config."""
+        self._disks.offline.names = self._offline
         for disk in self._removed:
             self._disks.remove(disk)
             if disk in self._closed:

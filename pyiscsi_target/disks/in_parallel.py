@@ -1,7 +1,7 @@
 """Runs an operation on many disks with limited concurrency, because each needs a thread."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
 MAX_CONCURRENT = 16
@@ -9,7 +9,7 @@ MAX_CONCURRENT = 16
 T = TypeVar("T")
 
 
-async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
+async def for_each(items: Collection[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Run `work` for all items. If one fails, cancel the others, and raise its error."""
     left = iter(items)
 
@@ -17,7 +17,9 @@ async def for_each(items: Iterable[T], work: Callable[[T], Awaitable[object]]) -
         for item in left:
             await work(item)
 
-    running = [asyncio.create_task(run()) for _ in range(MAX_CONCURRENT)]
+    running = [asyncio.create_task(run()) for _ in range(min(len(items), MAX_CONCURRENT))]
+    if not running:
+        return
     try:
         await asyncio.gather(*running)
     finally:

@@ -25,7 +25,8 @@ from .backend import backend_of
 from .disk import ServedDisk, settings_of
 from .identities import identities_of
 from .in_parallel import for_each
-from .operation_locks import OperationLocks, Scope
+from .offline_disks import OfflineDisks
+from .operation_locks import EVERYTHING, OperationLocks, Scope
 from .records import DiskRecords
 from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter
@@ -50,13 +51,16 @@ class ServedDisks:
         self.locks = OperationLocks()
         self.changing = asyncio.Lock()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
-        self._ending: set[asyncio.Task[None]] = set()
+        self._background: set[asyncio.Task[None]] = set()
         self._base_dir = base_dir
+        self.offline = OfflineDisks(self.by_name, self.locks, self.run_in_background)
 
     async def open(self, config: Config, state: StateRouter) -> None:
-        """Open all disks that can be opened now. Raises StateError."""
+        """Open all disks that can be opened now. The caller holds all locks. Raises StateError."""
         self.use_state(state)
+        self.offline.names = config.offline_disks
         await self.open_missing(config)
+        await self.offline.close_idle(EVERYTHING)
 
     async def open_missing(self, config: Config) -> None:
         """Open the configured disks that have not been added yet. Raises StateError.
@@ -143,10 +147,13 @@ class ServedDisks:
         self.removed.append(disk)
 
     def end(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        return self.run_in_background(work)
+
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run background work on disks, such as closing removed ones. `close` waits for it."""
         task = asyncio.create_task(work)
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
         return task
 
     async def follow_size(self, disk: ServedDisk) -> None:
@@ -179,6 +186,7 @@ class ServedDisks:
 
         Logs the disks that are not responding.
         """
+        self.offline.stop()
         disks = [*self.by_name.values(), *self.removed]
         closing = {asyncio.create_task(disk.end()): disk.name for disk in disks}
         waiting = set(closing)
@@ -194,4 +202,4 @@ class ServedDisks:
                     hint="these disks are still completing writes; all others are closed",
                 )
             timeout_s = REMINDER_S
-        await asyncio.gather(*closing, *self._ending)
+        await asyncio.gather(*closing, *self._background)

@@ -44,6 +44,7 @@ class DiskWatch:
         probing = self._tasks.start(run_in_thread(self.check_files))
         await asyncio.wait({probing}, timeout=WATCH_INTERVAL_S)
         self._follow_sizes()
+        await self._disks.offline.update()
         for disk in self._disks.by_name.values():
             disk.check_space()
 
@@ -60,7 +61,7 @@ class DiskWatch:
         """Expand the disks whose files or devices have been extended."""
         for disk in self._disks.by_name.values():
             if disk.was_extended:
-                self._disks.end(self._disks.follow_size(disk))
+                self._disks.run_in_background(self._disks.follow_size(disk))
 
     def check_answers(self) -> None:
         """Log the disks that have stopped responding or have recovered."""

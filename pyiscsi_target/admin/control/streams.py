@@ -26,6 +26,7 @@ class StreamingResponse(dict[str, Any]):
         super().__init__(response)
         self.data = data
         self.end = end
+        self.on_finished: Callable[[], object] = lambda: None
 
     async def send_data(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Stream the data with backpressure, keeping only one part in memory."""
@@ -78,6 +79,7 @@ class Client:
         self._writer.write(encode(response))
         if isinstance(response, StreamingResponse):
             await response.send_data(self._reader, self._writer)
+            response.on_finished()
 
     async def close(self) -> None:
         """Close the connection, even if the client does not read the response."""

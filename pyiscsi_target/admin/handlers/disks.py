@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict
+from functools import partial
 
 from ...config.values import MAX_SIZE_BYTES
 from ...disks.backend import NewDevice
@@ -24,9 +25,10 @@ from ..control.requests import (
     Request,
     ResizeRequest,
 )
+from ..control.streams import StreamingResponse
 from ..schema import ReservationReport
 from .backup import BackupRequests
-from .snapshots import SnapshotRequests, initiators_of, quiesced, unknown_disk
+from .snapshots import initiators_of, quiesced, snapshot_requests, unknown_disk
 
 _log = logging.getLogger(__name__)
 
@@ -50,10 +52,21 @@ def disk_requests(
     merge_limit_bytes: int | None = COPY_LIMIT_BYTES,
     others: Images = NO_IMAGES,
 ) -> dict[str, Handler]:
-    """Return the handlers for disk requests. See `SnapshotRequests` for the options."""
-    snapshots = SnapshotRequests(disks, merge_limit_bytes, others)
-    backups = BackupRequests(disks)
-    return {**DiskRequests(disks).handlers, **snapshots.handlers, **backups.handlers}
+    """Return the handlers for disk requests. See `snapshot_requests` for the options."""
+
+    async def with_open_disks(handler: Handler, request: Request) -> Json:
+        async with disks.offline.opened(request.scope()):
+            response = await handler(request)
+        if isinstance(response, StreamingResponse):  # it still uses the disks
+            response.on_finished = lambda: disks.run_in_background(disks.offline.update())
+        return response
+
+    handlers = {
+        **DiskRequests(disks).handlers,
+        **snapshot_requests(disks, merge_limit_bytes, others),
+        **BackupRequests(disks).handlers,
+    }
+    return {name: partial(with_open_disks, handler) for name, handler in handlers.items()}
 
 
 class DiskRequests:

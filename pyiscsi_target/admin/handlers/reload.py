@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 async def answer_reload(request: ReloadRequest, file: Path, reloader: Reloader) -> Json:
     """Reload the config. Raises ControlError on failure, in which case nothing has changed."""
-    _require_same_file(request.config, file)
+    await run_in_thread(partial(_require_same_file, request.config, file))
     dry_run, force = request.dry_run, request.force
     if dry_run and request.candidate:
         file = Path(request.candidate)

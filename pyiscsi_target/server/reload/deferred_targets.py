@@ -66,10 +66,10 @@ class DeferredTargets:
         self.reason: str | None = reason
         self._config = config
         self._make_reloader = make_reloader
-        self._service = make_reloader().service
+        self._running = make_reloader().running
         self._changed = asyncio.Event()  # set and replaced whenever more targets are served
         self._note_served()
-        self._service.find_target = self._find_target
+        self._running.find_target = self._find_target
         log_event(
             _log,
             logging.ERROR,
@@ -80,27 +80,27 @@ class DeferredTargets:
         )
 
     def _note_served(self) -> None:
-        self._served = self._service.config
-        self._service.targets = ConfiguredTargets(self._config)  # discovery lists all of them
+        self._served = self._running.config
+        self._running.targets = ConfiguredTargets(self._config)  # discovery lists all of them
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
     async def _find_target(self, login: LoginHeld, peer: Peer) -> Endpoint | None:
-        while self.reason is not None and login.target_name not in self._service.devices:
+        while self.reason is not None and login.target_name not in self._running.devices:
             await self._changed.wait()
         return None
 
     async def run(self) -> None:
         """Retry until the config is fully served, or a reload has replaced it."""
         await periodically(self._retry, RETRY_S)
-        self._service.find_target = None
+        self._running.find_target = None
         self._changed.set()
-        log_event(_log, logging.WARNING, "ceph_answers", disks=len(self._service.config.disks))
+        log_event(_log, logging.WARNING, "ceph_answers", disks=len(self._running.config.disks))
 
     async def _retry(self) -> object:
         reloader = self._make_reloader()
         async with reloader.disks.locks.hold(CONFIG, "opening the Ceph disks"):
-            if self._service.config is self._served:
+            if self._running.config is self._served:
                 await self._try(reloader)
             else:
                 self.reason = None
@@ -117,5 +117,5 @@ class DeferredTargets:
             self.reason = await serve_available(self._config, apply)
         except (StateError, StorageError, PortalError, HarmfulReload, Busy) as error:
             self.reason = str(error)
-        if self._service.config is not self._served:
+        if self._running.config is not self._served:
             self._note_served()

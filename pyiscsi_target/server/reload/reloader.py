@@ -17,6 +17,7 @@ from typing import NamedTuple, Self
 
 from ...config.model import Config
 from ...disks.changes import DiskChanges
+from ...disks.offline_disks import is_released
 from ...disks.operation_locks import Scope
 from ...disks.served import ServedDisks
 from ...scsi.logical_unit import LogicalUnit, MappedNexus
@@ -69,7 +70,7 @@ class _Served(NamedTuple):
 class Reloader:
     """The parts of the server that a reload changes."""
 
-    service: RunningConfig
+    running: RunningConfig
     disks: ServedDisks
     portals: Portals
     connections: Connections
@@ -83,10 +84,10 @@ class Reloader:
     def _served(self) -> _Served:
         disks = self.disks.by_name
         configs = {name: disk.config for name, disk in disks.items()}
-        units = self.disks.units.items()
+        usable = [disk for disk in disks.values() if disk.unit.store.is_ready or is_released(disk)]
         return _Served(
-            self.service.config.model_copy(update={"disks": configs}),
-            {name: unit.store.size_bytes for name, unit in units if unit.store.is_ready},
+            self.running.config.model_copy(update={"disks": configs}),
+            {disk.name: disk.unit.store.size_bytes for disk in usable},
             frozenset(name for name, disk in disks.items() if disk.is_replaced),
         )
 
@@ -111,7 +112,9 @@ class Reloader:
         """
         changes = DiskChanges(self.disks, config)
         with self.disks.locks.hold_now(Scope.of(changes.names), "reloading the config"):
-            return await self._apply(config, changes, force=force)
+            errors = await self._apply(config, changes, force=force)
+        await self.disks.offline.update()
+        return errors
 
     async def _apply(self, config: Config, changes: DiskChanges, *, force: bool) -> list[str]:
         served = self._served()
@@ -131,14 +134,16 @@ class Reloader:
                 # Queued and in-flight writes to these disks were meant for the old file.
                 exchanged = {unit for unit in changes.reopened() if unit.name in served.sizes_bytes}
                 self.connections.drop_users(exchanged, "a disk has been exchanged")
-                self.service.change(config, portals, ports, luns)
+                self.running.change(config, portals, ports, luns)
                 ending, leaving = self._change_sessions()
         finally:
             self.portals.discard()
         errors = [f"portal {endpoint}: {why}" for endpoint, why in missing.items()]
         try:
             async with asyncio.timeout(END_TIMEOUT_S):
-                await asyncio.shield(self.disks.end(self._end(ending, leaving, changes)))
+                await asyncio.shield(
+                    self.disks.run_in_background(self._end(ending, leaving, changes))
+                )
         except TimeoutError:
             errors.append(
                 "commands that the new config no longer allows are still waiting for a hung disk,"
@@ -169,9 +174,9 @@ class Reloader:
             nexus, device = session.nexus, session.device
             if nexus is None or device is None:
                 continue
-            luns = self.service.luns_for(device.name, nexus.initiator_name, session.address)
+            luns = self.running.luns_for(device.name, nexus.initiator_name, session.address)
             its_fate = fate(_open_session(session, nexus), None if luns is None else _names(luns))
-            nexus.limit = self.service.rate_limit_for(
+            nexus.limit = self.running.rate_limit_for(
                 device.name, nexus.initiator_name, session.address
             )
             units = set() if luns is None else set(luns.values())

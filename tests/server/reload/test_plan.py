@@ -170,4 +170,5 @@ def test_only_these_keys_of_a_disk_change_while_it_is_open():
         "max_iops",
         "max_throughput",
         "copy_offload",
+        "ignore_children",
     }

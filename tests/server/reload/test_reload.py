@@ -351,11 +351,11 @@ async def test_nobody_writes_the_parent_of_a_new_disk(tmp_path):
     """Also if the disk that writes the parent is opened again by the same reload."""
     create_image(tmp_path / "a.vhdx", NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 8 * MIB))
     create_child(tmp_path / "child.vhdx", tmp_path / "a.vhdx")
-    disks = {"a": {"path": "a.vhdx"}}
+    disks = {"a": {"path": "a.vhdx", "ignore_children": True}}
     targets = {TARGET: {"luns": {0: "a"}}}
     async with serving(config_of(tmp_path, disks=disks, targets=targets), tmp_path) as live:
         live.allowed_error = "reload_failed"
-        disks = {"a": {"path": "a.vhdx", "vendor": "ACME"}, "child": {"path": "child.vhdx"}}
+        disks = {"a": {**disks["a"], "vendor": "ACME"}, "child": {"path": "child.vhdx"}}
         with pytest.raises(ControlError, match=r"a\.vhdx: in use"):
             await reload(live, tmp_path, disks=disks, targets=targets)
         peer = await live.log_in()
