@@ -85,6 +85,10 @@ class StartError(Exception):
     """The server cannot start. The message gives the reason."""
 
 
+class StoppedWhileStarting(StartError):
+    """`stop` was called before the server had opened its ports."""
+
+
 class Application:
     """A server from `start` to `drain`. One event loop owns all of its state."""
 
@@ -155,8 +159,11 @@ class Application:
 
     # Start
 
-    async def start(self) -> None:
+    async def start(self, *, require_disks: bool = False) -> None:
         """Open the disks and accept connections. Raises StartError, with everything closed.
+
+        With `require_disks`, a disk that is not ready is an error. The ports are opened last, so
+        that no initiator or health check reaches a server that then fails to start.
 
         A gateway starts as the standby, and redirects initiators until it takes over the disks.
         """
@@ -174,13 +181,13 @@ class Application:
                     partial(LostWrites, state.local, self._disks)
                 )
                 # Do not await from here on: once the port is open, a login must succeed.
-                self._listen(portal_tags(self.service.config, state))
-                if self._failover is None:
-                    self._serve(PortAndLunIds.of(self.service.config, state))
-        except (StateError, PortalError) as error:
+                self._begin_serving(state, require_disks=require_disks)
+        except (StartError, StateError, PortalError) as error:
             self._portals.close()
             await self._close_disks()
             self._events.stop()
+            if isinstance(error, StartError):
+                raise
             hint = _DAMAGED_HINT if isinstance(error, DamagedState) else ""
             raise StartError(f"{error}{hint}") from error
         self.status = ServerStatus(
@@ -276,6 +283,19 @@ class Application:
         address = None if silent is None else silent.address
         self._pools = OwnedObjects(cluster_of(config.server), server, address)
         return self._pools
+
+    def _begin_serving(self, state: StateRouter, *, require_disks: bool) -> None:
+        """Make the last checks, then listen. Raises StartError, StateError and PortalError."""
+        if self._stop.is_set() and not self._must_restart:
+            raise StoppedWhileStarting("the server was stopped while it was starting")
+        if require_disks and (missing := self.disks_not_ready()):
+            raise StartError("; ".join(f'disk "{name}": {why}' for name, why in missing.items()))
+        if self._failover is not None:
+            self._listen(portal_tags(self.service.config, state))
+            return
+        ids = PortAndLunIds.of(self.service.config, state)
+        self._listen(ids.tags)
+        self._serve(ids)
 
     def _listen(self, tags: Sequence[int]) -> None:
         endpoints = self.service.config.server.portals

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from subprocess import PIPE, Popen
 from tempfile import TemporaryDirectory
-from typing import Any, cast
+from typing import Any
 
 import tomlkit
 
@@ -25,6 +25,7 @@ from .admin.actions.all import action_of
 from .admin.actions.context import ActionContext
 from .admin.config_detection import is_config
 from .admin.control import ControlError, Json, ask
+from .admin.control.dispatcher import parse_arguments
 from .app import Application
 from .app import StartError as StartError
 from .config.load import ConfigError, load_config
@@ -33,6 +34,7 @@ from .config.pipe import folder_of
 from .config.values import Endpoint
 from .storage.schemes import image_path, resolve_path
 from .util.errors import ExpectedError
+from .util.tasks import run_inline
 
 TARGET = "iqn.2026-11.org.pyiscsi-target:disks"
 
@@ -184,11 +186,9 @@ async def _running(request: Request) -> AsyncIterator[tuple[Application, Path | 
             app, config = _application(request, Path(folder))
         except ConfigError as error:
             raise StartError(str(error)) from error
-        starting = asyncio.create_task(app.start())
+        starting = asyncio.create_task(app.start(require_disks=True))
         try:
             await _finish(starting)
-            for reason in app.disks_not_ready().values():
-                raise StartError(reason)
             yield app, config
         finally:
             if starting.exception() is None:
@@ -197,12 +197,7 @@ async def _running(request: Request) -> AsyncIterator[tuple[Application, Path | 
 
 def _handle_now(app: Application, request: str, **arguments: object) -> Json:
     """Call a control request handler synchronously. The handler must not suspend."""
-    answering = app.handlers[request](arguments).__await__()
-    try:
-        next(answering)
-    except StopIteration as answer:
-        return cast(Json, answer.value)
-    raise AssertionError(f"the request {request!r} cannot be handled synchronously")
+    return run_inline(app.handlers[request](parse_arguments(request, arguments)))
 
 
 async def _finish(task: asyncio.Task[None]) -> None:

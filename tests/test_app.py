@@ -30,9 +30,11 @@ from pyiscsi_target.disks import watch as disk_watch
 from pyiscsi_target.disks.operation_locks import EVERYTHING
 from pyiscsi_target.disks.reservations import document_name
 from pyiscsi_target.log import JsonFormatter, KeyValueFormatter
-from pyiscsi_target.server import connections
+from pyiscsi_target.server import connections, portal
 from pyiscsi_target.server.limits import memory_budget
+from pyiscsi_target.server.reload import reloader
 from pyiscsi_target.state import state_file
+from pyiscsi_target.state.store import StateError, StateStore
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, recording, serving
 from tests.support.servers.server import TARGET
@@ -591,3 +593,22 @@ async def test_the_port_opens_only_when_logins_work(tmp_path):
     await starting
     await app.drain()
     assert has_targets
+
+
+@pytest.mark.parametrize("cause", ["disk", "state", "signal"])
+async def test_server_that_will_not_run_never_opens_its_port(tmp_path, monkeypatch, cause):
+    def fail(*arguments):
+        raise StateError("cannot be written")
+
+    bound = []
+    monkeypatch.setattr(portal, "bind", lambda *arguments, **options: bound.append(arguments))
+    if cause == "state":
+        monkeypatch.setattr(reloader, "remember_luns", fail)
+    disks = {"disk": {"path": "missing.img"}} if cause == "disk" else None
+    app = Application(config_of(tmp_path, disks=disks), tmp_path)
+    if cause == "signal":
+        app.stop()
+    with pytest.raises(StartError):
+        await app.start(require_disks=True)
+    assert not bound
+    StateStore(tmp_path / "state").close()  # the directory is not locked any longer

@@ -39,6 +39,15 @@ class _Cancelled(ControlError):
     """The client gave up before its request began."""
 
 
+def parse_arguments(name: str, arguments: Json) -> Request:
+    """Return what the handler of the request `name` receives. Raises ControlError."""
+    try:
+        return REQUESTS[name].model.model_validate(arguments)
+    except ValidationError as error:
+        problem = describe_error(error.errors(include_url=False))
+        raise ControlError(f'invalid request "{name}": {problem}') from None
+
+
 class Dispatcher:
     """Runs the requests in `REQUESTS` that have a handler."""
 
@@ -89,11 +98,7 @@ class Dispatcher:
         if name not in (known := self._names()):
             # Older clients read the list in this message to detect features.
             raise ControlError(f"unknown request {name!r}; known: {', '.join(known)}")
-        try:
-            return name, REQUESTS[name].model.model_validate(arguments)
-        except ValidationError as error:
-            problem = describe_error(error.errors(include_url=False))
-            raise ControlError(f'invalid request "{name}": {problem}') from None
+        return name, parse_arguments(name, arguments)
 
     def _names(self) -> list[str]:
         return ["hello", *self._handlers]
