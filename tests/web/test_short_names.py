@@ -1,0 +1,40 @@
+"""The web UI shows the short names and the descriptions of changes that the server sends."""
+
+import pytest
+from playwright.async_api import expect
+
+from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.client import Initiator, Portal, Session
+from tests.support.frontends.browser import go_to, showing
+from tests.support.servers.server import TARGET, Setup, serving
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+EUI, NODE = "eui.02004567a425678d", "iqn.2026-11.lab.example:node1.lab.example"
+
+
+@pytest.mark.slow
+async def test_names_and_changes_come_from_the_server(tmp_path, browser):
+    disks = {name: {"path": f"{name}.img", "size": "8 MiB"} for name in ("data", "logs")}
+    setup = Setup(disks, target={"initiators": [EUI, NODE]}, server={"web": "127.0.0.1:0"})
+    with serving(setup, tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        connected = Session.connect(Portal(*server.address), TARGET, Initiator(EUI))
+        async with connected as session, showing(browser, url) as page:
+            await session.ready(1)
+            await go_to(page, "Initiators")
+            for name in (EUI, "node1"):
+                await expect(page.get_by_role("link", name=name, exact=True).first).to_be_visible()
+
+            await page.evaluate("location.hash = '#/disks/logs'")
+            await page.get_by_role("button", name="Detach").click()
+            dialog = page.get_by_role("dialog")
+            await expect(dialog.locator(".changes")).to_contain_text('"logs" will be unmapped')
+            await expect(dialog.locator(".complaint")).to_contain_text(EUI)
+            await expect(dialog.locator(".complaint")).not_to_contain_text("--force")
+            await dialog.get_by_label("Continue anyway").check()
+            await dialog.get_by_role("button", name="Detach").click()
+            await dialog.get_by_role("button", name="Close").click()
+
+            await go_to(page, "Events")
+            await expect(page.locator("main")).to_contain_text('"logs" was unmapped from LUN 1')
