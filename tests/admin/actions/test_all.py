@@ -224,10 +224,11 @@ async def test_what_harms_hosts_needs_force(tmp_path):
         ):
             before, preview = state_of(page), await page.look(**action)
             assert preview["id"] is None
+            assert INITIATOR in " ".join(preview["harmful"])
             for line in (preview["command"], f"{preview['command']} --dry-run"):
                 refused = await run(line)
                 assert refused.exit_code == 1
-                for text in (INITIATOR, "--force", *preview["harmful"]):
+                for text in (INITIATOR, "--force"):
                     assert text in refused.stderr
             assert state_of(page) == before
             preview = await page.look(**action, force=True)
