@@ -16,6 +16,7 @@ from ...backup.pruning import (
 )
 from ...backup.verification import problems_of
 from ...config.pipe import folder_of
+from ...server.reload.change import Predicate
 from ...storage.base import StorageError
 from ...util.errors import ExpectedError, UsageError
 from ..backup_client import point_in_time_of
@@ -59,7 +60,7 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
         pruner, interrupted = prepare()
         with context.progress("verifying") as progress:
             pruner.verify(merges := pruner.plan(path, gone=interrupted), progress)
-        details = [f"will be merged into {child.path}" for child in merges.values()]
+        details = [Predicate(f"will be merged into {child.path}") for child in merges.values()]
         changes = [change("removed", f"the rest of backup {other}") for other in interrupted]
         return Outcome(changes=(*changes, change("removed", f"backup {path}", details)))
     errors: list[str] = []
