@@ -19,12 +19,9 @@ from ...backup.destination import (
     hand_over,
     is_backup,
     local_directory,
-    locked,
-    require_unused,
 )
 from ...backup.offline_lock import holding
 from ...backup.output_file import FileSystem
-from ...backup.pruning import configured_files, plan_removal, remove_backup
 from ...backup.restore.extraction import extract
 from ...backup.restore.recovery import Content, Inspector
 from ...backup.restore.selection import copies_of, seed_of
@@ -49,6 +46,7 @@ from ..handlers.restore import PIECE
 from ..offline import ask_for_data
 from ..status.last_backups import report, try_report
 from .action import Action, Button, Disk, FormField, Text
+from .backup_removal import delete_backup
 from .context import ActionContext, Outcome, change
 from .resize import sizes_in_config
 
@@ -129,6 +127,9 @@ def _verify(
             problems += [f"{name} has changed{harmless}" for name in changed_files(backup)]
         lines += [f"{backup.path}: {text}" for text in problems or ["intact"]]
         damaged += [backup.path.name] if problems else []
+    if any(one.entry.format == "vhdx" and one.check and one.check.is_damaged for one in images):
+        text = "A restore may recover damaged VHDX images; `restore --dry-run` shows what is lost."
+        context.inform(logging.INFO, text)
     summary = f"verification found damage in {', '.join(damaged)}" if damaged else None
     is_conclusive = damaged or folder == destination  # one intact backup clears no alert
     if config is not None and is_conclusive and destination in known_destinations(config):
@@ -174,7 +175,7 @@ class DeleteBackup(Action):
     """Delete the backup FOLDER.
 
     Use this instead of deleting a VHDX backup by hand, because later backups may depend on its
-    images. They are verified and merged first.
+    images. They are merged first, and an interrupted deletion is finished.
     """
 
     command = "backups delete"
@@ -185,26 +186,7 @@ class DeleteBackup(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         path = local_directory(self.folder)
-        if not is_backup(path) or path not in (one.path for one in backups_in(path.parent)):
-            raise UsageError(f"{path}: is not a backup in a destination; see `backups list`")
-        configured = configured_files(context.load(), folder_of(context.file))
-
-        def plan() -> dict[Path, Image]:
-            backups = backups_in(path.parent)
-            with context.progress("verifying") as progress:
-                verify_images(
-                    plan_removal(path, backups, configured).values(), context.inform, progress
-                )
-            return plan_removal(path, backups, configured)
-
-        if context.dry_run:
-            require_unused(path.parent)
-            merges = [Predicate(f"will be merged into {child.path}") for child in plan().values()]
-            changes = (change("removed", f"backup {path}", merges),)
-            return Outcome(changes=changes).with_result(backup=str(path))
-        with locked(path.parent):
-            remove_backup(path, plan())
-        return Outcome((f"Deleted {path}.",)).with_result(backup=str(path))
+        return delete_backup(context, path).with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:
         raise ControlError("backups can be deleted only with `pyiscsi-target backups delete`")

@@ -173,7 +173,7 @@ class _Restore:
             messages.append((level, text))
 
         formats = {name: self._usual_format(image) for name, image in backup.images.items()}
-        wanted = {image.disk: self._new_image(image, note) for image in candidate.images}
+        wanted = dict(self._new_images(candidate.images, note))
         formats |= {name: one.format for name, one in wanted.items()}
         write_config(backup, new, formats, note, as_copy=options.as_copy, portals=options.portals)
         disks = load_config(new / CONFIG).disks
@@ -214,21 +214,30 @@ class _Restore:
         name = image.entry.original_format if self._options.original_format else "raw"
         return ImageFormat[name.upper()]
 
-    def _new_image(self, image: Image, inform: Inform) -> NewImage:
-        """Return the image to create: a dynamic VHDX if the file system cannot hold a raw one."""
-        size_bytes, image_format = image.entry.size_bytes, self._usual_format(image)
-        if image_format is not ImageFormat.RAW or self._file_system.fits_raw(size_bytes, 0):
+    def _new_images(
+        self, images: Sequence[Image], inform: Inform
+    ) -> Iterator[tuple[str, NewImage]]:
+        """Yield the image to create for each disk: a dynamic VHDX if a raw one does not fit."""
+        raw_bytes = 0  # without sparse files, each raw image takes space from the next
+        for image in images:
+            size_bytes, image_format = image.entry.size_bytes, self._usual_format(image)
             kind = ImageKind.FIXED if image.entry.fixed else ImageKind.DYNAMIC
-            return NewImage(image_format, kind, size_bytes)
-        problem = (
-            f'disk "{image.disk}": a raw image of {format_size(size_bytes)} does not fit in'
-            f" {self._options.into}"
-        )
-        if size_bytes > DISK_BYTES_MAX:
+            if image_format is ImageFormat.RAW:
+                if self._file_system.fits_raw(size_bytes, raw_bytes):
+                    raw_bytes += size_bytes
+                else:
+                    inform(logging.WARNING, self._explain_vhdx(image))
+                    image_format, kind = ImageFormat.VHDX, ImageKind.DYNAMIC
+            yield image.disk, NewImage(image_format, kind, size_bytes)
+
+    def _explain_vhdx(self, image: Image) -> str:
+        """Return why a disk becomes a VHDX image. Raises ExpectedError if it is too large."""
+        size, into = format_size(image.entry.size_bytes), self._options.into
+        problem = f'disk "{image.disk}": a raw image of {size} does not fit in {into}'
+        if image.entry.size_bytes > DISK_BYTES_MAX:
             remedy = "restore to a file system such as XFS, or select the other disks with --disk"
             raise ExpectedError(f"{problem}, and VHDX is limited to 64 TiB; {remedy}")
-        inform(logging.WARNING, f"{problem}, so it becomes a dynamic VHDX image")
-        return NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, size_bytes)
+        return f"{problem}, so it becomes a dynamic VHDX image"
 
 
 # The target directory
