@@ -86,11 +86,16 @@ class PortalError(Exception):
 
 
 def bind(
-    endpoint: Endpoint, leaving: Iterable[socket.socket] = (), *, may_be_missing: bool = False
+    endpoint: Endpoint,
+    leaving: Iterable[socket.socket] = (),
+    *,
+    may_be_missing: bool = False,
+    listens: bool = True,
 ) -> socket.socket:
     """Open a listening socket, which may overlap the `leaving` ones. Raises OSError.
 
-    With `may_be_missing`, on Linux, the address need not exist yet.
+    With `may_be_missing`, on Linux, the address need not exist yet. Without `listens`, the socket
+    is only bound.
     """
     family, address = resolve(endpoint.host, endpoint.port)
     listening = socket.socket(family, socket.SOCK_STREAM)
@@ -102,7 +107,8 @@ def bind(
             listening.setsockopt(*_FREEBIND[family], 1)
         with _sharing_port([listening, *leaving]):
             listening.bind(address)
-            listening.listen(BACKLOG)
+            if listens:
+                listening.listen(BACKLOG)
         listening.setblocking(False)
     except OSError:
         listening.close()
@@ -156,12 +162,17 @@ class Portals:
             if key in self.listeners:
                 continue
             try:
-                self._prepared[key] = bind(endpoint, leaving)
+                self._prepared[key] = bind(endpoint, leaving, listens=bool(leaving))
             except OSError as error:
                 if not is_missing(error):
                     refused[endpoint] = _reason(endpoint, error)
                 elif key not in self._wanted:
                     missing[endpoint] = _reason(endpoint, error)
+        for key, bound in () if refused else self._prepared.items():
+            try:  # last, so that no initiator reaches a server that is about to exit
+                bound.listen(BACKLOG)
+            except OSError as error:
+                refused[wanted[key]] = _reason(wanted[key], error)
         is_reached = self._prepared or self.listeners.keys() & wanted.keys()
         hint = _LATER if is_reached else _MISSING_HINT
         wrong = {endpoint: f"{why}{hint}" for endpoint, why in missing.items()}

@@ -269,3 +269,12 @@ async def test_a_session_at_a_wildcard_portal_reports_the_address_that_it_connec
         await live.log_in(address=("127.0.0.1", port))
         status = await asyncio.to_thread(ask, config.server.state_dir, "status")
     assert [session["portal"] for session in status["sessions"]] == [f"127.0.0.1:{port}"]
+
+
+def test_no_port_is_opened_if_another_is_in_use(monkeypatch):
+    with bind(LOOPBACK) as other:
+        opened = []
+        monkeypatch.setattr(socket.socket, "listen", lambda self, backlog: opened.append(self))
+        with pytest.raises(PortalError):
+            Portals().prepare([LOOPBACK, Endpoint(*other.getsockname())])
+    assert not opened

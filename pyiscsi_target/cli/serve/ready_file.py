@@ -1,12 +1,27 @@
 """`serve --ready-file`: a file from which scripts learn that the server is ready, and its URLs."""
 
+import errno
 import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from ...admin.overview import Overview
+from ...app import StartError
+
+
+def require_writable(path: Path | None) -> None:
+    """Raise StartError if the file could not be created, before the server opens its ports."""
+    if path is None:
+        return
+    try:
+        if path.is_dir():
+            raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
+        TemporaryFile(dir=path.parent).close()
+    except OSError as error:
+        raise StartError(f"--ready-file {path}: {error.strerror}") from error
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from ...admin.connect_commands import connect_lines
 from ...admin.overview import Overview
 from ...admin.systemd import notify_ready
 from ...admin.web_process import ADMIN_TOKEN_FILE, WebProcess, url_with_token
-from ...app import Application, StartError
+from ...app import Application, StartError, StoppedWhileStarting
 from ...config.fields import WEB_PORT
 from ...config.load import load_config, warnings_of
 from ...config.model import Config
@@ -31,7 +31,7 @@ from ...util.event_loop import PollingEventLoop
 from ...util.os_errors import reason
 from ..output import echo, echo_json, print_table
 from .create_missing import create_missing_images
-from .ready_file import ready_file
+from .ready_file import ready_file, require_writable
 
 EXIT_START = 1
 WEB_RETRY_S = 1.0
@@ -93,13 +93,13 @@ async def _serve(
     app = Application(config, folder_of(file), file)
     supervisor.attach(app)
     try:
-        await app.start()
+        require_writable(options.ready_file)
+        await app.start(require_disks=options.require_disks)
+    except StoppedWhileStarting:
+        log.log_event(_log, logging.INFO, "stopped")
+        return 0
     except StartError as error:
         supervisor.start_failed(str(error))
-        return EXIT_START
-    if options.require_disks and (missing := app.disks_not_ready()):
-        supervisor.start_failed("; ".join(f'disk "{name}": {why}' for name, why in missing.items()))
-        await app.drain()
         return EXIT_START
     web = await _start_web(config, file, options.log_format, options.allow_faults)
     if web is not None:

@@ -54,7 +54,7 @@ class Application:
     def handle_signals(self):
         pass
 
-    async def start(self):
+    async def start(self, require_disks):
         if self.fault:
             raise StartError(self.fault)
 
@@ -232,7 +232,7 @@ def test_a_ready_file_that_cannot_be_written_stops_the_server(tmp_path, applicat
     result = serve(tmp_path, "--ready-file", str(tmp_path / "missing" / "ready.json"))
     assert result.exit_code == 1
     assert "ready.json: No such file or directory" in result.stderr
-    assert application.calls == ["drain"]
+    assert application.calls == []  # it never started
 
 
 @pytest.mark.parametrize("name", ["lab.conf", "lab"])

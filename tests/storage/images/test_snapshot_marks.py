@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from pyiscsi_target.storage.images.snapshots import list_snapshots, take_snapshot
+from pyiscsi_target.storage.images.snapshots import list_snapshots, snapshot_sizes, take_snapshot
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.disk_commands import done, refused
 from tests.support.servers.live import config_of, serving
@@ -42,7 +42,7 @@ def test_snapshots_survive_chmod(tmp_path, suffix, bits, is_old):
     os.truncate(tmp_path / f"data@unrelated{suffix}", 512)
     chmod_all(tmp_path, bits)
     served = open_image(image, read_only=False)
-    assert {one.name: one.size_bytes for one in list_snapshots(image)} == {
+    assert snapshot_sizes(list_snapshots(image)) == {
         "one": 4 << 20,
         "two": 4 << 20,
     }
