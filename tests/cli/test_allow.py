@@ -92,6 +92,23 @@ def test_entries_in_every_form_can_be_added_and_removed(config):
     assert admitted(config) == ["iqn.2026*"]
 
 
+@pytest.mark.parametrize(
+    "words", ["192.168.1.x", "192.168.1.0 255.255.255.0", f"config.tml {NODE_3}"]
+)
+def test_a_typo_allows_nobody(config, monkeypatch, words):
+    monkeypatch.chdir(config.parent)
+    assert CliRunner().invoke(main, ["allow", *words.split()]).exit_code == 2
+    assert config.read_text() == CONFIG
+
+
+@pytest.mark.parametrize("entry", [f"IQN:{NODE_3}", "dnsname:sql1.lab", "IPV6ADDRESS:2001:DB8::1"])
+def test_deny_undoes_allow_with_a_microsoft_id(config, entry):
+    assert invoke("allow", config, entry).exit_code == 0
+    assert len(admitted(config)) == 4
+    assert invoke("deny", config, entry).exit_code == 0
+    assert config.read_text() == CONFIG
+
+
 def test_one_of_several_targets_must_be_chosen(config):
     config.write_text(f'{CONFIG}[[targets."{OTHER_TARGET}".initiators]]\nname = "{NODE_1}"\n')
     refused = invoke("allow", config, NODE_3)

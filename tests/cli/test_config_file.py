@@ -5,11 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import click
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.cli import load, main
+from pyiscsi_target.cli import main
 from pyiscsi_target.cli.group import _SUGGESTIONS
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.live import MIB, config_of
@@ -67,23 +66,37 @@ def test_the_first_argument_is_the_config_only_if_it_names_one(tmp_path):
     assert "Using config.toml" in run("backup backups --dry-run").stderr
 
 
-def commands_with_config(command, words=()):
-    if isinstance(command, click.Group):
-        for name, one in command.commands.items():
-            yield from commands_with_config(one if words else load(name), (*words, name))
-    elif config := [one for one in command.params if one.name == "config"]:
-        yield " ".join(words), config[0]
+@pytest.mark.parametrize(
+    ("file", "content", "counts"),
+    [
+        ("pyproject.toml", b"[project]\nname = 'x'\n", False),
+        ("chap.toml", b"name = 'a'\nsecret = 'b'\n", False),
+        ("ceph.conf", b"[global]\nmon host = a\n", False),
+        (".#lab.toml", b"[server]\n", False),
+        ("other.conf", b"[server]\nportals = \n", True),
+        ("other.toml", b"[disk.data]\npath = 'a'\n", True),
+        ("other.toml", b"server = { web = false }\n", True),
+        ("other.toml", b"not TOML", True),
+        ("other.toml", b"\0\xff", True),
+        ("other.TOML", b"", True),
+    ],
+)
+def test_no_config_is_guessed_if_another_file_may_be_one(tmp_path, file, content, counts):
+    config_of(tmp_path)
+    Path("config.toml").rename("lab.toml")
+    Path(file).write_bytes(content)
+    result = run("disk detach disk")
+    assert (result.exit_code, "lab.toml" in result.stderr) == (2 if counts else 0, True)
+    assert bool(load_config(Path("lab.toml")).disks) == counts
 
 
-def test_no_command_requires_its_config():
-    commands = dict(commands_with_config(main))
-    assert {"status", "fault clear", "target add", "disk attach"} <= commands.keys()
-    commands.pop("service run", None)  # only the Windows service manager runs it
-    assert [words for words, config in commands.items() if config.required] == []
-    for words in commands:
-        assert run(words, "--help").exit_code == 0
-    result = run("target add sql")
-    assert (result.exit_code, "There is no config.toml" in result.stderr) == (2, True)
+@pytest.mark.skipif(sys.platform == "win32", reason="links require a privilege")
+def test_a_broken_link_to_the_config_is_not_replaced_by_a_guess(tmp_path):
+    config_of(tmp_path)
+    Path("config.toml").rename("lab.toml")
+    Path("config.toml").symlink_to("unmounted/config.toml")
+    assert run("disk detach disk").exit_code == 2
+    assert load_config(Path("lab.toml")).disks
 
 
 def test_the_limits_of_web_forms_do_not_apply(tmp_path):

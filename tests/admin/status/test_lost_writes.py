@@ -1,13 +1,17 @@
 """Hosts that may have lost writes are found after a power failure of the server, and only then."""
 
+import asyncio
+import json
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 
 import pytest
+from click.testing import CliRunner
 
 from pyiscsi_target.admin.status import lost_writes
 from pyiscsi_target.admin.status.lost_writes import DOCUMENT, REPORTED_S
+from pyiscsi_target.cli import main
 from pyiscsi_target.state.store import StateReader, StateStore
 from tests.admin.status.test_problems import problems, run
 from tests.support.protocol.peer import INITIATOR
@@ -61,6 +65,18 @@ async def test_a_host_that_goes_on_after_a_power_failure(start):
         assert "Cleared the lost-writes alert" in await run(problem)
         assert await problems(live) == []
         live.app.status.measure(0)
+
+
+@pytest.mark.parametrize("name", [INITIATOR.upper(), INITIATOR.partition(":")[2].title()])
+async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, name):
+    async with start("first", killed=True) as live:
+        await connect(live)
+    async with start("second") as live:
+        await connect(live)
+        words = ["reservations", str(tmp_path / "config.toml"), "--clear-lost", name, "--json"]
+        result = await asyncio.to_thread(CliRunner().invoke, main, words)
+        assert json.loads(result.stdout) == {"cleared": INITIATOR}
+        assert await problems(live) == []
 
 
 async def test_it_ends_after_a_day(start, monkeypatch):

@@ -1,0 +1,122 @@
+"""The image commands take the name of a disk, and sizes fit its block size."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from pyiscsi_target.cli import main
+from pyiscsi_target.config.load import load_config
+from tests.support.servers.live import MIB, config_of, serving
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def disk(words):
+    return CliRunner().invoke(main, ["disk", *words.split()])
+
+
+def done(words):
+    result = disk(f"{words} --json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def write_config(directory, **disks):
+    config_of(directory, disks=disks)
+    return (directory / "config.toml").rename(directory / "lab.toml")
+
+
+def test_a_name_selects_the_image_unless_a_file_has_that_name(tmp_path):
+    write_config(tmp_path, data={"path": "x.vhdx"})
+    done("create x.vhdx --size 4MiB")
+    image = str(tmp_path / "x.vhdx")
+    assert done("info data")["path"] == done("check data")["path"] == image
+    assert done("create child.vhdx --parent data")["parent"] == image
+    assert disk("info ./data").exit_code == disk("info dusk").exit_code == 1
+    Path("data").mkdir()
+    assert done("info data")["path"] == image
+    Path("data").rmdir()
+    Path("data").write_bytes(bytes(MIB))
+    assert done("info data")["size_bytes"] == MIB
+    assert done("info data --config lab.toml")["path"] == image
+
+
+def test_merge_by_name_reports_the_config_and_the_file_that_it_deletes(tmp_path):
+    (tmp_path / "base").mkdir()
+    done("create base/golden.vhdx --size 4MiB")
+    done("create x.vhdx --parent base/golden.vhdx")
+    write_config(tmp_path, data={"path": "x.vhdx", "differencing_of": "base/golden.vhdx"})
+    result = disk("merge data")
+    assert (result.exit_code, Path("x.vhdx").exists()) == (0, False)
+    assert "lab.toml" in result.stderr
+    assert "x.vhdx" in result.stderr
+
+
+def test_a_raw_disk_is_never_opened_as_the_format_of_its_extension(tmp_path):
+    write_config(
+        tmp_path, data={"path": "x.vhdx", "format": "raw"}, ram={"path": "ram:", "size": MIB}
+    )
+    done("create x.vhdx --size 4MiB")
+    content = Path("x.vhdx").read_bytes()
+    assert done("info data")["format"] == "raw"
+    for words in ("compact data", "repair data", "merge data", "info ram"):
+        assert disk(words).exit_code == 2
+    assert Path("x.vhdx").read_bytes() == content
+
+
+async def test_info_shows_the_size_of_a_disk_that_is_being_served(tmp_path):
+    disks = {"data": {"path": "x.vhdx", "size": 4 * MIB}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        info = await asyncio.to_thread(done, "info data")
+        assert (await asyncio.to_thread(disk, "info data")).exit_code == 0
+    assert (info["format"], info["size_bytes"], info["in_use"]) == ("vhdx", 4 * MIB, True)
+    assert info.keys() == {*done("info data"), "in_use"}
+
+
+def test_a_lost_file_is_restored_rather_than_a_disk_of_the_same_name(tmp_path):
+    write_config(tmp_path, data={"path": "data.img"})
+    for file in ("data.img", "data"):
+        Path(file).write_bytes(b"a" * MIB)
+        done(f"snapshot monday {file}")
+    Path("data").unlink()
+    Path("data.img").write_bytes(b"b" * MIB)
+    assert done("restore monday data")["config"] is None
+    assert (Path("data").read_bytes()[:1], Path("data.img").read_bytes()[:1]) == (b"a", b"b")
+
+
+def test_a_snapshot_may_still_be_named_like_the_config(tmp_path):
+    write_config(tmp_path, a={"path": "a.img"}, b={"path": "b.img"})
+    for file in ("a.img", "b.img"):
+        Path(file).write_bytes(bytes(MIB))
+    for words in ("lab.toml a b", "lab.toml monday a b"):
+        result = done(f"snapshot {words}")
+        assert (result["snapshot"], result["disks"]) == (words.split()[-3], ["a", "b"])
+
+
+# 50 GB is a multiple of 512 but not of 4096, so it is rounded up to whole MiB.
+ROUNDED = -(-50 * 10**9 // MIB) * MIB
+
+
+@pytest.mark.parametrize("file", ["x.vhdx", "x.img"])
+async def test_a_decimal_size_is_rounded_to_4096_byte_blocks(tmp_path, file):
+    disks = {"data": {"path": file, "size": 4 * MIB, "block_size": 4096}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path):
+        assert (await asyncio.to_thread(done, "resize data 50GB"))["size_bytes"] == ROUNDED
+    assert done("info data")["size_bytes"] == ROUNDED
+    assert load_config(Path("config.toml")).disks["data"].size_bytes == ROUNDED
+
+
+def test_a_decimal_size_is_rounded_to_the_sectors_of_an_image_file():
+    done("create a.vhdx --size 50GB --sector-size 4096")
+    done("create b.vhdx --size 4MiB --sector-size 4096")
+    done("create c.vhdx --size 50GB --parent b.vhdx")
+    done("create d.vhdx --size 4MiB --sector-size 4096")
+    assert disk(f"resize d.vhdx {50 * 10**9}").exit_code == 1  # a byte count is never rounded
+    done("resize d.vhdx 50GB")
+    assert {done(f"info {name}.vhdx")["size_bytes"] for name in "acd"} == {ROUNDED}
