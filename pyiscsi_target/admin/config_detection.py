@@ -22,11 +22,9 @@ from ..util.user_text import TextFileError, decode_text
 
 SUFFIX = ".toml"
 CONFIG_SUFFIXES = (SUFFIX, ".conf", ".cfg", ".config")
-# Also matches misspelled tables, such as [disk.data] and [Targets."iqn..."].
-_CONFIG_TABLE = re.compile(
-    r"""^[\s\["']*(server|disks?|gateways?|targets|target\W+(iqn|eui|naa))\b["'\s]*[\].]""",
-    re.IGNORECASE | re.MULTILINE,
-)
+# The tables of a config, including misspellings such as [disk.data] and [Targets."iqn..."].
+_TABLES = "|".join(f"{name.removesuffix('s')}s?" for name in Config.model_fields)
+_TABLE_HEADER = re.compile(rf"^[ \t]*\[\[? *({_TABLES})\s*[\].]", re.IGNORECASE | re.MULTILINE)
 
 
 def is_config(path: Path) -> bool:
@@ -72,14 +70,14 @@ def _may_be_config(path: Path) -> bool:
     is_toml = path.suffix.lower() == SUFFIX
     if os.path.exists(path) and not os.path.isfile(path):
         return False
+    text = ""
     try:
         text = decode_text(read_content(path))
-        if _CONFIG_TABLE.search(text):
-            return is_config(path)
         keys = tomllib.loads(text).keys()
     except (OSError, TextFileError, ValueError, RecursionError):
-        return is_toml
-    return is_toml and (not keys or not keys.isdisjoint(Config.model_fields))
+        return is_toml or (bool(_TABLE_HEADER.search(text)) and is_config(path))
+    has_table = any(re.fullmatch(_TABLES, key, re.IGNORECASE) for key in keys)
+    return (has_table and is_config(path)) or (is_toml and not keys)
 
 
 def configs_with(images: Sequence[Path]) -> Iterator[tuple[Path, Config]]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 from click.shell_completion import CompletionItem
 
+from ..admin.config_detection import CONFIG_SUFFIXES
 from ..admin.inventory import named_initiators
 from ..admin.names import short_names
 from ..config.load import load_config
@@ -27,6 +28,9 @@ Completer = Callable[[click.Context, click.Parameter, str], list[CompletionItem]
 def _config(context: click.Context) -> tuple[Config, Path]:
     """Return the command's config and its directory. The config is empty if it cannot be read."""
     given = context.params.get("config")
+    # click leaves the arguments unparsed while an option lacks its value.
+    if context.args and context.args[0].lower().endswith(CONFIG_SUFFIXES):
+        given = Path(context.args[0])
     path = given if isinstance(given, Path) else given_config(context, None) or find_config()
     if path is not None and os.path.isfile(path):  # reading a pipe would consume it
         with suppress(ExpectedError):
@@ -78,11 +82,11 @@ def snapshots(
 ) -> list[CompletionItem]:
     """Complete the snapshots of DISK if it has been typed already, and otherwise of all disks."""
     config, directory = _config(context)
-    typed = context.params.get("disk")
+    typed = next((word for word in context.args if word in config.disks), None)
     names: set[str] = set()
     for name, disk in config.disks.items():
         image = image_path(disk.path, directory)
-        if image is not None and (name == typed or not isinstance(typed, str)):
+        if image is not None and typed in (None, name):
             with suppress(ExpectedError, OSError):
                 names.update(one.name for one in list_snapshots(Path(os.path.realpath(image))))
     return _matching(sorted(names), incomplete)

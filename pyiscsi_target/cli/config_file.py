@@ -110,7 +110,7 @@ def config_for_disks(disks: Sequence[str]) -> Path | None:
     if paths and not paths.issubset(_default_disks()):
         return None
     if found != [DEFAULT_CONFIG] and any(map(_has_snapshots, disks)):
-        return None  # a lost image, which can be restored
+        return None  # a lost image, whose snapshots can still be listed
     return default_config()
 
 

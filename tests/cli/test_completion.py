@@ -56,6 +56,7 @@ def complete(line):
         ("disk restore ", ["friday", "monday"]),
         ("disk restore monday logs d", ["data", "data.img"]),
         ("disk clone logs copy --snapshot ", ["friday"]),
+        ("fault add b/config.toml --disk ", ["disk"]),
         ("target remove ", ["disks"]),
         ("target remove iqn", [TARGET]),
         ("deny ", ["node1"]),

@@ -69,7 +69,7 @@ def test_the_first_argument_is_the_config_only_if_it_names_one(tmp_path):
 @pytest.mark.parametrize(
     ("file", "content", "counts"),
     [
-        ("pyproject.toml", b"[project]\nname = 'x'\n", False),
+        ("pyproject.toml", b"[tool.x]\nfiles = [\n  'server.py',\n]\n", False),
         ("chap.toml", b"name = 'a'\nsecret = 'b'\n", False),
         ("ceph.conf", b"[global]\nmon host = a\n", False),
         (".#lab.toml", b"[server]\n", False),

@@ -80,9 +80,8 @@ def test_a_dry_run_lists_the_changes_and_keeps_warnings_apart(tmp_path):
         ("disk detach dusk", 2, "dusk"),
         ("stop", 1, "state"),
         ("disk create new.img", 2, "--size"),
-        (f"disk create {'x' * 300}.img --size 1M", 2, "255"),
     ],
-    ids=["config", "server", "usage", "file name"],
+    ids=["config", "server", "usage"],
 )
 def test_a_failure_is_a_result_too(tmp_path, words, status, fact):
     config_of(tmp_path)

@@ -76,18 +76,19 @@ async def test_info_shows_the_size_of_a_disk_that_is_being_served(tmp_path):
         info = await asyncio.to_thread(done, "info data")
         assert (await asyncio.to_thread(disk, "info data")).exit_code == 0
     assert (info["format"], info["size_bytes"], info["in_use"]) == ("vhdx", 4 * MIB, True)
-    assert info.keys() == {*done("info data"), "in_use"}
+    assert info.keys() == {*await asyncio.to_thread(done, "info data"), "in_use"}
 
 
-def test_a_lost_file_is_restored_rather_than_a_disk_of_the_same_name(tmp_path):
+def test_a_lost_file_with_snapshots_is_not_taken_for_a_disk_of_the_same_name(tmp_path):
     write_config(tmp_path, data={"path": "data.img"})
     for file in ("data.img", "data"):
         Path(file).write_bytes(b"a" * MIB)
-        done(f"snapshot monday {file}")
+        assert done(f"snapshot monday {file}")["config"] is None
     Path("data").unlink()
     Path("data.img").write_bytes(b"b" * MIB)
-    assert done("restore monday data")["config"] is None
-    assert (Path("data").read_bytes()[:1], Path("data.img").read_bytes()[:1]) == (b"a", b"b")
+    assert "data@monday" in [Path(one["path"]).name for one in done("snapshots data")["data"]]
+    assert disk("restore monday data").exit_code == 1
+    assert Path("data.img").read_bytes() == b"b" * MIB
 
 
 def test_a_snapshot_may_still_be_named_like_the_config(tmp_path):
@@ -99,8 +100,8 @@ def test_a_snapshot_may_still_be_named_like_the_config(tmp_path):
         assert (result["snapshot"], result["disks"]) == (words.split()[-3], ["a", "b"])
 
 
-# 50 GB is a multiple of 512 but not of 4096, so it is rounded up to whole MiB.
-ROUNDED = -(-50 * 10**9 // MIB) * MIB
+# 50 GB is a multiple of 512 but not of 4096.
+ROUNDED = 50_000_003_072
 
 
 @pytest.mark.parametrize("file", ["x.vhdx", "x.img"])
@@ -108,7 +109,7 @@ async def test_a_decimal_size_is_rounded_to_4096_byte_blocks(tmp_path, file):
     disks = {"data": {"path": file, "size": 4 * MIB, "block_size": 4096}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path):
         assert (await asyncio.to_thread(done, "resize data 50GB"))["size_bytes"] == ROUNDED
-    assert done("info data")["size_bytes"] == ROUNDED
+    assert (await asyncio.to_thread(done, "info data"))["size_bytes"] == ROUNDED
     assert load_config(Path("config.toml")).disks["data"].size_bytes == ROUNDED
 
 
