@@ -32,7 +32,7 @@ def invoke(command, config, *options, answer=None):
     return CliRunner().invoke(main, [command, str(config), *options], input=answer)
 
 
-def admitted(config, target=TARGET):
+def allowed(config, target=TARGET):
     return [str(rule) for rule in load_config(config).targets[target].initiators]
 
 
@@ -46,7 +46,7 @@ def config(tmp_path):
 # Without a server
 
 
-def test_a_node_is_admitted_and_denied(config):
+def test_deny_undoes_allow(config):
     done = invoke("allow", config, NODE_3.upper())
     assert (done.exit_code, done.stdout) == (
         0,
@@ -57,18 +57,18 @@ def test_a_node_is_admitted_and_denied(config):
     assert config.read_text() == CONFIG
 
 
-def test_admitting_a_node_again_changes_nothing(config):
+def test_allowing_a_node_again_changes_nothing(config):
     assert not invoke("allow", config, NODE_1).exit_code
     assert config.read_text() == CONFIG
 
 
 def test_names_are_taken_as_people_copy_them(config):
     assert not invoke("allow", config, f" InitiatorName={NODE_3},").exit_code
-    assert admitted(config)[-1] == NODE_3
+    assert allowed(config)[-1] == NODE_3
     assert not invoke("deny", config, f"'{NODE_3}'\n").exit_code
     assert config.read_text() == CONFIG
     assert not invoke("allow", config, f"{NODE_2},{NODE_3}").exit_code
-    assert admitted(config)[-2:] == [NODE_2, NODE_3]
+    assert allowed(config)[-2:] == [NODE_2, NODE_3]
     swapped = CliRunner().invoke(main, ["allow", NODE_3, str(config)])
     assert f"{NODE_3} is an iSCSI name; specify the config before it" in swapped.stderr
 
@@ -76,7 +76,7 @@ def test_names_are_taken_as_people_copy_them(config):
 def test_deny_removes_an_entry_as_it_is_written(config):
     for entry in (NODE_2, "192.0.2.7"):
         assert not invoke("deny", config, entry).exit_code
-    assert admitted(config) == [NODE_1]
+    assert allowed(config) == [NODE_1]
     refused = invoke("deny", config, "192.0.2.7")
     assert refused.exit_code == 2
     assert f"has no entry '192.0.2.7'; its entries are: {NODE_1}" in refused.stderr
@@ -85,11 +85,11 @@ def test_deny_removes_an_entry_as_it_is_written(config):
 def test_entries_in_every_form_can_be_added_and_removed(config):
     config.write_text(f'[[targets."{TARGET}".initiators]]\nname = "iqn.2026-11.example.test:*"\n')
     assert not invoke("allow", config, "192.0.2.0/24", "sql1.lab.example", NODE_1).exit_code
-    assert admitted(config)[1:] == ["192.0.2.0/24", "iqn.1991-05.com.microsoft:sql1.lab.example"]
+    assert allowed(config)[1:] == ["192.0.2.0/24", "iqn.1991-05.com.microsoft:sql1.lab.example"]
     config.write_text(f'[targets."{TARGET}"]\ninitiators = ["iqn.2026* eui.*", "{NODE_1}"]\n')
     assert "'iqn.2026*' still allows" in invoke("deny", config, "node1").stderr
     assert not invoke("deny", config, "eui.*").exit_code
-    assert admitted(config) == ["iqn.2026*"]
+    assert allowed(config) == ["iqn.2026*"]
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_typo_allows_nobody(config, monkeypatch, words):
 @pytest.mark.parametrize("entry", [f"IQN:{NODE_3}", "dnsname:sql1.lab", "IPV6ADDRESS:2001:DB8::1"])
 def test_deny_undoes_allow_with_a_microsoft_id(config, entry):
     assert invoke("allow", config, entry).exit_code == 0
-    assert len(admitted(config)) == 4
+    assert len(allowed(config)) == 4
     assert invoke("deny", config, entry).exit_code == 0
     assert config.read_text() == CONFIG
 
@@ -114,8 +114,8 @@ def test_one_of_several_targets_must_be_chosen(config):
     refused = invoke("allow", config, NODE_3)
     assert "choose one with --target" in refused.stderr
     assert not invoke("allow", config, NODE_3, "--target", OTHER_TARGET).exit_code
-    assert admitted(config, OTHER_TARGET) == [NODE_1, NODE_3]
-    assert NODE_3 not in admitted(config)
+    assert allowed(config, OTHER_TARGET) == [NODE_1, NODE_3]
+    assert NODE_3 not in allowed(config)
 
 
 # With a server
@@ -131,7 +131,7 @@ async def discover(live, initiator):
     return await peer.discover()
 
 
-async def test_the_initiator_that_was_refused_last_is_admitted(tmp_path):
+async def test_last_allows_the_most_recently_denied_initiator(tmp_path):
     path = tmp_path / "config.toml"
     targets = {TARGET: {"initiators": [NODE_1]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
@@ -144,12 +144,12 @@ async def test_the_initiator_that_was_refused_last_is_admitted(tmp_path):
         asked = await command("allow", path, "--last", answer="n\n")
         assert asked.exit_code == 1
         assert f"{NODE_3} at 127.0.0.1 was denied" in asked.stderr
-        assert admitted(path) == [NODE_1]
+        assert allowed(path) == [NODE_1]
 
         for answer, options in (("y\n", ["--last"]), (None, ["--last", "--yes"])):
             done = await command("allow", path, *options, answer=answer)
             assert not done.exit_code, done.output
-        assert admitted(path) == [NODE_1, NODE_3, NODE_2]
+        assert allowed(path) == [NODE_1, NODE_3, NODE_2]
         listed = json.loads((await command("allow", path, "--json")).stdout)
         assert [(one["initiator"], one["admitted"]) for one in listed] == [
             (NODE_2, True),
@@ -160,7 +160,7 @@ async def test_the_initiator_that_was_refused_last_is_admitted(tmp_path):
         assert NODE_3 not in (await command("allow", path)).stdout
 
 
-async def test_a_missing_password_is_named(tmp_path):
+async def test_last_reports_a_missing_chap_secret(tmp_path):
     """The node is admitted, so `allow --last` cannot help, and has to say what does."""
     path, secret = tmp_path / "config.toml", tmp_path / "secret"
     secret.write_text("a-good-secret")

@@ -37,7 +37,9 @@ def test_a_config_loads(written, tmp_path):
 
 
 @pytest.mark.parametrize("written", COMMANDS, ids=_name)
-def test_the_commands_of_the_documentation_are_understood(written, monkeypatch):
+def test_the_commands_of_the_documentation_are_understood(written, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "config.toml").touch()  # as in the manual, for commands that omit it
     understood = []
     monkeypatch.setattr(click.Command, "invoke", lambda command, _: understood.append(command.name))
     for line in written.read_text().splitlines():

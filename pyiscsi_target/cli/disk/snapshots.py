@@ -10,7 +10,8 @@ from ...admin.actions.snapshots import images_with_snapshots
 from ...admin.control import Json
 from ...config.values import format_size
 from ...log import iso_time
-from ...storage.images.snapshots import Snapshot, list_snapshots
+from ...storage.images.neighbors import Neighbors
+from ...storage.images.snapshots import Snapshot, list_snapshots, mapped_errors, snapshot_sizes
 from .. import completion
 from ..config_file import config_for_disks, image_config_argument
 from ..output import echo, echo_json, json_option, local_time, print_table
@@ -27,7 +28,8 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
     config = config or config_for_disks(disks)
     context = ImageFiles(Path(), names=disks) if config is None else ActionContext(config)
     images = images_with_snapshots(context.load(), context.file, disks)
-    found = {disk: [_describe(one) for one in list_snapshots(images[disk])] for disk in disks}
+    neighbors = Neighbors()
+    found = {disk: _describe_all(images[disk], neighbors) for disk in disks}
     if as_json:
         echo_json(found)
         return
@@ -50,13 +52,20 @@ def snapshots(disks: tuple[str, ...], config: Path | None, as_json: bool) -> Non
             echo(f"{disk}: no snapshots")
 
 
-def _describe(snapshot: Snapshot) -> Json:
+def _describe_all(image: Path, neighbors: Neighbors) -> list[Json]:
+    with mapped_errors(image.parent):
+        found = list_snapshots(image, entries=neighbors.named_like_snapshots(image))
+    sizes = snapshot_sizes(found)
+    return [_describe(one, sizes.get(one.name)) for one in found]
+
+
+def _describe(snapshot: Snapshot, size_bytes: int | None) -> Json:
     return {
         "name": snapshot.name,
         "path": str(snapshot.path),
         "taken": iso_time(snapshot.taken_s),
         "taken_s": snapshot.taken_s,
-        "size_bytes": snapshot.size_bytes,
+        "size_bytes": size_bytes,
         "file_bytes": snapshot.file_bytes,
         "whole": snapshot.is_intact,
     }

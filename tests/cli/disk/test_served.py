@@ -14,7 +14,7 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image, format_of
-from pyiscsi_target.storage.file.lock import lock_image
+from pyiscsi_target.storage.file.os_lock import lock_image
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.open import open_image
 from tests.support.frontends.disk_commands import done
