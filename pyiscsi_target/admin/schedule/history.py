@@ -32,7 +32,7 @@ class JobHistory(BaseModel):
     since_s: float
     """The job is due at the first scheduled time after this."""
     is_started: bool = False
-    """A run has begun but not finished, so it is repeated if the server stops."""
+    """The last run has not finished: it is in progress, or the server stopped during it."""
     last_run_s: float | None = None
     verified_s: float | None = None
     error: str | None = None

@@ -39,6 +39,7 @@ SETTLE_S = 300.0  # after a start or a failover, so that hosts can boot and driv
 CLOCK_CHECK_S = 60.0  # timers do not follow a clock that is set, or a machine that was suspended
 _SAVE_TIMEOUT_S = 2.0  # a hung state directory must not delay the shutdown
 _MAX_TEXT, _MAX_LINES = 600, 20  # of a stored result
+_RUN_AGAIN = "Fix the cause, and run the job again:"
 
 _log = logging.getLogger(__name__)
 
@@ -74,6 +75,8 @@ class Scheduler:
     async def start(self, store: StateStore) -> None:
         """Load the histories, and run jobs until `stop`."""
         self._histories = self._saved = await run_in_thread(partial(load_histories, store))
+        for name in [name for name, history in self._histories.items() if history.is_started]:
+            self._change(name, error="the server stopped before it had finished")
         self._store = store
         self.update()
         self._tasks.start(periodically(self._tick, self._pause_s, wake=self._wake))
@@ -107,22 +110,23 @@ class Scheduler:
             return
         job = jobs.get(running.name)
         # The run must not go on to delete backups that the new settings would keep.
-        if job is None or (job.destination, job.keep) != (
-            running.job.destination,
-            running.job.keep,
+        if (
+            job is None
+            or job.destination != running.job.destination
+            or job.keep != running.job.keep
         ):
             running.task.cancel()
             self._finish(RunResult(errors=["it was stopped, because the job was changed"]))
 
     def _due_s(self) -> dict[str, float]:
         """Return when each job runs next. A time in the past means that the job is waiting."""
-        if self._active_since_s is None:
+        if not self._is_active():
             return {}
-        due_s = {}
+        due_s, active_s = {}, time.time() if self._active_since_s is None else self._active_since_s
         for name, job, history in self._jobs():
             due_s[name] = next_time_s(job, history.since_s)
-            if due_s[name] <= self._active_since_s:  # it was missed while the server was down
-                due_s[name] = self._active_since_s + SETTLE_S
+            if due_s[name] <= active_s:  # it was missed while the server was down
+                due_s[name] = active_s + SETTLE_S
         return due_s
 
     def _jobs(self) -> Iterator[tuple[str, BackupJobConfig, JobHistory]]:
@@ -160,11 +164,10 @@ class Scheduler:
 
     def _begin(self, name: str) -> _Running:
         job, history, now_s = self._config().backup_jobs[name], self._histories[name], time.time()
-        if history.is_started:
-            # A run is repeated only once, in case it is what makes the server crash.
-            self._change(name, since_s=now_s, is_started=False, error="it was interrupted")
-        else:
-            self._change(name, is_started=True)
+        # An interrupted run is repeated only once, in case it is what makes the server crash.
+        self._change(
+            name, is_started=True, since_s=now_s if history.is_started else history.since_s
+        )
         log_event(_log, logging.INFO, "backup_job_started", job=name, destination=job.destination)
         task = self._tasks.start(self._run(job, verify=is_verification_due(job, history, now_s)))
         self._running = _Running(name, job, now_s, task, asyncio.get_running_loop().create_future())
@@ -266,12 +269,9 @@ class Scheduler:
                 found[folder] = Problem("backup_late", text, remedy, cause=folder)
             elif history.error is not None:
                 text = f"{about} failed: {history.error.removesuffix('.')}."
-                remedy = "Fix the cause, and run the job again:"
-                found[folder] = Problem("backup_failed", text, remedy, again, cause=folder)
+                found[folder] = Problem("backup_failed", text, _RUN_AGAIN, again, cause=folder)
             elif other is not None and other.kind != "backup_late":  # that one guesses the schedule
-                found[folder] = replace(
-                    other, remedy="Fix the cause, and run the job:", command=again
-                )
+                found[folder] = replace(other, remedy=_RUN_AGAIN, command=again)
         return [*found.values()]
 
 

@@ -5,15 +5,16 @@ import os
 import signal
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.backup.destination import locked
+from pyiscsi_target.backup.destination import backups_in, locked
 from pyiscsi_target.cli import main
+from tests.support.ceph.pair import ACTIVE, Pair
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.server import Setup, serve_command, serving
 from tests.support.system.clock import FakeClock
@@ -24,9 +25,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 SETUP = Setup({"data": {"path": "data.img", "size": "8 MiB"}})
 
 
-def run(*words):
+def run(*words, status=0):
     result = CliRunner().invoke(main, [*map(str, words)])
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == status, result.output
     return result.stdout
 
 
@@ -107,3 +108,22 @@ def test_killed_job_raises_an_alert_that_survives_a_restart(tmp_path):
     with child(serve_command(tmp_path / "config.toml")) as process:
         process.wait_for_line(r"event=ready\b")
         assert alerts(tmp_path) == ["backup_failed"]
+
+
+def test_job_moves_to_the_gateway_that_becomes_active(ceph, tmp_path):
+    def has_next_run(gateway):
+        (job,) = json.loads(run("status", pair.config(gateway), "--json"))["backup_jobs"]
+        return job["next_run"] is not None
+
+    with ExitStack() as closing:
+        pair = Pair(ceph, tmp_path, closing)
+        pair.tables["backup_jobs.nightly"] = {"destination": tmp_path / "backups"}
+        active, standby = pair.start_both()
+        assert (has_next_run("a"), has_next_run("b")) == (True, False)
+        run("schedule", "run", pair.config("b"), "nightly", status=1)
+        run("schedule", "run", pair.config("a"), "nightly")
+        active.stop()
+        standby.wait_for_line(ACTIVE)
+        assert has_next_run("b")
+        run("schedule", "run", pair.config("b"), "nightly")
+    assert len(backups_in(tmp_path / "backups")) == 2

@@ -195,8 +195,9 @@ async def test_only_the_active_gateway_runs_jobs(server):
     await server.run_until("01-04 11:00")
     assert server.scheduler.report()[0]["next_run"] is None
     server.is_active = True
+    assert server.scheduler.report()[0]["next_run"] is not None
     await server.run_until("01-05 12:00")
-    assert server.runs == ["a 01-04 12:05 CET", "a 01-05 03:00 CET"]
+    assert server.runs == ["a 01-04 11:10 CET", "a 01-05 03:00 CET"]
 
 
 async def test_jobs_follow_a_reload_and_no_timer_runs_without_jobs(server):
