@@ -10,6 +10,12 @@ from tests.support.servers.server import Setup, toml_document
 from tests.support.system.process import run_tool
 
 
+def verify_command(*units):
+    if not os.path.isdir("/run/systemd") and os.geteuid() != 0:
+        pytest.skip("systemd-analyze needs root to create /run/systemd")
+    return ["systemd-analyze", "verify", *units]
+
+
 def test_systemd_accepts_the_unit_whatever_the_name_of_the_folder(tmp_path):
     folder, other, saved = (tmp_path / name for name in ('my 100% "lab"', "other", "saved"))
     folder.mkdir()
@@ -26,7 +32,7 @@ def test_systemd_accepts_the_unit_whatever_the_name_of_the_folder(tmp_path):
     assert f" -{other} -{saved}\n" in result.output
     unit = tmp_path / "test.service"
     unit.write_text(result.output)
-    done = run_tool(["systemd-analyze", "verify", unit])
+    done = run_tool(verify_command(unit))
     assert done.stdout + done.stderr == ""
 
 
@@ -63,7 +69,7 @@ class Host:
         service = self.units / "pyiscsi-target.service"
         service.write_text(result.output)
         env = {"SYSTEMD_UNIT_PATH": f"{self.units}:"}
-        verify = ["systemd-analyze", "verify", service, self.units / "iscsid.service"]
+        verify = verify_command(service, self.units / "iscsid.service")
         done = run_tool(verify, env=os.environ | env)
         assert done.stdout + done.stderr == ""
         return result.output

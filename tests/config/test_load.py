@@ -141,7 +141,8 @@ def test_mistakes_about_the_web_page(tmp_path, line, expected):
 
 def test_all_mistakes_are_reported_at_once(tmp_path):
     assert mistakes(tmp_path, MISTAKES) == [
-        "1: bogus: is not a known key; valid keys here: server, disks, targets, gateways",
+        "1: bogus: is not a known key; valid keys here: server, disks, targets, gateways, "
+        "backup_jobs",
         '3: server.portals[1]: has an IPv6 address without brackets ("::1:3260"); '
         "write it like '[::1]:3260'",
         "4: server.state_dirr: is not a known key; did you mean 'state_dir'?",
