@@ -33,7 +33,7 @@ from ...disks.identities import seeds_of
 from ...disks.images import DOCUMENT
 from ...disks.restore_marker import delete_marker
 from ...server.reload.change import Detail, Difference, Predicate
-from ...state.store import StateReader
+from ...state.store import StateError, StateReader, StateStore, require_state_dir
 from ...storage.base import ImageKind
 from ...storage.create import ImageFormat, NewImage, require_possible
 from ...storage.file.new_file import new_file
@@ -381,7 +381,11 @@ class RestoreDisk(Action):
     def _overwrite(
         self, context: ActionContext, config: Config, chosen: Content, size_bytes: int
     ) -> None:
-        request = self._request(chosen.image)
+        request, state_dir = self._request(chosen.image), config.server.state_dir
+        if not state_dir.is_dir():  # the next server must find the marker of an interrupted restore
+            with suppress(StateError):  # no server would start with this directory either
+                require_state_dir(state_dir, folder_of(context.file))
+                StateStore(state_dir).close()
         with ExitStack() as stack:
             # This block locks the config, so it ends before the transfer.
             with sizes_in_config(context.file, config, {self.disk: size_bytes}):

@@ -5,14 +5,17 @@ import shutil
 import socket
 
 import pytest
+from click.testing import CliRunner
 
 from pyiscsi_target.admin.actions import backups
 from pyiscsi_target.admin.control import ask, asking
 from pyiscsi_target.admin.offline import ask_for_data
+from pyiscsi_target.cli import main
 from pyiscsi_target.client import cdbs
 from pyiscsi_target.config.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks import restore_marker
+from pyiscsi_target.util.errors import ExpectedError
 from tests.support.storage.backups import SIZE, Lab, flip_bit, read_image, run
 from tests.support.storage.images import MIB
 
@@ -158,7 +161,7 @@ def interrupt_restore(lab):
 
 def can_be_opened(lab, disk="a"):
     command = "backup", lab.config, lab.destination, "--disk", disk, "--dry-run"
-    return "interrupted" not in run(*command, status=None)
+    return CliRunner().invoke(main, [*map(str, command)], catch_exceptions=False).exit_code == 0
 
 
 @pytest.mark.parametrize("is_from_older_version", [False, True])
@@ -230,3 +233,13 @@ def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
     monkeypatch.setattr(backups, "_send", edit_and_send)
     restore(lab)
     assert sizes == [2 * MIB]
+
+
+def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab, monkeypatch):
+    def fail(*_):
+        raise ExpectedError("the drive was unplugged")
+
+    shutil.rmtree(lab.state_dir)
+    monkeypatch.setattr(backups, "_send", fail)
+    restore(lab, status=1)
+    assert not can_be_opened(lab)
