@@ -1,6 +1,7 @@
 """The test tiers, the event loop, missing tools, and the fixtures that all directories share."""
 
 import gc
+import os
 from collections import Counter
 
 import pytest
@@ -22,6 +23,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    os.environ.pop("PYISCSI_TARGET_CONFIG", None)  # it may name a real server
     settings.load_profile("quick" if "not slow" in config.option.markexpr else "thorough")
 
 

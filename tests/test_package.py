@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-import tarfile
 import zipfile
 from email import message_from_bytes
 
@@ -11,6 +10,7 @@ import pytest
 
 from pyiscsi_target.version import NEXT, find_version
 from tests.support.servers.server import ROOT
+from tests.support.system.archives import unpack
 from tests.support.system.process import run_tool
 
 IDENTITY = ["-c", "user.name=lab", "-c", "user.email=lab@example.test"]
@@ -33,8 +33,7 @@ def archive(tmp_path_factory):
     """The source without git, as a person downloads it."""
     folder = tmp_path_factory.mktemp("source")
     run_tool(["git", "-C", ROOT, "archive", "HEAD", "-o", folder / "source.tar"])
-    with tarfile.open(folder / "source.tar") as tar:
-        tar.extractall(folder / "source", filter="data")
+    unpack(folder / "source.tar", folder / "source")
     return folder / "source"
 
 

@@ -20,7 +20,7 @@ from tests.support.frontends.commands import succeeds
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import ROOT, TARGET
-from tests.support.system.process import run_tool
+from tests.support.system.process import run_tool, tool
 
 OTHER = INITIATOR + "x"
 ALERTS, DASHBOARD = ROOT / "configs/alerts.yml", ROOT / "configs/grafana.json"
@@ -104,7 +104,7 @@ async def test_the_labels_of_the_address_metrics(live):
 async def test_the_format(live, tmp_path):
     path = tmp_path / "metrics.txt"
     path.write_text(await scrape(live), encoding="utf-8")
-    run_tool(["sh", "-c", 'promtool check metrics <"$0"', path])
+    run_tool(["sh", "-c", '"$0" check metrics <"$1"', tool("promtool"), path])
 
 
 def queries():

@@ -7,7 +7,6 @@ import os
 import re
 import signal
 import sys
-import tarfile
 from itertools import count
 
 import pytest
@@ -30,6 +29,7 @@ from tests.support.ceph.cluster import running_ceph
 from tests.support.ceph.pair import ACTIVE, STANDBY, Pair, block, write_until_lost
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.server import ROOT, TARGET
+from tests.support.system.archives import unpack
 from tests.support.system.clock import FakeClock
 from tests.support.system.process import run_tool
 
@@ -218,8 +218,7 @@ async def test_gateways_of_two_versions(pair, tmp_path):
     made = run_tool(["git", "-C", ROOT, "archive", f"--output={archive}", RELEASE], check=False)
     if made.returncode:
         pytest.skip(f"this clone does not have the released commit {RELEASE}")
-    with tarfile.open(archive) as files:
-        files.extractall(release, filter="data")
+    unpack(archive, release)
     old = pair.start("a", source=release)
     old.wait_for_line(ACTIVE)
     new = pair.start("b")

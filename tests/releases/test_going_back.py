@@ -1,16 +1,17 @@
 """What this version has stored opens with the release before it: users can go back."""
 
 import asyncio
-import io
 import json
 import subprocess
 import sys
-import tarfile
+import tempfile
+from pathlib import Path
 
 import pytest
 
 from tests.releases.served import look, record
 from tests.support.servers.server import ROOT, portals_of
+from tests.support.system.archives import unpack
 from tests.support.system.process import child
 
 BEFORE = "e1dec89"
@@ -23,8 +24,9 @@ def source_of(release, folder):
         archive = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"commit {release} is not here: this needs git and a clone with its history")
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(folder, filter="data")
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(archive)
+        unpack(Path(file.name), folder)
     return folder
 
 
@@ -33,8 +35,7 @@ def test_hosts_see_the_same_disks(tmp_path):
     source = source_of(BEFORE, tmp_path / "source")
     record(ROOT, tmp_path)
     folder = tmp_path / "served"
-    with tarfile.open(tmp_path / "served.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+    unpack(tmp_path / "served.tar.xz", folder)
     command = [sys.executable, "-m", "pyiscsi_target", "serve", folder / "config.toml"]
     with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as server:
         server.wait_for_line(r"event=ready\b")

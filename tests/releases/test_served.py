@@ -2,7 +2,6 @@
 
 import json
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.releases.served import look
 from tests.support.servers.live import serving
+from tests.support.system.archives import unpack
 from tests.support.system.process import run_tool
 
 RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/served.tar.xz"))
@@ -33,8 +33,7 @@ async def _assert_same_disks(release, folder):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 async def test_hosts_see_the_same_disks(release, tmp_path):
-    with tarfile.open(release / "served.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(release / "served.tar.xz", tmp_path)
     for _ in "a start", "another one":
         await _assert_same_disks(release, tmp_path)
     assert [it.name for it in list_snapshots(tmp_path / "disks/dynamic.vhdx")] == ["before"]
@@ -44,7 +43,6 @@ async def test_hosts_see_the_same_disks(release, tmp_path):
 @pytest.mark.parametrize("release", WITH_BACKUP, ids=lambda folder: folder.name)
 async def test_a_backup_restores_the_same_disks(release, tmp_path):
     backups, restored = tmp_path / "backups", tmp_path / "restored"
-    with tarfile.open(release / "backup.tar.xz") as archive:
-        archive.extractall(backups, filter="data")
+    unpack(release / "backup.tar.xz", backups)
     run_tool([sys.executable, "-m", "pyiscsi_target", "restore", "--yes", backups, restored])
     await _assert_same_disks(release, restored)

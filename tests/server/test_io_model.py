@@ -102,7 +102,17 @@ async def run_node(peer, model, source, image, commands):
             checks.pop(tag)(done.data)
 
 
-@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    ("name", "commands"),
+    [
+        ("disk.img", 200),
+        ("disk.vhdx", 200),
+        *(
+            pytest.param(f"disk.{end}", 1000, marks=pytest.mark.slow)
+            for end in ("img", "vhd", "vhdx")
+        ),
+    ],
+)
 async def test_every_read_returns_a_current_write(tmp_path, monkeypatch, io_engine, name, commands):
     submitted, complete = [], Commands._complete_submitted
 

@@ -69,7 +69,7 @@ def test_scratch_blocks_lie_at_the_end_of_the_first_mib(block_size, block_count,
     assert disk.scratch_lba == lba
 
 
-def test_keys_are_marked_and_never_the_same(live):
+async def test_keys_are_marked_and_never_the_same(live):
     cluster = Cluster(options_for(live))
     keys = [node.key for node in cluster.nodes] + [cluster.new_key() for _ in range(20)]
     assert len(set(keys)) == 23

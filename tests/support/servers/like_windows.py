@@ -33,6 +33,7 @@ import threading
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any
+from unittest.mock import MagicMock
 
 O_BINARY = 1 << 30  # Linux does not get to see it
 CTRL_BREAK = signal.SIGUSR1
@@ -56,6 +57,7 @@ def install() -> None:
     _restrict_files()
     sys.modules["os"] = _os()
     sys.modules["pyiscsi_target.storage.file.windows"] = _windows()
+    sys.modules["winreg"] = MagicMock(QueryValueEx=lambda key, name: ("machine GUID", 1))
     for name in ("fcntl", "resource", "pwd", "grp"):
         sys.modules[name] = None
     _restrict_sockets()
