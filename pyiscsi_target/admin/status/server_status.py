@@ -61,7 +61,7 @@ class ServerStatus:
 
     def __init__(
         self,
-        service: RunningConfig,
+        running: RunningConfig,
         connections: Connections,
         disks: ServedDisks,
         events: RecentEvents,
@@ -69,12 +69,12 @@ class ServerStatus:
         config_file: Path | None = None,
     ) -> None:
         """`config_file` appears in the commands that alerts suggest."""
-        self._service = service
+        self._running = running
         self._connections = connections
         self._disks = disks
         self._events = events
         self._faults = faults
-        self.problems = Problems(service, disks, config_file)
+        self.problems = Problems(running, disks, config_file)
         self.problems.of_initiators.why_full = connections.sessions.why_full
         connections.on_lost = self.problems.of_initiators.unsteady.closed
         self._problem_log = ProblemLog()
@@ -174,7 +174,7 @@ class ServerStatus:
                 "started": iso_time(self._started_s),
                 "config": self._config_file,
                 "web": self.web,
-                "portals": [str(portal.endpoint) for portal in self._service.portals],
+                "portals": [str(portal.endpoint) for portal in self._running.portals],
             },
             "problems": [problem.report() for problem in problems],
             "summary": [problem.report() for problem in summary(problems)],
@@ -186,7 +186,7 @@ class ServerStatus:
                     "enabled": target.enabled,
                     "luns": [{"lun": lun, "disk": disk} for lun, disk in target.all_luns],
                 }
-                for name, target in self._service.config.targets.items()
+                for name, target in self._running.config.targets.items()
             ],
             "disks": disks,
             "sessions": [self._session(*one, now_s) for one in sessions],
@@ -199,7 +199,7 @@ class ServerStatus:
             "allows_faults": self.allows_faults,
             "events": self._events.last(EVENTS),
         }
-        report["short_names"] = short_names_in(report, self._service.config)
+        report["short_names"] = short_names_in(report, self._running.config)
         if self.demo is not None:
             report["demo"] = self.demo()
         return report
@@ -259,7 +259,7 @@ class ServerStatus:
     def _missing(self, connected: set[str]) -> list[str]:
         if self.problems.gateway is not None and not self.problems.gateway.is_active:
             return []  # they are connected to the other gateway
-        config, offline = self._service.config, self._service.offline
+        config, offline = self._running.config, self._running.offline
         named = {
             rule.name
             for target in config.targets.values()
