@@ -1,0 +1,144 @@
+"""Commands and servers of different releases work together, as they must during an upgrade."""
+
+import asyncio
+import json
+import shlex
+import sys
+
+import pytest
+
+from tests.releases import served
+from tests.releases.test_going_back import source_of
+from tests.support.servers.server import ROOT, TARGET, portals_of
+from tests.support.system.process import child
+
+pytestmark = pytest.mark.slow
+
+PREVIOUS = "ea69f716"
+DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
+NODE, OTHER_NODE = served.NODES
+
+# The commands that use the control socket, by the release that introduced them.
+COMMANDS = {
+    "1aff784": [
+        "reservations config.toml",
+        f"reservations config.toml --purge {NODE}",
+        "disk resize raw 4MiB --config config.toml",
+        "disk snapshot one vhdx raw --config config.toml",
+        "disk restore one vhdx raw --force --config config.toml",
+    ],
+    "e1dec89": [
+        "status config.toml --json",
+        "events config.toml",
+        "reload config.toml --dry-run",
+        "reload config.toml",
+        f"allow config.toml {OTHER_NODE}",
+        "disk delete-snapshot one vhdx raw --config config.toml",
+        "fault add config.toml --latency 1ms",
+        "fault clear config.toml",
+        "fault drop config.toml",
+        "fault corrupt config.toml",
+    ],
+    "651490b": ["check config.toml"],
+    "c9a2225": [
+        f"deny config.toml {OTHER_NODE} --dry-run",
+        "disk resize raw 5MiB --config config.toml --dry-run",
+        "disk snapshot two raw --config config.toml --dry-run",
+    ],
+    PREVIOUS: [
+        "backup config.toml backups --format vhdx",
+        "backup config.toml backups --format vhdx",
+        "backups verify config.toml backups",
+        "backups restore config.toml raw backups --force",
+        "backups forget config.toml backups",
+        "initiator list config.toml",
+        f"target disable config.toml {TARGET}",
+        f"target enable config.toml {TARGET}",
+    ],
+}
+# One process runs them all, because starting each release's program takes seconds.
+DRIVER = """
+import json, sys
+import pyiscsi_target
+from pyiscsi_target.cli import main
+
+assert pyiscsi_target.__file__.startswith(sys.argv[1]), pyiscsi_target.__file__
+for command in json.loads(sys.argv[2]):
+    try:
+        main(command)
+    except SystemExit as end:
+        assert not end.code, command
+"""
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory):
+    return source_of(PREVIOUS, tmp_path_factory.mktemp("source"))
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(served, "DISKS", DISKS)
+    (tmp_path / "served").mkdir()
+    config = served.write_config(tmp_path / "served")
+    config.write_text(config.read_text().replace("[server]", "[server]\nweb = false"))
+    return config.parent
+
+
+def commands_of(release):
+    releases = [*COMMANDS][: [*COMMANDS].index(release) + 1]
+    return [command for one in releases for command in COMMANDS[one]]
+
+
+def run_commands(source, folder, commands):
+    arguments = str(source), json.dumps([*map(shlex.split, commands)])
+    command = [sys.executable, "-c", DRIVER, *arguments]
+    with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as process:
+        assert process.wait(timeout_s=300) == 0, process.output
+
+
+def serve(source, folder, cli=None, commands=()):
+    """Write to the disks and run `cli`'s commands, if any. Return what hosts then see."""
+    command = [sys.executable, "-m", "pyiscsi_target", "serve", "config.toml"]
+    with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as server:
+        server.wait_for_line(r"event=ready\b", timeout_s=120)
+        if cli is not None:
+            asyncio.run(served.use(portals_of(server)))
+            before = asyncio.run(served.look(portals_of(server)))
+            run_commands(cli, folder, commands)
+        seen = asyncio.run(served.look(portals_of(server)))
+        assert server.stop() == 0
+        assert not server.matches(r"event=(internal_error|control_failed)\b"), server.output
+    if cli is not None:
+        assert seen["raw"]["size"] == 4 << 20
+        for name in DISKS:
+            assert seen[name]["data"] == before[name]["data"]
+            assert len(seen[name]["registrations"]) == len(before[name]["registrations"]) - 1
+    return seen
+
+
+@pytest.mark.parametrize("release", [*COMMANDS][:-1])
+def test_older_commands_control_the_new_server(tmp_path, folder, release):
+    serve(ROOT, folder, source_of(release, tmp_path / "source"), commands_of(release))
+
+
+def test_previous_commands_control_the_new_server(previous, folder):
+    serve(ROOT, folder, previous, commands_of(PREVIOUS))
+
+
+def test_new_commands_control_the_previous_server(previous, folder):
+    serve(previous, folder, ROOT, commands_of(PREVIOUS))
+
+
+def test_downgrade_keeps_disks_snapshots_and_backups(previous, folder):
+    commands = [*commands_of(PREVIOUS), "disk snapshot kept vhdx raw --config config.toml"]
+    seen = serve(ROOT, folder, ROOT, commands)
+    commands = [
+        "check config.toml",
+        "backups verify config.toml backups",
+        "backup config.toml backups --format vhdx",
+        "backups restore config.toml vhdx backups --force",
+        "disk restore kept vhdx raw --config config.toml",
+    ]
+    run_commands(previous, folder, commands)
+    assert serve(previous, folder) == seen
