@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 PREVIOUS = "ea69f716"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
-NODE, OTHER_NODE = served.NODES
+NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
 # The commands that use the control socket, by the release that introduced them.
 COMMANDS = {
@@ -49,7 +49,7 @@ COMMANDS = {
         "backup config.toml backups --format vhdx",
         "backup config.toml backups --format vhdx",
         "backups verify config.toml backups",
-        "backups restore config.toml raw backups --force",
+        "backups restore config.toml backups raw --force",
         "backups forget config.toml backups",
         "initiator list config.toml",
         f"target disable config.toml {TARGET}",
@@ -81,7 +81,8 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.setattr(served, "DISKS", DISKS)
     (tmp_path / "served").mkdir()
     config = served.write_config(tmp_path / "served")
-    config.write_text(config.read_text().replace("[server]", "[server]\nweb = false"))
+    text = config.read_text().replace('"*"', '"iqn.2026-11.example.test:*"')
+    config.write_text(text.replace("[server]", "[server]\nweb = false"))
     return config.parent
 
 
@@ -91,6 +92,9 @@ def commands_of(release):
 
 
 def run_commands(source, folder, commands):
+    if not (source / "pyiscsi_target/web").exists():  # the first release rejects this key
+        config = folder / "config.toml"
+        config.write_text(config.read_text().replace("web = false", ""))
     arguments = str(source), json.dumps([*map(shlex.split, commands)])
     command = [sys.executable, "-c", DRIVER, *arguments]
     with child(command, cwd=folder, env={"PYTHONPATH": str(source)}) as process:
@@ -137,7 +141,7 @@ def test_downgrade_keeps_disks_snapshots_and_backups(previous, folder):
         "check config.toml",
         "backups verify config.toml backups",
         "backup config.toml backups --format vhdx",
-        "backups restore config.toml vhdx backups --force",
+        "backups restore config.toml backups vhdx --force",
         "disk restore kept vhdx raw --config config.toml",
     ]
     run_commands(previous, folder, commands)
