@@ -49,7 +49,6 @@ class ServedDisks:
         self.units: dict[str, LogicalUnit] = {}
         self.removed: list[ServedDisk] = []  # no longer served, but not closed yet
         self.locks = OperationLocks()
-        self.changing = asyncio.Lock()
         self.probe_requested = asyncio.Event()  # set when a backend detects a change
         self._background: set[asyncio.Task[None]] = set()
         self._base_dir = base_dir

@@ -9,21 +9,17 @@ Released container health checks import `ask` from here.
 
 from .client import Incoming, ask, ask_for_change, asking, require_support
 from .messages import OR_FORCE, ControlError, Json, NotRunning, OutdatedServer, answer_in
-from .transition import Handler, LongAnswer, one_at_a_time
 
 __all__ = [
     "OR_FORCE",
     "ControlError",
-    "Handler",
     "Incoming",
     "Json",
-    "LongAnswer",
     "NotRunning",
     "OutdatedServer",
     "answer_in",
     "ask",
     "ask_for_change",
     "asking",
-    "one_at_a_time",
     "require_support",
 ]

@@ -33,12 +33,6 @@ class Request(BaseModel):
         """Return the locks that the request needs."""
         return NOTHING
 
-    def get(self, key: str, default: Any = None) -> Any:
-        return self.model_dump(exclude_unset=True).get(key, default)
-
-    def __getitem__(self, key: str) -> Any:
-        return self.model_dump(exclude_unset=True)[key]
-
 
 # Status
 
@@ -124,8 +118,6 @@ class SnapshotRequest(Request):
 
 
 class BackupRequest(Request):
-    model_config = ConfigDict(extra="allow")
-
     disks: list[str] = Field(default_factory=list)
     """Empty for all disks that are not in memory."""
     skip: list[str] = Field(default_factory=list)
@@ -136,7 +128,9 @@ class BackupRequest(Request):
     since: dict[str, list[Any]] | None = None
     """For each disk, its last backup in the destination, with its size and block size."""
     compare: list[str] = Field(default_factory=list)
+    """The disks to send in full, so that the client can compare them with their last backup."""
     bitmaps: bool = False
+    """The client accepts dirty bitmaps in the stream."""
     yields: bool | None = None
     """End the backup when a server wants to start. The oldest clients do not send this."""
     dry_run: bool = False
@@ -146,8 +140,6 @@ class BackupRequest(Request):
 
 
 class RestoreDiskRequest(DiskRequest):
-    model_config = ConfigDict(extra="allow")
-
     size_bytes: int
     force: bool = False
     connected: bool = False
@@ -157,16 +149,12 @@ class RestoreDiskRequest(DiskRequest):
 
 
 class ForgetChangesRequest(Request):
-    model_config = ConfigDict(extra="allow")
-
     destination: str | None
     disks: list[str] = Field(default_factory=list)
 
 
 class BackupReportRequest(Request):
     """What a command reports about a destination. Only the arguments that are given apply."""
-
-    model_config = ConfigDict(extra="allow")
 
     folder: str
     began: bool = False

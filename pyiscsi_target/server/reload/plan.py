@@ -8,8 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
-from pydantic import BaseModel
-
 from ...config.fields import Effect, keys_with
 from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
@@ -163,10 +161,6 @@ def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
             )
         elif details := compare(old, new):
             yield Change("changed", Subject("backup job", name), details)
-
-
-def differences(before: BaseModel, after: BaseModel) -> tuple[str, ...]:
-    return tuple(map(str, compare(before, after)))
 
 
 # Obstacles

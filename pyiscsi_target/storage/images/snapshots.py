@@ -57,14 +57,6 @@ class Snapshot:
     is_intact: bool  # False after an interrupted deletion: it is unusable and must be deleted again
     image: Path
 
-    @property
-    def size_bytes(self) -> int | None:
-        """The size of the disk in this snapshot, or None if it cannot be opened. Blocking."""
-        try:
-            return snapshot_size(self.image, self.path)
-        except StorageError:
-            return None
-
 
 def snapshot_path(image: Path, name: str) -> Path:
     """Return the path of the snapshot `name`. Raises StorageError (INVALID) for a bad name."""
