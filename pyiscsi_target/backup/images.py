@@ -45,6 +45,7 @@ from .reading import open_backup_image
 # struct fsxattr and its ioctls, from linux/fs.h
 _FSXATTR = struct.Struct("=5I8x")
 _FS_IOC_FSGETXATTR, _FS_IOC_FSSETXATTR, _FS_XFLAG_COWEXTSIZE = 0x801C581F, 0x401C5820, 0x10000
+_ALL_BITMAPS_BYTES = 1 << 40
 _MAX_UNREADABLE_BYTES = MAX_RANGES * CHUNK_BYTES
 
 
@@ -90,7 +91,7 @@ def write_image(
         OutputFile(checksum_file(path), reserve_bytes) as sums,
     ):
         writer = (
-            _VhdxWriter(file, disk, base, is_sparse=file_system.has_holes and os.name != "nt")
+            _VhdxWriter(file, disk, base, is_sparse=file_system.allows_sparse_vhdx)
             if format_of(path) is ImageFormat.VHDX
             else _RawWriter(file, disk, base)
         )
@@ -213,7 +214,8 @@ class _VhdxWriter:
     the sector bitmap are buffered for one group of blocks (a "chunk" in the specification).
 
     libvhdi misreads differencing images that have ZERO blocks or no sector bitmap. Where the file
-    `is_sparse`, both are therefore allocated as holes, which costs nothing.
+    `is_sparse`, both are therefore allocated as holes. A bitmap's BAT entry still takes a block of
+    the file system, so beyond the first TiB, only groups with changes or data have one.
     """
 
     def __init__(
@@ -239,7 +241,7 @@ class _VhdxWriter:
         )
         header = FileIo(os.dup(file.fd), str(file.path))
         try:
-            create_vhdx(header, new)
+            create_vhdx(header, new, preallocates=not is_sparse)
         finally:
             header.close_blocking()
         self._file, self._geometry, self._bat_start = file, new.geometry, new.bat_start
@@ -247,6 +249,12 @@ class _VhdxWriter:
         self._group = 0
         self._entries: dict[int, int] = {}  # by index in the BAT
         self._bitmap: bytearray | None = None
+        self._with_bitmap: set[int] = set()  # the groups that get one even if they need none
+        if is_sparse and base is not None:
+            ratio, records = new.geometry.chunk_ratio, read_records(base.path, disk.size_bytes)
+            self._with_bitmap = {*range(_ALL_BITMAPS_BYTES // BLOCK_BYTES // ratio)}
+            if disk.size_bytes > _ALL_BITMAPS_BYTES:
+                self._with_bitmap |= {block // ratio for block, _ in records}
 
     def update(self, update: _Update) -> None:
         geometry = self._geometry
@@ -280,7 +288,8 @@ class _VhdxWriter:
         return self._end - length_bytes
 
     def _finish_group(self) -> None:
-        if self._bitmap is not None or (self._is_sparse and self._geometry.has_parent):
+        has_changes = self._with_bitmap and self._entries
+        if self._bitmap is not None or has_changes or self._group in self._with_bitmap:
             offset = self._allocate(BITMAP_BYTES)
             if self._bitmap is not None:
                 self._file.write(offset, self._bitmap)

@@ -453,9 +453,9 @@ class BlockImage(BackingStore):
         self, start_bytes: int, end_bytes: int
     ) -> AsyncIterator[tuple[int, int, Source]]:
         """Yield (offset, length, FILE or ZEROES) for the runs that do not come from the parent."""
-        for block, start, end, first in self._split(start_bytes, end_bytes - start_bytes):
-            offset = start_bytes + first
-            for piece in await self._known_pieces(block, start, end):
+        offset = start_bytes
+        while offset < end_bytes:
+            for piece in await self._next_pieces(offset, end_bytes):
                 if piece.source is not Source.PARENT:
                     yield offset, piece.length_bytes, piece.source
                 offset += piece.length_bytes

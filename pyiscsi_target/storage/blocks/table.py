@@ -45,8 +45,12 @@ class BlockTable:
         page[block & PAGE_MASK] = value
         self._touched[block >> _GROUP_SHIFT] = 1
 
+    def touch(self, block: int) -> None:
+        """Exclude a block from `filler_run` without setting it, as for one that is not loaded."""
+        self._touched[block >> _GROUP_SHIFT] = 1
+
     def filler_run(self, block: int) -> int:
-        """Return how many blocks, starting at `block`, are known to have the filler value."""
+        """Return how many blocks, starting at `block`, have never been set or touched."""
         if self._touched[block >> _GROUP_SHIFT]:
             return 0
         group = self._touched.find(1, block >> _GROUP_SHIFT)

@@ -9,6 +9,7 @@ import sys
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import compress
 
 from ..base import StorageError
 from ..blocks.table import UNKNOWN, BlockTable
@@ -167,8 +168,8 @@ class Bat:
         StorageError if an entry is damaged or its space is already in use.
         """
         group = self._ratio + 1
-        for index, entry in enumerate(entries, first):
-            if not entry or index >= self.geometry.entry_count:
+        for index, entry in compress(enumerate(entries, first), entries):
+            if index >= self.geometry.entry_count:
                 continue
             chunk, within = divmod(index, group)
             if within == self._ratio:

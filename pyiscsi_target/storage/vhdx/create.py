@@ -139,11 +139,11 @@ class NewDisk:
         return ""
 
 
-def create_vhdx(file: ImageFile, disk: NewDisk) -> None:
+def create_vhdx(file: ImageFile, disk: NewDisk, *, preallocates: bool = True) -> None:
     """Write a new VHDX image to the empty `file`, and flush it. Blocking.
 
     The signature is written last. On failure, the caller must delete the file. Raises StorageError
-    (INVALID if the properties are invalid).
+    (INVALID if the properties are invalid). Unless it `preallocates`, the BAT is left as a hole.
     """
     problem = disk.problem()
     if problem:
@@ -155,7 +155,8 @@ def create_vhdx(file: ImageFile, disk: NewDisk) -> None:
     payload_bytes = geometry.block_count * geometry.block_bytes if is_fixed else 0
     file.set_size_blocking(blocks_start + payload_bytes)
     # Preallocate, so that metadata updates and writes to a fixed disk cannot run out of space.
-    file.zero_blocking(_LOG_START, blocks_start + payload_bytes - _LOG_START)
+    end = blocks_start + payload_bytes if preallocates else disk.bat_start
+    file.zero_blocking(_LOG_START, end - _LOG_START)
     if is_fixed:
         _write_fixed_bat(file, disk, blocks_start)
     _write_metadata(file, disk)

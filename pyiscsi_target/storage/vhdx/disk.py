@@ -71,7 +71,7 @@ class VhdxDisk(BlockImage):
         await self.tables.load(block)
 
     def _run_without_space(self, block: int) -> int:
-        return 0 if self.tables.is_paged else self.table.filler_run(block)
+        return self.table.filler_run(block)
 
     async def _prepare(
         self, block: int, start: int, end: int, *, becomes_zero: bool = False

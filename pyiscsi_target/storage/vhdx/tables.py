@@ -7,6 +7,7 @@ the log. A BAT of more than 32 MiB is loaded on demand.
 import asyncio
 from array import array
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 
@@ -14,6 +15,8 @@ from ..base import StorageError, StorageFault
 from ..blocks.image_file import ImageFile
 from ..blocks.layout import Piece, Source
 from ..blocks.table import UNKNOWN, BlockTable
+from ..file.allocation import data_runs
+from ..file.engine import FileIo
 from .bat import ENTRIES_PER_SECTOR, NOT_PRESENT, Bat, Geometry, parse_entries, placed, raw_entry
 from .format import (
     BAT_ENTRY_BYTES,
@@ -31,6 +34,7 @@ from .space import Space, SpaceMap
 _BLOCKS_KEPT_MAX = 1 << 22  # larger disks load their entries on demand
 _BITMAP_SECTORS_MAX = 4096  # 16 MiB of bitmaps in memory
 _BAT_SECTORS_MAX = 256  # cached as they were logged
+_BAT_PART_BYTES = 64 << 10  # read at a time when a file is opened
 _BLOCKS_PER_SLICE = 4096  # examined before other tasks may run
 
 
@@ -214,7 +218,7 @@ class Tables:
                 return
             if not step % _BLOCKS_PER_SLICE:
                 await asyncio.sleep(0)
-            if not self.is_paged and (absent := self.blocks.filler_run(block)):
+            if absent := self.blocks.filler_run(block):
                 block += absent
             elif self.blocks[block] == UNKNOWN and (empty := await self._empty_entries(block)):
                 block += empty
@@ -389,12 +393,7 @@ def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "a
     blocks = BlockTable(geometry.block_count, NOT_PRESENT if keeps else UNKNOWN)
     places = array("Q", bytes(geometry.chunk_count * BAT_ENTRY_BYTES))
     partial: set[int] = set()
-    total = geometry.entry_count * BAT_ENTRY_BYTES
-    empty = bytes(64 * 1024)
-    for at in range(0, total, len(empty)):
-        data = file.read_blocking(bat.region.start + at, min(len(empty), total - at))
-        if data == empty:
-            continue
+    for at, data in _nonzero_parts(file, bat.region.start, geometry.entry_count * BAT_ENTRY_BYTES):
         first = at // BAT_ENTRY_BYTES
         for number, is_bitmap, value in bat.scan(parse_entries(data), first, used):
             if is_bitmap:
@@ -402,6 +401,8 @@ def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "a
                 continue
             if keeps:
                 blocks[number] = value
+            else:
+                blocks.touch(number)
             if placed(value)[1] == BlockState.PARTIALLY_PRESENT:
                 partial.add(number // geometry.chunk_ratio)
     for chunk in partial:
@@ -409,3 +410,26 @@ def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "a
             message = "not present, and blocks of its chunk are PARTIALLY_PRESENT"
             raise bat.damaged(geometry.bitmap_index(chunk), message)
     return blocks, places
+
+
+def _nonzero_parts(file: ImageFile, start: int, length: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the parts of a region that are not all zero, by their offsets in it.
+
+    The BAT of a large backup is mostly holes, and a whole chain is opened at a time.
+    """
+    stored = [(start, start + length)]
+    if isinstance(file, FileIo) and file.read_only:
+        with suppress(OSError):
+            stored = [*data_runs(file.fd, start, start + length)]
+    if file.size_bytes < start + length:  # reading reports that the file is truncated
+        stored = [(start, start + length)]
+    empty, done = bytes(_BAT_PART_BYTES), 0
+    for first, end in stored:
+        first = max(done, (first - start) // _BAT_PART_BYTES * _BAT_PART_BYTES)
+        for at in range(first, end - start, _BAT_PART_BYTES):
+            data, done = (
+                file.read_blocking(start + at, min(len(empty), length - at)),
+                at + len(empty),
+            )
+            if data != empty:
+                yield at, data
