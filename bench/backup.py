@@ -1,6 +1,7 @@
 """Measure backups: the first and the next one, their memory, and what a host notices.
 
-BACKUP_GIB sets the size of the disk, for a quick trial. XFS needs root.
+BACKUP_GIB sets the size of the disk. CPU times show the cost of starting the command separately,
+because it does not depend on that size. XFS needs root.
 """
 
 import os
@@ -30,10 +31,11 @@ from tests.support.servers.server import Server, Setup, serving
 from tests.support.storage.images import GIB, KIB, MIB
 from tests.support.system.small_file_system import small_file_system
 
-DISK_BYTES = int(os.environ.get("BACKUP_GIB", "10")) * GIB
+DISK_BYTES = int(os.environ.get("BACKUP_GIB", "1")) * GIB
 SMALL_BYTES = DISK_BYTES // 10 // (8 * MIB) * 8 * MIB
 BLOCK_BYTES = 4 * KIB
 MAX_NEXT, MAX_FULL, MAX_TRACKING, MAX_MEMORY = 0.1, 2.0, 0.03, 1.2
+KEEP, MAX_NIGHTLY = 2, 0.25  # a longer chain merges the same amount each night
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,7 @@ class _Cost:
     """What one backup took. Reads are those of the disk, and those that check the destination."""
 
     time_s: float
+    cpu_s: float  # of the command and the server together
     read_bytes: int
     space_bytes: int
     peak_bytes: int  # of the command and the server together
@@ -68,6 +71,11 @@ def _counter(pid: int, file: str, name: str) -> int:
     return next(int(line.split()[1]) for line in lines if line.startswith(f"{name}:"))
 
 
+def _cpu_s(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 def _used_bytes(destination: Path) -> int:
     """Files on XFS share blocks, so only the file system knows their total."""
     if os.path.ismount(destination.parent):
@@ -82,11 +90,13 @@ class _Lab:
     home: Path
     size_bytes: int
 
-    def back_up(self, destination: Path, kind: str, *, while_writing: bool = False) -> _Cost:
+    def back_up(
+        self, destination: Path, kind: str, *options: str, while_writing: bool = False
+    ) -> _Cost:
         pid, config = self.server.process.pid, self.home / "config.toml"
         os.sync()
         read_bytes, used_bytes = _counter(pid, "io", "rchar"), _used_bytes(destination)
-        began_s = time.monotonic()
+        began_s, server_s = time.monotonic(), _cpu_s(pid)
         with subprocess.Popen(
             [
                 sys.executable,
@@ -97,6 +107,7 @@ class _Lab:
                 destination,
                 "--format",
                 kind,
+                *options,
             ],
             env={**os.environ, "PYTHONPATH": str(self.target.source)},
             stdout=subprocess.DEVNULL,
@@ -112,19 +123,20 @@ class _Lab:
             raise ValueError(f"the backup to {destination} failed")
         return _Cost(
             time_s,
+            usage.ru_utime + usage.ru_stime + _cpu_s(pid) - server_s,
             _counter(pid, "io", "rchar") - read_bytes + usage.ru_inblock * 512,
             _used_bytes(destination) - used_bytes,
             (usage.ru_maxrss + _counter(pid, "status", "VmHWM")) * KIB,
             latencies_s,
         )
 
+    def change_one_percent(self) -> None:
+        count = self.size_bytes // 100 // BLOCK_BYTES
+        _write(self.server, self.size_bytes, lambda done: done < count)
+
     def first_and_next(self, destination: Path, kind: str) -> tuple[_Cost, _Cost]:
         first = self.back_up(destination, kind)
-        _write(
-            self.server,
-            self.size_bytes,
-            lambda count: count < self.size_bytes // 100 // BLOCK_BYTES,
-        )
+        self.change_one_percent()
         return first, self.back_up(destination, kind)
 
 
@@ -154,6 +166,24 @@ def _incremental(name: str, first: _Cost, later: _Cost, baseline_s: float) -> It
         yield Figure(title, f"{share:.1%} ({amount})", f"<= {MAX_NEXT:.0%}", share <= MAX_NEXT)
 
 
+def _nightly(lab: _Lab, destination: Path, first: _Cost) -> Iterator[Figure]:
+    """Continue a VHDX chain with `--keep`: an ordinary night, and one with the weekly checks."""
+    start_s = min(lab.back_up(destination, "vhdx", "--dry-run").cpu_s for _ in range(2))
+    for title, options, limit in (
+        ("a backup with --keep, including the merge, after 1% changed", (), MAX_NIGHTLY),
+        ("the same with the weekly verification and full read", ("--check-every", "0"), None),
+    ):
+        lab.change_one_percent()
+        cost = lab.back_up(destination, "vhdx", "--keep", str(KEEP), *options)
+        cpu_s, full_s = cost.cpu_s - start_s, first.cpu_s - start_s
+        for what, share, amount in (
+            ("CPU time", cpu_s / full_s, f"{cpu_s:.1f} of {full_s:.1f} s, plus {start_s:.1f} s"),
+            ("reads", cost.read_bytes / first.read_bytes, f"{cost.read_bytes // MIB} MiB"),
+        ):
+            goal = () if limit is None else (f"<= {limit:.0%}", share <= limit)
+            yield Figure(f"VHDX: {what} of {title}", f"{share:.1%} ({amount})", *goal)
+
+
 def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Back up dedicated servers with one raw disk each."""
     with _lab(target, SMALL_BYTES) as lab:
@@ -172,8 +202,9 @@ def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
         yield Figure(f"4 KiB write, QD 1, {name}", value)
     with _lab(target, DISK_BYTES) as lab:
         first, later = lab.first_and_next(lab.home / "backups", "vhdx")
-        shutil.rmtree(lab.home / "backups")
         yield from _incremental("VHDX", first, later, baseline_s)
+        yield from _nightly(lab, lab.home / "backups", first)
+        shutil.rmtree(lab.home / "backups")
         growth = first.peak_bytes / small.peak_bytes
         yield Figure(
             "peak memory of command and server, relative to a tenth of the size",
@@ -190,7 +221,9 @@ def backup(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
 def tracking(target: TargetUnderTest, run: RunOptions) -> Iterator[Figure]:
     """Time what change tracking adds to a write. It is smaller than the noise between two loads."""
     load = run.load(BLOCK_BYTES, 32)
-    write_us = min(measure(target, generator_client("--write"), load).cpu_us for _ in range(run.rounds))
+    write_us = min(
+        measure(target, generator_client("--write"), load).cpu_us for _ in range(run.rounds)
+    )
     offsets, data = [random.randrange(256) * BLOCK_BYTES for _ in range(1000)], (bytes(512),)
     with open_store("ram:", DiskRequest(size_bytes=MIB, base=target.directory)) as store:
         bare_s, tracked_s = (

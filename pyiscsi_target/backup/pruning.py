@@ -261,13 +261,3 @@ def _lock(file: Path, stack: ExitStack) -> None:
             raise StillNeeded(str(error)) from error
     except PermissionError as error:  # on Windows, a mounted image cannot even be opened
         raise StillNeeded(f"{file}: in use by another process, or not writable") from error
-
-
-def plan_removal(path: Path, others: Iterable[Backup], configured: dict[Path, str]) -> Merges:
-    return Pruner([*others], configured, lambda *_: None).plan(path)
-
-
-def remove_backup(path: Path, _: Merges) -> None:
-    from .destination import backups_in
-
-    Pruner(backups_in(path.parent), {}, lambda *_: None).remove(path, lambda *_: None)
