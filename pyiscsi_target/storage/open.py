@@ -29,9 +29,9 @@ from .file.allocation import (
     physical_block_bytes,
     set_length,
 )
-from .file.faults import open_error
+from .file.errors import open_error
 from .file.file_system import is_copy_on_write
-from .file.io import FileIo
+from .file.engine import FileIo
 from .file.locks import Locks, open_locked, require_no_writer
 from .filters import filtered
 from .overlay import OverlayStore
@@ -104,16 +104,21 @@ def _open_memory(path: str, request: DiskRequest) -> BackingStore:
         raise invalid(path, "a disk in memory needs a size")
     size_bytes = request.size_bytes
     _require_whole_blocks(path, size_bytes, request)
-    memory = hasattr(os, "memfd_create")
-    with _closed_on_error(_memory_file() if memory else _unlinked_file()) as fd:
+    memory_fd = _memory_file()
+    memory = memory_fd is not None
+    with _closed_on_error(_unlinked_file() if memory_fd is None else memory_fd) as fd:
         set_length(fd, size_bytes)
         capabilities = _file_capabilities(fd, size_bytes, request, volatile=True)
         io = FileIo(fd, path, read_only=request.read_only, memory=memory)
         return RawStore(io, size_bytes, capabilities, request.block_size)
 
 
-def _memory_file() -> int:
-    return os.memfd_create("pyiscsi-target-ram", os.MFD_CLOEXEC)
+def _memory_file() -> int | None:
+    """Return a new file in memory, or None where there are none, as before Linux 3.17."""
+    try:
+        return os.memfd_create("pyiscsi-target-ram", os.MFD_CLOEXEC)
+    except (AttributeError, OSError):
+        return None
 
 
 def _unlinked_file(directory: Path | None = None) -> int:

@@ -10,7 +10,7 @@ import pytest
 from pyiscsi_target.storage.base import ImageKind, Provisioning, StorageError
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.file.engine import file_io as io
+from pyiscsi_target.storage.file.engine import blocking
 from pyiscsi_target.storage.file.engine.copy_range import copy_range
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
@@ -160,7 +160,7 @@ def test_the_space_of_a_block_that_is_copied_is_not_used_again(tmp_path, suffix,
             may_end.wait()
             return copy_range(*arguments)
 
-        monkeypatch.setattr(io, "copy_range", slowly)
+        monkeypatch.setattr(blocking, "copy_range", slowly)
         async with (
             open_image(create(tmp_path / f"one{suffix}"), read_only=False) as one,
             open_image(create(tmp_path / "two.img"), read_only=False) as two,

@@ -20,7 +20,7 @@ async def main(image):
     create_image(image, NewImage(ImageFormat.RAW, ImageKind.DYNAMIC, 8 << 30))
     blocks = {n << 28: bytes([n + 1]) * 4096 for n in range(32)}
     async with open_image(image, read_only=False) as disk:
-        assert type(disk.file._calls).__name__ == "OverlappedCalls"
+        assert type(disk.file.calls).__name__ == "OverlappedCalls"
         assert set_sparse(disk.locked_fd)
         writes = (submit_write(disk, at, data, durable=True) for at, data in blocks.items())
         await asyncio.gather(*writes)

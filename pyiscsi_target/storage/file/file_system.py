@@ -1,8 +1,13 @@
 """Identifies the file system of an open file, and what may be assumed about it."""
 
 import ctypes
+import os
+import re
 import sys
+from contextlib import suppress
 from functools import cache
+from pathlib import Path
+from struct import Struct
 
 try:
     import fcntl
@@ -25,7 +30,18 @@ _STATFS_BYTES = 512  # struct statfs has about 120, and begins with the type
 
 # linux/fs.h: FS_IOC_GETFLAGS and FS_IOC_SETFLAGS of 64-bit Linux, and inode flags
 _GET_FLAGS, SET_FLAGS = 0x80086601, 0x40086602
-_JOURNAL_DATA, _EXTENTS, NO_COPY_ON_WRITE = 0x00004000, 0x00080000, 0x00800000
+_ENCRYPTED, _JOURNAL_DATA, _EXTENTS = 0x00000800, 0x00004000, 0x00080000
+NO_COPY_ON_WRITE = 0x00800000
+
+_AT_EMPTY_PATH, _STATX_DIOALIGN = 0x1000, 0x2000
+_STATX = Struct("=I152xI96x")  # stx_mask, stx_dio_offset_align
+
+
+def linux_version() -> tuple[int, ...]:
+    """Return the kernel's major and minor version, or an empty tuple on other systems."""
+    if sys.platform != "linux" or not hasattr(os, "uname"):
+        return ()
+    return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 
 
 @cache
@@ -76,6 +92,26 @@ def inode_flags(fd: int) -> int:
         return 0
 
 
-def has_plain_extents(fd: int) -> bool:
-    """Return whether an ext4 file uses extents and no data journal, as O_DIRECT requires."""
-    return inode_flags(fd) & (_EXTENTS | _JOURNAL_DATA) == _EXTENTS
+def has_direct_io(fd: int) -> bool:
+    """Return whether O_DIRECT really bypasses the page cache for a file on ext4 or XFS.
+
+    With a data journal, ext4 accepts O_DIRECT, but makes each call a synchronous buffered one.
+    """
+    statx, status = getattr(c_library(), "statx", None), ctypes.create_string_buffer(_STATX.size)
+    if statx is not None and not statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, status):
+        mask, alignment_bytes = _STATX.unpack(status)
+        if mask & _STATX_DIOALIGN and not alignment_bytes:  # Linux 6.1
+            return False
+    if file_system_type(fd) != EXT4:
+        return True
+    flags = inode_flags(fd) & (_ENCRYPTED | _JOURNAL_DATA | _EXTENTS)
+    return flags == _EXTENTS and "data=journal" not in _ext4_options(fd)
+
+
+def _ext4_options(fd: int) -> list[str]:
+    """Return the mount options, including the defaults that the mount table leaves out."""
+    number = os.fstat(fd).st_dev
+    with suppress(OSError):
+        device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve().name
+        return Path("/proc/fs/ext4", device, "options").read_text(errors="replace").split()
+    return []

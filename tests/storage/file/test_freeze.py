@@ -190,14 +190,7 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
     now_s += freeze.RECENT_S
     assert may_write()
     assert may_write()
-    probe.renew()
     assert asked == 5
-    now_s += 0.9 * freeze.TRUST_S
-    probe.renew()
-    assert asked == 6
-    now_s += 0.9 * freeze.TRUST_S
-    assert may_write()
-    assert asked == 6
     os.close(fd)
 
 

@@ -1,14 +1,25 @@
-"""The ways in which the server can do its I/O, for the fixture `io_engine`."""
+"""The ways in which the server can do its I/O, for the fixture `io_engine`.
+
+  aio        direct AIO writes, and group commit with AIO syncs
+  fallbacks  blocking direct writes, as on busy CPUs; range syncs; no io_uring, as in a container
+  threads    no AIO: group commit with one call in a thread for each write and sync
+
+`python -m tests.support.system.io_engines PYTHON -m MODULE...` runs a module with "fallbacks".
+"""
 
 import errno
+import runpy
 import sys
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from unittest import mock
 
+from pyiscsi_target.storage.file.engine import flushes
 from pyiscsi_target.storage.file.engine.aio import AioContext
-from pyiscsi_target.storage.file.freeze import probe as freeze
-from tests.support.system import seccomp
+from pyiscsi_target.storage.file.engine.late_completions import LateCompletions
+from pyiscsi_target.storage.file.freeze import probe
+from tests.support.system.seccomp import denying
 
 
 def without_aio():
@@ -16,31 +27,34 @@ def without_aio():
     return mock.patch.object(AioContext, "acquire", return_value=None)
 
 
+@contextmanager
+def _with_fallbacks():
+    with (
+        mock.patch.object(probe, "io_uring_probe", side_effect=OSError(errno.EPERM, "denied")),
+        mock.patch.object(LateCompletions, "prefers_thread", lambda _: True),
+        mock.patch.object(flushes, "LITTLE_BYTES", 0),
+    ):
+        yield
+
+
 @dataclass(frozen=True)
 class Engine:
-    """`command` is a prefix for the command line of a server process."""
+    """One engine, for this process and for server processes."""
 
     name: str
+    selected: Callable[[], AbstractContextManager[object]] = nullcontext
+    """Use the engine for the files that this process opens during the block."""
     command: tuple[str, ...] = ()
-    has_aio: bool = True
-
-    @contextmanager
-    def selected(self):
-        """Use the engine for the files that this process opens during the block."""
-        with ExitStack() as patches:
-            if self.command:
-                denied = OSError(errno.EPERM, "denied")
-                patches.enter_context(
-                    mock.patch.object(freeze, "io_uring_probe", side_effect=denied)
-                )
-            if not self.has_aio:
-                patches.enter_context(without_aio())
-            yield
+    """A prefix for the command line of a server process."""
 
 
-_FILTER = (sys.executable, "-I", seccomp.__file__)
 ENGINES = (
     Engine("aio"),
-    Engine("container", _FILTER),
-    Engine("threads", (*_FILTER, "--deny-aio"), has_aio=False),
+    Engine("fallbacks", _with_fallbacks, (*denying(), sys.executable, "-m", __name__)),
+    Engine("threads", without_aio, denying(["io_setup"])),
 )
+
+if __name__ == "__main__":
+    del sys.argv[:3]
+    with _with_fallbacks():
+        runpy.run_module(sys.argv[0], run_name="__main__")

@@ -1,8 +1,8 @@
 """Run a command under a seccomp filter that denies io_uring, as Docker's default profile does.
 
-    python -m tests.support.system.seccomp [--deny-aio] COMMAND...
+    python -m tests.support.system.seccomp [--deny=ERRNO:CALL,CALL...] COMMAND...
 
-With --deny-aio, Linux AIO is denied too, which leaves the server only its threads.
+`--deny=ENOSYS:statx` makes further system calls fail, as they do on an older kernel.
 """
 
 import ctypes
@@ -11,22 +11,42 @@ import os
 import struct
 import sys
 
-IO_URING_SETUP = 425
-IO_SETUP = {"x86_64": 206, "ppc64le": 227}  # 0 on newer architectures
+MACHINES = ("x86_64", "aarch64")
+NUMBERS = {
+    "copy_file_range": (326, 285),
+    "eventfd2": (290, 19),
+    "fadvise64": (221, 223),
+    "fallocate": (285, 47),
+    "inotify_init1": (294, 26),
+    "io_getevents": (208, 4),
+    "io_setup": (206, 0),
+    "io_submit": (209, 2),
+    "memfd_create": (319, 279),
+    "preadv2": (327, 286),
+    "pwritev2": (328, 287),
+    "statx": (332, 291),
+}
+IO_URING_SETUP = 425  # on all architectures
 
 _LOAD_NUMBER, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _ALLOW, _FAIL = 0x7FFF_0000, 0x0005_0000
 _SET_NO_NEW_PRIVS, _SET_SECCOMP, _MODE_FILTER = 38, 22, 2
 
 
-def deny(numbers):
-    """Make these system calls fail with EPERM in this thread and everything that it starts."""
+def denying(calls=(), error="EPERM"):
+    """Return the prefix for a command that may use neither io_uring nor these system calls."""
+    option = [f"--deny={error}:{','.join(calls)}"] if calls else []
+    return (sys.executable, "-I", __file__, *option)
+
+
+def deny(numbers, code):
+    """Make these system calls fail in this thread and everything that it starts."""
     program = [(_LOAD_NUMBER, 0, 0, 0)]
     for number in numbers:
-        program += (_JUMP_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, _FAIL | errno.EPERM)
+        program += (_JUMP_IF_EQUAL, 0, 1, number), (_RETURN, 0, 0, _FAIL | code)
     program.append((_RETURN, 0, 0, _ALLOW))
-    code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *row) for row in program))
-    header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(code)))
+    rows = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *row) for row in program))
+    header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(rows)))
     prctl = ctypes.CDLL(None, use_errno=True).prctl
     prctl.argtypes = (ctypes.c_int, *[ctypes.c_ulong] * 4)
     if prctl(_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or prctl(
@@ -36,9 +56,10 @@ def deny(numbers):
 
 
 if __name__ == "__main__":
-    command, denied = sys.argv[1:], [IO_URING_SETUP]
-    if command[0] == "--deny-aio":
-        del command[0]
-        denied.append(IO_SETUP.get(os.uname().machine, 0))
-    deny(denied)
+    command = sys.argv[1:]
+    if command[0].startswith("--deny="):
+        error, calls = command.pop(0).removeprefix("--deny=").split(":")
+        column = MACHINES.index(os.uname().machine)
+        deny([NUMBERS[call][column] for call in calls.split(",")], getattr(errno, error))
+    deny([IO_URING_SETUP], errno.EPERM)
     os.execvp(command[0], command)

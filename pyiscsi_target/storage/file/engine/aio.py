@@ -28,6 +28,8 @@ from ....util.memory import page_aligned
 READ, WRITE, DATA_SYNC = 0, 1, 3  # linux/aio_abi.h: IOCB_CMD_PREAD, _PWRITE, _FDSYNC
 DSYNC, NOWAIT = 0x02, 0x08  # linux/fs.h: RWF_DSYNC, RWF_NOWAIT
 CAPACITY = 1024  # operations in flight, for all files together
+NO_BUFFER = memoryview(b""), 0
+REJECTED = -(1 << 16)  # a result, but no errno: the kernel does not support the operation
 
 # struct iocb: tag, RWF flags, opcode, fd, address, length, offset, IOCB flags, eventfd
 _IOCB = Struct("=Q4xIH2xIQQQ8xII")
@@ -89,7 +91,7 @@ class Operation:
     buffer: tuple[memoryview, int]
     """The memory and its address. The kernel owns it until the operation completes."""
     result: int
-    """The number of bytes transferred, or a negative errno."""
+    """The number of bytes transferred, a negative errno, or `REJECTED`."""
 
 
 T = TypeVar("T", bound=Operation)
@@ -117,8 +119,15 @@ class AioContext:
             if self._call(setup, CAPACITY, ctypes.byref(created)):
                 raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
             _idle_contexts.append(created.value)
-        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._context = ctypes.c_long(_idle_contexts.pop())
+        try:
+            for number in (self._io_submit, get_events):  # a seccomp filter may deny only these
+                if self._call(number, self._context, 0, 0, None, None):
+                    raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+            self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        except OSError:
+            _idle_contexts.append(self._context.value)
+            raise
         self._loop = loop
         self._users = 0
         self._in_flight: dict[int, tuple[Any, OnEnded[Any]]] = {}
@@ -175,7 +184,7 @@ class AioContext:
         """Keep the buffers of completed operations for reuse."""
         for operation in operations:
             idle = self._idle_buffers[size_bytes := len(operation.buffer[0])]
-            if len(idle) * size_bytes < _IDLE_BUFFER_BYTES:
+            if size_bytes and len(idle) * size_bytes < _IDLE_BUFFER_BYTES:
                 idle.append(operation.buffer)
 
     def submit(self, operations: list[T], fd: int, flags: int, on_complete: OnEnded[T]) -> None:
@@ -228,7 +237,8 @@ class AioContext:
             accepted = call(self._io_submit, self._context, count - done, rest)
             if accepted <= 0:  # the error belongs to the first operation
                 tag = _IOCB.unpack_from(iocbs.memory, done * _IOCB_BYTES)[0]
-                failure = tag, -(ctypes.get_errno() or errno.EIO)
+                is_temporary = ctypes.get_errno() in (errno.EAGAIN, errno.ENOMEM)
+                failure = tag, -errno.EAGAIN if is_temporary else REJECTED
                 with suppress(RuntimeError):  # the event loop is closed
                     self._loop.call_soon_threadsafe(self._complete, [failure])
                 accepted = 1
@@ -259,3 +269,25 @@ class AioContext:
         for on_complete, operations in batches.items():
             self.free += len(operations)
             on_complete(operations)
+
+
+class LazyContext:
+    """One file's use of the `AioContext`. A file is opened in a thread, and may never need it."""
+
+    __slots__ = ("_context", "_is_wanted")
+
+    def __init__(self, *, is_wanted: bool) -> None:
+        self._is_wanted = is_wanted
+        self._context: AioContext | None = None
+
+    def get(self) -> AioContext | None:
+        """Return the context of the running event loop, or None if the file does not use AIO."""
+        if self._is_wanted:
+            self._is_wanted, self._context = False, AioContext.acquire()
+        return self._context
+
+    def close(self) -> None:
+        """Release the context. All operations of the file must have completed."""
+        if self._context is not None:
+            self._context.release()
+        self._is_wanted, self._context = False, None

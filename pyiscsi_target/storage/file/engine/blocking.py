@@ -1,21 +1,26 @@
 """The blocking operations on an open file or block device. `OSError` becomes `StorageError` here.
 
 They run in the file's worker threads, or where there is no event loop: while an image is opened,
-created or checked. `io` decides which thread runs them.
+created or checked. The other modules decide which thread runs them.
 """
 
 import errno
 import os
 import stat
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from enum import Enum, auto
 
 from ...base import Buffer, Extent, StorageError, StorageFault
 from ..allocation import ZERO, allocate_mode, room_to_grow, set_length
 from ..durability import sync_file
 from ..errors import storage_error
-from .calls import best_calls
+from ..file_system import is_remote
+from .calls import best_calls, reopen
+from .copy_range import copy_range
 from .length import FileLength
+from .page_cache import direct_alignment
 from .range_extents import ExtentFinder
 
 _ZEROES = memoryview(bytes(64 * 1024))
@@ -37,6 +42,14 @@ def remaining(data: Sequence[Buffer], written_bytes: int) -> list[Buffer]:
     return left
 
 
+class Medium(Enum):
+    """What a call on the file may wait for."""
+
+    MEMORY = auto()  # nothing
+    LOCAL = auto()  # a local device, unless the page cache serves the call
+    REMOTE = auto()  # anything: a network file system, FUSE, or any file on Windows
+
+
 class BlockingFile:
     """An open file or block device. All methods may block, and raise StorageError.
 
@@ -49,6 +62,7 @@ class BlockingFile:
         name: str,
         *,
         read_only: bool,
+        memory: bool,
         allocation_unit_bytes: int,
         anchors: bool,
         limit_bytes: int | None,
@@ -60,9 +74,40 @@ class BlockingFile:
         self.length = FileLength(fd, name)
         self._allocation_unit_bytes = allocation_unit_bytes
         self._limit_bytes = limit_bytes
-        self._calls = best_calls(fd, writable=not read_only)
+        self.calls = best_calls(fd, writable=not read_only)
         self._extent_finder = ExtentFinder(fd, name, anchors=anchors)
-        self._resized = False  # since the last sync
+        self.is_resized = False  # since the last sync
+        self.medium = Medium.MEMORY if memory else Medium.LOCAL
+        if not self.calls.runs_inline or (self.length.is_file and is_remote(fd)):
+            self.medium = Medium.REMOTE
+        self.syncs_ranges = self.calls.durable_writes  # whether `write_through` is supported
+        self._range_sync_fds: list[int] = []  # those that are not in use
+        self.direct_fd = -1  # the same file, opened with O_DIRECT
+        self.direct_alignment_bytes = 0
+        # The event loop checks the length with SEEK_END. That needs another open file, because a
+        # thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
+        self._length_fd = fd
+        if self.medium is Medium.LOCAL and self.length.is_file and not read_only:
+            self._open_again()
+
+    def _open_again(self) -> None:
+        if self.calls.durable_writes and (alignment_bytes := direct_alignment(self.fd)):
+            self.direct_fd = reopen(self.fd, direct=True)
+            self.direct_alignment_bytes = alignment_bytes if self.direct_fd >= 0 else 0
+        if (fd := self.direct_fd if self.direct_fd >= 0 else reopen(self.fd)) >= 0:
+            self._length_fd = fd
+
+    def _release(self) -> None:
+        """Close all descriptors, which unlocks the file. Idempotent."""
+        fd, self.fd = self.fd, -1
+        if fd < 0:
+            return
+        others = {self._length_fd, *self._range_sync_fds} - {fd}
+        self.direct_fd, self._length_fd, self._range_sync_fds = -1, -1, []
+        for other in others:
+            os.close(other)
+        self.calls.close()
+        os.close(fd)
 
     # Data
 
@@ -72,7 +117,7 @@ class BlockingFile:
         self.length.require(offset_bytes, offset_bytes + len(into))
         while into:
             try:
-                count = self._calls.read(self.fd, into, offset_bytes)
+                count = self.calls.read(self.fd, into, offset_bytes)
             except OSError as error:
                 raise storage_error(error, "read", self.name, offset_bytes) from error
             if not count:
@@ -84,19 +129,52 @@ class BlockingFile:
             into = into[count:]
         return time.monotonic() - started_s
 
-    def write_all(
-        self, offset_bytes: int, data: Sequence[Buffer], *, durable_fd: int | None = None
-    ) -> float:
-        """Write all buffers, and return how many seconds that took.
+    def write_all(self, offset_bytes: int, data: Sequence[Buffer]) -> float:
+        """Write all buffers, and return how many seconds that took."""
+        return self._write_all(self.calls.write, self.fd, offset_bytes, data)
 
-        With `durable_fd`, write through that descriptor and wait until the data is on the medium.
+    def write_through(self, offset_bytes: int, data: Sequence[Buffer]) -> float:
+        """Like `write_all`, and sync only this range.
+
+        Linux reports a write-back error to one sync of each open file. Each call therefore uses an
+        open file of its own, so that it takes no error away from a flush or from another call.
         """
+        try:
+            fd = self._range_sync_fds.pop()
+        except IndexError:
+            fd = reopen(self.fd)
+        if fd < 0:
+            self.syncs_ranges = False
+            raise StorageError(StorageFault.GONE, f"{self.name}: cannot be opened again")
+        try:
+            return self._write_all(self.calls.write_durably, fd, offset_bytes, data)
+        finally:
+            self._range_sync_fds.append(fd)
+
+    def write_and_sync(self, offset_bytes: int, data: Sequence[Buffer]) -> float:
+        """Like `write_all`, and sync the file. No other sync may run meanwhile."""
         started_s = time.monotonic()
-        start_bytes, end_bytes = offset_bytes, offset_bytes + sum(map(len, data))
+        self.write_all(offset_bytes, data)
+        try:
+            sync_file(self.fd)
+        except OSError:  # it may be the error of an older write, which is reported only once
+            self.write_all(offset_bytes, data)
+            try:
+                sync_file(self.fd)
+            except OSError as error:
+                raise storage_error(error, "write", self.name, offset_bytes) from error
+        return time.monotonic() - started_s
+
+    def _write_all(
+        self,
+        write: Callable[[int, Sequence[Buffer], int], int],
+        fd: int,
+        offset_bytes: int,
+        data: Sequence[Buffer],
+    ) -> float:
+        started_s = time.monotonic()
+        end_bytes = offset_bytes + sum(map(len, data))
         self._require_intact(offset_bytes, end_bytes)
-        write, fd = self._calls.write, self.fd
-        if durable_fd is not None:
-            write, fd = self._calls.write_durably, durable_fd
         try:
             while data:
                 count = write(fd, data, offset_bytes)
@@ -104,13 +182,17 @@ class BlockingFile:
                     raise OSError(errno.EIO, "nothing was written")
                 offset_bytes += count
                 data = remaining(data, count)
-            self.length.grow(end_bytes)
-            if durable_fd is not None and not self._calls.durable_writes:
-                offset_bytes = start_bytes
-                sync_file(fd)
         except OSError as error:
             raise storage_error(error, "write", self.name, offset_bytes) from error
+        self.length.grow(end_bytes)
         return time.monotonic() - started_s
+
+    def _copy_from(self, fd: int, from_bytes: int, offset_bytes: int, length_bytes: int) -> int:
+        self._require_intact(offset_bytes, offset_bytes + length_bytes)
+        copied = copy_range(fd, self.fd, from_bytes, offset_bytes, length_bytes)
+        self._extent_finder.forget()
+        self.length.grow(offset_bytes + copied)
+        return copied
 
     def read_blocking(self, offset_bytes: int, length_bytes: int) -> bytes:
         """Return the bytes of the range. The fault is SHORT if the file ends before it does."""
@@ -123,26 +205,24 @@ class BlockingFile:
         self._require_writable()
         self.write_all(offset_bytes, remaining((data,), 0))
 
-    def _sync(self) -> None:
+    def sync(self) -> None:
         """Put all completed writes and the size on the medium. Raises OSError."""
         if self.is_truncated():
             raise OSError(errno.EIO, "the file was truncated")
-        if not self._resized:
+        if not self.is_resized:
             sync_file(self.fd)
             return
         # A new size is metadata, which fdatasync may leave out.
-        self._resized = False
+        self.is_resized = False
         try:
             sync_file(self.fd, whole=True)
         except OSError:
-            self._resized = True
+            self.is_resized = True
             raise
 
     def _read_ahead(self, offset_bytes: int, length_bytes: int) -> None:
-        try:
+        with suppress(OSError):  # it is only a hint
             os.posix_fadvise(self.fd, offset_bytes, length_bytes, os.POSIX_FADV_WILLNEED)
-        except OSError as error:
-            raise storage_error(error, "prefetch", self.name, offset_bytes) from error
 
     def _require_writable(self) -> None:
         if self.read_only:
@@ -152,7 +232,15 @@ class BlockingFile:
 
     def is_truncated(self) -> bool:
         """Return whether another program has truncated the file. Raises OSError."""
-        return self.length.is_truncated(self.fd)
+        return self.length.is_truncated(self._length_fd)
+
+    def has_full_length(self) -> bool:
+        """Return whether a local file is still as long as it must be. This does not block."""
+        minimum_bytes = self.length.minimum_size_bytes
+        try:
+            return not minimum_bytes or os.lseek(self._length_fd, 0, os.SEEK_END) >= minimum_bytes
+        except OSError:
+            return False
 
     def _require_intact(self, start_bytes: int, end_bytes: int) -> None:
         """Raise StorageError (SHORT) if a part of the range was lost to a truncation."""
@@ -196,7 +284,7 @@ class BlockingFile:
         finally:
             self.length.minimum_size_bytes = minimum_size_bytes
             self._extent_finder.forget()
-        self._resized = True
+        self.is_resized = True
 
     def _available_bytes(self) -> int:
         try:
@@ -245,5 +333,5 @@ class BlockingFile:
             start_bytes += length
 
     def _find_extents(self, ranges: Sequence[tuple[int, int]], limit: int) -> list[Extent]:
-        size_bytes = self.measure_blocking() if self._calls.ignores_position else 0
+        size_bytes = self.measure_blocking() if self.calls.ignores_position else 0
         return self._extent_finder.find(self.fd, size_bytes, ranges, limit)

@@ -16,7 +16,7 @@ again soon afterwards, that run must be four times as long.
 import time
 from collections.abc import Callable
 from itertools import count
-from typing import ParamSpec
+from typing import TypeVarTuple
 
 try:
     import resource
@@ -31,7 +31,7 @@ LONGEST_PAUSE_S = 60.0
 WARY_CALLS = 64  # consecutive fast inline calls that end wariness
 RECOVERY_CALLS = 256  # fast calls in threads that end the first pause
 
-P = ParamSpec("P")
+Arguments = TypeVarTuple("Arguments")
 
 
 def count_waits() -> Callable[[], int]:
@@ -47,18 +47,14 @@ def count_waits() -> Callable[[], int]:
 
 
 class BlockingBudget:
-    """The time for which one file may block the event loop.
-
-    Unless the budget is `wary`, a hot path may skip `attempt`, time its call with `clock`, and
-    report it to `slow_call` if it exceeds `SLOW_S`.
-    """
+    """The time for which one file may block the event loop."""
 
     def __init__(
         self,
         clock: Callable[[], float] = time.monotonic,
         waits: Callable[[], int] | None = None,
     ) -> None:
-        self.clock = clock
+        self._clock = clock
         self.wary = False
         self._waits = waits or count_waits()
         self._wary_calls_left = 0
@@ -71,25 +67,23 @@ class BlockingBudget:
     @property
     def is_paused(self) -> bool:
         """Whether calls must use threads for now."""
-        return self._resume_s > 0 and self.clock() < self._resume_s
+        return self._resume_s > 0 and self._clock() < self._resume_s
 
     def slow_call(self) -> None:
-        """Record that an inline call took longer than `SLOW_S`."""
+        """Record that a call took longer than `SLOW_S`."""
         self.wary = True
         self._wary_calls_left = WARY_CALLS
 
-    def attempt(self, call: Callable[P, bool], *args: P.args, **kwargs: P.kwargs) -> bool:
+    def attempt(self, call: Callable[[*Arguments], bool], *arguments: *Arguments) -> bool:
         """Make the call and return its result, or return False while calls are paused."""
-        return not self.is_paused and bool(self.charge(call, *args, **kwargs))
-
-    def charge(self, call: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> object:
-        """Make the call, charge the time for which it blocked, and return its result."""
+        if self.wary and self.is_paused:
+            return False
         waits = self._waits() if self.wary else None
-        started_s = self.clock()
+        started_s = self._clock()
         try:
-            return call(*args, **kwargs)
+            return call(*arguments)
         finally:  # a call that fails may be slow, too
-            elapsed_s = self.clock() - started_s
+            elapsed_s = self._clock() - started_s
             if waits is None:
                 if elapsed_s > SLOW_S:
                     self.slow_call()
@@ -102,14 +96,14 @@ class BlockingBudget:
     def threaded_call(self, elapsed_s: float) -> None:
         """Record the duration of a call in a thread, which may extend or end a pause."""
         if elapsed_s > SLOW_IN_THREAD_S:
-            self._set_debt(self.clock(), elapsed_s)
+            self._set_debt(self._clock(), elapsed_s)
         elif elapsed_s <= SLOW_S and self.is_paused:
             self._recovery_calls_left -= 1
             if not self._recovery_calls_left:
                 self._resume_s = self._debt_s = 0.0
 
     def _stalled(self, elapsed_s: float) -> None:
-        now_s = self.clock()
+        now_s = self._clock()
         forgiven_s = (now_s - self._debt_since_s) * REPAYMENT
         debt_s = max(0.0, self._debt_s - forgiven_s) + elapsed_s
         if debt_s > CREDIT_S:

@@ -17,8 +17,29 @@ from contextlib import suppress
 from io import FileIO
 
 from ...base import Buffer
+from ..file_system import linux_version
 
 IOV_MAX: int = os.sysconf("SC_IOV_MAX") if hasattr(os, "sysconf") else 16
+
+
+def _is_available(name: str, flags: int = 0) -> bool:
+    """Return whether `os.preadv` or `os.pwritev` reaches the kernel with these flags.
+
+    Python calls `preadv2` and `pwritev2`, which need Linux 4.6 and may be denied by seccomp.
+    """
+    try:
+        getattr(os, name)(-1, (bytearray(1),), 0, flags)
+    except OSError as error:
+        return error.errno == errno.EBADF
+    except (AttributeError, NotImplementedError):
+        pass
+    return False
+
+
+_HAS_VECTORED = _is_available("preadv") and _is_available("pwritev")
+# Before Linux 4.13, only one sync of a file reports a write-back error, whichever descriptor it
+# uses. A write with RWF_DSYNC could therefore hide the error from the next flush.
+_HAS_DSYNC = linux_version() >= (4, 13) and _is_available("pwritev", getattr(os, "RWF_DSYNC", 0))
 
 
 class PositionedCalls(ABC):
@@ -29,7 +50,7 @@ class PositionedCalls(ABC):
     ignores_position = True
     """Whether other code may move the file position."""
     durable_writes = False
-    """Whether `write_durably` needs no sync after it."""
+    """Whether `write_durably` is supported."""
 
     @abstractmethod
     def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
@@ -40,8 +61,8 @@ class PositionedCalls(ABC):
         """Write some of the first `IOV_MAX` buffers, and return the number of bytes."""
 
     def write_durably(self, fd: int, data: Sequence[Buffer], offset_bytes: int) -> int:
-        """Like `write`. With `durable_writes`, the data is on the medium afterwards."""
-        return self.write(fd, data, offset_bytes)
+        """Like `write`, and wait until the data is on the medium."""
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
 
     def close(self) -> None:  # noqa: B027
         """Release any resources other than the descriptor."""
@@ -52,7 +73,7 @@ class VectoredCalls(PositionedCalls):
 
     def __init__(self) -> None:
         self._dsync: int = getattr(os, "RWF_DSYNC", 0)
-        self.durable_writes = bool(self._dsync)
+        self.durable_writes = _HAS_DSYNC and bool(self._dsync)
 
     def read(self, fd: int, into: memoryview, offset_bytes: int) -> int:
         return os.preadv(fd, (into,), offset_bytes)
@@ -120,7 +141,7 @@ if sys.platform == "win32":
 
 def best_calls(fd: int, *, writable: bool) -> PositionedCalls:
     """Return the best calls that this platform has for the open file."""
-    if hasattr(os, "preadv") and hasattr(os, "pwritev"):
+    if _HAS_VECTORED and hasattr(os, "preadv") and hasattr(os, "pwritev"):
         return VectoredCalls()
     if hasattr(os, "pread") and hasattr(os, "pwrite"):
         return PlainCalls()

@@ -5,21 +5,11 @@ copy the data. A hole may become data.
 """
 
 import os
-import re
 
-from ..file_system import is_remote
+from ..file_system import is_remote, linux_version
 
-_MINIMUM_KERNEL = (5, 3)  # older kernels lack checks; see "Bugs" in copy_file_range(2)
-
-
-def _is_possible() -> bool:
-    if not hasattr(os, "copy_file_range"):  # not Linux
-        return False
-    release = re.findall(r"\d+", os.uname().release)
-    return tuple(map(int, release[:2])) >= _MINIMUM_KERNEL
-
-
-IS_POSSIBLE = _is_possible()
+# Older kernels lack checks; see "Bugs" in copy_file_range(2).
+IS_POSSIBLE = hasattr(os, "copy_file_range") and linux_version() >= (5, 3)
 
 
 def _share_file_system(source: int, target: int) -> bool:

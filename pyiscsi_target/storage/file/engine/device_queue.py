@@ -25,11 +25,10 @@ _IN_FLIGHT = 8  # the index in `stat`; see Linux's Documentation/block/stat.rst
 class DeviceQueue:
     """The request queue of the disk that has the sysfs directory `disk`, if that is known.
 
-    Users subtract their block layer requests from `room` while these are in flight. A hot path may
-    skip `is_congested` if `room` is not negative and `clear_until_s` has not passed.
+    Users subtract their block layer requests from `room` while these are in flight.
     """
 
-    __slots__ = ("__weakref__", "_limit", "_sampled_until_s", "_stat", "clear_until_s", "room")
+    __slots__ = ("__weakref__", "_is_busy", "_limit", "_sampled_until_s", "_stat", "room")
 
     def __init__(self, disk: Path | None = None) -> None:
         depth = 0
@@ -38,17 +37,14 @@ class DeviceQueue:
                 depth = int((disk / "queue/nr_requests").read_text())
         self.room = self._limit = (depth or DEFAULT_DEPTH) // 2
         self._stat = None if disk is None else os.fsencode(disk / "stat")
-        self.clear_until_s = self._sampled_until_s = 0.0
+        self._is_busy, self._sampled_until_s = False, 0.0
 
     def is_congested(self) -> bool:
         """Return whether starting a request may block."""
-        if self.room < 0:
-            return True
-        if (now_s := monotonic()) > self._sampled_until_s:
+        if (now_s := monotonic()) > self._sampled_until_s and self._stat is not None:
             self._sampled_until_s = now_s + SAMPLE_S
-            if self._stat is None or _count_in_flight(self._stat) < self._limit:
-                self.clear_until_s = self._sampled_until_s
-        return now_s > self.clear_until_s
+            self._is_busy = _count_in_flight(self._stat) >= self._limit
+        return self._is_busy or self.room < 0
 
 
 def _count_in_flight(statistics: bytes) -> int:

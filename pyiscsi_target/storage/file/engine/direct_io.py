@@ -1,131 +1,137 @@
-"""Reads and durable writes with O_DIRECT and Linux AIO.
+"""Reads and durable writes with O_DIRECT.
 
-They are submitted on the event loop with RWF_NOWAIT, in one system call per batch. If that may
-block, or the kernel says that it would, a thread submits them instead. `sequential_writes` makes
-that rare for a log.
+They are submitted to Linux AIO on the event loop with RWF_NOWAIT, in one system call per batch. If
+that may block, or the kernel reports that it would, a thread submits them instead. While AIO
+completes late (`late_completions`), each write of a short queue is a blocking call in a thread.
 """
 
 import errno
 import os
-from collections.abc import Callable
 from functools import partial
 from time import monotonic
 
 from ....util.event_loop import running_reactor
+from ...base import THREADS_PER_STORE
 from ..workers import Job
-from .aio import DSYNC, NOWAIT, READ, WRITE, AioContext
-from .blocking_budget import SLOW_S
-from .request import Handler, QueuedFile, Request
-from .sequential_writes import SequentialWrites
+from .aio import DSYNC, NOWAIT, READ, REJECTED, WRITE, AioContext
+from .late_completions import LateCompletions
+from .parts import Parts
+from .request import Handler, Request, Route
 
 STALL_S = 0.02  # above this latency, a queue below the file's device may be full
 
-_DURABLY = DSYNC | NOWAIT
-_WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP  # on cached pages, holes and contended locks
+# EAGAIN: cached pages, holes and contended locks. The others: no support for RWF_NOWAIT.
+_WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP, REJECTED
+_UNSUPPORTED = -errno.EINVAL, -errno.EOPNOTSUPP, REJECTED  # EINVAL: it needs another alignment
 
 
-class DirectIo:
-    """The direct requests of `file`. Each is passed to either `complete` or `repeat`."""
+class DirectIo(Route):
+    """The direct requests of a file. `alignment_bytes` is 0 once direct I/O has proved unusable."""
 
-    __slots__ = ("_aio", "_complete", "_file", "_reactor", "_repeat", "_sequential")
+    _aio: AioContext
 
-    def __init__(
-        self, file: QueuedFile, aio: AioContext, complete: Handler, repeat: Handler
-    ) -> None:
-        self._file = file
-        self._aio = aio
-        self._complete = complete
-        self._repeat = repeat
+    def __init__(self, parts: Parts, aio: AioContext, complete: Handler, repeat: Handler) -> None:
+        super().__init__(parts.workers, aio, complete, repeat)
+        self.alignment_bytes = parts.file.direct_alignment_bytes
+        self._file, self._inline, self._in_flight = parts.file, parts.inline, parts.in_flight
+        self._exclusion, self._durability = parts.threaded.exclusion, parts.durability
+        self._late = LateCompletions()
         self._reactor = running_reactor()
-        self._sequential = SequentialWrites(file)
 
-    def start(self, requests: list[Request], oldest: Request | None) -> None:
-        """Submit requests that have a buffer.
-
-        `oldest` is the file's oldest request in flight, or None if the file was idle.
-        """
-        file, aio = self._file, self._aio
-        device, now_s = file.device, requests[-1].started_s
-        if writes := file.exclusion.direct:  # reads ignore RWF_DSYNC, and can share the call
-            budget, flags = file.write_budget, _DURABLY
-        else:
-            budget, flags = file.read_budget, NOWAIT
+    def start(self, requests: list[Request]) -> None:
+        """Start requests that have a buffer. The writes must be in `WriteExclusion.direct`."""
+        inline, in_flight = self._inline, self._in_flight
+        has_writes = bool(self._exclusion.direct)
         if (
-            aio.free < len(requests)
-            or file.latency_s > STALL_S
-            or (oldest is not None and now_s - oldest.started_s > STALL_S)
-            or ((device.room < 0 or now_s > device.clear_until_s) and device.is_congested())
-            or (budget.wary and budget.is_paused)
-            or (writes and not (file.has_full_length() and file.may_write()))
+            has_writes
+            and len(in_flight.requests) <= THREADS_PER_STORE
+            and self._late.prefers_thread()
+            and self._workers.has_thread()
+            and not (requests := self._write_in_threads(requests))
+        ):
+            return
+        budget = inline.write_budget if has_writes else inline.read_budget
+        oldest = next(iter(in_flight.requests))
+        if (
+            self._aio.free < len(requests)
+            or in_flight.latency_s > STALL_S
+            or requests[-1].started_s - oldest.started_s > STALL_S
+            or inline.device.is_congested()
+            or not budget.attempt(self._submit_inline, requests, has_writes)
         ):
             self._start_in_thread(requests)
-            return
-        if budget.wary:
-            budget.charge(aio.submit, requests, file.direct_fd, flags, self._ended)
+
+    def _submit_inline(self, requests: list[Request], has_writes: bool) -> bool:
+        file = self._file
+        if not has_writes:
+            self._aio.submit(requests, file.direct_fd, NOWAIT, self._ended_inline)
+            self._reactor.expect_interrupt(self._in_flight.latency_s)
+        elif file.has_full_length() and self._inline.is_thawed():
+            # Reads ignore RWF_DSYNC, so they can share the call.
+            self._aio.submit(requests, file.direct_fd, DSYNC | NOWAIT, self._ended_inline)
+            self._reactor.stop_polling()
         else:
-            aio.submit(requests, file.direct_fd, flags, self._ended)
-            if monotonic() - now_s > SLOW_S:
-                budget.slow_call()
-        if not writes:
-            self._reactor.expect_interrupt(file.latency_s)
-            return
-        self._reactor.expect_worker(file.latency_s)
-        if oldest is None and file.freeze_probe is not None:
-            file.freeze_probe.renew()  # while the disk works, instead of before the next write
+            return False
+        return True
 
     def _start_in_thread(self, requests: list[Request]) -> None:
         """Submit reads and writes separately, because only writes wait for a thaw."""
-        file, aio = self._file, self._aio
-        for opcode in (READ, WRITE):
-            if not (batch := [request for request in requests if request.opcode == opcode]):
-                continue
-            if aio.free >= len(batch) and file.has_full_length() and file.workers.has_thread():
-                submit = aio.prepare(batch, file.direct_fd, DSYNC, self._ended_in_thread)
-                file.exclusion.blocking_submits.add(submit)
-                file.workers.start(Job(partial(self._submit_blocking, submit)))
-                self._reactor.stop_polling()
-            else:
-                for request in batch:
-                    request.result = -errno.EAGAIN
-                self._ended_in_thread(batch)
-
-    def _submit_blocking(self, submit: Callable[[], None]) -> None:
-        try:
-            submit()
-        finally:
-            self._file.exclusion.blocking_submits.remove(submit)
-
-    def _ended(self, requests: list[Request], *, was_inline: bool = True) -> None:
         file = self._file
+        for opcode in (READ, WRITE):
+            batch = [request for request in requests if request.opcode == opcode]
+            if batch and not (
+                file.has_full_length()
+                and self._submit_in_thread(batch, file.direct_fd, DSYNC, self._submitted_ended)
+            ):
+                self._exclusion.direct_ended(batch)
+                self._repeat(batch)
+        self._reactor.stop_polling()
+
+    def _write_in_threads(self, requests: list[Request]) -> list[Request]:
+        """Start a blocking call for each write, and return the reads."""
+        for write in requests:
+            if write.opcode == WRITE:
+                self._workers.start(Job(partial(self._write, write), self._writes_ended, write))
+        self._reactor.stop_polling()
+        return [request for request in requests if request.opcode == READ]
+
+    def _write(self, write: Request) -> None:
+        assert write.data is not None
+        write.result = -errno.EAGAIN
+        try:
+            if self._file.has_full_length():
+                fd = self._file.direct_fd
+                write.result = os.pwritev(fd, (write.data,), write.offset_bytes, DSYNC)
+        except OSError as error:
+            write.result = -(error.errno or errno.EIO)
+
+    def _writes_ended(self, jobs: list[Job]) -> None:
+        self._ended([job.context for job in jobs])
+
+    def _ended_inline(self, requests: list[Request]) -> None:
+        if blocked := [request for request in requests if request.result in _WOULD_BLOCK]:
+            requests = [request for request in requests if request.result not in _WOULD_BLOCK]
+            self._start_in_thread(blocked)
+        if requests:
+            self._submitted_ended(requests)
+
+    def _submitted_ended(self, requests: list[Request]) -> None:
+        if requests[0].durable and len(self._in_flight.requests) <= THREADS_PER_STORE:
+            self._late.record(monotonic() - requests[0].started_s)
+        self._ended(requests)
+
+    def _ended(self, requests: list[Request]) -> None:
         done: list[Request] = []
-        blocked: list[Request] = []
         for request in requests:
             if (result := request.result) == request.length_bytes:
                 if request.opcode == READ:
                     request.outcome = request.buffer[0][:result].tobytes()
                 done.append(request)
-            elif was_inline and result in _WOULD_BLOCK:
-                blocked.append(request)
-            else:
-                self._failed(request)
-        if blocked:
-            retry = partial(self._start_in_thread, blocked)
-            is_one_write = len(blocked) == 1 and blocked[0].opcode == WRITE
-            if not (is_one_write and self._sequential.prepare(blocked[0], retry)):
-                retry()
+                continue
+            if result in _UNSUPPORTED:
+                self.alignment_bytes = 0
+            elif request.durable:
+                self._durability.durable_write_failed(-result)
+            self._repeat([request])
+        self._exclusion.direct_ended(requests)
         self._complete(done)
-        file.exclusion.direct_ended(done)
-        self._aio.return_buffers(done)
-
-    def _ended_in_thread(self, requests: list[Request]) -> None:
-        self._ended(requests, was_inline=False)
-
-    def _failed(self, request: Request) -> None:
-        file = self._file
-        file.exclusion.direct_ended([request])
-        if request.result == -errno.EINVAL:  # the storage needs another alignment
-            file.direct_alignment_bytes = 0
-        elif request.result == -errno.EIO and request.opcode == WRITE:
-            # This may be the only report of a failed sync.
-            file.durability.fail_from_now_on(OSError(errno.EIO, os.strerror(errno.EIO)))
-        self._repeat([request])

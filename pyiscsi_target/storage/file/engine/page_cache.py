@@ -7,7 +7,7 @@ import stat
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
-from ..file_system import EXT4, XFS, file_system_type, has_plain_extents
+from ..file_system import EXT4, XFS, file_system_type, has_direct_io
 from .aio import Operation
 
 MISSES_PER_REVIEW = 128
@@ -18,9 +18,6 @@ WRITES_PER_REVIEW = 64
 
 _PAGE_SHIFT = mmap.PAGESIZE.bit_length() - 1
 _FOLIO_SHIFT = 2 * _PAGE_SHIFT - 3  # the largest unit of the page cache: 2 MiB with 4 KiB pages
-
-_WHOLE_FILE = Operation()
-_WHOLE_FILE.offset_bytes, _WHOLE_FILE.length_bytes = 0, 1 << 63
 
 
 class CachePolicy:
@@ -40,6 +37,10 @@ class CachePolicy:
         self._misses = self._writes = 0
         self._hits_at_read_review = self._hits_at_write_review = self._misses_at_write_review = 0
         self.keeps_writes = False  # whether durable writes stay in the cache
+
+    def count_bypass(self) -> None:
+        """Count a read that does not try the cache."""
+        self.bypasses -= 1
 
     def count_miss(self, depth: int) -> None:
         """Count a cache miss. `depth` is the queue depth, or 0 if the read cannot go direct."""
@@ -69,7 +70,7 @@ def direct_alignment(fd: int) -> int:
     serializes all I/O to the file.
     """
     kind = file_system_type(fd) if stat.S_ISREG(os.fstat(fd).st_mode) else 0
-    if kind == XFS or (kind == EXT4 and has_plain_extents(fd)):
+    if kind in (EXT4, XFS) and has_direct_io(fd):
         return max(mmap.PAGESIZE, os.fstatvfs(fd).f_frsize)
     return 0
 
@@ -79,18 +80,13 @@ class WriteExclusion:
 
     If a folio is dirtied while a direct write to another part of it is in flight, the kernel cannot
     invalidate it. The cache then holds stale data, and the next sync fails with EIO.
-
-    `blocking_submits` are the direct requests that threads are submitting. They hold the inode lock
-    while they wait for the device, so that a buffered write anywhere in the file would block. The
-    same is true of `fallocate` and `ftruncate`, which wait for all direct writes under that lock.
     """
 
-    __slots__ = ("_changed", "blocking_submits", "buffered", "direct")
+    __slots__ = ("_changed", "buffered", "direct")
 
     def __init__(self) -> None:
         self.direct: set[Operation] = set()
         self.buffered: set[Operation] = set()  # those that run in threads
-        self.blocking_submits: set[object] = set()
         self._changed: asyncio.Event | None = None
 
     def direct_ended(self, writes: Iterable[Operation]) -> None:
@@ -99,19 +95,6 @@ class WriteExclusion:
         if self._changed is not None:
             self._changed.set()
             self._changed = None
-
-    def lock_file(self, write: Operation) -> bool:
-        """Keep new writes out of the whole file. Return False unless `write` is the only one."""
-        if self.buffered or self.direct != {write}:
-            return False
-        self.direct.add(_WHOLE_FILE)  # buffered writes wait for it
-        self.buffered.add(_WHOLE_FILE)  # no write goes direct
-        return True
-
-    def unlock_file(self) -> None:
-        """Undo `lock_file`."""
-        self.buffered.remove(_WHOLE_FILE)
-        self.direct_ended((_WHOLE_FILE,))
 
     @asynccontextmanager
     async def buffered_write(self, offset_bytes: int, length_bytes: int) -> AsyncIterator[None]:

@@ -1,17 +1,12 @@
-"""A submitted read or write, and what the parts of a request queue need of their file."""
+"""A submitted read or write, and how the routes of a request queue hand it to threads."""
 
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Callable
+from functools import partial
 
 from ...base import Buffer, OnComplete, StorageError, StorageFault
-from ..durability import Durability
-from ..freeze.probe import FreezeProbe
-from ..workers import Workers
-from .aio import Operation
+from ..workers import Job, Workers
+from .aio import AioContext, Operation
 from .blocking_budget import BlockingBudget
-from .device_queue import DeviceQueue
-from .length import FileLength
-from .page_cache import CachePolicy, WriteExclusion
 
 
 class Request(Operation):
@@ -20,7 +15,7 @@ class Request(Operation):
     __slots__ = ("data", "durable", "load", "on_complete", "outcome", "started_s", "token")
 
     data: Buffer | None
-    durable: bool  # of a write
+    durable: bool
     load: int  # its part of `DeviceQueue.room`
     on_complete: OnComplete
     outcome: bytes | StorageError | None  # once it is complete
@@ -31,41 +26,55 @@ class Request(Operation):
 Handler = Callable[[list[Request]], None]
 
 
-class QueuedFile(Protocol):
-    """`FileIo` documents the members."""
+class Route:
+    """One way to carry out requests. Each request is passed to either `complete` or `repeat`."""
 
-    name: str
-    fd: int
-    direct_fd: int
-    direct_alignment_bytes: int
-    device: DeviceQueue
-    uses_aio: bool
-    reads_nowait: bool
-    cache: CachePolicy
-    latency_s: float
-    length: FileLength
-    durability: Durability
-    exclusion: WriteExclusion
-    workers: Workers
-    read_budget: BlockingBudget
-    write_budget: BlockingBudget
-    dirty_bytes: int
-    freeze_probe: FreezeProbe | None
-    may_write: Callable[[], bool]
+    def __init__(
+        self, workers: Workers, aio: AioContext | None, complete: Handler, repeat: Handler
+    ) -> None:
+        self._workers = workers
+        self._aio = aio
+        self._complete = complete
+        self._repeat = repeat
 
-    def can_share_sync(self, writes: int) -> bool: ...
-    def write_before_sync(self, offset_bytes: int, data: Sequence[Buffer]) -> bool: ...
-    def read_all(self, offset_bytes: int, into: memoryview) -> float: ...
-    def write_all(self, offset_bytes: int, data: Sequence[Buffer]) -> float: ...
-    def has_full_length(self) -> bool: ...
-    async def read(self, offset_bytes: int, into: memoryview) -> None: ...
-    async def write(
-        self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
-    ) -> None: ...
+    def _submit_in_thread(self, batch: list[Request], fd: int, flags: int, ended: Handler) -> bool:
+        """Hand requests that have a buffer to one thread, which makes one `io_submit` call.
+
+        Returns False if that is not possible now. Otherwise `ended` receives them with a `result`.
+        """
+        aio = self._aio
+        if aio is None or aio.free < len(batch) or not self._workers.has_thread():
+            return False
+        self._workers.start(Job(aio.prepare(batch, fd, flags, ended)))
+        return True
+
+    def _call_in_threads(
+        self,
+        requests: list[Request],
+        call: Callable[[Request], float],
+        budget: BlockingBudget,
+        ended: Handler,
+    ) -> None:
+        """Make one blocking call for each request, which returns its duration for `budget`.
+
+        `ended` receives the requests. The `outcome` of a request whose call failed is the error.
+        """
+        on_complete = partial(_calls_ended, budget, ended)
+        for request in requests:
+            self._workers.start(Job(partial(call, request), on_complete, request))
 
 
-def as_storage_error(file: QueuedFile, error: BaseException) -> StorageError:
+def _calls_ended(budget: BlockingBudget, ended: Handler, jobs: list[Job]) -> None:
+    for job in jobs:
+        if job.error is None:
+            budget.threaded_call(job.result)
+        else:
+            job.context.outcome = as_storage_error(job.error)
+    ended([job.context for job in jobs])
+
+
+def as_storage_error(error: BaseException) -> StorageError:
     """Return the outcome of a request that raised `error`."""
     if isinstance(error, StorageError):
         return error
-    return StorageError(StorageFault.MEDIUM, f"{file.name}: {error!r}")
+    return StorageError(StorageFault.MEDIUM, repr(error))

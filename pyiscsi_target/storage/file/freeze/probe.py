@@ -61,12 +61,6 @@ class FreezeProbe:
             self._trusted_until_s = now_s + TRUST_S
         return True
 
-    def renew(self) -> None:
-        """Probe now if the last result is about to expire. Call this when there is time for it."""
-        if 0 < self._trusted_until_s - monotonic() < TRUST_S / 4:
-            self._trusted_until_s = 0.0
-            self.may_write()
-
     def close(self) -> None:
         """Close the descriptors. `may_write` returns False from now on."""
         self.may_write = never

@@ -1,4 +1,4 @@
-"""A medium with bad places: a loop device whose file cannot get more space."""
+"""A medium with bad sectors: a loop device whose file cannot get more space."""
 
 import asyncio
 import random
@@ -6,8 +6,8 @@ import random
 import pytest
 
 from pyiscsi_target.storage.base import StorageError
-from pyiscsi_target.storage.file.engine import file_io as io
-from pyiscsi_target.storage.file.engine.file_io import LITTLE_BYTES
+from pyiscsi_target.storage.file.engine import flushes
+from pyiscsi_target.storage.file.engine.flushes import LITTLE_BYTES
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
 from tests.support.system.loop_device import loop_device
@@ -29,22 +29,22 @@ def half_bad(tmp_path):
 
 @pytest.mark.parametrize("little_bytes", [LITTLE_BYTES, 0])
 async def test_no_write_takes_the_error_of_another_one(
-    half_bad, monkeypatch, io_engine, little_bytes
+    half_bad, io_engine, monkeypatch, little_bytes
 ):
-    """What is answered with success is on the medium, and only writes to bad places fail."""
+    """Acknowledged writes are on the medium, and only writes to bad sectors fail."""
     device, medium = half_bad
     disk = open_image(device, read_only=False)
-    monkeypatch.setattr(io, "LITTLE_BYTES", 0)
-    assert disk.write_now(0, [bytes(512)])  # if that is much, each write syncs its own range
+    monkeypatch.setattr(flushes, "LITTLE_BYTES", 0)
+    await disk.write(0, [bytes(512)])  # if that is much, each write syncs its own range
     await disk.write(0, [bytes(512)], durable=True)
-    monkeypatch.setattr(io, "LITTLE_BYTES", little_bytes)
-    places = [at * 64 * KIB for at in range(2 * GOOD_BYTES // (64 * KIB))]
-    random.Random(1).shuffle(places)
+    monkeypatch.setattr(flushes, "LITTLE_BYTES", little_bytes)
+    offsets = [at * 64 * KIB for at in range(2 * GOOD_BYTES // (64 * KIB))]
+    random.Random(1).shuffle(offsets)
     ends = await asyncio.gather(
-        *(disk.write(at, [b"w" * 4 * KIB], durable=True) for at in places), return_exceptions=True
+        *(disk.write(at, [b"w" * 4 * KIB], durable=True) for at in offsets), return_exceptions=True
     )
     on_medium = medium.read_bytes()
-    for at, end in zip(places, ends, strict=True):
+    for at, end in zip(offsets, ends, strict=True):
         assert isinstance(end, StorageError) == (at >= GOOD_BYTES)
         assert (on_medium[at : at + 4 * KIB] == b"w" * 4 * KIB) == (at < GOOD_BYTES)
     with pytest.raises(StorageError, match="flushes fail until"):

@@ -5,8 +5,7 @@ import os
 from threading import Event
 
 from pyiscsi_target.storage.base import Capabilities
-from pyiscsi_target.storage.file.engine import FileIo, copy_range
-from pyiscsi_target.storage.file.engine import file_io as io
+from pyiscsi_target.storage.file.engine import FileIo, blocking, copy_range
 from pyiscsi_target.storage.raw import RawStore
 from tests.support.system.small_file_system import small_file_system
 
@@ -28,7 +27,7 @@ async def test_no_write_on_the_event_loop_waits_for_a_copy(tmp_path, monkeypatch
         may_end.wait()
         return copy_range.copy_range(*arguments)
 
-    monkeypatch.setattr(io, "copy_range", slowly)
+    monkeypatch.setattr(blocking, "copy_range", slowly)
     async with new_disk(tmp_path / "one") as one, new_disk(tmp_path / "two") as two:
         assert one.write_now(0, [b"data" * 1024])
         copying = asyncio.create_task(one.copy_to(0, LENGTH, two, 0, thin=True))

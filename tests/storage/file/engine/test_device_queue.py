@@ -45,7 +45,7 @@ async def two_files(directory):
             files = cold_file(mounted, "busy"), cold_file(mounted, "other")
             yield outer, *files
             await asyncio.gather(*(file.close() for file in files))
-            assert files[0].device.room == QUEUE_DEPTH // 2
+            assert files[0]._inline.device.room == QUEUE_DEPTH // 2
         finally:
             setting.write_text(default)
 
@@ -120,29 +120,21 @@ async def test_a_partial_page_is_not_read_on_the_event_loop(tmp_path):
         assert other.write_now(MIB + 512, [b"b" * 512])
 
 
-async def test_no_inline_write_waits_for_a_deallocation(tmp_path):
-    """`fallocate` holds the inode lock while it waits for the direct write."""
-    async with two_files(tmp_path) as (outer, file, _):
-        with frozen(outer):
-            write = submit_write(file, 0, bytes(PAGE), durable=True)
-            work = asyncio.gather(write, file.punch(SIZE - PAGE, PAGE))
-            await asyncio.sleep(0)
-            assert not file.write_now(SIZE - 2 * PAGE, [bytes(PAGE)])
-        await work
-
-
 async def test_hits_on_a_congested_device_keep_reads_in_the_cache(direct_file):
     direct_file.read_blocking(0, SIZE)
-    direct_file.device.room -= 10_000
+    direct_file._inline.device.room -= 10_000
     for _ in range(20):
         reads = (submit_read(direct_file, at, PAGE) for at in SCATTERED[:32])
         assert await asyncio.gather(*reads) == [b"a" * PAGE] * 32
-        assert not direct_file.cache.bypasses
+        assert not direct_file._inline.cache.bypasses
 
 
 async def test_a_block_device_has_its_own_queue(tmp_path):
     with loop_device(tmp_path) as path:
         device, file = FileIo(os.open(path, os.O_RDWR), "device"), cold_file(tmp_path)
-        assert device.device is device_queue._queues[Path("/sys/devices/virtual/block", path.name)]
-        assert device.device is not file.device
+        assert (
+            device._inline.device
+            is device_queue._queues[Path("/sys/devices/virtual/block", path.name)]
+        )
+        assert device._inline.device is not file._inline.device
         await asyncio.gather(device.close(), file.close())

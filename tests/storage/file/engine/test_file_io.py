@@ -13,7 +13,8 @@ from pyiscsi_target.storage.base import Extent, Provisioning, StorageError, Stor
 from pyiscsi_target.storage.file.engine import blocking as module
 from pyiscsi_target.storage.file.engine.blocking import remaining
 from pyiscsi_target.storage.file.engine.blocking_budget import BlockingBudget
-from pyiscsi_target.storage.file.engine.file_io import LITTLE_BYTES, FileIo
+from pyiscsi_target.storage.file.engine.file_io import FileIo
+from pyiscsi_target.storage.file.engine.flushes import LITTLE_BYTES
 from tests.storage.conftest import NOWAIT, POSITIONED
 from tests.support.system.io_engines import without_aio
 
@@ -216,7 +217,7 @@ async def test_a_slow_file_is_not_asked_whether_it_is_frozen(make, clock):
     def ask():
         raise AssertionError
 
-    io.may_write = ask
+    io._inline.is_thawed = ask
     assert not io.write_now(0, [b"c" * 512])
     await io.write(0, [b"c" * 512])
 
@@ -372,7 +373,12 @@ def calls(syncs_in_threads, monkeypatch):
 
 async def test_durable_writes_share_a_sync_that_begins_after_them(make, calls):
     io = make()
-    await asyncio.gather(*(io.write(at * 512, [bytes(512)], durable=True) for at in range(32)))
+    calls.may_sync.clear()
+    writes = asyncio.gather(*(io.write(at * 512, [bytes(512)], durable=True) for at in range(32)))
+    while len(io.durability._waiting) < 31:  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+    calls.may_sync.set()
+    await writes
     assert calls.seen.count("sync") == 2  # the first one does not wait for the others
     assert calls.seen[-1] == "sync"
     assert {call for call in calls.seen if call != "sync"} == {
@@ -401,20 +407,43 @@ async def test_with_much_cached_a_durable_write_syncs_only_itself(make, calls):
 
 
 async def test_after_a_failed_sync_each_write_finds_out_about_itself(make, calls):
-    """And as Linux may tell any of them of an error, none trusts a sync that ran beside it."""
-    bad = ("write and sync", 512)
+    """Linux may report an error to any sync of the file, so they run one at a time."""
     io = make()
-    calls.fails = lambda call: call in ("sync", bad)
+
+    def fails(call):
+        is_first_sync = call == "sync" and calls.seen.count("sync") == 1
+        return is_first_sync or calls.seen[-2:] == [("write", 512), "sync"]
+
+    calls.fails = fails
     ends = await asyncio.gather(
         *(io.write(at * 512, [bytes(512)], durable=True) for at in range(4)),
         return_exceptions=True,
     )
     assert [at for at, end in enumerate(ends) if end is not None] == [1]
     assert isinstance(ends[1], StorageError)
-    alone = {call for call in calls.seen if call[0] == "write and sync"}
-    assert alone == {("write and sync", at * 512) for at in range(4)}
+    assert calls.seen[-10:].count("sync") == 5  # the write that failed had a second attempt
     with pytest.raises(StorageError, match="flushes fail until"):
         await io.flush()
+
+
+@pytest.mark.parametrize(
+    ("code", "is_permanent"),
+    [(errno.EOPNOTSUPP, False), (errno.ENOSPC, False), (errno.EIO, True)],
+)
+async def test_a_failed_range_sync_is_repeated_and_only_an_io_error_is_permanent(
+    make, monkeypatch, code, is_permanent
+):
+    def pwritev(fd, data, offset, flags=0):
+        if flags:
+            raise OSError(code, os.strerror(code))
+        return real_pwritev(fd, data, offset)
+
+    io = make()
+    await io.write(0, [bytes(2 * LITTLE_BYTES)])
+    monkeypatch.setattr(os, "pwritev", pwritev)
+    await io.write(0, [b"b" * 512], durable=True)
+    assert io.read_blocking(0, 512) == b"b" * 512
+    assert (io.durability.failure is not None) == is_permanent
 
 
 async def test_without_dsync_a_durable_write_syncs_the_whole_file(make, calls, monkeypatch):

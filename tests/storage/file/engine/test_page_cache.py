@@ -11,7 +11,7 @@ def simulate(blocks, reads, depth):
     for _ in range(reads):
         block = source.randrange(blocks)
         if policy.bypasses:
-            policy.bypasses -= 1
+            policy.count_bypass()
             direct += 1
         elif block in cached:
             policy.hits += 1

@@ -1,16 +1,28 @@
 """Submitted reads and writes, on real files and with each I/O engine."""
 
 import asyncio
+import ctypes
 import errno
 import os
 import random
+import subprocess
 import threading
 
 import pytest
 
 from pyiscsi_target.storage.base import FlushFailed, ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image, format_of
-from pyiscsi_target.storage.file.engine import FileIo, aio, direct_io, page_cache, request_queue
+from pyiscsi_target.storage.file import file_system
+from pyiscsi_target.storage.file.engine import (
+    FileIo,
+    aio,
+    blocking_budget,
+    direct_io,
+    in_flight,
+    late_completions,
+    page_cache,
+    request_queue,
+)
 from pyiscsi_target.storage.file.engine.buffered_reads import BufferedReads
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
@@ -50,11 +62,11 @@ async def test_requests_complete_once_and_never_reentrantly(file):
 async def test_a_full_queue_declines_and_close_waits(tmp_path, io_engine):
     descriptors = len(os.listdir("/proc/self/fd"))
     file, completions = cold_file(tmp_path), []
-    for at in range(request_queue.QUEUE_DEPTH):
+    for at in range(in_flight.QUEUE_DEPTH):
         assert file.submit_write(at * PAGE, [b"b" * PAGE], True, completions.extend, at)
     assert not file.submit_read(0, PAGE, completions.extend, None)
     await file.close()
-    assert dict(completions) == dict.fromkeys(range(request_queue.QUEUE_DEPTH))
+    assert dict(completions) == dict.fromkeys(range(in_flight.QUEUE_DEPTH))
     assert not file.submit_read(0, PAGE, completions.extend, None)
     assert len(os.listdir("/proc/self/fd")) <= descriptors + 3  # the process's freeze probe
 
@@ -109,7 +121,7 @@ async def test_a_write_to_a_bad_medium_fails_and_so_do_later_flushes(tmp_path, i
 
 async def test_durable_writes_need_no_thread_and_share_a_system_call(direct_file, monkeypatch):
     monkeypatch.setattr(direct_io, "STALL_S", 60.0)
-    monkeypatch.setattr(direct_file, "may_write", lambda: True)
+    monkeypatch.setattr(direct_file._inline, "is_thawed", lambda: True)
     batches, submit = [], aio.AioContext.submit
 
     def recording(context, operations, fd, flags, on_complete):
@@ -136,6 +148,94 @@ async def test_an_io_error_of_a_direct_write_is_never_forgotten(direct_file, mon
     assert direct_file.read_blocking(0, PAGE) == b"b" * PAGE
     with pytest.raises(FlushFailed):
         await direct_file.flush()
+
+
+async def test_operations_that_io_submit_rejects_use_threads(direct_file, monkeypatch):
+    def reject(*arguments):
+        ctypes.set_errno(errno.EOPNOTSUPP)
+        return -1
+
+    context = aio.AioContext.acquire()
+    monkeypatch.setattr(context, "_call", reject)
+    monkeypatch.setattr(aio, "_system_call", lambda blocking: reject)
+    for durable in (True, False, True):
+        await submitted(direct_file.submit_write, 0, [b"b" * PAGE], durable)
+        await direct_file.flush()
+    assert await submitted(direct_file.submit_read, 0, PAGE) == b"b" * PAGE
+    context.release()
+
+
+async def test_waiting_writes_share_a_thread_and_then_return_to_the_event_loop(
+    direct_file, monkeypatch
+):
+    batches, prepare = [], aio.AioContext.prepare
+
+    def recording(context, operations, *arguments):
+        batches.append(len(operations))
+        return prepare(context, operations, *arguments)
+
+    def write(pages):
+        data = [b"b" * PAGE]
+        return [submitted(direct_file.submit_write, at * PAGE, data, False) for at in pages]
+
+    monkeypatch.setattr(aio.AioContext, "prepare", recording)
+    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
+    with direct_file._in_flight:
+        await asyncio.gather(*write(range(20)))
+    assert batches == [1, 19]
+    await asyncio.gather(*write(range(20, 40)))
+    assert batches == [1, 19, 1]
+    assert direct_file.read_blocking(0, 40 * PAGE) == b"b" * 40 * PAGE
+
+
+async def test_late_completions_move_durable_writes_to_threads_for_a_while(
+    direct_file, monkeypatch
+):
+    flags, pwritev, now_s = [], os.pwritev, 1.0
+
+    def recording(fd, data, offset, flag=0):
+        flags.append((fd, flag))
+        return pwritev(fd, data, offset, flag)
+
+    monkeypatch.setattr(os, "pwritev", recording)
+    monkeypatch.setattr(late_completions, "LATE_S", 0.0)
+    monkeypatch.setattr(late_completions, "monotonic", lambda: now_s)
+    for _ in range(late_completions.SAMPLES):
+        await submit_write(direct_file, 0, b"b" * PAGE, durable=True)
+    assert set(flags) == {(direct_file.direct_fd, os.RWF_DSYNC)}
+    flags.clear()
+    now_s += 2 * late_completions.RETRY_S
+    await submit_write(direct_file, 0, b"c" * PAGE, durable=True)
+    assert not flags
+
+
+@pytest.mark.parametrize(("durable", "depth"), [(True, 32), (False, 8)])
+async def test_slow_syncs_shorten_the_queue_less_than_slow_writes(
+    file, monkeypatch, durable, depth
+):
+    monkeypatch.setattr(in_flight, "SLOW_S", 0.0)
+    await submitted(file.submit_write, 0, [bytes(PAGE)], durable)
+    writes = [submitted(file.submit_write, at * PAGE, [bytes(PAGE)], True) for at in range(64)]
+    assert sum(write is not None for write in writes) == depth
+    assert file.free_slots <= 0
+    await file.drain()
+
+
+@pytest.mark.parametrize("has_statx", [True, False])
+async def test_a_data_journal_rules_out_direct_io(tmp_path, monkeypatch, has_statx):
+    if has_statx:
+        monkeypatch.setattr(file_system, "_ext4_options", lambda fd: [])
+    else:  # as before Linux 6.1
+        monkeypatch.setattr(file_system, "_STATX_DIOALIGN", 0)
+    with small_file_system(tmp_path) as mounted:
+        tune = ["tune2fs", "-o", "journal_data", tmp_path / "ext4.fs"]
+        await asyncio.to_thread(subprocess.run, ["umount", mounted], check=True)
+        await asyncio.to_thread(subprocess.run, tune, check=True, capture_output=True)
+        mount = ["mount", "-o", "loop", tmp_path / "ext4.fs", mounted]
+        await asyncio.to_thread(subprocess.run, mount, check=True)
+        file = cold_file(mounted)
+        assert file.direct_fd < 0
+        await file.close()
 
 
 async def test_a_buffered_write_waits_for_a_direct_one_in_its_folio(direct_file):
@@ -169,7 +269,7 @@ def test_misses_fill_the_page_cache(tmp_path, io_engine):
 
 async def test_a_direct_read_bypasses_the_cache_but_sees_dirty_data(direct_file, monkeypatch):
     monkeypatch.delattr(BufferedReads, "start")
-    direct_file.cache.bypasses = 10
+    direct_file._inline.cache.bypasses = 10
     assert await submit_read(direct_file, MIB, PAGE) == b"a" * PAGE
     direct_file.write_blocking(MIB, b"b" * PAGE)
     assert await submit_read(direct_file, MIB, 2 * PAGE) == b"b" * PAGE + b"a" * PAGE
@@ -185,24 +285,6 @@ async def test_a_frozen_file_system_delays_no_other(tmp_path, io_engine):
             assert not any(write.done() for write in writes)
         await asyncio.gather(*writes)
         await asyncio.gather(waiting.close(), working.close())
-
-
-@pytest.mark.parametrize("kind", ["ext4", pytest.param("xfs", marks=pytest.mark.slow)])
-async def test_no_inline_write_waits_for_a_direct_one_on_a_hung_device(tmp_path, kind):
-    """The direct write must first write back a dirty page, and holds the inode lock meanwhile."""
-    with (
-        small_file_system(tmp_path, size_bytes=512 * MIB) as outer,
-        small_file_system(outer, kind) as mounted,
-    ):
-        file = cold_file(mounted)
-        await file.write(0, [b"b" * PAGE])
-        with frozen(outer):
-            write = submitted(file.submit_write, 0, [b"c" * PAGE], True)
-            while not file.exclusion.blocking_submits:  # noqa: ASYNC110
-                await asyncio.sleep(0)
-            assert not file.write_now(SIZE - PAGE, [b"d" * PAGE])
-        await write
-        await file.close()
 
 
 async def test_large_buffers_do_not_keep_small_ones_from_being_reused():

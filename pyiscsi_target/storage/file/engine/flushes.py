@@ -1,0 +1,209 @@
+"""Flushes of one file: concurrent flushes share a sync, and a failure is permanent.
+
+Linux reports a write-back error to only one fsync of each open file. It then marks the pages clean,
+so a later `fdatasync` succeeds although the data is lost. Once a sync has failed, every later flush
+therefore fails too, until the file is reopened. Reads and writes continue, and a durable write that
+succeeds is on the medium.
+"""
+
+import asyncio
+import errno
+import os
+from collections.abc import Callable
+from mmap import PAGESIZE
+from time import monotonic
+
+from ....util.event_loop import running_reactor
+from ...base import FlushFailed, StorageError
+from ..errors import storage_error
+from ..workers import Job, Workers
+from .aio import DATA_SYNC, NO_BUFFER, REJECTED, LazyContext, Operation
+from .blocking import BlockingFile
+from .device_queue import DeviceQueue
+from .in_flight import InFlight
+from .late_completions import LateCompletions
+
+LITTLE_BYTES = 256 * 1024  # dirty data that is cheaper to write back than one more sync
+WRITTEN_BACK_S = 60.0  # after this time, the kernel has written dirty data back automatically
+
+OnSynced = Callable[[BaseException | None], None]
+"""Receives None, or the reason for a failure. It is called on the event loop, and never raises."""
+
+
+class Durability:
+    """The flushes of one file, and whether one has failed."""
+
+    __slots__ = ("_name", "_served", "_start_sync", "_waiting", "failure")
+
+    def __init__(self, start_sync: Callable[[OnSynced], None], name: str) -> None:
+        """`start_sync` starts to put all completed writes on the medium, and calls back later.
+
+        It may raise instead of calling back. Only an OSError is a permanent failure.
+        """
+        self._start_sync = start_sync
+        self._name = name
+        self._served: list[OnSynced] = []  # by the sync that is running
+        self._waiting: list[OnSynced] = []  # for the next one
+        self.failure: StorageError | None = None  # of every flush from now on
+
+    def request_flush(self, on_flushed: OnSynced) -> None:
+        """Call back, never during this call, once everything written before is on the medium.
+
+        Flushes that are requested while a sync runs share the next one.
+        """
+        self._waiting.append(on_flushed)
+        if not self._served:
+            self._start_next()
+
+    async def flush(self) -> None:
+        """Wait as for `request_flush`. Raises StorageError. Cancelling does not stop the sync."""
+        if self.failure is not None:
+            raise FlushFailed(self.failure.fault, str(self.failure))
+        if (error := await self._result_of(self.request_flush)) is not None:
+            raise error
+
+    async def wait_until_idle(self) -> None:
+        """Wait until no sync is running, including those of cancelled flushes."""
+        while self._served:
+            await self._result_of(self._served.append)
+
+    @staticmethod
+    def _result_of(register: Callable[[OnSynced], None]) -> asyncio.Future[BaseException | None]:
+        result: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        register(lambda error: None if result.done() else result.set_result(error))
+        return result
+
+    def _start_next(self) -> None:
+        self._served, self._waiting = self._waiting, []
+        try:
+            if self.failure is None:
+                self._start_sync(self._synced)
+            else:
+                asyncio.get_running_loop().call_soon(self._synced, None)
+        except Exception as error:
+            asyncio.get_running_loop().call_soon(self._synced, error)
+
+    def _synced(self, error: BaseException | None) -> None:
+        if isinstance(error, OSError):
+            self.fail_from_now_on(error)
+        if self.failure is not None:
+            error = FlushFailed(self.failure.fault, str(self.failure))
+        served, self._served = self._served, []
+        if self._waiting:
+            self._start_next()
+        for on_flushed in served:
+            on_flushed(error)
+
+    def durable_write_failed(self, code: int | None) -> None:
+        """Record the errno of a call that both writes and syncs, on another descriptor.
+
+        A write-back error is also reported to the next flush, so the error needs no interpretation.
+        The exception is EIO, which may be the only report that the device has lost its cache.
+        """
+        if code == errno.EIO:
+            self.fail_from_now_on(OSError(code, os.strerror(code)))
+
+    def fail_from_now_on(self, error: OSError) -> StorageError:
+        """Record a failed sync, and return the error that every flush raises from now on."""
+        failure = storage_error(error, "flush", self._name)
+        self.failure = FlushFailed(
+            failure.fault,
+            f"{failure} (cached writes may be lost; flushes fail until the disk is opened again)",
+        )
+        return self.failure
+
+
+class DirtyData:
+    """An estimate of the data that a sync of the file would write back, without durable writes."""
+
+    __slots__ = ("_seen_bytes", "_unchanged_since_s", "size_bytes")
+
+    def __init__(self) -> None:
+        self.size_bytes = self._seen_bytes = 0
+        self._unchanged_since_s = 0.0
+
+    def add(self, length_bytes: int) -> None:
+        """Count data that was written to the page cache."""
+        self.size_bytes += length_bytes
+
+    def remove(self, length_bytes: int) -> None:
+        """Count data that a sync has written back."""
+        self.size_bytes = max(0, self.size_bytes - length_bytes)
+
+    def is_little(self, writes: int) -> bool:
+        """Return whether writing it back costs less than a separate sync for each of `writes`."""
+        if self.size_bytes <= LITTLE_BYTES * max(writes, 1):
+            return True
+        now_s = monotonic()
+        if self.size_bytes != self._seen_bytes:
+            self._seen_bytes, self._unchanged_since_s = self.size_bytes, now_s
+        elif now_s - self._unchanged_since_s > WRITTEN_BACK_S:
+            self.size_bytes = 0
+        return not self.size_bytes
+
+
+class Syncs:
+    """Runs the syncs of `Durability`: through AIO if possible, and otherwise in a thread."""
+
+    def __init__(
+        self,
+        file: BlockingFile,
+        workers: Workers,
+        aio: LazyContext,
+        in_flight: InFlight,
+        dirty: DirtyData,
+        device: DeviceQueue,
+    ) -> None:
+        self._file = file
+        self._workers = workers
+        self._aio = aio
+        self._in_flight = in_flight
+        self._dirty = dirty
+        self._device = device
+        self._late = LateCompletions()
+        self._has_aio_sync = True
+
+    def start(self, on_synced: OnSynced) -> None:
+        """Start a sync. Raises StorageError if no thread can be started."""
+        dirty_bytes = self._dirty.size_bytes
+        load = dirty_bytes // PAGESIZE  # at worst, each page is written back separately
+
+        def ended(error: BaseException | None) -> None:
+            self._in_flight.calls -= 1
+            self._device.room += load
+            if error is None:
+                self._dirty.remove(dirty_bytes)
+            on_synced(error)
+
+        if not self._submit(ended):
+            self._start_in_thread(ended)
+        self._in_flight.calls += 1
+        self._device.room -= load
+        running_reactor().stop_polling()
+
+    def _start_in_thread(self, on_synced: OnSynced) -> None:
+        self._workers.start(Job(self._file.sync, lambda jobs: on_synced(jobs[0].error)))
+
+    def _submit(self, on_synced: OnSynced) -> bool:
+        file, aio = self._file, self._aio.get()
+        if aio is None or not (aio.free and self._has_aio_sync) or self._late.prefers_thread():
+            return False
+        if file.is_resized or file.is_truncated():
+            return False
+        sync = Operation()
+        sync.opcode, sync.buffer, sync.offset_bytes, sync.length_bytes = DATA_SYNC, NO_BUFFER, 0, 0
+        started_s = monotonic()
+
+        def ended(_: list[Operation]) -> None:
+            if sync.result not in (REJECTED, -errno.EAGAIN):
+                self._late.record(monotonic() - started_s)
+                on_synced(OSError(-sync.result, os.strerror(-sync.result)) if sync.result else None)
+                return
+            self._has_aio_sync = sync.result != REJECTED  # as before Linux 4.18
+            try:
+                self._start_in_thread(on_synced)
+            except StorageError as error:
+                on_synced(error)
+
+        aio.submit([sync], file.fd, 0, ended)
+        return True

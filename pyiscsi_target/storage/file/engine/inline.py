@@ -1,0 +1,173 @@
+"""Reads and writes that run on the event loop, because they are not expected to block.
+
+Reads:
+  memory          plain reads, which never block
+  RWF_NOWAIT      from the page cache or not at all (Linux), unless starting a read may block
+  otherwise       plain reads while the file has been fast (`blocking_budget`)
+
+Most file systems do not support buffered writes with RWF_NOWAIT, so an inline write is a plain one.
+It can wait for any other operation on the file, through locks that differ between file systems and
+kernel versions. It therefore runs **only while the file has nothing in flight**. What remains are
+the waits that a write can cause on its own:
+
+  the file system is frozen                     `freeze`
+  the rest of a partly written page is read     the page must be cached
+  write-back throttling, a journal commit       the file must have been fast (`blocking_budget`)
+
+Nothing runs inline on Windows, network file systems or FUSE, where any call may hang.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from mmap import PAGESIZE
+
+from ...base import Buffer
+from ..errors import storage_error
+from ..freeze.probe import always, freeze_probe, never
+from .blocking import BlockingFile, Medium, remaining
+from .blocking_budget import BlockingBudget
+from .calls import takes_nowait
+from .device_queue import DeviceQueue, device_queue
+from .flushes import DirtyData
+from .in_flight import InFlight
+from .page_cache import CachePolicy
+
+
+class InlineIo:
+    """The inline I/O of `file`. `read` and `write` either complete or return False."""
+
+    def __init__(
+        self,
+        file: BlockingFile,
+        in_flight: InFlight,
+        dirty: DirtyData,
+        read_budget: BlockingBudget,
+        write_budget: BlockingBudget,
+    ) -> None:
+        self._file = file
+        self._fd = file.fd
+        self._in_flight = in_flight
+        self._dirty = dirty
+        self.read_budget = read_budget
+        self.write_budget = write_budget
+        is_local = file.medium is Medium.LOCAL
+        self.cache = CachePolicy()
+        self.device = device_queue(file.fd) if is_local else DeviceQueue()
+        self.reads_nowait = is_local and takes_nowait(file.fd)
+        can_freeze = is_local and file.length.is_file and not file.read_only
+        self._probe = freeze_probe(file.fd, file.direct_fd) if can_freeze else None
+        self.is_thawed = always if self._probe is None else self._probe.may_write
+        self.read: Callable[[int, memoryview], bool] = _decline
+        self.write: Callable[[int, Sequence[Buffer]], bool] = _decline
+        if is_local:
+            self.read = self._read_cached if self.reads_nowait else self._read_within_budget
+            self.write = self._write_if_idle
+        elif file.medium is Medium.MEMORY:
+            self.read, self.write = self._read_plainly, self._write_plainly
+        if file.read_only:
+            self.write = _decline
+
+    def stop(self) -> None:
+        """Decline everything from now on. Any thread may call this."""
+        self._fd, self.reads_nowait, self.is_thawed = -1, False, never
+
+    def close(self) -> None:
+        """Stop, and close the descriptors of the freeze probe."""
+        self.stop()
+        if self._probe is not None:
+            self._probe.close()
+
+    # Reads
+
+    def may_start_read(self) -> bool:
+        """Return whether a read that misses the cache can be started without blocking.
+
+        Even with RWF_NOWAIT, it waits for room in the device's queue, and for a reallocation.
+        """
+        return not (self._in_flight.reallocations or self.device.is_congested())
+
+    def _read_cached(self, offset_bytes: int, into: memoryview) -> bool:
+        """Read from the page cache. A miss starts loading the range, unless reads go direct."""
+        cache = self.cache
+        if cache.bypasses:
+            cache.count_bypass()
+            return False
+        if not self.may_start_read():
+            return False
+        try:
+            if os.preadv(self._fd, (into,), offset_bytes, os.RWF_NOWAIT) == len(into):
+                cache.hits += 1
+                return True
+        except OSError:  # usually EAGAIN; the read that follows reports other errors
+            pass
+        return False
+
+    def _read_within_budget(self, offset_bytes: int, into: memoryview) -> bool:
+        return self.read_budget.attempt(self._read_plainly, offset_bytes, into)
+
+    def _read_plainly(self, offset_bytes: int, into: memoryview) -> bool:
+        try:
+            return self._file.calls.read(self._fd, into, offset_bytes) == len(into)
+        except OSError:
+            return False
+
+    # Writes
+
+    def _write_if_idle(
+        self, offset_bytes: int, data: Sequence[Buffer], unstarted: int = 0, dirties: bool = True
+    ) -> bool:
+        in_flight = self._in_flight
+        if in_flight.calls or len(in_flight.requests) > unstarted:
+            return False
+        length_bytes = len(data[0]) if len(data) == 1 else sum(map(len, data))
+        if (offset_bytes | length_bytes) % PAGESIZE and self._must_read(offset_bytes, length_bytes):
+            return False
+        # If the file was truncated, the write in a thread reports the error.
+        return self._file.has_full_length() and self.write_budget.attempt(
+            self._write_plainly, offset_bytes, data, dirties
+        )
+
+    def write_queued(
+        self, offset_bytes: int, data: Sequence[Buffer], *, unstarted: int, durable: bool
+    ) -> bool:
+        """Like `write`, for a caller that knows that `unstarted` of the requests are only waiting.
+
+        `durable` data is synced next, and so does not count as dirty.
+        """
+        if self._file.medium is not Medium.LOCAL:
+            return False
+        return self._write_if_idle(offset_bytes, data, unstarted, not durable)
+
+    def _must_read(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether a write may have to wait for the rest of a page to be read."""
+        if not self.reads_nowait:
+            return False
+        if self.device.is_congested():
+            return True
+        try:
+            for edge in (offset_bytes, offset_bytes + length_bytes):
+                if edge % PAGESIZE:
+                    os.preadv(self._fd, (bytearray(1),), edge - edge % PAGESIZE, os.RWF_NOWAIT)
+        except OSError:
+            return True
+        return False
+
+    def _write_plainly(
+        self, offset_bytes: int, data: Sequence[Buffer], dirties: bool = True
+    ) -> bool:
+        file = self._file
+        try:
+            if not self.is_thawed():  # checked last, because a freeze can begin at any time
+                return False
+            count = file.calls.write(self._fd, data, offset_bytes)
+        except OSError as error:
+            raise storage_error(error, "write", file.name, offset_bytes) from error
+        if dirties:
+            self._dirty.add(count)
+        if count != (len(data[0]) if len(data) == 1 else sum(map(len, data))):
+            file.write_all(offset_bytes + count, remaining(data, count))
+        return True
+
+
+def _decline(offset_bytes: int, data: object) -> bool:
+    return False

@@ -1,0 +1,33 @@
+"""Detects that the kernel completes durable writes and syncs late, because the CPUs are busy.
+
+With AIO, a kernel worker runs the sync and delivers the result. On busy CPUs, that worker often
+waits for a whole time slice, whereas a thread that sleeps in the system call is woken at once. On
+idle CPUs, the thread is slower. Threads are therefore used only after late completions, and AIO is
+tried again regularly. A slow disk looks the same, and there the cost of a thread does not matter.
+"""
+
+from time import monotonic
+
+LATE_S = 0.002  # less than a time slice, and more than a durable write to an SSD
+SAMPLES = 16  # the number of completions that the average covers, roughly
+LATE_SHARE = 0.2
+RETRY_S = 1.0
+
+
+class LateCompletions:
+    """The recent AIO completions of one file that included a sync."""
+
+    __slots__ = ("_late_share", "_retry_at_s")
+
+    def __init__(self) -> None:
+        self._late_share = self._retry_at_s = 0.0
+
+    def record(self, elapsed_s: float) -> None:
+        """Record the latency of a completion."""
+        self._late_share += ((elapsed_s > LATE_S) - self._late_share) / SAMPLES
+        if elapsed_s > LATE_S and self._late_share > LATE_SHARE:
+            self._late_share, self._retry_at_s = LATE_SHARE / 2, monotonic() + RETRY_S
+
+    def prefers_thread(self) -> bool:
+        """Return whether a blocking call in a thread is expected to complete sooner."""
+        return monotonic() < self._retry_at_s

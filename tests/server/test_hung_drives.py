@@ -1,0 +1,128 @@
+"""A drive hangs below a disk that was fast just before, and a disk on another drive continues.
+
+The drive is a loop device whose file is frozen. `frozen` fails if the event loop is stuck until the
+automatic thaw.
+"""
+
+import asyncio
+import os
+import struct
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from pyiscsi_target.storage.file.engine import blocking_budget, direct_io
+from pyiscsi_target.util.memory import page_aligned
+from pyiscsi_target.util.mount_table import mount_table
+from tests.support.protocol.session import logged_in
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.storage.cold_file import PAGE, evict
+from tests.support.system.small_file_system import LONGEST_FREEZE_S, frozen, small_file_system
+
+HUNG, OTHER = 0, 1  # LUNs
+BLOCK = 512
+FIRST, FAR = 2 * MIB // BLOCK, 12 * MIB // BLOCK  # LBAs that are not in the page cache
+DATA = b"b" * PAGE
+
+
+def fua_write(session, lba):
+    return session.write(HUNG, lba, DATA, fua=True)
+
+
+def write(session, lba):
+    return session.write(HUNG, lba, DATA)
+
+
+def read(session, lba):
+    return session.read(HUNG, lba, PAGE // BLOCK)
+
+
+def unmap(session, lba):
+    """Unmap a part of a page, so that the file system must read the rest."""
+    ranges = struct.pack(">HH4xQI4x", 22, 16, lba + 1, 64)
+    return session.good("UNMAP", HUNG, struct.pack(">B6xHx", 0x42, len(ranges)), data_out=ranges)
+
+
+async def wait_for_requests(device, count):
+    """Wait until the device has this many requests in flight."""
+    async with asyncio.timeout(LONGEST_FREEZE_S):
+        while sum(map(int, (device / "inflight").read_text().split())) < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@asynccontextmanager
+async def hung(drive, mounted):
+    """Hang the device of `mounted`, and yield its sysfs directory.
+
+    Reads from a frozen file succeed, so they must queue up behind a write.
+    """
+    source = next(mount.source for mount in mount_table() if mount.point == str(mounted))
+    device = Path("/sys/block", Path(source).name)
+    fd, page = (
+        os.open(mounted / "blocker", os.O_RDWR | os.O_CREAT | os.O_DIRECT),
+        page_aligned(PAGE),
+    )
+    try:
+        os.pwrite(fd, page, 0)
+        os.fsync(fd)  # it also commits the journal, which a write could otherwise wait for
+        with frozen(drive):
+            blocker = asyncio.ensure_future(asyncio.to_thread(os.pwrite, fd, page, 0))
+            await wait_for_requests(device, 1)
+            yield device
+        await blocker
+    finally:
+        os.close(fd)
+
+
+@pytest.mark.slow(after=2)
+@pytest.mark.parametrize(
+    ("kind", "first", "second", "lba"),
+    [
+        ("ext4", fua_write, write, FAR),
+        ("ext4", read, write, FIRST),
+        ("ext4", unmap, read, FAR),
+        ("ext4", unmap, write, FAR),
+        ("ext4", unmap, fua_write, FAR),
+        ("ext4", read, fua_write, FIRST),
+        ("xfs", read, write, FAR),
+        ("xfs", fua_write, write, FAR),
+        ("xfs", unmap, read, FAR),
+        ("btrfs", read, write, FIRST),
+        ("btrfs", fua_write, write, FIRST + 8),
+        ("btrfs", unmap, read, FAR),
+    ],
+)
+async def test_a_second_command_for_a_hung_drive_stalls_no_other_disk(
+    tmp_path, monkeypatch, kind, first, second, lba
+):
+    monkeypatch.setattr(direct_io, "STALL_S", 60.0)  # on a busy machine, too, the disk is fast
+    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
+    with (
+        small_file_system(tmp_path, size_bytes=512 * MIB) as drive,
+        small_file_system(drive, kind) as mounted,
+    ):
+        image = mounted / "disk.img"
+        image.write_bytes(b"a" * 16 * MIB)
+        disks = {
+            "hung": {"path": str(image), "space_warning": 0},
+            "other": {"path": "other.img", "size": MIB},
+        }
+        async with (
+            serving(config_of(tmp_path, disks=disks), tmp_path) as live,
+            logged_in(live.address()) as session,
+        ):
+            for lun in (HUNG, OTHER):
+                await session.ready(lun)
+                await session.write(lun, 0, DATA, fua=True)
+            evict(image)
+            async with hung(drive, mounted) as device:
+                commands = [asyncio.ensure_future(first(session, FIRST))]
+                await wait_for_requests(device, 2)
+                commands.append(asyncio.ensure_future(second(session, lba)))
+                for _ in range(20):
+                    await session.write(OTHER, 0, DATA)
+                    assert await session.read(OTHER, 0, PAGE // BLOCK) == DATA
+                assert not commands[0].done()
+            await asyncio.gather(*commands)
+            assert await read(session, lba) == (b"a" * PAGE if second is read else DATA)

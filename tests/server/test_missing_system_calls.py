@@ -1,0 +1,73 @@
+"""The server falls back from every optional system call. A seccomp filter denies them."""
+
+import asyncio
+import os
+import platform
+import struct
+
+import pytest
+
+from tests.support.protocol.session import logged_in
+from tests.support.servers.server import Setup, serving
+from tests.support.storage.cold_file import evict
+from tests.support.storage.images import MIB
+from tests.support.system.seccomp import MACHINES, denying
+
+BLOCK = 512
+LINUX_3_10 = "preadv2 pwritev2 statx copy_file_range memfd_create"
+
+
+async def use_disk(session, lun, image):
+    model = bytearray(4 * MIB)
+
+    async def write(lba, blocks, fua=False):
+        model[lba * BLOCK : (lba + blocks) * BLOCK] = data = os.urandom(blocks * BLOCK)
+        await session.write(lun, lba, data, fua=fua)
+
+    await session.ready(lun)
+    for _ in range(2):
+        await asyncio.gather(*(write(lba, 256) for lba in range(0, 4096, 256)))
+        await write(4096, 8, fua=True)  # after many cached writes
+        await write(4111, 3, fua=True)
+        await session.flush(lun)
+        await asyncio.gather(*(write(lba, 8, fua=True) for lba in range(5000, 6000, 200)))
+    if (await session.capacity(lun)).thin:
+        ranges = struct.pack(">HH4xQI4x", 22, 16, 0, 2048)
+        await session.good("UNMAP", lun, struct.pack(">B6xHx", 0x42, 24), data_out=ranges)
+        model[:MIB] = bytes(MIB)
+    await session.flush(lun)
+    if image is not None:
+        evict(image)
+    await session.good("PRE-FETCH", lun, struct.pack(">BxIxHx", 0x34, 0, 8))
+    reads = (session.read(lun, lba, 256) for lba in range(0, len(model) // BLOCK, 256))
+    assert b"".join(await asyncio.gather(*reads)) == model
+
+
+@pytest.mark.skipif(platform.machine() not in MACHINES, reason="unknown system call numbers")
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize(
+    ("calls", "error"),
+    [
+        (LINUX_3_10, "ENOSYS"),
+        (LINUX_3_10, "EPERM"),  # an old container runtime
+        ("pwritev2", "EOPNOTSUPP"),
+        ("preadv2", "ENOSYS"),
+        ("io_setup", "ENOSYS"),
+        ("io_submit", "EOPNOTSUPP"),
+        ("io_getevents", "EPERM"),
+        ("eventfd2 inotify_init1 fadvise64 statx", "ENOSYS"),
+        ("fallocate", "EOPNOTSUPP"),
+    ],
+)
+def test_reads_writes_and_flushes_succeed(tmp_path, calls, error):
+    paths = ["disk.img", "disk.vhdx", "ram:"]
+    setup = Setup({f"disk{lun}": {"path": path, "size": 4 * MIB} for lun, path in enumerate(paths)})
+
+    async def use_disks(server):
+        async with logged_in(server.address) as session:
+            for lun, path in enumerate(paths):
+                await use_disk(session, lun, None if path == "ram:" else tmp_path / path)
+
+    with serving(setup, tmp_path, command=denying(calls.split(), error)) as server:
+        asyncio.run(use_disks(server))
+    assert not server.process.matches(r"level=error|Traceback")
