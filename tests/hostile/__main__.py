@@ -88,8 +88,8 @@ def main():
         log("  ".join(row))
         rows.append(row)
     facts = dict(machine(Path(tempfile.gettempdir())))
-    conditions = f"{options.seconds:g} s each, {facts['date']}, {facts['processor']}, {facts['system']}:"
-    text = f"{conditions}\n\n{table(HEAD, rows)}"
+    system = ", ".join(facts[name] for name in ("date", "processor", "system"))
+    text = f"{options.seconds:g} s each, {system}:\n\n{table(HEAD, rows)}"
     print(text)
     if options.write:
         before, mark, _ = RESULTS.read_text("utf-8").partition(MARK)
