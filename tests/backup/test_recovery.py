@@ -67,7 +67,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.slow(after=3)
+@pytest.mark.slow(after=2)
 @pytest.mark.parametrize("name", DAMAGE)
 def test_a_damaged_structure_costs_no_data(lab, name):
     night, apply = DAMAGE[name]
@@ -92,6 +92,7 @@ def test_a_disk_is_restored_in_place_from_a_damaged_chain(lab):
     assert read_image(lab.directory / "a.img") == lab.disks["a"]
 
 
+@pytest.mark.slow
 def test_a_disk_is_not_overwritten_if_no_data_is_left(lab):
     for night in range(3):
         image_of(lab, night).unlink()

@@ -169,6 +169,7 @@ def test_a_complete_backup_is_preferred_to_a_newer_partial_one(lab):
     assert lab.restored(source=partial) == {"a": lab.disks["a"]}
 
 
+@pytest.mark.slow
 def test_a_partial_backup_fails_the_restore_only_if_another_one_has_the_rest(lab):
     lab.back_up("--disk", "a")
     assert lab.restored() == {"a": lab.disks["a"]}
@@ -177,6 +178,7 @@ def test_a_partial_backup_fails_the_restore_only_if_another_one_has_the_rest(lab
     assert lab.restored(status=1) == {"b": lab.disks["b"]}
 
 
+@pytest.mark.slow
 def test_a_selected_disk_is_found_under_its_old_and_its_new_name(lab):
     lab.back_up()
     before = lab.disks["a"]

@@ -144,6 +144,7 @@ def test_a_renamed_disk_is_restored_under_either_name(lab, name):
     assert read_image(lab.directory / "a.img") == lab.disks["a"]
 
 
+@pytest.mark.slow
 def test_disks_that_swapped_names_get_their_own_content(lab):
     for old, new in (("a", "c"), ("b", "a"), ("c", "b")):
         rename(lab, old, new)
@@ -164,6 +165,7 @@ def can_be_opened(lab, disk="a"):
     return CliRunner().invoke(main, [*map(str, command)], catch_exceptions=False).exit_code == 0
 
 
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize("is_from_older_version", [False, True])
 def test_a_partly_restored_disk_stays_offline_when_it_is_renamed(lab, is_from_older_version):
     if is_from_older_version:
@@ -190,6 +192,7 @@ def test_a_partly_restored_disk_comes_online_when_its_file_is_recreated(lab):
     assert can_be_opened(lab)
 
 
+@pytest.mark.slow
 def test_a_partly_restored_disk_comes_online_when_a_snapshot_is_restored(lab):
     run("disk", "snapshot", "before", "a", "--config", lab.config)
     interrupt_restore(lab)
@@ -211,6 +214,7 @@ def test_the_marker_follows_the_record_of_the_disk_to_another_gateway(lab, monke
     assert can_be_opened(lab)
 
 
+@pytest.mark.slow
 def test_deleting_the_marker_serves_the_disk_as_it_is(lab):
     interrupt_restore(lab)
     assert not can_be_opened(lab)
@@ -235,6 +239,7 @@ def test_the_config_is_not_locked_during_the_transfer(tmp_path, monkeypatch):
     assert sizes == [2 * MIB]
 
 
+@pytest.mark.slow
 def test_an_interrupted_restore_is_remembered_even_if_the_state_was_lost(lab, monkeypatch):
     def fail(*_):
         raise ExpectedError("the drive was unplugged")
