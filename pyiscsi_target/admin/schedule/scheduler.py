@@ -39,7 +39,6 @@ SETTLE_S = 300.0  # after a start or a failover, so that hosts can boot and driv
 CLOCK_CHECK_S = 60.0  # timers do not follow a clock that is set, or a machine that was suspended
 _SAVE_TIMEOUT_S = 2.0  # a hung state directory must not delay the shutdown
 _MAX_TEXT, _MAX_LINES = 600, 20  # of a stored result
-_RUN_AGAIN = "Fix the cause, and run the job again:"
 
 _log = logging.getLogger(__name__)
 
@@ -269,9 +268,10 @@ class Scheduler:
                 found[folder] = Problem("backup_late", text, remedy, cause=folder)
             elif history.error is not None:
                 text = f"{about} failed: {history.error.removesuffix('.')}."
-                found[folder] = Problem("backup_failed", text, _RUN_AGAIN, again, cause=folder)
+                remedy = "Fix the cause, and run the job again:"
+                found[folder] = Problem("backup_failed", text, remedy, again, cause=folder)
             elif other is not None and other.kind != "backup_late":  # that one guesses the schedule
-                found[folder] = replace(other, remedy=_RUN_AGAIN, command=again)
+                found[folder] = replace(other, command=again)
         return [*found.values()]
 
 

@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from contextlib import closing
+from dataclasses import replace
 from datetime import datetime
 from types import SimpleNamespace
 
@@ -263,6 +264,13 @@ async def test_failure_raises_one_alert_that_survives_a_restart_until_a_run_succ
     await server.run_until("01-03 12:00")
     assert len(server.runs) == 2
     assert not server.alerts()
+
+
+async def test_alert_of_a_destination_suggests_its_job(server):
+    await server.start("01-01 12:00", a={})
+    damage = Problem("backup_failed", "Damaged.", "Check it:", cause=str(server.directory / "a"))
+    expected = replace(damage, command="pyiscsi-target schedule run config.toml a")
+    assert server.alerts(damage) == [expected]
 
 
 async def test_job_is_late_only_if_it_hangs(server):
