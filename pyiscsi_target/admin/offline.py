@@ -31,6 +31,9 @@ from .control.messages import encode
 from .control.streams import Client
 from .handlers.disks import disk_requests
 
+MAX_WAIT_S = 5.0
+"""How long to wait for a busy disk while the config file is locked, or on behalf of the web UI."""
+
 
 def change_disks(
     config: Config,
@@ -51,6 +54,8 @@ def change_disks(
         async with _handled(config, path, request, opens, arguments) as response:
             return answer_in(encode(response))
 
+    if needs_server:  # the web UI cannot cancel a request
+        arguments["max_wait_s"] = MAX_WAIT_S
     try:
         return ask_for_change(config.server.state_dir, request, **arguments)
     except NotRunning:
@@ -70,6 +75,8 @@ def ask_for_data(
     **arguments: object,
 ) -> Iterator[tuple[Json, Incoming]]:
     """Like `change_disks`, for a response that is followed by data. Read it inside the block."""
+    if needs_server and arguments.get("dry_run"):
+        arguments["max_wait_s"] = MAX_WAIT_S
     with ExitStack() as stack:
         try:
             found = asking(config.server.state_dir, request, **arguments)

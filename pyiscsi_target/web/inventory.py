@@ -31,7 +31,7 @@ class BackupList(BackupReport):
     backup_folder: str | None
 
 
-def inventory_routes(feed: Feed, site: ActionContext) -> APIRouter:
+def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
     """Return the read-only routes that require a config file."""
     router = APIRouter()
     images, backup_folders = _Reader(), _Reader()
@@ -39,24 +39,24 @@ def inventory_routes(feed: Feed, site: ActionContext) -> APIRouter:
     @router.get("/api/inventory")
     async def inventory() -> InventoryReport:
         """List the targets, disks and initiators, as `target list --json` and the like do."""
-        return await images.read(partial(_list_inventory, site, await feed.status()))
+        return await images.read(partial(_list_inventory, context, await feed.status()))
 
     @router.get("/api/backups")
     async def backups() -> BackupList:
         """List the backup directories, with their backups and the result of the last run."""
-        return await backup_folders.read(partial(_list_backups, site))
+        return await backup_folders.read(partial(_list_backups, context))
 
     return router
 
 
-def _list_inventory(site: ActionContext, status: bytes) -> InventoryReport:
-    inventory = read_inventory(site.load(), site.file, json.loads(status))
+def _list_inventory(context: ActionContext, status: bytes) -> InventoryReport:
+    inventory = read_inventory(context.load(), context.file, json.loads(status))
     commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
     return {**inventory, "rescan_commands": commands}
 
 
-def _list_backups(site: ActionContext) -> BackupList:
-    config = site.load()
+def _list_backups(context: ActionContext) -> BackupList:
+    config = context.load()
     folder = config.server.backup_folder
     return {**backup_report(config), "backup_folder": None if folder is None else str(folder)}
 

@@ -12,11 +12,8 @@ from ...config.model import Config
 from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan
 from ..control import ControlError, Json, NotRunning, ask_for_change
-from ..offline import change_disks
+from ..offline import MAX_WAIT_S, change_disks
 from .secret_files import release_unused
-
-MAX_WAIT_S = 5.0
-"""How long to wait for a busy disk while the config file is locked, or on behalf of the web UI."""
 
 Inform = Callable[[int, str], None]
 """Receives a `logging` level and a message for the user."""
@@ -178,8 +175,6 @@ class ActionContext:
     ) -> Json:
         """Send a disk request to the server, or handle it in this process. See `change_disks`."""
         needs_server = self.web_state_dir is not None
-        if needs_server:  # the web UI cannot cancel a request
-            arguments["max_wait_s"] = MAX_WAIT_S
         return change_disks(
             config, self.file, request, opens=opens, needs_server=needs_server, **arguments
         )

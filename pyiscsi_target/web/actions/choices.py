@@ -31,18 +31,18 @@ class Choices(TypedDict):
     backup_folder: str | None
 
 
-def choices_of(site: ActionContext, disk: str | None) -> Choices:
+def choices_of(context: ActionContext, disk: str | None) -> Choices:
     """Return the snapshots of `disk`, or else all other choices. Blocking. Raises ExpectedError."""
-    config = site.load()
+    config = context.load()
     if disk is None:
         folder = config.server.backup_folder
         return {
             "targets": {name: len(target.chap) for name, target in config.targets.items()},
-            "images": free_images(config, site.file),
+            "images": free_images(config, context.file),
             "snapshots": [],
             "backup_folder": None if folder is None else str(folder),
         }
-    (image,) = images_with_snapshots(config, site.file, [disk]).values()
+    (image,) = images_with_snapshots(config, context.file, [disk]).values()
     found = reversed(list_snapshots(image))
     snapshots: list[SnapshotReport] = [
         {"name": one.name, "taken": iso_time(one.taken_s), "file_bytes": one.file_bytes}

@@ -26,6 +26,7 @@ T = TypeVar("T")
 PREVIEWS_MAX = 100  # the oldest preview expires first
 READ_TIMEOUT_S = 20.0  # for file systems and disks to respond
 LOCK_TIMEOUT_S = 30.0  # for another change to finish
+EXCLUSIVE_S = 5.0  # a longer change, such as a clone, then continues without delaying others
 
 
 class Outdated(ExpectedError):
@@ -115,9 +116,11 @@ class Previews:
             raise Outdated("nothing was changed, because another change is in progress") from None
         try:
             await self._require_current(preview)
-            return await run_in_thread(partial(preview.action.run, self.context))
+            running = asyncio.create_task(run_in_thread(partial(preview.action.run, self.context)))
+            await asyncio.wait([running], timeout=EXCLUSIVE_S)
         finally:
             self._changing.release()
+        return await running
 
     async def _require_current(self, preview: Preview) -> None:
         """Raise Outdated if a new preview would differ."""

@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.load import load_config
+from pyiscsi_target.web.actions import previews as previews_module
 from tests.support.frontends.admin_page import ADMIN, PATH, TOKEN, administered
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB
@@ -209,3 +210,26 @@ async def test_a_new_secret_is_shown_once_and_only_here(tmp_path):
             assert password["user"] == ("initiator" if not number else f"initiator-{number + 1}")
             assert (await page.do(preview))["password"]["secret"] is None
             assert secret not in str([record.__dict__ for record in page.live.records])
+
+
+async def test_long_change_of_one_disk_does_not_block_other_changes(tmp_path, monkeypatch):
+    monkeypatch.setattr(previews_module, "EXCLUSIVE_S", 0)
+    async with administered(tmp_path, disks=DISKS) as page:
+        begun, gate = asyncio.Event(), asyncio.Event()
+        handlers = page.live.app.handlers
+        snapshot = handlers["snapshot"]
+
+        async def slow_snapshot(request):
+            if not request.dry_run:
+                begun.set()
+                await gate.wait()
+            return await snapshot(request)
+
+        handlers["snapshot"] = slow_snapshot
+        slow = await page.look("snapshot", disk="data", snapshot="a")
+        running = asyncio.create_task(page.ask(f"{PATH}/{slow['id']}", {}))
+        await begun.wait()
+        quick = await page.look("add-target", name="other")
+        status, _ = await page.ask(f"{PATH}/{quick['id']}", {})
+        gate.set()
+        assert (status, (await running)[0]) == (200, 200)
