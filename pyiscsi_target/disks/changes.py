@@ -39,17 +39,19 @@ class DiskChanges:
         reopened = {one for one in changed if reopens(one.config, config.disks[one.name])}
         self._replaced = [one for one in kept if one.is_replaced and one not in reopened]
         reopened.update(self._replaced)
-        self._reopened = [one for one in kept if one in reopened]
-        self._changed = [one for one in changed if one not in reopened]
-        self._new = [name for name in config.disks if name not in disks.by_name]
         self._offline = config.offline_disks
         self._released = [  # of a disabled target; needed now, at least to apply their changes
             one
             for one in kept
-            if is_released(one) and (one.name not in self._offline or one in changed)
+            if is_released(one)
+            and (one.name not in self._offline or one.config != config.disks[one.name])
         ]
+        reopened.update(self._released)
+        self._reopened = [one for one in kept if one in reopened]
+        self._changed = [one for one in changed if one not in reopened]
+        self._new = [name for name in config.disks if name not in disks.by_name]
         expanded = [one for one in kept if one.was_extended or _is_too_small(one)]
-        affected = (*self._removed, *self._reopened, *self._changed, *self._released, *expanded)
+        affected = (*self._removed, *self._reopened, *self._changed, *expanded)
         # Other operations may be running on all other disks, so these must be left alone.
         self.names = frozenset({*self._new, *(disk.name for disk in affected)})
         self._added: list[ServedDisk] = []
@@ -124,7 +126,7 @@ class DiskChanges:
             await self._close(disk)
         for disk in self._reopened:
             disk.configure(config.disks[disk.name], config)
-        for disk in dict.fromkeys((*self._reopened, *self._in_use, *self._released)):
+        for disk in (*self._reopened, *self._in_use):
             self._current = disk.name
             await disk.open(self._locks)
 
@@ -153,7 +155,6 @@ class DiskChanges:
             await self._close(disk)
         for disk in self._released:
             release(disk)
-            await disk.close()
         for disk, config in self._closed.items():
             disk.configure(config, disk.full_config)
             if is_released(disk):

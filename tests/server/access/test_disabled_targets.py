@@ -132,3 +132,14 @@ async def test_disabling_keeps_a_deleted_image_open(tmp_path):
         configure(tmp_path, enabled=False)
         assert (await request(tmp_path, "reload"))["applied"]
         assert live.app._units["disk"].store.is_ready
+
+
+async def test_image_that_was_expanded_meanwhile_is_served_with_its_new_size(tmp_path):
+    async with serving(configure(tmp_path, enabled=False), tmp_path) as live:
+        async with open_image(tmp_path / "disk.vhdx", read_only=False) as store:
+            await store.resize(32 << 20)
+        configure(
+            tmp_path, enabled=True, disks={**DISKS, "disk": {**DISKS["disk"], "size": "32 MiB"}}
+        )
+        assert (await request(tmp_path, "reload"))["applied"]
+        assert live.app._units["disk"].store.size_bytes == 32 << 20
