@@ -29,7 +29,7 @@ from ..create import ImageFormat, format_of
 from ..file import new_file
 from ..file.allocation import space_used
 from ..file.durability import sync_directory
-from ..file.faults import open_error
+from ..file.errors import open_error
 from ..file.locks import Locks, replace_file
 from ..file.modes import WRITABLE
 from ..file.new_file import NO_LINKS, copy_file, replacement_for
