@@ -39,7 +39,7 @@ def record(source, release, *, with_backup=False):
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
         config = write_config(folder)
-        env = {"PYTHONPATH": str(source)}
+        env = {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}  # not the current directory
         program = [sys.executable, "-m", "pyiscsi_target"]
         golden = folder / "disks/golden.vhdx"
         run_tool([*program, "disk", "create", golden, "--size", "64MiB"], env=env)
