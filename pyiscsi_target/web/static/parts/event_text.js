@@ -9,6 +9,10 @@ const SENTENCES = {
   active: ({ gateway, instead_of: other }) =>
     `Gateway "${gateway}" is now active${other ? `, replacing "${other}"` : ""}`,
   active_gateway_not_reached: ({ peer }) => `${peer} cannot reach the active gateway`,
+  backup_job_failed: ({ job }) => `Backup job "${job}" failed`,
+  backup_job_finished: ({ job, result }) => `Backup job "${job}" finished${result ? `: ${result}` : ""}`,
+  backup_job_started: ({ job, destination }) => `Backup job "${job}" started writing to ${destination}`,
+  backup_jobs_not_saved: () => "The history of the backup jobs could not be saved",
   backup_restored: ({ disk }) => `Disk "${disk}" was restored from a backup`,
   ceph_answers: () => "The Ceph cluster is responding again",
   ceph_does_not_answer: () => "The Ceph cluster is not responding",
