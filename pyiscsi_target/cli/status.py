@@ -235,5 +235,6 @@ def _event(event: Json, names: Mapping[str, str]) -> str:
     about: dict[str, Field] = {key: names.get(str(it), it) for key, it in event.items()}
     for key in ("number", "time", "level", "event"):
         del about[key]
+    about.pop("summary", None)  # repeats the other fields, for the web UI
     time_of_day = local_time(event["time"], "%H:%M:%S")
     return f"{time_of_day} {event['event']} {KeyValueFormatter().spell(about)}"
