@@ -7,6 +7,7 @@ is wrong; what to do", and `config.load` adds the file, line, key and value.
 import ipaddress
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Self
 
 from pydantic import (
@@ -107,6 +108,23 @@ class ServerConfig(Section):
         description="Address and port of the [web UI](monitoring.md), which also serves the"
         " Prometheus metrics. `false` disables it.",
     )
+    web_https: Restarts[bool] = Field(
+        default=False,
+        description="Serve the web UI over [HTTPS](monitoring.md#remote-access). Without"
+        " `web_certificate`, the server generates and renews a self-signed certificate.",
+    )
+    web_certificate: Restarts[ConfigPath | None] = Field(
+        default=None,
+        examples=["/etc/pyiscsi-target/fullchain.pem"],
+        description="A PEM file with your own certificate, followed by any intermediate"
+        " certificates. It is read again when it changes. Requires `web_https`.",
+    )
+    web_private_key: Restarts[ConfigPath | None] = Field(
+        default=None,
+        examples=["/etc/pyiscsi-target/privkey.pem"],
+        description="A PEM file with the unencrypted key of `web_certificate`. Default: that file"
+        " also contains the key.",
+    )
     metrics: Restarts[WebAddress] = Field(
         default=None,
         examples=["0.0.0.0:9861"],
@@ -178,6 +196,20 @@ class ServerConfig(Section):
         le=600,
         description="Seconds that initiators have to finish and log out when the server stops.",
     )
+
+    @field_validator("web_certificate")
+    @classmethod
+    def _needs_https(cls, file: Path | None, info: ValidationInfo) -> Path | None:
+        if info.data.get("web_https") is False:
+            raise ValueError("has no effect without HTTPS; add `web_https = true`")
+        return file
+
+    @field_validator("web_private_key")
+    @classmethod
+    def _needs_certificate(cls, file: Path | None, info: ValidationInfo) -> Path | None:
+        if info.data.get("web_certificate", True) is None:  # absent if it is invalid
+            raise ValueError("has no effect without a certificate; set `web_certificate`")
+        return file
 
     @field_validator("memory_limit")
     @classmethod
