@@ -149,14 +149,14 @@ class DiskRequests:
         if unit.read_only and unit.store.is_ready:
             raise ControlError(f'disk "{unit.name}" is read-only')
         before_bytes = unit.store.size_bytes
-        answer = {"disk": unit.name, "before_bytes": before_bytes, "size_bytes": size_bytes}
+        response = {"disk": unit.name, "before_bytes": before_bytes, "size_bytes": size_bytes}
         disk = self._disks.by_name[unit.name]
         if request.dry_run:
             try:
                 await disk.check_resize(size_bytes)
             except StorageError as error:
                 raise ControlError(f'disk "{unit.name}" cannot be resized: {error}') from error
-            return {**answer, "initiators": initiators_of(unit)}
+            return {**response, "initiators": initiators_of(unit)}
         try:
             await disk.resize(size_bytes)
         except StorageError as error:
@@ -164,7 +164,7 @@ class DiskRequests:
             what = "cannot be resized" if kept else "was resized, but a crash may undo that"
             raise ControlError(f'disk "{unit.name}" {what}: {error}') from error
         log_event(_log, logging.INFO, "resized", disk=unit.name, size_bytes=size_bytes)
-        return answer
+        return response
 
     async def _accept_device(self, request: AcceptDeviceRequest) -> Json:
         """Serve a `disk` from the block device that is now at its path, and report that `device`.
@@ -176,20 +176,20 @@ class DiskRequests:
         disk, is_dry = self._disks.by_name[unit.name], request.dry_run
         try:
             device = await disk.check_device(must_open=is_dry)
-            answer = {"disk": disk.name, "device": device.description}
+            response = {"disk": disk.name, "device": device.description}
 
             def harmful() -> list[str]:
                 return [] if request.force else list(_reasons_against(device, unit))
 
             if is_dry:
-                return {**answer, "users": initiators_of(unit), "harmful": harmful()}
+                return {**response, "users": initiators_of(unit), "harmful": harmful()}
             async with quiesced(self._disks, [disk.name] if device.replaces_open else []):
                 if reasons := harmful():
                     raise ControlError(reasons[0])
                 await disk.accept_device(device)
         except StorageError as error:
             raise ControlError(f'disk "{disk.name}": {error}') from error
-        return answer
+        return response
 
     def _unit(self, name: str) -> LogicalUnit:
         unit = self._units.get(name)
