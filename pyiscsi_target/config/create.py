@@ -16,6 +16,7 @@ from tomlkit import TOMLDocument
 from ..storage.file.new_file import new_file
 from ..storage.text_file import IMAGE_SUFFIXES
 from .edit import add_disk, set_web
+from .fields import WEB_PORT
 from .iscsi_names import PLACEHOLDERS
 from .load import ConfigError, config_error, load_config
 from .model import ServerConfig
@@ -24,6 +25,7 @@ from .values import MAX_WINDOWS_SECRET_BYTES
 DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
 
 _MODE = 0o644  # secrets are in separate files
+_BACKUP_FOLDER = "backups"
 
 # 16 characters from these 64 provide the 96 bits that RFC 7143 requires, and Windows accepts no
 # more than 16. None of them is special in shells or URLs.
@@ -107,7 +109,20 @@ def create_empty_config(
 ) -> None:
     """Write a config without targets or disks, to be completed in the web UI or with commands."""
     document = _server_table(path, portals, web, moves)
-    document["server"]["backup_folder"] = "backups"
+    document["server"]["backup_folder"] = _BACKUP_FOLDER
+    write_config(path, tomlkit.dumps(document), {})
+
+
+def create_appliance_config(
+    path: Path, *, portals: Sequence[str] = (), web: str = f"0.0.0.0:{WEB_PORT}"
+) -> None:
+    """Write an empty config whose web UI listens on the network, with HTTPS.
+
+    This is for servers that are set up from another computer: a new container or Windows
+    installation. Raises the same errors as `create_config`.
+    """
+    document = _server_table(path, portals, web, moves=False)
+    document["server"].update(web_https=True, backup_folder=_BACKUP_FOLDER)
     write_config(path, tomlkit.dumps(document), {})
 
 
