@@ -139,6 +139,12 @@ def test_the_life_of_a_service(installation, tmp_path):
             data, held = asyncio.run(read_back(start(windows, log)))
             assert data == DATA
             assert held.key == 0x11
+
+            backups = windows.path(tmp_path / "Sicherung ü")
+            run("schedule", "add", config, "nightly", backups)
+            assert "Sicherung" in run("service", "install", config)
+            run("schedule", "run", config, "nightly")
+            assert any(tmp_path.glob("Sicherung ü/*/*/data.vhdx"))
         finally:
             removed = run("service", "uninstall")
     assert "stop service" in removed
