@@ -38,6 +38,10 @@ def read(session, lba):
     return session.read(HUNG, lba, PAGE // BLOCK)
 
 
+def flush(session, lba):
+    return session.flush(HUNG)
+
+
 def unmap(session, lba):
     """Unmap a part of a page, so that the file system must read the rest."""
     ranges = struct.pack(">HH4xQI4x", 22, 16, lba + 1, 64)
@@ -85,6 +89,9 @@ async def hung(drive, mounted):
         ("ext4", unmap, write, FAR),
         ("ext4", unmap, fua_write, FAR),
         ("ext4", read, fua_write, FIRST),
+        ("ext4", flush, write, FAR),
+        ("ext4", flush, fua_write, FAR),
+        ("ext4", flush, read, FAR),
         ("xfs", read, write, FAR),
         ("xfs", fua_write, write, FAR),
         ("xfs", unmap, read, FAR),
@@ -117,6 +124,10 @@ async def test_a_second_command_for_a_hung_drive_stalls_no_other_disk(
                 await session.write(lun, 0, DATA, fua=True)
             evict(image)
             async with hung(drive, mounted) as device:
+                if (
+                    first is flush
+                ):  # make it commit the journal, which locks the image's inode block
+                    os.truncate(image, 17 * MIB)
                 commands = [asyncio.ensure_future(first(session, FIRST))]
                 await wait_for_requests(device, 2)
                 commands.append(asyncio.ensure_future(second(session, lba)))

@@ -7,7 +7,6 @@ import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from struct import Struct
 
 try:
     import fcntl
@@ -33,8 +32,9 @@ _GET_FLAGS, SET_FLAGS = 0x80086601, 0x40086602
 _ENCRYPTED, _JOURNAL_DATA, _EXTENTS = 0x00000800, 0x00004000, 0x00080000
 NO_COPY_ON_WRITE = 0x00800000
 
-_AT_EMPTY_PATH, _STATX_DIOALIGN = 0x1000, 0x2000
-_STATX = Struct("=I152xI96x")  # stx_mask, stx_dio_offset_align
+# statx(2)
+_AT_FDCWD, _AT_EMPTY_PATH, _STATX_BYTES = -100, 0x1000, 256
+_STATX_DIOALIGN, _DIO_OFFSET_ALIGN = 0x2000, slice(156, 160)
 
 
 def linux_version() -> tuple[int, ...]:
@@ -51,6 +51,16 @@ def c_library() -> ctypes.CDLL | None:
         return ctypes.CDLL(None, use_errno=True)
     except (OSError, TypeError):
         return None
+
+
+def statx(file: int | Path, field: int) -> bytes | None:
+    """Return `struct statx` for a descriptor or a path, or None if `field` is not available."""
+    function = getattr(c_library(), "statx", None)
+    status = ctypes.create_string_buffer(_STATX_BYTES)
+    at = (file, b"", _AT_EMPTY_PATH) if isinstance(file, int) else (_AT_FDCWD, bytes(file), 0)
+    if function is None or function(*at, field, status):
+        return None
+    return status.raw if ctypes.c_uint32.from_buffer(status).value & field else None
 
 
 def file_system_type(fd: int) -> int:
@@ -92,16 +102,23 @@ def inode_flags(fd: int) -> int:
         return 0
 
 
+def skip_access_times(fd: int) -> None:
+    """Keep reads from updating the access time, which waits for the journal even with RWF_NOWAIT.
+
+    Only the file's owner and root may do that.
+    """
+    with suppress(OSError, AttributeError):
+        fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_NOATIME)
+
+
 def has_direct_io(fd: int) -> bool:
     """Return whether O_DIRECT really bypasses the page cache for a file on ext4 or XFS.
 
     With a data journal, ext4 accepts O_DIRECT, but makes each call a synchronous buffered one.
     """
-    statx, status = getattr(c_library(), "statx", None), ctypes.create_string_buffer(_STATX.size)
-    if statx is not None and not statx(fd, b"", _AT_EMPTY_PATH, _STATX_DIOALIGN, status):
-        mask, alignment_bytes = _STATX.unpack(status)
-        if mask & _STATX_DIOALIGN and not alignment_bytes:  # Linux 6.1
-            return False
+    status = statx(fd, _STATX_DIOALIGN)  # Linux 6.1
+    if status is not None and not any(status[_DIO_OFFSET_ALIGN]):
+        return False
     if file_system_type(fd) != EXT4:
         return True
     flags = inode_flags(fd) & (_ENCRYPTED | _JOURNAL_DATA | _EXTENTS)

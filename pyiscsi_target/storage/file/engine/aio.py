@@ -36,9 +36,6 @@ _IOCB = Struct("=Q4xIH2xIQQQ8xII")
 _EVENT = Struct("=Q8xq8x")  # struct io_event: tag, result
 _pack_iocb = _IOCB.pack_into
 _IOCB_BYTES, _EVENT_BYTES, _POINTER_BYTES = _IOCB.size, _EVENT.size, 8
-# struct aio_ring (fs/aio.c), in 32-bit words. The events follow it, and its address is the context.
-_SIZE, _HEAD, _TAIL, _MAGIC, _INCOMPATIBLE = 1, 2, 3, 4, 6
-_RING_HEADER_BYTES, _RING_MAGIC = 32, 0xA10A_10A1
 _SIGNAL_EVENTFD = 1  # IOCB_FLAG_RESFD
 _IDLE_BUFFER_BYTES = 2 << 20  # of each size, which is a power of two
 
@@ -63,10 +60,6 @@ def _system_call(*, blocking: bool) -> Callable[..., int]:
     `argtypes` would slow each call. Without it, plain integers must fit into 31 bits.
     """
     return (ctypes.CDLL if blocking else ctypes.PyDLL)(None, use_errno=True).syscall
-
-
-def _memory_at(address: int, length_bytes: int) -> memoryview:
-    return memoryview((ctypes.c_char * length_bytes).from_address(address)).cast("B")
 
 
 class _Iocbs:
@@ -108,8 +101,7 @@ class AioContext:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         is_supported = sys.platform == "linux" and sys.maxsize > 1 << 32
-        machine = os.uname().machine if is_supported else ""
-        numbers = _SYSTEM_CALLS.get(machine)
+        numbers = _SYSTEM_CALLS.get(os.uname().machine) if is_supported else None
         if numbers is None:
             raise OSError(errno.ENOSYS, "Linux AIO is not available")
         setup, self._io_submit, get_events = numbers
@@ -132,23 +124,13 @@ class AioContext:
         self._users = 0
         self._in_flight: dict[int, tuple[Any, OnEnded[Any]]] = {}
         self._iocbs = _Iocbs(CAPACITY)  # the kernel copies them during io_submit
-        address = self._context.value
-        self._ring_header = header = _memory_at(address, _RING_HEADER_BYTES).cast("I")
-        # Other processors reorder loads, and Python has no memory barrier.
-        if machine == "x86_64" and header[_MAGIC] == _RING_MAGIC and not header[_INCOMPATIBLE]:
-            self._events = _memory_at(address + _RING_HEADER_BYTES, header[_SIZE] * _EVENT_BYTES)
-            reap = self._reap_from_ring
-        else:
-            events = ctypes.create_string_buffer(CAPACITY * _EVENT_BYTES)
-            self._events = memoryview(events).cast("B")
-            self._get_events = partial(
-                self._call, get_events, self._context, 0, CAPACITY, events, None
-            )
-            reap = self._reap_by_system_call
+        events = ctypes.create_string_buffer(CAPACITY * _EVENT_BYTES)
+        self._events = memoryview(events).cast("B")
+        self._get_events = partial(self._call, get_events, self._context, 0, CAPACITY, events, None)
         self._idle_buffers: defaultdict[int, list[tuple[memoryview, int]]] = defaultdict(list)
         self.free = CAPACITY
         self._reactor = running_reactor()
-        self._reactor.add_eventfd(self._eventfd, reap)
+        self._reactor.add_eventfd(self._eventfd, self._reap)
 
     @classmethod
     def acquire(cls) -> "AioContext | None":
@@ -244,20 +226,9 @@ class AioContext:
                 accepted = 1
             done += accepted
 
-    def _reap_by_system_call(self) -> None:
+    def _reap(self) -> None:
         if (count := self._get_events()) > 0:
             self._complete(_EVENT.iter_unpack(self._events[: count * _EVENT_BYTES]))
-
-    def _reap_from_ring(self) -> None:
-        """Read the completion ring in user space, which saves a system call."""
-        header, events = self._ring_header, self._events
-        head, tail = header[_HEAD], header[_TAIL]
-        if head <= tail:
-            completed = events[head * _EVENT_BYTES : tail * _EVENT_BYTES].tobytes()
-        else:
-            completed = b"".join((events[head * _EVENT_BYTES :], events[: tail * _EVENT_BYTES]))
-        header[_HEAD] = tail
-        self._complete(_EVENT.iter_unpack(completed))
 
     def _complete(self, results: Iterable[tuple[int, int]]) -> None:
         """Deliver (tag, result) pairs."""

@@ -16,7 +16,7 @@ from ...base import Buffer, Extent, StorageError, StorageFault
 from ..allocation import ZERO, allocate_mode, room_to_grow, set_length
 from ..durability import sync_file
 from ..errors import storage_error
-from ..file_system import is_remote
+from ..file_system import is_remote, skip_access_times
 from .calls import best_calls, reopen
 from .copy_range import copy_range
 from .length import FileLength
@@ -87,8 +87,10 @@ class BlockingFile:
         # The event loop checks the length with SEEK_END. That needs another open file, because a
         # thread's SEEK_DATA locks the position of `fd` while it waits for the disk.
         self._length_fd = fd
-        if self.medium is Medium.LOCAL and self.length.is_file and not read_only:
-            self._open_again()
+        if self.medium is Medium.LOCAL and self.length.is_file:
+            skip_access_times(fd)
+            if not read_only:
+                self._open_again()
 
     def _open_again(self) -> None:
         if self.calls.durable_writes and (alignment_bytes := direct_alignment(self.fd)):
@@ -96,6 +98,7 @@ class BlockingFile:
             self.direct_alignment_bytes = alignment_bytes if self.direct_fd >= 0 else 0
         if (fd := self.direct_fd if self.direct_fd >= 0 else reopen(self.fd)) >= 0:
             self._length_fd = fd
+            skip_access_times(fd)
 
     def _release(self) -> None:
         """Close all descriptors, which unlocks the file. Idempotent."""

@@ -13,11 +13,10 @@ import threading
 from collections import deque
 from time import monotonic
 
-from ....util.event_loop import running_reactor
 from ....util.memory import page_aligned
 from .aio import NO_BUFFER, NOWAIT, AioContext
-from .parts import Parts
-from .request import Handler, Request, Route
+from .in_flight import Request
+from .route import Handler, Parts, Route
 
 MAX_UNPOLLED_BATCHES = 64  # the longest back-off after polling has timed out
 SCRATCH_BYTES = 256 * 1024  # larger reads are not polled
@@ -39,9 +38,7 @@ class BufferedReads(Route):
     def __init__(
         self, parts: Parts, aio: AioContext | None, complete: Handler, repeat: Handler
     ) -> None:
-        super().__init__(parts.workers, aio, complete, repeat)
-        self._file, self._inline = parts.file, parts.inline
-        self._reactor = running_reactor()
+        super().__init__(parts, aio, complete, repeat)
         self._polled: deque[Request] = deque()  # oldest first
         self._poll_until_s = 0.0
         self._backoff = self._unpolled_batches = 0

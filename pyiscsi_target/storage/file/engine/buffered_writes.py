@@ -11,9 +11,9 @@ On remote storage, which never writes inline, each write starts immediately in i
 from ...base import StorageError
 from .aio import AioContext
 from .blocking import Medium
+from .in_flight import Request
 from .page_cache import shares_folio
-from .parts import Parts
-from .request import Handler, Request, Route
+from .route import Handler, Parts, Route
 
 
 class BufferedWrites(Route):
@@ -22,9 +22,7 @@ class BufferedWrites(Route):
     def __init__(
         self, parts: Parts, aio: AioContext | None, complete: Handler, repeat: Handler
     ) -> None:
-        super().__init__(parts.workers, aio, complete, repeat)
-        self._file, self._inline, self._dirty = parts.file, parts.inline, parts.dirty
-        self._exclusion, self._durability = parts.threaded.exclusion, parts.durability
+        super().__init__(parts, aio, complete, repeat)
         self._is_local = parts.file.medium is Medium.LOCAL
         self.waiting: list[Request] = []  # for `start`; the request queue appends to it
         self._writing = 0  # in threads

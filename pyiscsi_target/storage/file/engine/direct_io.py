@@ -1,8 +1,9 @@
 """Reads and durable writes with O_DIRECT.
 
 They are submitted to Linux AIO on the event loop with RWF_NOWAIT, in one system call per batch. If
-that may block, or the kernel reports that it would, a thread submits them instead. While AIO
-completes late (`late_completions`), each write of a short queue is a blocking call in a thread.
+that may block, or the kernel reports that it would, a thread submits them instead. Each write of a
+short queue is a blocking call in a thread while AIO completes late (`late_completions`), or while
+the writes need a thread anyway.
 """
 
 import errno
@@ -10,15 +11,16 @@ import os
 from functools import partial
 from time import monotonic
 
-from ....util.event_loop import running_reactor
 from ...base import THREADS_PER_STORE
 from ..workers import Job
 from .aio import DSYNC, NOWAIT, READ, REJECTED, WRITE, AioContext
+from .in_flight import Request
 from .late_completions import LateCompletions
-from .parts import Parts
-from .request import Handler, Request, Route
+from .route import Handler, Parts, Route
 
 STALL_S = 0.02  # above this latency, a queue below the file's device may be full
+BLOCKED_WRITES = 8  # after this many, the range that is being written is probably cached or a hole
+SKIPPED_ATTEMPTS = 64
 
 # EAGAIN: cached pages, holes and contended locks. The others: no support for RWF_NOWAIT.
 _WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP, REJECTED
@@ -31,29 +33,33 @@ class DirectIo(Route):
     _aio: AioContext
 
     def __init__(self, parts: Parts, aio: AioContext, complete: Handler, repeat: Handler) -> None:
-        super().__init__(parts.workers, aio, complete, repeat)
+        super().__init__(parts, aio, complete, repeat)
         self.alignment_bytes = parts.file.direct_alignment_bytes
-        self._file, self._inline, self._in_flight = parts.file, parts.inline, parts.in_flight
-        self._exclusion, self._durability = parts.threaded.exclusion, parts.durability
         self._late = LateCompletions()
-        self._reactor = running_reactor()
+        self._blocked_writes = 0  # consecutive ones that the event loop could not submit
+        self._skipped_attempts = 0  # the number of requests that go straight to threads next
 
     def start(self, requests: list[Request]) -> None:
         """Start requests that have a buffer. The writes must be in `WriteExclusion.direct`."""
         inline, in_flight = self._inline, self._in_flight
         has_writes = bool(self._exclusion.direct)
+        if skips := has_writes and self._skipped_attempts > 0:
+            self._skipped_attempts -= len(requests)
         if (
             has_writes
             and len(in_flight.requests) <= THREADS_PER_STORE
-            and self._late.prefers_thread()
+            and (skips or self._late.prefers_thread())
             and self._workers.has_thread()
+            and self._file.has_full_length()
             and not (requests := self._write_in_threads(requests))
         ):
             return
         budget = inline.write_budget if has_writes else inline.read_budget
         oldest = next(iter(in_flight.requests))
         if (
-            self._aio.free < len(requests)
+            skips
+            or self._aio.free < len(requests)
+            or (has_writes and in_flight.calls)  # a sync may hold up the update of the timestamps
             or in_flight.latency_s > STALL_S
             or requests[-1].started_s - oldest.started_s > STALL_S
             or inline.device.is_congested()
@@ -97,22 +103,25 @@ class DirectIo(Route):
 
     def _write(self, write: Request) -> None:
         assert write.data is not None
-        write.result = -errno.EAGAIN
         try:
-            if self._file.has_full_length():
-                fd = self._file.direct_fd
-                write.result = os.pwritev(fd, (write.data,), write.offset_bytes, DSYNC)
+            fd = self._file.direct_fd
+            write.result = os.pwritev(fd, (write.data,), write.offset_bytes, DSYNC)
         except OSError as error:
             write.result = -(error.errno or errno.EIO)
 
     def _writes_ended(self, jobs: list[Job]) -> None:
         self._ended([job.context for job in jobs])
+        self._reactor.stop_polling()  # on busy CPUs, that would use up the time slice
 
     def _ended_inline(self, requests: list[Request]) -> None:
         if blocked := [request for request in requests if request.result in _WOULD_BLOCK]:
             requests = [request for request in requests if request.result not in _WOULD_BLOCK]
             self._start_in_thread(blocked)
+            self._blocked_writes += sum(request.durable for request in blocked)
+            if self._blocked_writes >= BLOCKED_WRITES:
+                self._skipped_attempts = SKIPPED_ATTEMPTS
         if requests:
+            self._blocked_writes = 0
             self._submitted_ended(requests)
 
     def _submitted_ended(self, requests: list[Request]) -> None:

@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from functools import partial
 
-from ...base import BackingStore, Buffer, Extent, OnComplete
+from ...base import THREADS_PER_STORE, BackingStore, Buffer, Extent, OnComplete
 from ..allocation import PUNCH, RESERVE, ZERO
 from ..workers import Workers
 from .aio import LazyContext
@@ -18,8 +18,8 @@ from .blocking_budget import BlockingBudget
 from .flushes import DirtyData, Durability, Syncs
 from .in_flight import InFlight
 from .inline import InlineIo
-from .parts import Parts
 from .request_queue import RequestQueue
+from .route import Parts
 from .threaded import ThreadedIo
 
 
@@ -70,6 +70,8 @@ class FileIo(BlockingFile):
     @property
     def free_slots(self) -> int:
         in_flight = self._in_flight
+        if in_flight.depth <= THREADS_PER_STORE:
+            return 0
         # A write that waits for a shared sync has no thread.
         taken = len(in_flight.requests) + max(in_flight.calls, self._threaded.durable_writes)
         return min(self._workers.free_slots, in_flight.depth - taken)

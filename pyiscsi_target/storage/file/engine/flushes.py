@@ -10,6 +10,7 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from mmap import PAGESIZE
 from time import monotonic
 
@@ -142,26 +143,18 @@ class DirtyData:
         return not self.size_bytes
 
 
+@dataclass(eq=False)
 class Syncs:
     """Runs the syncs of `Durability`: through AIO if possible, and otherwise in a thread."""
 
-    def __init__(
-        self,
-        file: BlockingFile,
-        workers: Workers,
-        aio: LazyContext,
-        in_flight: InFlight,
-        dirty: DirtyData,
-        device: DeviceQueue,
-    ) -> None:
-        self._file = file
-        self._workers = workers
-        self._aio = aio
-        self._in_flight = in_flight
-        self._dirty = dirty
-        self._device = device
-        self._late = LateCompletions()
-        self._has_aio_sync = True
+    _file: BlockingFile
+    _workers: Workers
+    _aio: LazyContext
+    _in_flight: InFlight
+    _dirty: DirtyData
+    _device: DeviceQueue
+    _late: LateCompletions = field(default_factory=LateCompletions)
+    _has_aio_sync: bool = True
 
     def start(self, on_synced: OnSynced) -> None:
         """Start a sync. Raises StorageError if no thread can be started."""

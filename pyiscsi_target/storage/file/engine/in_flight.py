@@ -3,12 +3,26 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ...base import THREADS_PER_STORE
-from .request import Request
+from ...base import THREADS_PER_STORE, Buffer, OnComplete, StorageError
+from .aio import Operation
 
 QUEUE_DEPTH = 128
 SLOW_SYNC_DEPTH = 32  # a slow sync serves any number of writes, so a short queue would waste it
 SLOW_S = 0.1  # above this latency, the queue is shortened so that a PREEMPT waits for less
+
+
+class Request(Operation):
+    """A read, or a write if it has `data`. It has no constructor, to save a call per request."""
+
+    __slots__ = ("data", "durable", "load", "on_complete", "outcome", "started_s", "token")
+
+    data: Buffer | None
+    durable: bool
+    load: int  # its part of `DeviceQueue.room`
+    on_complete: OnComplete
+    outcome: bytes | StorageError | None  # once it is complete
+    started_s: float
+    token: object
 
 
 class InFlight:

@@ -23,9 +23,9 @@ from .buffered_reads import BufferedReads
 from .buffered_writes import BufferedWrites
 from .device_queue import SPLIT_BYTES
 from .direct_io import DirectIo
+from .in_flight import Request
 from .page_cache import shares_folio
-from .parts import Parts
-from .request import Request, as_storage_error
+from .route import Parts, as_storage_error
 
 MAX_BATCH = 8  # with larger batches, the device idles while the rest of the commands are parsed
 

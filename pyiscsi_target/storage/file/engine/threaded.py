@@ -13,6 +13,7 @@ that is not supported. Group commit tells them apart, because it writes and sync
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
@@ -27,24 +28,18 @@ from .page_cache import WriteExclusion
 R = TypeVar("R")
 
 
+@dataclass(eq=False)
 class ThreadedIo:
     """The coroutines of `file`. They raise StorageError."""
 
-    def __init__(
-        self,
-        file: BlockingFile,
-        workers: Workers,
-        in_flight: InFlight,
-        inline: InlineIo,
-        dirty: DirtyData,
-        durability: Durability,
-    ) -> None:
-        self._file = file
-        self._workers = workers
-        self._in_flight = in_flight
-        self._inline = inline
-        self._dirty = dirty
-        self._durability = durability
+    _file: BlockingFile
+    _workers: Workers
+    _in_flight: InFlight
+    _inline: InlineIo
+    _dirty: DirtyData
+    _durability: Durability
+
+    def __post_init__(self) -> None:
         self.exclusion = WriteExclusion()
         self.durable_writes = 0  # on the first two routes
         self._no_durable_writes: asyncio.Event | None = None
@@ -75,13 +70,11 @@ class ThreadedIo:
 
     async def write(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
         """Write to the page cache."""
-        budget = self._inline.write_budget
-        # Waiting for a thaw does not make a disk slow. A slow disk is not probed: that may block.
-        counts = budget.is_paused or self._inline.is_thawed()
         elapsed_s = await self._write(self._file.write_all, offset_bytes, data)
         self._dirty.add(sum(map(len, data)))
-        if counts:
-            budget.threaded_call(elapsed_s)
+        # Otherwise the write may have waited for a thaw or another call, and the disk is not slow.
+        if self._inline.write_budget.is_paused:
+            self._inline.write_budget.threaded_call(elapsed_s)
 
     async def _write(
         self,

@@ -5,17 +5,15 @@ because a read must not block on that. The probe reads an empty, unnamed file, a
 access time. This takes three system calls and needs no privileges.
 """
 
-import ctypes
 import errno
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from ..file_system import c_library
+from ..file_system import statx
 
 _NEVER_READ = (0, 0)  # access and modification time
-_AT_EMPTY_PATH, _STATX_ATIME = 0x1000, 0x20
-_STATX_BYTES, _ATIME_SECONDS = 256, slice(64, 72)  # struct statx
+_STATX_ATIME, _ATIME_SECONDS = 0x20, slice(64, 72)  # the mask, and the field of struct statx
 
 
 def access_time_probe(fd: int, opened: ExitStack) -> Callable[[], bool]:
@@ -52,8 +50,5 @@ def _was_read(fd: int) -> bool:
     `fstat` also queries the change time, so `utime` would then take a fine-grained timestamp. That
     changes the next modification time of every file, and the next durable write must sync an inode.
     """
-    statx = getattr(c_library(), "statx", None)
-    status = ctypes.create_string_buffer(_STATX_BYTES)
-    if statx is None or statx(fd, b"", _AT_EMPTY_PATH, _STATX_ATIME, status):
-        return os.fstat(fd).st_atime_ns != 0
-    return any(status.raw[_ATIME_SECONDS])
+    status = statx(fd, _STATX_ATIME)
+    return os.fstat(fd).st_atime_ns != 0 if status is None else any(status[_ATIME_SECONDS])

@@ -208,7 +208,7 @@ async def test_a_slow_file_is_written_in_threads_for_a_while(make, clock):
 
 
 async def test_a_slow_file_is_not_asked_whether_it_is_frozen(make, clock):
-    """The answer may have to wait for the disk."""
+    """The probe may have to wait for the disk."""
     io = make()
     for _ in range(2):
         clock.steps_s = [0.0, 0.05]

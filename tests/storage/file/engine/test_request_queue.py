@@ -238,6 +238,20 @@ async def test_a_data_journal_rules_out_direct_io(tmp_path, monkeypatch, has_sta
         await file.close()
 
 
+async def test_writes_to_cached_pages_stop_being_submitted_twice(direct_file, monkeypatch):
+    attempts, submit = [], aio.AioContext.submit
+
+    def recording(context, operations, *arguments):
+        attempts.extend(operations)
+        submit(context, operations, *arguments)
+
+    monkeypatch.setattr(aio.AioContext, "submit", recording)
+    for _ in range(2 * direct_io.BLOCKED_WRITES):
+        direct_file.read_blocking(0, PAGE)
+        await submit_write(direct_file, 0, b"b" * PAGE, durable=True)
+    assert len(attempts) <= direct_io.BLOCKED_WRITES
+
+
 async def test_a_buffered_write_waits_for_a_direct_one_in_its_folio(direct_file):
     direct = submitted(direct_file.submit_write, 0, [b"b" * PAGE], True)
     assert not direct_file.write_now(PAGE, [b"c" * 512])
@@ -293,24 +307,6 @@ async def test_large_buffers_do_not_keep_small_ones_from_being_reused():
         operation.buffer = context.take_buffer(length)
     context.return_buffers(operations)
     assert context.take_buffer(PAGE) is operations[-1].buffer
-    context.release()
-
-
-@pytest.mark.parametrize("from_ring", [True, False])
-async def test_more_completions_than_the_ring_holds(tmp_path, monkeypatch, from_ring):
-    if not from_ring:  # as on ARM
-        monkeypatch.setattr(aio, "_RING_MAGIC", 0)
-    context, ended = aio.AioContext.acquire(), asyncio.Queue()
-    (tmp_path / "file").write_bytes(bytes(100))
-    reads = [aio.Operation() for _ in range(100)]
-    for at, read in enumerate(reads):
-        read.opcode, read.offset_bytes, read.length_bytes = aio.READ, at, PAGE
-        read.buffer = context.take_buffer(PAGE)
-    with (tmp_path / "file").open("rb") as file:
-        for _ in range(context._ring_header[aio._SIZE] // 40):
-            context.submit(reads, file.fileno(), 0, ended.put_nowait)
-            assert [read.result for read in await ended.get()] == [*range(100, 0, -1)]
-    assert context.free == aio.CAPACITY
     context.release()
 
 

@@ -1,26 +1,31 @@
-"""A submitted read or write, and how the routes of a request queue hand it to threads."""
+"""What the routes of a request queue have in common: their file, and how they use its threads."""
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
-from ...base import Buffer, OnComplete, StorageError, StorageFault
+from ....util.event_loop import running_reactor
+from ...base import StorageError, StorageFault
 from ..workers import Job, Workers
-from .aio import AioContext, Operation
+from .aio import AioContext
+from .blocking import BlockingFile
 from .blocking_budget import BlockingBudget
+from .flushes import DirtyData, Durability
+from .in_flight import InFlight, Request
+from .inline import InlineIo
+from .threaded import ThreadedIo
 
 
-class Request(Operation):
-    """A read, or a write if it has `data`. It has no constructor, to save a call per request."""
+class Parts(NamedTuple):
+    """The parts of one open file."""
 
-    __slots__ = ("data", "durable", "load", "on_complete", "outcome", "started_s", "token")
-
-    data: Buffer | None
-    durable: bool
-    load: int  # its part of `DeviceQueue.room`
-    on_complete: OnComplete
-    outcome: bytes | StorageError | None  # once it is complete
-    started_s: float
-    token: object
+    file: BlockingFile
+    workers: Workers
+    in_flight: InFlight
+    dirty: DirtyData
+    durability: Durability
+    inline: InlineIo
+    threaded: ThreadedIo
 
 
 Handler = Callable[[list[Request]], None]
@@ -30,9 +35,12 @@ class Route:
     """One way to carry out requests. Each request is passed to either `complete` or `repeat`."""
 
     def __init__(
-        self, workers: Workers, aio: AioContext | None, complete: Handler, repeat: Handler
+        self, parts: Parts, aio: AioContext | None, complete: Handler, repeat: Handler
     ) -> None:
-        self._workers = workers
+        self._file, self._workers, self._in_flight = parts.file, parts.workers, parts.in_flight
+        self._dirty, self._durability, self._inline = parts.dirty, parts.durability, parts.inline
+        self._exclusion = parts.threaded.exclusion
+        self._reactor = running_reactor()
         self._aio = aio
         self._complete = complete
         self._repeat = repeat
