@@ -21,7 +21,7 @@ from threading import RLock
 
 from ..log import log_event
 from ..storage.file.durability import sync_directory
-from ..storage.file.lock import try_lock
+from ..storage.file.os_lock import try_lock
 from ..storage.open import may_create, require_writable
 from ..util.os_errors import reason
 from ..util.similar_names import SimilarNames

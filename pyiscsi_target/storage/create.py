@@ -9,8 +9,8 @@ from .base import BackingStore, ImageKind, StorageError, StorageFault
 from .blocks.chain import paths_between
 from .blocks.image_file import ImageFile
 from .file.allocation import make_sparse, overwrite_in_place
-from .file.faults import open_error
-from .file.io import FileIo
+from .file.engine import FileIo
+from .file.errors import open_error
 from .file.new_file import new_file
 from .vhd.create import ParentOfNew, new_dynamic, new_fixed
 from .vhd.disk import VhdDisk

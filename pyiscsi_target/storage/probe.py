@@ -12,7 +12,7 @@ from pathlib import Path
 
 from .base import StorageError, StorageFault
 from .create import ImageFormat
-from .file.faults import open_error
+from .file.errors import open_error
 from .text_file import is_text_file
 
 _HEAD_BYTES = 68 << 10

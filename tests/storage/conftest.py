@@ -2,10 +2,13 @@
 
 import os
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
 from pyiscsi_target.storage.file import allocation as holes
+from pyiscsi_target.storage.file.engine import device_queue
+from pyiscsi_target.storage.file.freeze import probe
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 
@@ -13,6 +16,17 @@ NOWAIT = ("RWF_NOWAIT", "RWF_DSYNC")
 VECTORED = (*NOWAIT, "preadv", "pwritev")
 POSITIONED = (*VECTORED, "pread", "pwrite")
 HINTS = ("SEEK_DATA", "SEEK_HOLE", "posix_fadvise", "fdatasync", "memfd_create")
+
+
+@pytest.fixture(autouse=True)
+def quiet_machine(monkeypatch):
+    """Keep other programs from deciding whether a call runs inline, which these tests assert.
+
+    A call uses a thread while they keep the device busy, or after one of them has opened `/`.
+    """
+    monkeypatch.setattr(device_queue, "_count_in_flight", lambda path: 0)
+    monkeypatch.setattr(device_queue, "_queues", type(device_queue._queues)())
+    monkeypatch.setattr(probe, "_hints", SimpleNamespace(watch=lambda fd: False))
 
 
 @dataclass(frozen=True)

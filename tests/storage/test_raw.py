@@ -16,7 +16,7 @@ from pyiscsi_target.storage.base import (
     StorageError,
     StorageFault,
 )
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.raw import RawStore
 from pyiscsi_target.storage.request import DiskRequest

@@ -24,7 +24,7 @@ from typing import Any
 
 from ...log import log_event
 from ..base import StorageError, StorageFault
-from ..file.faults import open_error
+from ..file.errors import open_error
 
 # Result and argument types; the default `int` would truncate handles to 32 bits. All of these
 # functions exist in Ceph 16.2.0. The oldest tested release is 16.2.15.
