@@ -17,7 +17,7 @@ IQN = "iqn.2026-11.lab.example:disk"
         ("[fe80::1%eth0]:65535", Portal("fe80::1%eth0", 65535), "[fe80::1%eth0]:65535"),
     ],
 )
-def test_portals(text, portal, canonical):
+def test_portal_round_trips(text, portal, canonical):
     assert Portal.parse(text) == portal
     assert str(portal) == canonical
     assert Portal.parse(canonical) == portal
@@ -26,7 +26,7 @@ def test_portals(text, portal, canonical):
 @pytest.mark.parametrize(
     "text", ["", ":3260", "::1", "::1:3260", "host:", "host:x", "host:0", "host:65536", "[::1]3260"]
 )
-def test_invalid_portals(text):
+def test_invalid_portal_is_rejected(text):
     with pytest.raises(ValueError, match=r"is not of the form HOST|must be between"):
         Portal.parse(text)
 
@@ -39,12 +39,12 @@ def test_invalid_portals(text):
         ("host.example", TargetAddress(Portal("host.example"))),
     ],
 )
-def test_target_addresses(text, address):
+def test_target_address_is_parsed(text, address):
     assert TargetAddress.parse(text) == address
 
 
 @pytest.mark.parametrize("text", ["192.0.2.1,", "192.0.2.1,x", "192.0.2.1,-1", ",1"])
-def test_invalid_target_addresses(text):
+def test_invalid_target_address_is_rejected(text):
     with pytest.raises(ValueError, match=r"tag|HOST"):
         TargetAddress.parse(text)
 
@@ -60,13 +60,13 @@ def test_invalid_target_addresses(text):
         ("iscsi://h/iqn.2026-11.x%3Ay", TargetUrl(Portal("h"), "iqn.2026-11.x:y")),
     ],
 )
-def test_urls(url, parsed):
+def test_url_round_trips(url, parsed):
     assert parse_url(url) == parsed
     assert parse_url(str(parsed)) == parsed
 
 
 @pytest.mark.parametrize(
-    ("url", "complaint"),
+    ("url", "message"),
     [
         ("", "is not of the form iscsi://HOST"),
         (IQN, "is not of the form iscsi://HOST"),
@@ -82,14 +82,14 @@ def test_urls(url, parsed):
         (f"iscsi://host/{IQN}/0?x=1", "must not have a query"),
     ],
 )
-def test_what_is_wrong_with_a_url(url, complaint):
-    with pytest.raises(ValueError, match=complaint):
+def test_invalid_url_is_rejected_with_the_reason(url, message):
+    with pytest.raises(ValueError, match=message):
         parse_url(url)
 
 
 @pytest.mark.parametrize("scheme", ["iscsi", "iscsis"])
-def test_a_url_with_a_secret_is_refused_without_showing_it(scheme):
-    with pytest.raises(ValueError, match="iscsi://HOST") as refused:
+def test_url_with_a_secret_is_rejected_without_showing_it(scheme):
+    with pytest.raises(ValueError, match="iscsi://HOST") as raised:
         parse_url(f"{scheme}://user%secret@host/{IQN}")
-    assert "secret@" not in str(refused.value)
-    assert "user" not in str(refused.value)
+    assert "secret@" not in str(raised.value)
+    assert "user" not in str(raised.value)

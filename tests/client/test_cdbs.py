@@ -23,5 +23,5 @@ from pyiscsi_target.client import cdbs
         (cdbs.persistent_reserve_out(4, 5, 24), "5f 04 05 0000 00000018 00"),
     ],
 )
-def test_cdbs(cdb, expected):
+def test_builders_produce_the_expected_bytes(cdb, expected):
     assert cdb == bytes.fromhex(expected)

@@ -1,4 +1,4 @@
-"""CHAP files: their content, their mode, and that no message has a secret."""
+"""CHAP files: content, permissions, and errors that never show a secret."""
 
 import os
 
@@ -16,12 +16,12 @@ def private(path, content):
     return path
 
 
-def test_one_way(tmp_path):
+def test_one_way_credentials_are_read(tmp_path):
     credentials = read_chap_file(private(tmp_path / "chap.toml", ONE_WAY))
     assert credentials == Credentials("node-a", b"node to target")
 
 
-def test_mutual(tmp_path):
+def test_mutual_credentials_are_read_and_hidden_in_repr(tmp_path):
     credentials = read_chap_file(str(private(tmp_path / "chap.toml", MUTUAL)))
     assert credentials == Credentials("node-a", b"node to target", "cluster", b"target to node")
     assert "to target" not in repr(credentials)
@@ -29,20 +29,20 @@ def test_mutual(tmp_path):
 
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o610, 0o644])
-def test_a_file_that_others_can_read_is_refused(tmp_path, mode):
+def test_file_that_others_can_access_is_rejected(tmp_path, mode):
     path = private(tmp_path / "chap.toml", ONE_WAY)
     path.chmod(mode)
     with pytest.raises(ValueError, match=rf"mode 0{mode:o}\); run chmod 600"):
         read_chap_file(path)
 
 
-def test_a_missing_file(tmp_path):
+def test_missing_file_is_an_error(tmp_path):
     with pytest.raises(ValueError, match="none: No such file"):
         read_chap_file(tmp_path / "none")
 
 
 @pytest.mark.parametrize(
-    ("content", "complaint"),
+    ("content", "message"),
     [
         ("Hidden words", "is not TOML"),
         ('name = "Hidden', "is not TOML"),
@@ -58,22 +58,22 @@ def test_a_missing_file(tmp_path):
         ("name = " + "[" * 4000, "is not TOML"),
     ],
 )
-def test_what_is_wrong_with_a_file(tmp_path, content, complaint):
+def test_invalid_file_is_rejected_without_showing_its_content(tmp_path, content, message):
     path = private(tmp_path / "chap.toml", content)
-    with pytest.raises(ValueError, match=complaint) as refused:
+    with pytest.raises(ValueError, match=message) as raised:
         read_chap_file(path)
-    assert "Hidden" not in str(refused.value)
-    assert "node to" not in str(refused.value)
-    assert refused.value.__cause__ is None
+    assert "Hidden" not in str(raised.value)
+    assert "node to" not in str(raised.value)
+    assert raised.value.__cause__ is None
 
 
-def test_a_pipe_is_refused_at_once(tmp_path):
+def test_fifo_is_rejected_without_blocking(tmp_path):
     os.mkfifo(tmp_path / "pipe", 0o600)
     with pytest.raises(ValueError, match="Not a regular file"):
         read_chap_file(tmp_path / "pipe")
 
 
-def test_bytes_that_are_not_text(tmp_path):
+def test_file_that_is_not_utf_8_is_rejected(tmp_path):
     path = private(tmp_path / "chap.toml", "")
     path.write_bytes(b'name = "\xff"')
     with pytest.raises(ValueError, match="is not UTF-8 text"):
@@ -81,7 +81,7 @@ def test_bytes_that_are_not_text(tmp_path):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_written_by_windows_tools(tmp_path, encoding):
+def test_file_written_by_windows_tools_is_read(tmp_path, encoding):
     path = tmp_path / "chap.toml"
     path.write_bytes('name = "node"\r\nsecret = "geheimnis-größe"\r\n\r\n'.encode(encoding))
     path.chmod(0o600)

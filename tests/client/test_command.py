@@ -1,4 +1,4 @@
-"""Pending commands, and their end through task management."""
+"""Pending commands, and aborting them with task management."""
 
 import asyncio
 
@@ -66,7 +66,7 @@ class TestTaskManagement:
             await elsewhere
         session.drop()
 
-    async def test_a_reset_does_not_touch_what_was_not_sent(self):
+    async def test_reset_does_not_abort_unsent_commands(self):
         async with fake_target(Policy(queue_depth=1)) as fake:
             session = await holding(fake)
             sent, unsent = (session.submit(0, TEST_UNIT_READY) for _ in range(2))
@@ -79,7 +79,7 @@ class TestTaskManagement:
             await session.logout()
 
 
-async def test_an_answer_to_an_aborted_command_is_ignored(fake):
+async def test_response_to_an_aborted_command_is_ignored(fake):
     session = await holding(fake)
     command = session.submit(0, TEST_UNIT_READY)
     await all_held(fake, 1)

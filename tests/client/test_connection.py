@@ -1,4 +1,4 @@
-"""A connection after its login: its end, pending requests, command window and limits."""
+"""A connection after login: closing, pending requests, the command window and limits."""
 
 import asyncio
 
@@ -35,16 +35,16 @@ async def fake():
         yield running
 
 
-class TestTheEnd:
-    async def under_way(self, fake, session, error):
-        """Like `everything_ends`, with a target that has all commands and does not answer."""
+class TestConnectionLoss:
+    async def start_requests(self, fake, session, error):
+        """Start `expect_all_to_fail`, and wait until the silent target has the commands."""
         fake.silent = True
-        ends = asyncio.create_task(self.everything_ends(session, error))
+        ends = asyncio.create_task(self.expect_all_to_fail(session, error))
         await fake.until(lambda: fake.swallowed_bytes >= 5 * BHS_LENGTH)
         return ends
 
-    async def everything_ends(self, session, error):
-        """Check that every request ends with ConnectionLost, and return the reason."""
+    async def expect_all_to_fail(self, session, error):
+        """Check that every request fails with `error`, and return the reason."""
         waiting = [
             session.submit(0, TEST_UNIT_READY).result(),
             *(session.execute(0, TEST_UNIT_READY) for _ in range(5)),
@@ -55,42 +55,42 @@ class TestTheEnd:
         reasons = {end.reason for end in ends if type(end) is error}
         assert len(reasons) == 1, ends
         assert all(type(end) is error and end.portal == session.portal for end in ends)
-        assert len({id(end) for end in ends}) == len(ends), "a traceback belongs to one"
+        assert len({id(end) for end in ends}) == len(ends), "each has its own traceback"
         assert session.closed
         return reasons.pop()
 
-    async def test_the_target_hangs_up(self, fake):
+    async def test_close_by_the_target_fails_all_requests(self, fake):
         session = await connect(fake, queue_depth=2)
-        ends = await self.under_way(fake, session, ConnectionLost)
+        ends = await self.start_requests(fake, session, ConnectionLost)
         fake.transports[-1].close()
         assert await ends == "the target closed the connection"
         with pytest.raises(ConnectionLost, match=f"{fake.portal}: the target closed"):
             await session.ping()
 
-    async def test_the_target_breaks_the_protocol(self, fake):
+    async def test_protocol_violation_fails_all_requests(self, fake):
         session = await connect(fake, queue_depth=2)
-        ends = await self.under_way(fake, session, ProtocolViolated)
+        ends = await self.start_requests(fake, session, ProtocolViolated)
         fake.say(frame(ScsiResponse(itt=0x7777, stat_sn=99)))
         assert (await ends).startswith("protocol error: ")
         await fake.until(lambda: bool(fake.losses))
 
-    async def test_drop(self, fake):
+    async def test_drop_resets_the_connection_and_fails_all_requests(self, fake):
         session = await connect(fake, queue_depth=2)
-        ends = await self.under_way(fake, session, ConnectionLost)
+        ends = await self.start_requests(fake, session, ConnectionLost)
         session.drop()
         assert session.closed
         assert await ends == "dropped by the initiator"
         await fake.until(lambda: bool(fake.losses))
         assert isinstance(fake.losses[0], ConnectionResetError), "a RST, no FIN"
 
-    async def test_dropping_a_closed_session(self, fake):
+    async def test_dropping_a_closed_session_does_nothing(self, fake):
         session = await connect(fake)
         fake.transports[-1].close()
         await session.wait_closed()
         session.drop()
         assert session.closed
 
-    async def test_an_announced_end_is_the_reason(self, fake):
+    async def test_announced_drop_is_given_as_the_reason(self, fake):
         session = await connect(fake)
         fake.targets[-1].connection.announce_drop()
         fake.tell()
@@ -103,8 +103,7 @@ class TestTheEnd:
             AsyncEvent.SESSION_DROPPED,
         )
 
-    async def test_a_lost_command_that_nobody_awaits(self, fake):
-        """asyncio does not warn about a command that nobody awaits."""
+    async def test_lost_command_that_is_never_awaited_logs_no_warning(self, fake):
         session = await holding(fake)
         session.submit(0, TEST_UNIT_READY)
         await all_held(fake, 1)
@@ -115,11 +114,11 @@ class TestTheEnd:
 class TestMessages:
     async def test_a_logout_request_is_a_message(self, fake):
         session = await connect(fake)
-        told: asyncio.Queue[AsyncMessageReceived] = asyncio.Queue()
-        session.on_message = told.put_nowait
+        messages_received: asyncio.Queue[AsyncMessageReceived] = asyncio.Queue()
+        session.on_message = messages_received.put_nowait
         fake.targets[-1].connection.request_logout(5)
         fake.tell()
-        message = await told.get()
+        message = await messages_received.get()
         assert (message.event, message.parameters[2]) == (AsyncEvent.LOGOUT_REQUESTED, 5)
         assert list(session.messages) == [message]
         await session.logout()
@@ -134,17 +133,17 @@ class TestMessages:
         await session.wait_closed()
         assert [message.parameters[0] for message in session.messages] == list(range(36, 100))
 
-    async def test_the_targets_ping_is_answered(self, fake):
+    async def test_ping_from_the_target_gets_a_response(self, fake):
         session = await connect(fake)
         connection = fake.targets[-1].connection
         assert connection.ping()
         fake.tell()
-        await fake.until(connection.ping)  # returns False until the first one has an answer
+        await fake.until(connection.ping)  # returns False until the first ping has a response
         await session.close()
 
 
 class TestTimeAndCancellation:
-    async def test_a_command_that_times_out(self, fake):
+    async def test_timed_out_command_leaves_the_session_usable(self, fake):
         session = await holding(fake)
         with pytest.raises(TimedOut, match=r"no response to a command to LUN 0 within 0\.01 s"):
             await session.execute(0, TEST_UNIT_READY, timeout_s=0.01)
@@ -154,7 +153,7 @@ class TestTimeAndCancellation:
         await all_held(fake, 2)
         target = fake.targets[-1]
         fake.say(b"".join(target.answer(held) for held in target.commands[:]))
-        assert (await command).good, "it ended after all"
+        assert (await command).good, "the command outlives the timeout"
         target.held = False
         assert (await session.execute(0, TEST_UNIT_READY)).good
         await session.logout()
@@ -163,7 +162,7 @@ class TestTimeAndCancellation:
         "request_of",
         [Session.ping, lambda session: session.task_management(TaskManagement.QUERY_TASK_SET)],
     )
-    async def test_other_requests_that_time_out(self, fake, request_of):
+    async def test_timed_out_ping_or_task_management_keeps_the_session_open(self, fake, request_of):
         session = await connect(fake)
         session.timeout_s = 0.01
         fake.silent = True
@@ -171,7 +170,7 @@ class TestTimeAndCancellation:
             await request_of(session)
         assert not session.closed
 
-    async def test_a_logout_that_times_out_ends_the_connection(self, fake):
+    async def test_logout_that_times_out_closes_the_connection(self, fake):
         session = await connect(fake)
         session.timeout_s = 0.01
         fake.silent = True
@@ -200,7 +199,7 @@ class TestTimeAndCancellation:
             with pytest.raises(asyncio.CancelledError):
                 await cancelled
         target = fake.targets[-1]
-        assert len(target.commands) == 1, "the room is taken until the target has answered"
+        assert len(target.commands) == 1, "the slot is in use until the target responds"
         target.held = False
         fake.say(target.answer(target.commands[0]))
         assert (await third).good
@@ -233,8 +232,7 @@ class TestBounds:
                 assert (await command).good
             await session.logout()
 
-    async def test_a_target_that_does_not_read(self, fake):
-        """While the target does not read, data is kept without copies."""
+    async def test_stalled_target_causes_no_copies_of_write_data(self, fake):
         session = await connect(fake)
         connection = session._connected
         fake.transports[-1].pause_reading()
@@ -250,7 +248,7 @@ class TestBounds:
             assert (await command).good
         await session.logout()
 
-    async def test_the_caller_can_reuse_its_buffer_at_once(self, fake):
+    async def test_caller_can_reuse_its_buffer_immediately(self, fake):
         session = await connect(fake)
         data = bytearray(b"x" * BLOCK_LENGTH)
         fake.transports[-1].pause_reading()
@@ -262,7 +260,7 @@ class TestBounds:
         await session.logout()
 
 
-async def test_a_refused_logout(fake):
+async def test_failed_logout_raises_and_closes_the_session(fake):
     session = await connect(fake)
     stat_sn = session._connected.engine.writer.exp_stat_sn
     fake.script = lambda data: frame(
@@ -273,15 +271,15 @@ async def test_a_refused_logout(fake):
     assert session.closed
 
 
-async def test_a_rejected_request(fake):
+async def test_rejected_request_raises_and_keeps_the_session_open(fake):
     session = await holding(fake)
     command = session.submit(0, TEST_UNIT_READY)
     await all_held(fake, 1)
     stat_sn = session._connected.engine.writer.exp_stat_sn
     rejected = ScsiCommand(itt=command.tag).pack()
     fake.say(frame(Reject(reason=9, stat_sn=stat_sn, exp_cmd_sn=2, max_cmd_sn=9), rejected))
-    with pytest.raises(RequestRejected, match="invalid pdu field") as refused:
+    with pytest.raises(RequestRejected, match="invalid pdu field") as raised:
         await command
-    assert refused.value.reason == 9
+    assert raised.value.reason == 9
     assert not session.closed
     session.drop()

@@ -23,7 +23,7 @@ from tests.support.servers.server import TARGET
 IQN = "iqn.2026-11.lab.example"
 
 
-async def test_every_portal_returns_the_target(tmp_path):
+async def test_discovery_lists_every_portal_of_the_target(tmp_path):
     portals = ["127.0.0.1:0", "127.0.0.2:0"]
     config = config_of(tmp_path, server={"portals": portals})
     async with serving(config, tmp_path) as live:
@@ -34,7 +34,7 @@ async def test_every_portal_returns_the_target(tmp_path):
         assert found.portals == [first, second]
 
 
-async def test_names_addresses_and_their_absence():
+async def test_target_without_addresses_gets_the_discovery_portal():
     targets = {f"{IQN}:a": ["10.0.0.1:3260,1", "[2001:db8::1]:860,2"], f"{IQN}:b": []}
     async with fake_target(Policy(targets=targets)) as fake:
         assert await discover(fake.portal) == [
@@ -50,18 +50,18 @@ async def test_names_addresses_and_their_absence():
         await fake.until(lambda: fake.losses == [None])
 
 
-async def test_a_portal_without_targets():
+async def test_portal_without_targets_returns_an_empty_list():
     async with fake_target(Policy(targets={})) as fake:
         assert await discover(fake.portal) == []
 
 
-async def test_a_malformed_address():
+async def test_malformed_address_raises_bad_answer():
     async with fake_target(Policy(targets={f"{IQN}:a": ["nowhere:x,1"]})) as fake:
         with pytest.raises(BadAnswer, match=f"TargetAddress of {IQN}:a: 'nowhere:x'"):
             await discover(fake.portal)
 
 
-async def test_credentials():
+async def test_protected_discovery_needs_credentials():
     known = Credentials("host", b"a secret of ours")
     async with fake_target(Policy(discovery_credentials=known)) as fake:
         assert len(await discover(fake.portal, Initiator(credentials=known))) == 1
@@ -69,14 +69,14 @@ async def test_credentials():
             await discover(fake.portal)
 
 
-async def test_a_target_that_never_answers():
+async def test_silent_target_times_out_the_login():
     async with fake_target() as fake:
         fake.silent = True
         with pytest.raises(ConnectionLost, match="login timed out after"):
             await discover(fake.portal, timeout_s=0.01)
 
 
-async def test_a_target_that_stops_answering():
+async def test_target_that_stalls_after_login_times_out_send_targets():
     async with fake_target() as fake:
 
         def only_log_in(data):

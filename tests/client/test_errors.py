@@ -1,4 +1,4 @@
-"""Errors say which portal or LUN, what and why."""
+"""Error messages contain the portal or LUN, the operation and the reason."""
 
 import pytest
 
@@ -36,7 +36,7 @@ PORTAL = Portal("::1", 3260)
         (CommandFailed("WRITE(16)", 3, Result(0x18)), "WRITE(16) to LUN 3: RESERVATION CONFLICT"),
     ],
 )
-def test_messages(error, text):
+def test_message_has_the_portal_or_lun_and_the_reason(error, text):
     assert isinstance(error, ClientError)
     assert str(error) == text
 

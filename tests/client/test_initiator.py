@@ -7,13 +7,13 @@ from pyiscsi_target.client import Credentials, Initiator, Limits
 ISID = bytes.fromhex("400001370000")
 
 
-def test_without_an_isid_every_initiator_is_another_port():
+def test_default_isid_is_random():
     first, second = Initiator(), Initiator()
     assert first.isid != second.isid
     assert first.isid[0] >> 6 == 0b10  # T: random (RFC 7143 section 11.12.5)
 
 
-def test_its_port_name():
+def test_port_name_has_the_initiator_name_and_the_isid():
     assert Initiator("iqn.2026-11.x:a", ISID).port_name == "iqn.2026-11.x:a,i,0x400001370000"
 
 
@@ -26,12 +26,12 @@ def test_its_port_name():
         (Initiator(limits=Limits(data_digest="CRC32C,None")), "CRC32C,None", "CRC32C,None"),
     ],
 )
-def test_digests(initiator, header, data):
+def test_digest_options_set_the_offered_values(initiator, header, data):
     limits = initiator.settings(None).limits
     assert (limits.header_digest, limits.data_digest) == (header, data)
 
 
-def test_settings():
+def test_settings_carry_the_names_isid_and_credentials():
     credentials = Credentials("a", b"b")
     settings = Initiator("iqn.2026-11.x:a", ISID, credentials).settings("iqn.2026-11.x:t")
     assert (settings.initiator_name, settings.target_name) == ("iqn.2026-11.x:a", "iqn.2026-11.x:t")
@@ -47,14 +47,14 @@ def test_a_transport_id_names_the_port():
 
 
 @pytest.mark.parametrize(
-    ("fields", "complaint"),
+    ("fields", "message"),
     [
         ({"isid": bytes(5)}, "5 bytes instead of 6"),
         ({"queue_depth": 0}, "queue_depth must be at least 1"),
     ],
 )
-def test_what_is_wrong(fields, complaint):
-    with pytest.raises(ValueError, match=complaint):
+def test_invalid_field_is_rejected(fields, message):
+    with pytest.raises(ValueError, match=message):
         Initiator(**fields)
 
 

@@ -1,4 +1,4 @@
-"""Logins with credentials, digests and redirections, and refused logins."""
+"""Logins with credentials, digests and redirections, and logins that fail."""
 
 import asyncio
 
@@ -33,35 +33,35 @@ async def logged_in(fake, initiator=None):
 
 class TestChap:
     @pytest.mark.parametrize("credentials", [ONE_WAY, MUTUAL])
-    async def test_both_ways(self, credentials):
+    async def test_one_way_and_mutual_chap_succeed(self, credentials):
         async with fake_target(Policy(credentials=MUTUAL)) as fake:
             await logged_in(fake, Initiator(credentials=credentials))
 
     @pytest.mark.parametrize("credentials", [None, Credentials("host", WRONG)])
-    async def test_a_wrong_secret_is_refused(self, credentials):
+    async def test_wrong_secret_is_rejected(self, credentials):
         async with fake_target(Policy(credentials=ONE_WAY)) as fake:
-            with pytest.raises(LoginRefused) as refused:
+            with pytest.raises(LoginRefused) as raised:
                 await logged_in(fake, Initiator(credentials=credentials))
-        assert refused.value.status == 0x0201
-        assert WRONG.decode() not in str(refused.value)
+        assert raised.value.status == 0x0201
+        assert WRONG.decode() not in str(raised.value)
 
     @pytest.mark.parametrize(
         "theirs",
         [Credentials("host", OURS, "disk", WRONG), Credentials("host", OURS, "it", THEIRS)],
     )
-    async def test_a_target_that_fails_mutual_chap_is_refused(self, theirs):
+    async def test_target_that_fails_mutual_chap_is_rejected(self, theirs):
         async with fake_target(Policy(credentials=theirs)) as fake:
-            with pytest.raises(ProtocolViolated, match="did not authenticate itself") as left:
+            with pytest.raises(ProtocolViolated, match="did not authenticate itself") as failure:
                 await logged_in(fake, Initiator(credentials=MUTUAL))
-        assert "secret" not in str(left.value)
+        assert "secret" not in str(failure.value)
 
-    async def test_a_target_without_chap_is_refused(self):
+    async def test_target_without_chap_is_rejected(self):
         async with fake_target() as fake:
             fake.script = lambda _: frame(LoginResponse(flags=0), b"AuthMethod=None\0")
             with pytest.raises(ProtocolViolated, match="AuthMethod=None instead of CHAP"):
                 await logged_in(fake, Initiator(credentials=ONE_WAY))
 
-    async def test_with_the_server(self, tmp_path):
+    async def test_server_accepts_mutual_chap_and_rejects_no_credentials(self, tmp_path):
         for name, secret in (("ours", OURS), ("theirs", THEIRS)):
             (tmp_path / name).write_bytes(secret)
             (tmp_path / name).chmod(0o600)
@@ -80,7 +80,7 @@ class TestChap:
 
 @pytest.mark.parametrize("header", [True, False])
 @pytest.mark.parametrize("data", [True, False])
-async def test_digests(header, data):
+async def test_requested_digests_are_negotiated(header, data):
     async with fake_target() as fake:
         initiator = Initiator(header_digest=header, data_digest=data)
         async with Session.connect(fake.portal, TARGET_NAME, initiator) as session:
@@ -95,7 +95,7 @@ async def test_a_required_digest_is_not_dropped():
             await logged_in(fake, Initiator(data_digest=True))
 
 
-async def test_ipv6():
+async def test_login_works_over_ipv6():
     async with fake_target(host="::1") as fake:
         await logged_in(fake)
 
@@ -118,7 +118,7 @@ async def test_redirections_are_followed(status):
         assert len(old.transports) == len(new.transports) == 1
 
 
-async def test_endless_redirections():
+async def test_redirection_loop_is_stopped():
     async with fake_target() as fake:
         fake.script = moved(0x0101, str(fake.portal))
         with pytest.raises(ConnectionLost, match="redirected more than 4 times"):
@@ -126,7 +126,7 @@ async def test_endless_redirections():
         assert len(fake.transports) == 5
 
 
-async def test_a_redirection_to_a_malformed_address():
+async def test_redirection_without_a_valid_address_fails():
     async with fake_target() as fake:
         fake.script = moved(0x0101, "no:where:at:all")
         with pytest.raises(ConnectionLost, match="redirected to a malformed address"):
@@ -136,10 +136,10 @@ async def test_a_redirection_to_a_malformed_address():
             await logged_in(fake)
 
 
-# Targets that do not answer
+# Targets that do not respond
 
 
-async def test_a_target_that_hangs():
+async def test_silent_target_times_out_the_login():
     async with fake_target() as fake:
         fake.silent = True
         with pytest.raises(ConnectionLost, match=r"login timed out after 0\.05 s"):
@@ -147,14 +147,14 @@ async def test_a_target_that_hangs():
         await fake.until(lambda: bool(fake.losses))
 
 
-async def test_a_target_that_hangs_up():
+async def test_closed_connection_fails_the_login():
     async with fake_target() as fake:
         fake.script = lambda _: None
         with pytest.raises(ConnectionLost, match="the target closed the connection"):
             await logged_in(fake)
 
 
-async def test_a_server_of_another_protocol():
+async def test_server_of_another_protocol_is_a_protocol_violation():
     async with fake_target() as fake:
         fake.script = lambda _: b"HTTP/1.1 400 Bad Request\r\n\r\n" * 3
         with pytest.raises(ProtocolViolated):
@@ -173,6 +173,6 @@ async def test_cancelling_a_login_leaves_no_connection():
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "host.invalid"])
-async def test_an_unreachable_portal(host):
+async def test_unreachable_portal_raises_connection_lost(host):
     with pytest.raises(ConnectionLost, match=f"{host}:1: no connection: "):
         await Session.connect(Portal(host, 1), TARGET_NAME)

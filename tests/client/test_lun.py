@@ -19,16 +19,16 @@ from pyiscsi_target.client.lun import decode_lun, encode_lun
         (0x8001 << 48, 0x8001 << 48),  # logical unit addressing
     ],
 )
-def test_both_ways(number, raw):
+def test_lun_round_trips(number, raw):
     assert encode_lun(number) == raw
     assert decode_lun(raw) == number
 
 
 @pytest.mark.parametrize("number", [-1, 16384, 1 << 31, 1 << 64])
-def test_invalid_luns(number):
+def test_invalid_lun_is_rejected(number):
     with pytest.raises(ValueError, match="is not a valid LUN"):
         encode_lun(number)
 
 
-def test_a_small_number_in_flat_space_is_that_number():
+def test_flat_space_lun_below_256_decodes_to_its_number():
     assert decode_lun(0x4005 << 48) == 5

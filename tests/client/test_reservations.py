@@ -42,7 +42,7 @@ async def nodes(tmp_path):
             yield Reservations(first, 0), Reservations(second, 0)
 
 
-async def test_from_registration_to_release(nodes):
+async def test_register_reserve_and_release_are_visible_to_both_nodes(nodes):
     first, second = nodes
     assert await first.read_keys() == (0, [])
     assert await first.read_reservation() is None
@@ -63,52 +63,52 @@ async def test_from_registration_to_release(nodes):
 async def test_a_wrong_key_is_a_conflict(nodes):
     first, _ = nodes
     await first.register(A)
-    with pytest.raises(CommandFailed, match="PERSISTENT RESERVE OUT, RESERVE to LUN 0") as refused:
+    with pytest.raises(CommandFailed, match="PERSISTENT RESERVE OUT, RESERVE to LUN 0") as raised:
         await first.reserve(B, WE)
-    assert refused.value.result.status == Status.RESERVATION_CONFLICT
+    assert raised.value.result.status == Status.RESERVATION_CONFLICT
 
 
-async def test_capabilities(nodes):
-    can = await nodes[0].report_capabilities()
-    assert can.types == frozenset(ReservationType)
-    assert can.persist_through_power_loss
-    assert not can.persist_through_power_loss_activated
-    assert can.compatible_reservation_handling
-    assert can.specify_initiator_ports
-    assert can.all_target_ports
-    assert can.replace_lost_reservation
+async def test_capabilities_of_the_server_are_decoded(nodes):
+    capabilities = await nodes[0].report_capabilities()
+    assert capabilities.types == frozenset(ReservationType)
+    assert capabilities.persist_through_power_loss
+    assert not capabilities.persist_through_power_loss_activated
+    assert capabilities.compatible_reservation_handling
+    assert capabilities.specify_initiator_ports
+    assert capabilities.all_target_ports
+    assert capabilities.replace_lost_reservation
     await nodes[0].register(A, aptpl=True)
     assert (await nodes[0].report_capabilities()).persist_through_power_loss_activated
 
 
-# Answers of other targets, and malformed ones
+# Responses of other targets, including malformed ones
 
 
-class Answering:
-    """Replaces a session. Every command returns the same data, cut to the requested length."""
+class FixedResponseSession:
+    """A fake session that returns the same data, truncated to the requested length."""
 
     def __init__(self, data):
         self.data = data
-        self.asked: list[int] = []
+        self.requested: list[int] = []
 
     async def good(self, *_, read_length=0, **__):
-        self.asked.append(read_length)
+        self.requested.append(read_length)
         return self.data[:read_length]
 
     good_whole: Any = Session.good_whole
 
 
-def answered(data):
-    session: Any = Answering(data)
+def reservations_returning(data):
+    session: Any = FixedResponseSession(data)
     return Reservations(session, 0)
 
 
-async def test_a_long_list_is_read_again_with_more_room():
+async def test_long_key_list_is_read_again_with_a_larger_buffer():
     keys = list(range(1, 3001))
-    node = answered(struct.pack(f">II{len(keys)}Q", 7, 8 * len(keys), *keys))
+    node = reservations_returning(struct.pack(f">II{len(keys)}Q", 7, 8 * len(keys), *keys))
     assert await node.read_keys() == (7, keys)
     session: Any = node.session
-    assert session.asked == [4096, 8 + 24000]
+    assert session.requested == [4096, 8 + 24000]
 
 
 @pytest.mark.parametrize(
@@ -122,32 +122,34 @@ async def test_a_long_list_is_read_again_with_more_room():
         struct.pack(">IIQ5xB2x", 0, 15, 1, 0x25),
     ],
 )
-async def test_malformed_data(data):
-    node = answered(data)
+async def test_malformed_data_raises_bad_answer(data):
+    node = reservations_returning(data)
     for read in (node.read_keys, node.read_reservation, node.read_full_status):
         with pytest.raises(BadAnswer):
             await read()
 
 
-async def test_an_unknown_scope():
-    node = answered(struct.pack(">IIQ5xB2x", 0, 16, 1, 0x25))
+async def test_unknown_scope_raises_bad_answer():
+    node = reservations_returning(struct.pack(">IIQ5xB2x", 0, 16, 1, 0x25))
     with pytest.raises(BadAnswer, match="scope 2h"):
         await node.read_reservation()
 
 
-async def test_capabilities_without_a_valid_mask():
-    can = await answered(struct.pack(">HBBH2x", 8, 0x80, 0x30, 0xEA01)).report_capabilities()
-    assert can.types is None
-    assert can.replace_lost_reservation
-    assert can.allow_commands == 3
+async def test_types_are_unknown_without_a_valid_type_mask():
+    capabilities = await reservations_returning(
+        struct.pack(">HBBH2x", 8, 0x80, 0x30, 0xEA01)
+    ).report_capabilities()
+    assert capabilities.types is None
+    assert capabilities.replace_lost_reservation
+    assert capabilities.allow_commands == 3
     with pytest.raises(BadAnswer):
-        await answered(bytes(5)).report_capabilities()
+        await reservations_returning(bytes(5)).report_capabilities()
 
 
-async def test_the_transport_id_of_another_protocol():
+async def test_transport_id_of_another_protocol_is_kept_as_bytes():
     fibre_channel = bytes(8) + bytes(range(8)) + bytes(8)
     body = struct.pack(">Q4xBB4xHI", 5, 0x03, 0x16, 2, 24) + fibre_channel
-    node = answered(struct.pack(">II", 1, len(body)) + body)
+    node = reservations_returning(struct.pack(">II", 1, len(body)) + body)
     _, (entry,) = await node.read_full_status()
     assert entry.initiator_port is None
     assert entry.transport_id == fibre_channel
@@ -155,7 +157,7 @@ async def test_the_transport_id_of_another_protocol():
 
 
 @given(st.binary(max_size=80))
-def test_any_bytes_are_registrations_or_that_error(body):
+def test_random_full_status_raises_only_bad_answer(body):
     try:
         found = reservations._registrations(body)
     except BadAnswer:
@@ -164,10 +166,10 @@ def test_any_bytes_are_registrations_or_that_error(body):
     assert all(entry.initiator_port != "" for entry in found)
 
 
-async def test_replace_lost_without_lost_reservations(nodes):
-    with pytest.raises(CommandFailed) as refused:
+async def test_replace_lost_fails_if_nothing_was_lost(nodes):
+    with pytest.raises(CommandFailed) as raised:
         await nodes[0].replace_lost(A, WE)
-    assert refused.value.result.status == Status.CHECK_CONDITION
+    assert raised.value.result.status == Status.CHECK_CONDITION
 
 
 @pytest.mark.parametrize(
@@ -184,7 +186,7 @@ async def test_replace_lost_without_lost_reservations(nodes):
         ),
     ],
 )
-async def test_the_parameter_list(call, parameters):
+async def test_register_builds_the_expected_parameter_list(call, parameters):
     sent: list[bytes] = []
 
     class Recording:

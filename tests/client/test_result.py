@@ -33,6 +33,6 @@ def test_the_engines_event_becomes_a_value():
         (Result(2), False, "CHECK CONDITION"),
     ],
 )
-def test_results_as_text(result, good, text):
+def test_result_is_formatted_as_text(result, good, text):
     assert result.good is good
     assert str(result) == text

@@ -44,7 +44,7 @@ def test_both_formats_give_the_same_values(error, sense, descriptor):
     assert Sense.decode(encode_sense(error, descriptor)) == sense
 
 
-def test_a_large_information_field_is_a_descriptor_only():
+def test_large_information_field_needs_the_descriptor_format():
     error = ScsiError(SenseKey.MEDIUM_ERROR, Asc.UNRECOVERED_READ_ERROR, information=1 << 40)
     found = [Sense.decode(encode_sense(error, descriptor)) for descriptor in (False, True)]
     assert [sense.information for sense in found if sense] == [None, 1 << 40]
@@ -57,12 +57,12 @@ def test_deferred_errors_are_marked():
         assert sense.deferred
 
 
-def test_short_fixed_data_tells_its_key():
+def test_truncated_fixed_sense_still_has_its_key():
     assert Sense.decode(b"\x70\x00\x06") == Sense(6, 0, 0)
 
 
 @pytest.mark.parametrize("raw", [b"", b"\x00" * 18, b"\x7f" + bytes(17)])
-def test_invalid_sense_data(raw):
+def test_invalid_sense_data_decodes_to_none(raw):
     assert Sense.decode(raw) is None
 
 
@@ -72,7 +72,7 @@ def test_an_incomplete_descriptor_is_ignored():
 
 
 @given(st.binary(max_size=64))
-def test_any_bytes_are_read(raw):
+def test_random_bytes_raise_no_exception(raw):
     sense = Sense.decode(raw)
     assert sense is None or str(sense)
 
@@ -85,6 +85,6 @@ def test_any_bytes_are_read(raw):
         (Sense(0x9, 0x88, 0x12), "sense key 9h, 88h/12h"),
     ],
 )
-def test_results_as_text(sense, text):
+def test_sense_is_formatted_as_text(sense, text):
     assert str(sense) == text
     assert sense.is_unit_attention == (sense.key == 6)

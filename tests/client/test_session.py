@@ -37,7 +37,7 @@ def portal_of(live):
 
 
 class TestCommands:
-    async def test_identity_and_size_of_a_disk(self, live):
+    async def test_session_reads_the_identity_and_size_of_a_disk(self, live):
         async with Session.connect(portal_of(live), TARGET) as session:
             assert await session.ready(0) == [POWER_ON]
             assert await session.ready(0) == []
@@ -49,7 +49,7 @@ class TestCommands:
             assert (capacity.block_size, capacity.size_bytes) == (BLOCK, 64 * MIB)
 
     @pytest.mark.parametrize("blocks", [1, 8, 1024, 8192])
-    async def test_what_is_written_is_read(self, live, blocks):
+    async def test_written_data_is_read_back(self, live, blocks):
         data = bytes(range(256)) * (blocks * BLOCK // 256)
         async with Session.connect(portal_of(live), TARGET) as session:
             await session.ready(0)
@@ -58,7 +58,7 @@ class TestCommands:
             assert await session.read(0, 77, blocks) == data
 
     @pytest.mark.slow
-    async def test_many_commands_at_once(self, live):
+    async def test_concurrent_commands_get_their_own_results(self, live):
         async with Session.connect(portal_of(live), TARGET) as session:
             await session.ready(0)
             writes = (session.write(0, n, bytes([n % 256]) * BLOCK) for n in range(1000))
@@ -67,7 +67,7 @@ class TestCommands:
             assert [data[0] for data in reads] == [n % 256 for n in range(1000)]
 
 
-class TestTheSameNexusAgain:
+class TestReconnect:
     @pytest.mark.parametrize("drop", [True, False])
     async def test_a_registration_outlives_the_connection(self, live, drop):
         session = await Session.connect(portal_of(live), TARGET)
@@ -98,26 +98,26 @@ class TestTheSameNexusAgain:
             await other.ready(0)
             await Reservations(holder, 0).register(1)
             await Reservations(holder, 0).reserve(1, ReservationType.WRITE_EXCLUSIVE)
-            with pytest.raises(CommandFailed) as refused:
+            with pytest.raises(CommandFailed) as raised:
                 await other.write(0, 0, bytes(BLOCK))
-            assert refused.value.result.status == Status.RESERVATION_CONFLICT
-            assert str(refused.value) == "WRITE(16) to LUN 0: RESERVATION CONFLICT"
+            assert raised.value.result.status == Status.RESERVATION_CONFLICT
+            assert str(raised.value) == "WRITE(16) to LUN 0: RESERVATION CONFLICT"
 
 
-async def test_a_refused_login_says_why(live):
-    with pytest.raises(LoginRefused, match="not found") as refused:
+async def test_rejected_login_reports_its_status(live):
+    with pytest.raises(LoginRefused, match="not found") as raised:
         await Session.connect(portal_of(live), "iqn.2026-11.example.test:nothing")
-    assert refused.value.status == 0x0203
+    assert raised.value.status == 0x0203
 
 
-async def test_a_portal_where_nobody_listens(live):
+async def test_closed_port_raises_connection_lost(live):
     portal = portal_of(live)
     await live.drain()
     with pytest.raises(ConnectionLost, match=f"{portal}: no connection"):
         await Session.connect(portal, TARGET, Initiator())
 
 
-async def test_a_session_that_is_not_connected(live):
+async def test_unconnected_session_fails_until_it_connects(live):
     session = Session(portal_of(live), TARGET, Initiator())
     assert session.closed
     session.drop()
@@ -138,13 +138,13 @@ async def test_an_exception_in_the_block_logs_out(live):
     await live.until(lambda: bool(live.events("logout")))
 
 
-async def test_a_unit_that_is_not_there(live):
+async def test_unmapped_lun_fails_the_command(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         with pytest.raises(CommandFailed, match="LOGICAL UNIT NOT SUPPORTED"):
             await session.ready(7)
 
 
-async def test_what_cannot_be_sent(live):
+async def test_invalid_arguments_raise_and_leave_the_session_usable(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         await session.ready(0)
         with pytest.raises(ValueError, match="not a multiple of the block size"):
@@ -156,7 +156,7 @@ async def test_what_cannot_be_sent(live):
         assert (await session.execute(0, bytes(6))).good
 
 
-async def test_any_command_and_its_residual(live):
+async def test_execute_returns_the_residual_and_sense_data(live):
     async with Session.connect(portal_of(live), TARGET) as session:
         await session.ready(0)
         result = await session.execute(0, cdbs.inquiry(255), read_length=1000)
@@ -168,17 +168,17 @@ async def test_any_command_and_its_residual(live):
         assert result.sense.code == (0x20, 0x00)
 
 
-async def test_a_unit_attention_is_for_the_caller(live):
+async def test_unit_attention_is_raised_to_the_caller(live):
     async with Session.connect(portal_of(live), TARGET) as session:
-        with pytest.raises(CommandFailed) as refused:
+        with pytest.raises(CommandFailed) as raised:
             await session.capacity(0)
-        sense = refused.value.result.sense
+        sense = raised.value.result.sense
         assert sense is not None
         assert sense.is_unit_attention
 
 
-async def test_a_drop_in_the_middle_of_writes(live):
-    """`serving` checks at its end that the server has forgotten the sessions."""
+async def test_session_reconnects_after_a_drop_during_writes(live):
+    """`serving` checks on exit that the server has released the sessions."""
     store = live.hold()
     session = await Session.connect(portal_of(live), TARGET)
     await session.ready(0)
@@ -197,7 +197,7 @@ async def test_a_drop_in_the_middle_of_writes(live):
     await session.logout()
 
 
-async def test_a_new_login_ends_pending_commands(live):
+async def test_reconnect_fails_pending_commands(live):
     store = live.hold()
     session = await Session.connect(portal_of(live), TARGET)
     await session.ready(0)
@@ -213,18 +213,18 @@ async def test_a_new_login_ends_pending_commands(live):
     await session.logout()
 
 
-async def test_a_server_that_stops_says_so(live):
+async def test_stopping_server_requests_a_logout(live):
     session = await Session.connect(portal_of(live), TARGET)
-    asked = asyncio.Event()
-    session.on_message = lambda message: asked.set()
+    requested = asyncio.Event()
+    session.on_message = lambda message: requested.set()
     drain = asyncio.create_task(live.drain())
-    await asked.wait()
+    await requested.wait()
     assert session.messages[-1].event == AsyncEvent.LOGOUT_REQUESTED
     await session.logout()
     await drain
 
 
-async def test_two_sessions_with_one_disk(live):
+async def test_two_sessions_share_a_disk_and_close_independently(live):
     async with (
         Session.connect(portal_of(live), TARGET) as first,
         Session.connect(portal_of(live), TARGET) as second,
@@ -239,51 +239,51 @@ async def test_two_sessions_with_one_disk(live):
         assert not second.closed
 
 
-# Malformed and long answers
+# Malformed and long responses
 
 
-class Answering(Session):
-    """Every command returns the same data, cut to the requested length."""
+class FixedResponseSession(Session):
+    """A session that returns the same data, truncated to the requested length."""
 
     def __init__(self, data):
         super().__init__(Portal("127.0.0.1"), TARGET, Initiator())
         self.data = data
-        self.asked: list[int] = []
+        self.requested: list[int] = []
 
-    async def execute(self, lun, cdb, **how):
-        self.asked.append(how["read_length"])
-        return Result(0, self.data[: how["read_length"]])
+    async def execute(self, lun, cdb, **options):
+        self.requested.append(options["read_length"])
+        return Result(0, self.data[: options["read_length"]])
 
 
-async def test_a_long_page_is_read_again_with_more_room():
+async def test_long_page_is_read_again_with_a_larger_buffer():
     page = b"\0\x83\x20\x00" + bytes(0x2000)
-    session = Answering(page + b"more")
+    session = FixedResponseSession(page + b"more")
     assert await session.vital_product_data(0, 0x83) == page
-    assert session.asked == [4096, 0x2004]
+    assert session.requested == [4096, 0x2004]
 
 
-async def test_a_page_with_an_impossible_length():
-    session = Answering(b"\0\x83\xff\xff" + bytes(70000))
+async def test_page_longer_than_the_maximum_allocation_raises_bad_answer():
+    session = FixedResponseSession(b"\0\x83\xff\xff" + bytes(70000))
     with pytest.raises(BadAnswer, match="65535 of 65539 bytes"):
         await session.vital_product_data(0, 0x83)
 
 
-async def test_a_list_of_luns_that_ends_early():
+async def test_truncated_lun_list_raises_bad_answer():
     with pytest.raises(BadAnswer, match="16 of 4294967303 bytes"):
-        await Answering(b"\xff" * 16).report_luns()
+        await FixedResponseSession(b"\xff" * 16).report_luns()
 
 
-async def test_a_read_that_returns_too_little():
-    session = Answering(bytes(100))
+async def test_short_read_raises_bad_answer():
+    session = FixedResponseSession(bytes(100))
     session._block_sizes[0] = BLOCK
     with pytest.raises(BadAnswer, match="100 bytes instead of 512"):
         await session.read(0, 0, 1)
 
 
-async def test_endless_unit_attentions():
-    class Attentive(Answering):
-        async def execute(self, lun, cdb, **how):
+async def test_ready_gives_up_on_endless_unit_attentions():
+    class AlwaysUnitAttention(FixedResponseSession):
+        async def execute(self, lun, cdb, **options):
             return Result(2, raw_sense=bytes.fromhex("700006") + bytes(15))
 
     with pytest.raises(CommandFailed, match="UNIT ATTENTION"):
-        await Attentive(b"").ready(0)
+        await AlwaysUnitAttention(b"").ready(0)

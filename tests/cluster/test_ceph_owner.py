@@ -1,4 +1,4 @@
-"""Servers that have the same disk in Ceph one after the other: the last one alone writes."""
+"""Servers that take over the same Ceph disk in turn: only the latest one can write."""
 
 import asyncio
 import signal
@@ -20,7 +20,7 @@ _numbers = count()
 
 @pytest.fixture
 def machine(ceph, tmp_path):
-    """The config and the folder of a server on this machine. All have the same disk."""
+    """Return a function that gives a server's setup and directory. All share one disk."""
     name = f"owner-{next(_numbers)}"
     ceph.rbd("create", name, "--size", "64M")
 
@@ -41,8 +41,8 @@ def block(number, version):
     return (b"%d %b " % (number, version)).ljust(512, b".")
 
 
-async def test_a_killed_server_is_followed_by_the_next_one(machine):
-    """It needs no clean end, and the reservation stands, also without APTPL."""
+async def test_next_server_takes_over_from_a_killed_one(machine):
+    """No clean shutdown is needed, and the reservation survives even without APTPL."""
     with serving(*machine("one")) as first:
         async with connect(first, "a") as host:
             await host.ready(0)
@@ -87,7 +87,7 @@ async def test_a_frozen_server_writes_nothing_after_its_successor(machine):
                 assert all(isinstance(one, ConnectionLost) for one in outcomes), outcomes
                 for number in range(BLOCKS):
                     assert await host.read(0, number, 1) == block(number, b"new")
-            # The old one begins anew, and finds that it is too late.
+            # The old server restarts, and finds that the disk has a new owner.
             first.process.wait_for_line(r"event=start_failed .*belongs to the running server")
             assert first.process.wait() == 1
         await victim.close()

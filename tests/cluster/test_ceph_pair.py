@@ -36,7 +36,7 @@ from tests.support.system.process import run_tool
 BLOCKS = 16
 OLD, NEW = 0x1111, 0x2222
 RELEASE = "651490b"
-NEW_PASSWORD = "the new password"
+NEW_SECRET = "the new CHAP secret"
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 
 
@@ -53,13 +53,13 @@ def command(config, *words, status=0):
 
 
 def health_check():
-    """The command with which Docker finds out whether a container works."""
+    """Return the Dockerfile's health check command."""
     found = re.search(r"^HEALTHCHECK .*CMD (\[.*\])$", (ROOT / "Dockerfile").read_text(), re.M)
     assert found is not None
     return [sys.executable, *json.loads(found[1])[1:]]
 
 
-async def test_the_standby_sends_hosts_to_the_active_gateway(pair):
+async def test_standby_redirects_hosts_to_the_active_gateway(pair):
     pair.start_both()
     async with pair.connect("b") as host:
         assert host.connected_to == pair.portals["a"]
@@ -121,14 +121,14 @@ async def test_a_frozen_gateway_writes_nothing_after_its_successor(pair):
             assert await host.read(0, number, 1) == block(number, 2)
     await victim.close()
     standby.wait_for_line(ACTIVE)
-    active.wait_for_line(STANDBY)  # it has begun anew
+    active.wait_for_line(STANDBY)  # it has restarted
     async with pair.connect("a") as host:
         assert host.connected_to == pair.portals["b"]
     assert len(active.matches(ACTIVE)) == 1
 
 
 @pytest.mark.slow
-async def test_of_two_that_start_together_one_is_active(pair):
+async def test_only_one_of_two_gateways_that_start_together_is_active(pair):
     gateways = [pair.start(name) for name in "ab"]
     for gateway in gateways:
         gateway.wait_for_line(r"event=ready\b")
@@ -138,8 +138,8 @@ async def test_of_two_that_start_together_one_is_active(pair):
 
 
 @pytest.mark.slow
-async def test_both_are_killed_and_start_again(pair):
-    """The owner of the disks is silent at first, and then one of the two."""
+async def test_one_gateway_becomes_active_after_both_were_killed(pair):
+    """The recorded owner does not respond, so one of the two replaces it."""
     for gateway in pair.start_both():
         gateway.kill()
     gateways = {name: pair.start(name) for name in "ab"}
@@ -154,7 +154,7 @@ async def test_both_are_killed_and_start_again(pair):
 
 
 async def test_a_gateway_with_another_config_does_not_take_over(pair):
-    """It also knows that after a restart, when nobody answers. The operator can force it."""
+    """This holds even if the owner is down, unless the operator forces it."""
     active = pair.start("a")
     active.wait_for_line(ACTIVE)
     active.kill()
@@ -170,7 +170,7 @@ async def test_a_gateway_with_another_config_does_not_take_over(pair):
 
 
 @pytest.mark.slow
-async def test_a_missing_pool_keeps_nobody_from_the_others(pair):
+async def test_missing_pool_does_not_block_the_other_disks(pair):
     pair.tables["disks.lost"] = {"path": "rbd:absent/image"}
     active, _ = pair.start_both()
     active.kill()
@@ -178,22 +178,22 @@ async def test_a_missing_pool_keeps_nobody_from_the_others(pair):
         await host.ready(0)
 
 
-async def test_a_new_password_has_to_reach_both(pair):
+async def test_new_chap_secret_differs_until_both_gateways_reload(pair):
     chap = {"user": "cluster", "secret_file": "secret"}
     pair.tables[f'targets."{TARGET}"']["chap"] = chap
     secrets = [pair.write_config(gateway).with_name("secret") for gateway in "ab"]
     for secret in secrets:
-        secret.write_text("the old password")
+        secret.write_text("the old CHAP secret")
     active, standby = pair.start_both()
     assert not standby.matches("config_differs")
-    secrets[0].write_text(NEW_PASSWORD)
+    secrets[0].write_text(NEW_SECRET)
     command(pair.config("a"), "reload")
     standby.wait_for_line(r"event=config_differs key=targets\.\S*\.chap\[0\]\.secret_file\b")
-    secrets[1].write_text(NEW_PASSWORD)
+    secrets[1].write_text(NEW_SECRET)
     command(pair.config("b"), "reload")
     standby.wait_for_line(STANDBY, nth=2)
     active.kill()
-    credentials = Credentials("cluster", NEW_PASSWORD.encode())
+    credentials = Credentials("cluster", NEW_SECRET.encode())
     host = Initiator("iqn.2026-11.example.test:host", credentials=credentials)
     async with Session.connect(pair.portals["b"], TARGET, host, timeout_s=PATIENCE_S) as session:
         assert session.connected_to == pair.portals["b"]
@@ -201,7 +201,7 @@ async def test_a_new_password_has_to_reach_both(pair):
 
 @pytest.mark.slow
 async def test_the_standby_serves_a_disk_that_was_resized(pair):
-    """The new size is written to the config of the active gateway alone."""
+    """The new size is written only to the config of the active gateway."""
     pair.tables["disks.disk"]["size"] = "64 MiB"
     active, _ = pair.start_both()
     command(pair.config("a"), "disk", "resize", "disk", "128MiB", "--config")
@@ -211,9 +211,9 @@ async def test_the_standby_serves_a_disk_that_was_resized(pair):
         assert (await host.capacity(0)).block_count == (128 << 20) // 512
 
 
-@pytest.mark.slow  # the messages of the release are in tests/pair, too
-async def test_gateways_of_two_versions(pair, tmp_path):
-    """They are updated one by one. Meanwhile, each takes over from the other."""
+@pytest.mark.slow  # tests/pair also covers the messages of this release
+async def test_gateways_of_two_versions_take_over_from_each_other(pair, tmp_path):
+    """This is the situation during a rolling upgrade."""
     release, archive = tmp_path / "release", tmp_path / "release.tar"
     made = run_tool(["git", "-C", ROOT, "archive", f"--output={archive}", RELEASE], check=False)
     if made.returncode:
@@ -242,10 +242,10 @@ async def test_a_stopped_gateway_leaves_the_disks_to_the_other(pair):
     assert not standby.matches("predecessor_fenced")
 
 
-async def keep_their_places(pair, clock, *, active=()):
-    """Set the clock a day forward and back while a host writes. `active`: starts that gateway.
+async def assert_roles_survive_clock_changes(pair, clock, *, active=()):
+    """Move the clock a day forward and back while a host writes, and return the active gateway.
 
-    Returns it.
+    `active` is the command prefix that starts that gateway.
     """
     gateways = pair.start_both(prefix=active)
     async with pair.connect("a") as host:
@@ -253,7 +253,8 @@ async def keep_their_places(pair, clock, *, active=()):
         for version, offset in enumerate(("+1d", "+0", "-1d", "+0")):
             clock.set(offset)
             await host.write(0, 0, block(0, version))
-            for _ in range(2):  # the standby has to hear the active one before it answers
+            # The standby redirects only after it has heard from the active gateway.
+            for _ in range(2):
                 async with pair.connect("b", "other") as other:
                     assert other.connected_to == pair.portals["a"]
             assert await host.read(0, 0, 1) == block(0, version)
@@ -262,26 +263,26 @@ async def keep_their_places(pair, clock, *, active=()):
 
 
 @pytest.mark.slow
-async def test_the_clock_of_a_gateway_decides_nothing(pair, tmp_path):
+async def test_gateway_clock_changes_cause_no_failover(pair, tmp_path):
     clock = FakeClock(tmp_path)
-    active = await keep_their_places(pair, clock, active=clock.prefix)
+    active = await assert_roles_survive_clock_changes(pair, clock, active=clock.prefix)
     assert len({date[1] for date in active.matches(r"^time=(\S+)T")}) >= 3
 
 
-@pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.slow  # it needs a dedicated cluster
 @pytest.mark.external
-async def test_the_clock_of_the_monitor_decides_nothing(tmp_path):
+async def test_monitor_clock_changes_cause_no_failover(tmp_path):
     clock = FakeClock(tmp_path)
     (tmp_path / "ceph").mkdir()
     with (
         running_ceph(tmp_path / "ceph", monitor_prefix=clock.prefix) as cluster,
         contextlib.ExitStack() as closing,
     ):
-        await keep_their_places(Pair(cluster, tmp_path, closing), clock)
+        await assert_roles_survive_clock_changes(Pair(cluster, tmp_path, closing), clock)
 
 
-async def test_the_disks_move_on_purpose(pair):
-    """To and fro, asked on either machine, while a host writes."""
+async def test_move_hands_the_disks_to_the_other_gateway(pair):
+    """The disks move there and back while a host writes, requested on either gateway."""
     first, second = pair.start_both()
     configs = [pair.config("a"), pair.config("b")]
     version = count(1)
@@ -311,13 +312,13 @@ async def test_status_shows_both_gateways(pair):
         }
         assert report["problems"] == []
         run_tool(["env", "-C", pair.config(gateway).parent, *health_check()])
-    refused = command(pair.config("b"), "reservations", status=1)
-    assert 'gateway "a" is active; run this command there' in refused
+    output = command(pair.config("b"), "reservations", status=1)
+    assert 'gateway "a" is active; run this command there' in output
     active.stop()
 
 
-async def test_a_host_that_reaches_only_the_standby(pair):
-    """It is sent to the active gateway and comes back, until the disks come to it."""
+async def test_disks_move_to_the_standby_if_a_host_reaches_only_it(pair):
+    """The host is redirected to the active gateway and returns until the standby takes over."""
     pair.start_both()
     settings = Initiator("iqn.2026-11.example.test:host").settings(TARGET)
     connection, sent_to = None, set()
@@ -327,18 +328,18 @@ async def test_a_host_that_reaches_only_the_standby(pair):
         except LoginRefused as moved:
             sent_to.add(moved.target_address)
     assert sent_to == {str(pair.portals["a"])}
-    connection.cut("the host has seen enough")
+    connection.cut("closed by the test")
     async with pair.connect("b") as host:
         await host.ready(0)
         assert host.connected_to == pair.portals["b"]
 
 
-@pytest.mark.slow  # it waits until others miss a gateway, for each network
+@pytest.mark.slow  # it waits for a timeout on each network
 @pytest.mark.skipif(
-    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root gets a network of its own"
+    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="a network namespace needs root"
 )
 @pytest.mark.usefixtures("ceph")  # which skips the test if Ceph is not installed
-def test_a_gateway_that_loses_one_of_its_networks():
+def test_gateway_that_loses_either_network_hands_over_its_disks():
     command = ["unshare", "--net", sys.executable, "-m", "tests.support.ceph.pair"]
     done = run_tool(command, timeout_s=300, env={"PYTHONPATH": str(ROOT)})
     assert "lost the cluster: the other gateway has the disks" in done.stdout

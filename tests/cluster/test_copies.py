@@ -1,7 +1,7 @@
-"""Hosts let a server copy between its disks, while much else happens to the disks.
+"""Offloaded copies between disks during reloads, snapshots, reservations and kills.
 
-The first half of each disk has data that nobody changes. In the second half, each host has a place
-of its own, to which it copies from anywhere. So it knows at all times what its places hold.
+The first half of each disk has constant data. In the second half, each host has its own region, to
+which it copies from anywhere. It therefore always knows what its regions contain.
 """
 
 import asyncio
@@ -28,26 +28,24 @@ from tests.support.system.small_file_system import fill_up, small_file_system
 
 BLOCK = 512
 SIZE = 4 * MIB
-HALF, PLACE = SIZE // BLOCK // 2, 1024  # in blocks; a place has 512 KiB
+HALF, REGION = SIZE // BLOCK // 2, 1024  # in blocks; a region has 512 KiB
 DISKS = {"raw": "raw.img", "vhd": "grows.vhd", "vhdx": "grows.vhdx", "child": "child.vhdx"}
 HOSTS = 4
 
 
 class Host:
-    """Copies to its places, and looks what they hold."""
+    """Copies to its regions and verifies their content."""
 
     def __init__(self, session, number, sources):
         self.session = session
         self.number = number
         self._random = random.Random(number)
         self._sources = sources
-        self._first = HALF + number * PLACE
-        self.places = [bytearray(PLACE * BLOCK) for _ in sources]
-        self.unsure: tuple[int, int, bytes] | None = (
-            None  # a copy that has not ended: disk, at, data
-        )
+        self._first = HALF + number * REGION
+        self.regions = [bytearray(REGION * BLOCK) for _ in sources]
+        self.pending: tuple[int, int, bytes] | None = None  # an unfinished copy: disk, offset, data
         self._names: list[bytes] = []
-        self.ends: Counter[str] = Counter()
+        self.outcomes: Counter[str] = Counter()
         self.abort_share = 0.3
 
     async def prepare(self):
@@ -59,26 +57,27 @@ class Host:
             )  # the NAA designator
 
     async def copy(self):
-        """Copy, and perhaps abort that. If it has not succeeded, write the same over it."""
+        """Copy, and sometimes abort the copy. If it did not succeed, overwrite its range."""
         source, to = (self._random.randrange(len(self._sources)) for _ in range(2))
         blocks = self._random.choice([1, 7, 8, 64, 333, 1000])
-        first, at = self._random.randrange(HALF - blocks), self._random.randrange(PLACE - blocks)
+        first, at = self._random.randrange(HALF - blocks), self._random.randrange(REGION - blocks)
         data = self._sources[source][first * BLOCK : (first + blocks) * BLOCK]
-        self.unsure = to, at * BLOCK, data
-        end = await self.ask_to_copy(source, first, to, self._first + at, blocks)
-        self.ends[end] += 1
+        self.pending = to, at * BLOCK, data
+        end = await self.request_copy(source, first, to, self._first + at, blocks)
+        self.outcomes[end] += 1
         while end != "good":
-            other = self._random.randbytes(len(data))  # what a late write of the copy would destroy
+            # A stale write of the copy would destroy this.
+            other = self._random.randbytes(len(data))
             result = await self.session.execute(
                 to, write_16(self._first + at, blocks), data_out=other
             )
             if result.good:
                 data, end = other, "good"
             await asyncio.sleep(0)
-        self.places[to][at * BLOCK : (at + blocks) * BLOCK] = data
-        self.unsure = None
+        self.regions[to][at * BLOCK : (at + blocks) * BLOCK] = data
+        self.pending = None
 
-    async def ask_to_copy(self, source, first, to, at, blocks):
+    async def request_copy(self, source, first, to, at, blocks):
         names = [named(self._names[source]), named(self._names[to])]
         data = copy_list(names, [segment(first, at, blocks)])
         lun = self._random.choice([source, to])
@@ -93,21 +92,21 @@ class Host:
             return "aborted"
         return "good" if result.good else f"{result}"
 
-    async def look(self):
-        """Read one of the places, whoever has reserved the disk."""
-        lun = self._random.randrange(len(self.places))
-        cdb = read_16(self._first, PLACE)
-        result = await self.session.execute(lun, cdb, read_length=PLACE * BLOCK)
+    async def verify(self):
+        """Read one of the regions and compare it, whichever host has reserved the disk."""
+        lun = self._random.randrange(len(self.regions))
+        cdb = read_16(self._first, REGION)
+        result = await self.session.execute(lun, cdb, read_length=REGION * BLOCK)
         if result.good:
-            assert result.data == self.places[lun], f"host {self.number}, disk {lun}"
+            assert result.data == self.regions[lun], f"host {self.number}, disk {lun}"
 
 
 async def reload(live, directory, source):
-    """Change what a disk can have changed while it is used."""
+    """Change the settings that a reload can change while a disk is in use."""
     config_of(directory, disks=tables(source))
-    answer = await asyncio.to_thread(ask, directory / "state", "reload", force=True)
-    assert answer["applied"]
-    assert not answer["errors"]
+    response = await asyncio.to_thread(ask, directory / "state", "reload", force=True)
+    assert response["applied"]
+    assert not response["errors"]
 
 
 async def snapshot(live, directory, source):
@@ -117,28 +116,28 @@ async def snapshot(live, directory, source):
 
 
 async def reserve(live, directory, source):
-    """Reserve a disk for one host alone. From then on, nothing changes until it is free again."""
+    """Reserve a disk exclusively, and check that its content stays the same until released."""
     lun = source.randrange(len(DISKS))
     async with connected(live.address(), "other") as session:
         await session.ready(lun)
 
-        async def ask_for(action, kind=0, key=0, new=0):
+        async def reserve_out(action, kind=0, key=0, new=0):
             cdb = bytes((0x5F, action, kind, 0, 0, 0, 0, 0, 24, 0))
             data = key.to_bytes(8) + new.to_bytes(8) + bytes(8)
             await session.good("PERSISTENT RESERVE OUT", lun, cdb, data_out=data)
 
         async def content():
-            blocks = HOSTS * PLACE
+            blocks = HOSTS * REGION
             return await session.good(
                 "READ", lun, read_16(HALF, blocks), read_length=blocks * BLOCK
             )
 
-        await ask_for(6, new=1)
-        await ask_for(1, kind=1, key=1)
+        await reserve_out(6, new=1)
+        await reserve_out(1, kind=1, key=1)
         held = await content()
         await asyncio.to_thread(ask, directory / "state", "status")
         assert await content() == held
-        await ask_for(3, key=1)
+        await reserve_out(3, key=1)
 
 
 def connected(address, name):
@@ -147,7 +146,7 @@ def connected(address, name):
 
 
 def tables(source):
-    """Each disk, perhaps with settings that other reloads change."""
+    """Return the disk tables, with random settings that differ between reloads."""
     disks: dict[str, dict[str, Any]] = {name: {"path": path} for name, path in DISKS.items()}
     for disk in disks.values():
         for key, value in {"write_cache": False, "thin": False, "max_iops": 5000}.items():
@@ -165,7 +164,9 @@ DISTURBANCES: list[Callable[[Live, Path, random.Random], Awaitable[None]]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "copies"), [(0, 8), (1, 60), (2, 60)])
-async def test_copies_while_disks_are_changed(tmp_path, seed, copies):
+async def test_copies_stay_correct_during_reloads_snapshots_and_reservations(
+    tmp_path, seed, copies
+):
     source = random.Random(seed)
     sources = await asyncio.to_thread(make_images, tmp_path)
     hosts: list[Host] = []
@@ -176,7 +177,7 @@ async def test_copies_while_disks_are_changed(tmp_path, seed, copies):
             await host.prepare()
             for _ in range(copies):
                 await host.copy()
-                await host.look()
+                await host.verify()
 
     async with (
         serving(config_of(tmp_path, disks=tables(source)), tmp_path) as live,
@@ -185,14 +186,14 @@ async def test_copies_while_disks_are_changed(tmp_path, seed, copies):
         working = [group.create_task(work(number)) for number in range(HOSTS)]
         while not all(task.done() for task in working):
             await source.choice(DISTURBANCES)(live, tmp_path, source)
-    ends = sum((host.ends for host in hosts), Counter[str]())
-    assert ends["good"] > HOSTS * copies / 3
-    assert ends["aborted"]
+    outcomes = sum((host.outcomes for host in hosts), Counter[str]())
+    assert outcomes["good"] > HOSTS * copies / 3
+    assert outcomes["aborted"]
     await asyncio.to_thread(compare, tmp_path, sources, hosts)
 
 
-async def test_a_server_that_is_killed_has_all_copies_that_it_has_answered(tmp_path):
-    """Of those that it has not, each block is there or not. Nothing else has changed."""
+async def test_acknowledged_copies_survive_a_kill(tmp_path):
+    """Each block of an unacknowledged copy is old or new, and nothing else has changed."""
     sources = await asyncio.to_thread(make_images, tmp_path)
     hosts: list[Host] = []
 
@@ -204,7 +205,7 @@ async def test_a_server_that_is_killed_has_all_copies_that_it_has_answered(tmp_p
             with suppress(ConnectionLost):
                 while True:
                     await host.copy()
-                    if sum(host.ends["good"] for host in hosts) == 20:
+                    if sum(host.outcomes["good"] for host in hosts) == 20:
                         server.process.kill()
 
     with serving_process(
@@ -215,8 +216,7 @@ async def test_a_server_that_is_killed_has_all_copies_that_it_has_answered(tmp_p
 
 
 @pytest.mark.slow
-async def test_a_copy_to_a_disk_without_space(tmp_path):
-    """The host is told. When there is space again, the same copy succeeds."""
+async def test_copy_to_a_full_disk_fails_and_succeeds_once_there_is_space(tmp_path):
     blocks = 1000
     random_image(tmp_path / "one.img", SIZE)
     source = (tmp_path / "one.img").read_bytes()
@@ -232,24 +232,24 @@ async def test_a_copy_to_a_disk_without_space(tmp_path):
             host.abort_share = 0
             await host.prepare()
             await asyncio.to_thread(fill_up, small)
-            failure = await host.ask_to_copy(0, 0, 1, HALF, blocks)
+            failure = await host.request_copy(0, 0, 1, HALF, blocks)
             assert "THIRD PARTY DEVICE FAILURE" in failure or "SPACE ALLOCATION" in failure
             (small / "filler").unlink()
-            assert await host.ask_to_copy(0, 0, 1, HALF, blocks) == "good"
+            assert await host.request_copy(0, 0, 1, HALF, blocks) == "good"
         copied = bytes(HALF * BLOCK) + source[: blocks * BLOCK]
         assert await asyncio.to_thread(content_of, full) == copied.ljust(SIZE, b"\0")
 
 
 def compare(directory, sources, hosts):
-    """All disks hold what the hosts expect."""
+    """Check that all disks contain what the hosts expect."""
     for lun, path in enumerate(DISKS.values()):
         content = content_of(directory / path)
         assert content[: SIZE // 2] == sources[lun]
         for host in hosts:
-            start = SIZE // 2 + host.number * PLACE * BLOCK
-            found, expected = content[start : start + PLACE * BLOCK], host.places[lun]
-            if host.unsure is not None and host.unsure[0] == lun:
-                _, first, data = host.unsure
+            start = SIZE // 2 + host.number * REGION * BLOCK
+            found, expected = content[start : start + REGION * BLOCK], host.regions[lun]
+            if host.pending is not None and host.pending[0] == lun:
+                _, first, data = host.pending
                 for at in range(first, first + len(data), BLOCK):
                     if found[at : at + BLOCK] == data[at - first :][:BLOCK]:
                         expected[at : at + BLOCK] = found[at : at + BLOCK]
@@ -257,7 +257,7 @@ def compare(directory, sources, hosts):
 
 
 def make_images(directory):
-    """Make the images. Returns what the first half of each holds."""
+    """Create the images, and return the content of the first half of each."""
     contents = []
     for number, path in enumerate(DISKS.values()):
         raw = random_image(directory / f"{number}.raw", SIZE // 2, seed=number, holes=True)

@@ -1,6 +1,6 @@
-"""Hundreds of seeded rounds of fencing, and servers with a fault in which they find it.
+"""Hundreds of seeded fencing rounds, and faulty servers that the rounds must detect.
 
-Never a write of the fenced node after the GOOD of the preempt: see
+No write of the fenced node may take effect after the preempt returns GOOD: see
 `tests.support.scenarios.fencing`.
 """
 
@@ -19,10 +19,10 @@ from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
 SERIES = 6
-ROUNDS_A_SERIES = 100
+ROUNDS_PER_SERIES = 100
 
 
-async def play(live, seed, rounds, *, tas=False, submits=False):
+async def run_rounds(live, seed, rounds, *, tas=False, submits=False):
     source = random.Random(seed)
     unit = live.app._units["disk"]
     unit.store = store = SlowStore(unit.store, source)
@@ -43,15 +43,15 @@ async def play(live, seed, rounds, *, tas=False, submits=False):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(SERIES))
-async def test_never_a_write_of_the_fenced_node_after_good(tmp_path, seed):
+async def test_fenced_node_never_writes_after_the_preempt_completes(tmp_path, seed):
     """SPC-5 5.14.11.5: PREEMPT AND ABORT aborts all commands of the preempted nexuses before it
     completes.
 
-    Half of the series have TAS=1, where what is aborted is answered.
+    Half of the series use TAS=1, so aborted commands get a status.
     """
     tas = bool(seed % 2)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        series = await play(live, seed, ROUNDS_A_SERIES, tas=tas)
+        series = await run_rounds(live, seed, ROUNDS_PER_SERIES, tas=tas)
     wanted = {"acknowledged", "cut off", "conflicts", "attentions", "after good"}
     wanted |= {"task aborted"} if tas else set()
     assert {name for name, count in series.seen.items() if count} >= wanted
@@ -61,27 +61,27 @@ async def test_never_a_write_of_the_fenced_node_after_good(tmp_path, seed):
 async def test_submitted_writes_of_the_fenced_node_end_before_good(tmp_path, io_engine):
     disks = {"disk": {"path": "disk.img", "size": "64MiB", "write_cache": False}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
-        series = await play(live, 1, 20, submits=True)
+        series = await run_rounds(live, 1, 20, submits=True)
     assert series.seen["acknowledged"]
 
 
-# The rounds find what they are there to find: each fault on its own, within some rounds.
+# The rounds must detect each of these bugs on its own.
 
 
-async def _stopped_at_once(self, tasks, by=None):
-    """GOOD does not wait for what was aborted, or had begun."""
+async def _skip_waiting_for_aborts(self, tasks, by=None):
+    """GOOD does not wait for aborted or running writes."""
 
 
-def _nobody_waits(self, tasks):
-    """Later commands do not wait for it, either. One of the two is enough."""
+def _skip_marking_stale(self, tasks):
+    """Later commands do not wait for them either. Either mechanism alone is sufficient."""
 
 
 def _nothing_forbidden(self):
-    """A PREEMPT without AND ABORT does not wait for what had begun."""
+    """A PREEMPT without AND ABORT does not wait for running writes."""
     return []
 
 
-def _nobody_restricted(self):
+def _leave_unrestricted(self):
     """READ and WRITE do not notice a change of reservations."""
     self.unrestricted = None
 
@@ -91,21 +91,23 @@ def _not_checked(lu, task, row):
 
 
 FAULTS: list[tuple[object, str, Callable[..., object]]] = [
-    (TaskSet, "stopped", _stopped_at_once),
+    (TaskSet, "stopped", _skip_waiting_for_aborts),
     (LogicalUnit, "_forbidden_writes", _nothing_forbidden),
-    (LogicalUnit, "_update_unrestricted", _nobody_restricted),
+    (LogicalUnit, "_update_unrestricted", _leave_unrestricted),
     (device_server, "check_state", _not_checked),
 ]
 
 
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault[1])
-async def test_the_rounds_find_a_fault(tmp_path, monkeypatch, fault):
+async def test_rounds_detect_an_injected_fencing_bug(tmp_path, monkeypatch, fault):
     async with serving(config_of(tmp_path), tmp_path) as live:
         monkeypatch.setattr(*fault)
         if fault[1] == "stopped":
-            monkeypatch.setattr(TaskSet, "mark_stale", _nobody_waits)
-        if fault[1] == "check_state":  # also of commands that have waited
+            monkeypatch.setattr(TaskSet, "mark_stale", _skip_marking_stale)
+        if fault[1] == "check_state":  # including commands that have waited
             monkeypatch.setattr(admission, "check_state", _not_checked)
         with pytest.raises(Violation):
-            await play(live, 1, 5 * ROUNDS_A_SERIES)  # mostly the first few find it
+            await run_rounds(
+                live, 1, 5 * ROUNDS_PER_SERIES
+            )  # usually one of the first few detects it

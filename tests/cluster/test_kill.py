@@ -1,7 +1,7 @@
-"""kill -9 at each step of a PERSISTENT RESERVE OUT, and a restart: real processes, real files.
+"""kill -9 at each step of a PERSISTENT RESERVE OUT, then a restart, with real processes.
 
-What was answered GOOD is there; what was not has happened as a whole or not at all. Which of the
-two is known: it has when the first of the two files is written.
+An acknowledged change survives. An unacknowledged one is applied completely or not at all: it is
+applied once the first of the two state files is written.
 """
 
 import signal
@@ -42,7 +42,7 @@ BOTH = {A.port_name: KEY_A, B.port_name: KEY_B}
 
 @dataclass(frozen=True)
 class Case:
-    """One service action: what is there before and after it, and the request of its nexus."""
+    """One service action: the state before and after it, and its request."""
 
     before: State
     after: State
@@ -112,7 +112,7 @@ async def state_after_restart(config, boot_id=None):
 
 
 async def die_at(config, case, aptpl, step):
-    """Run the request into the death of the server."""
+    """Send the request, and check that the server is killed at `step`."""
     with dying_server(config, step) as server:
         cluster = await Cluster.connect(server.portal)
         await cluster.make(case.before, aptpl)
@@ -134,7 +134,7 @@ def config(tmp_path):
 @every_case
 @both_aptpl
 @pytest.mark.parametrize("step", STEPS)
-async def test_a_kill_at_any_step(config, case, aptpl, step):
+async def test_kill_at_any_step_leaves_the_old_or_the_new_state(config, case, aptpl, step):
     """SPC-5 5.14.4: A reservation that was acknowledged survives a server crash. An unacknowledged
     one is applied completely or not at all.
     """
@@ -146,7 +146,7 @@ async def test_a_kill_at_any_step(config, case, aptpl, step):
 @pytest.mark.slow(after=1)
 @every_case
 @both_aptpl
-async def test_a_kill_right_after_the_answer(config, case, aptpl):
+async def test_acknowledged_change_survives_an_immediate_kill(config, case, aptpl):
     with dying_server(config) as server:
         cluster = await Cluster.connect(server.portal)
         await cluster.make(case.before, aptpl)
@@ -159,7 +159,7 @@ async def test_a_kill_right_after_the_answer(config, case, aptpl):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("step", ["first half written", "committed"])
 @both_aptpl
-async def test_a_host_that_loses_its_power(config, step, aptpl):
+async def test_only_aptpl_reservations_survive_a_reboot(config, step, aptpl):
     """SPC-5 5.14.4: Reservations with APTPL=1 survive a power loss. Those with APTPL=0 do not."""
     case = CASES["PREEMPT"]
     await die_at(config, case, aptpl, step)
@@ -169,8 +169,8 @@ async def test_a_host_that_loses_its_power(config, step, aptpl):
 
 
 @pytest.mark.slow
-async def test_another_machine_takes_over(tmp_path):
-    """With `moves` this is a restart, also for the next start without `moves`."""
+async def test_reservations_survive_a_move_to_another_machine(tmp_path):
+    """With `moves`, a new boot ID counts as a restart, including the next start without it."""
     config_of(tmp_path, server={"moves": True})
     case, config = CASES["PREEMPT"], tmp_path / "config.toml"
     await die_at(config, case, aptpl=False, step="committed")
@@ -181,8 +181,8 @@ async def test_another_machine_takes_over(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_server_that_died_in_saving_saves_again(config):
-    """What a save left behind is in nobody's way."""
+async def test_server_saves_again_after_it_was_killed_while_saving(config):
+    """The leftovers of an interrupted save do not block the next one."""
     case = CASES["PREEMPT"]
     for step in (
         "first half written",

@@ -48,7 +48,7 @@ async def read_back(server, numbers):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk.img", "disk.vhdx"])
-def test_acknowledged_writes_survive(tmp_path, io_engine, name):
+def test_acknowledged_fua_writes_survive_a_kill(tmp_path, io_engine, name):
     setup = Setup({"disk": {"path": name, "size": "16MiB"}})
     with serving(setup, tmp_path, command=io_engine.command or None) as server:
         numbers = asyncio.run(write_until_killed(server))

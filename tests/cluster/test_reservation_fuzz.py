@@ -1,7 +1,7 @@
-"""PERSISTENT RESERVE IN and OUT of any bytes against one logical unit, by three nexuses.
+"""Random PERSISTENT RESERVE IN and OUT commands from three nexuses to one logical unit.
 
-Whatever arrives, the answer is one that the standard knows; a request that is not GOOD changes
-nothing; the state stays one that can be stored, loaded and shown.
+Every command gets a standard status, a request that is not GOOD changes nothing, and the state can
+always be stored, loaded and reported.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ port_names = st.sampled_from([nexus.initiator_port_name for nexus in NEXUSES]) |
     st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=230),
     st.binary(min_size=6, max_size=6).map(bytes.hex),
 )
-# Of a port, of a device, and of whatever: what `encode` makes, its first byte and length bent
+# TransportIDs of a port, of a device, and random bytes
 transport_id = st.one_of(
     port_names.map(transport_ids.encode),
     st.just(b"\x05\x00\x00\x1c" + b"iqn.2026-11.lab.example:two\0"),
@@ -39,8 +39,8 @@ transport_id = st.one_of(
 
 
 @st.composite
-def bent(draw, whole):
-    """Bytes as they should be, or with a few changed, cut off or added."""
+def mutated(draw, whole):
+    """Draw valid bytes, or valid bytes that are changed, truncated or extended."""
     data = bytearray(draw(whole))
     match draw(st.sampled_from(("whole", "whole", "changed", "cut", "longer"))):
         case "changed" if data:
@@ -75,7 +75,7 @@ def move_list(draw):
 def out(draw):
     """A nexus, a CDB, and its data-out in pieces."""
     action = draw(st.integers(0, 9))
-    data = draw(bent(move_list() if action == 7 else basic_list()))
+    data = draw(mutated(move_list() if action == 7 else basic_list()))
     length = draw(st.sampled_from((len(data),) * 6 + (0, 23, 24, 25, len(data) + 1, 0xFFFF_FFFF)))
     kind = draw(st.sampled_from((1, 3, 5, 6, 7, 8, 0, 2, 4, 9, 0x15)))
     cdb = bytes((0x5F, action, kind, 0, 0)) + length.to_bytes(4) + bytes(7)
@@ -84,8 +84,8 @@ def out(draw):
     return draw(st.integers(0, 2)), cdb, pieces
 
 
-class Memory:
-    """Stores the bytes of a state's document and loads them again, to see that they are one."""
+class RoundTripStore:
+    """A reservation store that checks that each state survives encoding and decoding."""
 
     def __init__(self):
         self.saved = 0
@@ -105,7 +105,7 @@ def run(lu, nexus, cdb, data_out=()):
 
 
 def check(lu):
-    """What is true of every state."""
+    """Check the invariants of a state."""
     state = lu.reservations
     assert 0 not in state.registrations.values()
     if state.reservation is not None:
@@ -132,9 +132,9 @@ def read(lu, action, length):
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(out(), min_size=1, max_size=12))
-def test_persistent_reserve_out_of_any_bytes(requests):
+def test_random_persistent_reserve_out_keeps_the_state_valid(requests):
     """SPC-5 6.17: PERSISTENT RESERVE OUT with any parameters gets a valid response."""
-    store = Memory()
+    store = RoundTripStore()
     lu = make_disk(reservation_store=store)
     lu.target_ports = (1, 2)
     for nexus in NEXUSES:
@@ -159,7 +159,7 @@ def test_persistent_reserve_out_of_any_bytes(requests):
     st.just(bytes(5)) | st.binary(min_size=5, max_size=5),
     st.binary(min_size=2, max_size=2),
 )
-def test_persistent_reserve_in_of_any_bytes(number, action, reserved, length):
+def test_random_persistent_reserve_in_gets_a_valid_response(number, action, reserved, length):
     lu = make_disk()
     lu.target_ports = (1, 2)
     cdb = bytes((0x5E, action)) + reserved + length + bytes(7)

@@ -1,7 +1,7 @@
 """One disk in two targets, at two LUNs of one of them, through two portals: one reservation state.
 
-Each target at each portal is a SCSI target port of its own, so one initiator port that logs in to
-all four has four I_T nexuses, each with its own registration, unit attentions and tasks.
+Each target at each portal is a separate SCSI target port, so an initiator port that logs in to all
+four has four I_T nexuses, each with its own registration, unit attentions and tasks.
 """
 
 import asyncio
@@ -41,12 +41,12 @@ def lun_of(session):
     return LUN if session.target == TARGET else LUN_AT_SECOND
 
 
-def of(session):
+def reservations_of(session):
     return Reservations(session, lun_of(session))
 
 
 class Cluster:
-    """A server, and who logs in to it."""
+    """A server and the sessions that are logged in to it."""
 
     def __init__(self, live):
         self.live = live
@@ -73,7 +73,7 @@ async def cluster_of(directory):
             SECOND: {"luns": {LUN_AT_SECOND: "disk"}},
         },
     )
-    # A config file may give a disk only one LUN for each initiator; the engine does not mind more.
+    # A config file allows a disk only one LUN per initiator, but the engine supports more.
     target = config.targets[TARGET].model_copy(update={"luns": {LUN: "disk", SAME_LUN: "disk"}})
     config = config.model_copy(update={"targets": {**config.targets, TARGET: target}})
     async with serving(config, directory) as live:
@@ -91,7 +91,7 @@ async def write_status(session, lun=None):
 
 
 async def relative_target_port(session):
-    """From the designators of VPD page 83h (SPC-5 clause 7.7.6)."""
+    """Read the port identifier from VPD page 83h (SPC-5 clause 7.7.6)."""
     page = await session.vital_product_data(lun_of(session), 0x83)
     offset = 4
     while offset < len(page):
@@ -113,18 +113,18 @@ async def logical_unit_names(session, lun):
     return names
 
 
-async def test_every_path_sees_the_same(tmp_path):
+async def test_every_path_sees_the_same_reservation(tmp_path):
     """SPC-5 5.14.7: A disk has the same reservations on every target, portal and LUN."""
     async with cluster_of(tmp_path) as cluster:
         a = await cluster.connect(A, TARGET, 0)
         b = await cluster.all_paths(B)
-        await of(a).register(KEY_A)
-        await of(a).reserve(KEY_A, KIND)
+        await reservations_of(a).register(KEY_A)
+        await reservations_of(a).reserve(KEY_A, KIND)
         names = await logical_unit_names(a, LUN)
         assert await logical_unit_names(a, SAME_LUN) == names
         for path in b:
-            assert await of(path).read_keys() == (1, [KEY_A])
-            held = await of(path).read_reservation()
+            assert await reservations_of(path).read_keys() == (1, [KEY_A])
+            held = await reservations_of(path).read_reservation()
             assert held is not None
             assert (held.key, held.type) == (KEY_A, KIND)
             assert await write_status(path) == Status.RESERVATION_CONFLICT
@@ -133,7 +133,7 @@ async def test_every_path_sees_the_same(tmp_path):
         assert await write_status(a, SAME_LUN) == Status.GOOD
 
 
-async def test_initiators_that_see_the_disk_at_different_luns(tmp_path):
+async def test_reservation_applies_to_initiators_that_see_the_disk_at_different_luns(tmp_path):
     rules = [{"name": A.name, "luns": {1: "disk"}}, {"name": B.name, "luns": {2: "disk"}}]
     async with serving(
         config_of(tmp_path, targets={TARGET: {"initiators": rules}}), tmp_path
@@ -155,18 +155,18 @@ async def test_initiators_that_see_the_disk_at_different_luns(tmp_path):
 
 
 async def test_every_target_at_every_portal_is_a_port(tmp_path):
-    """READ FULL STATUS and VPD page 83h agree on which."""
+    """READ FULL STATUS and VPD page 83h report the same port identifiers."""
     async with cluster_of(tmp_path) as cluster:
         a = await cluster.all_paths(A)
         for path in a:
-            await of(path).register(KEY_A)
+            await reservations_of(path).register(KEY_A)
         ports = [await relative_target_port(path) for path in a]
         assert sorted(set(ports)) == sorted(ports) == [1, 2, 3, 4]
-        _, registrations = await of(a[0]).read_full_status()
+        _, registrations = await reservations_of(a[0]).read_full_status()
         assert [it.relative_target_port for it in registrations] == ports
         assert {(it.key, it.initiator_port) for it in registrations} == {(KEY_A, A.port_name)}
-        await of(a[2]).reserve(KEY_A, KIND)
-        _, registrations = await of(a[0]).read_full_status()
+        await reservations_of(a[2]).reserve(KEY_A, KIND)
+        _, registrations = await reservations_of(a[0]).read_full_status()
         assert [it.is_holder for it in registrations] == [False, False, True, False]
 
 
@@ -174,13 +174,13 @@ async def test_four_nexuses_of_one_initiator_port_are_four_registrants(tmp_path)
     """SPC-5 5.14.7: Each nexus of an initiator port registers separately."""
     async with cluster_of(tmp_path) as cluster:
         a = await cluster.all_paths(A)
-        await of(a[0]).register(KEY_A)
-        await of(a[0]).reserve(KEY_A, KIND)
+        await reservations_of(a[0]).register(KEY_A)
+        await reservations_of(a[0]).reserve(KEY_A, KIND)
         for path in a[1:]:
             assert await write_status(path) == Status.RESERVATION_CONFLICT
-            await of(path).register(KEY_A)
+            await reservations_of(path).register(KEY_A)
             assert await write_status(path) == Status.GOOD
-        await of(a[2]).register(0, existing=KEY_A)
+        await reservations_of(a[2]).register(0, existing=KEY_A)
         assert [await write_status(path) for path in a] == [
             Status.GOOD,
             Status.GOOD,
@@ -190,91 +190,89 @@ async def test_four_nexuses_of_one_initiator_port_are_four_registrants(tmp_path)
 
 
 @pytest.mark.parametrize("abort", [False, True], ids=["PREEMPT", "AND_ABORT"])
-async def test_a_preempt_drops_every_nexus_and_tells_each_once(tmp_path, abort):
+async def test_preempt_removes_every_nexus_of_a_key_and_notifies_each_once(tmp_path, abort):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, SECOND, 1)
         for path in a:
-            await of(path).register(KEY_A)
-        await of(a[0]).reserve(KEY_A, KIND)
-        await of(b).register(KEY_B)
-        await of(b).preempt(KEY_B, KEY_A, KIND, abort=abort)
-        assert await of(b).read_keys() == (6, [KEY_B])
+            await reservations_of(path).register(KEY_A)
+        await reservations_of(a[0]).reserve(KEY_A, KIND)
+        await reservations_of(b).register(KEY_B)
+        await reservations_of(b).preempt(KEY_B, KEY_A, KIND, abort=abort)
+        assert await reservations_of(b).read_keys() == (6, [KEY_B])
         for path in a:
             assert await path.ready(lun_of(path)) == [PREEMPTED]
             assert await write_status(path) == Status.RESERVATION_CONFLICT
-        assert await a[0].ready(SAME_LUN) == [], "it was told at the other LUN of the disk"
+        assert await a[0].ready(SAME_LUN) == [], "it was reported at the disk's other LUN"
         assert await b.ready(lun_of(b)) == []
 
 
 @pytest.mark.parametrize(
-    ("request_", "told"),
+    ("request_", "expected"),
     [
         (lambda b: b.clear(KEY_B), CLEARED),
         (lambda b: b.release(KEY_B, ALL), RELEASED),
     ],
     ids=["CLEAR", "RELEASE"],
 )
-async def test_each_nexus_is_told_once(tmp_path, request_, told):
+async def test_clear_and_release_notify_each_registrant_once(tmp_path, request_, expected):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, TARGET, 0)
-        stranger = await cluster.connect(Initiator("iqn.2026-11.example.test:c"), TARGET, 0)
+        unregistered = await cluster.connect(Initiator("iqn.2026-11.example.test:c"), TARGET, 0)
         for path in a:
-            await of(path).register(KEY_A)
-        await of(b).register(KEY_B)
-        await of(b).reserve(KEY_B, ALL)
-        await request_(of(b))
+            await reservations_of(path).register(KEY_A)
+        await reservations_of(b).register(KEY_B)
+        await reservations_of(b).reserve(KEY_B, ALL)
+        await request_(reservations_of(b))
         for path in a:
-            assert await path.ready(lun_of(path)) == [told]
-        assert await stranger.ready(LUN) == await b.ready(LUN) == []
+            assert await path.ready(lun_of(path)) == [expected]
+        assert await unregistered.ready(LUN) == await b.ready(LUN) == []
 
 
-async def test_registering_through_all_target_ports(tmp_path):
-    """ALL_TG_PT: one request, four registrations, of one initiator port."""
+async def test_all_tg_pt_registers_all_four_target_ports(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, TARGET, 0)
-        await of(a[1]).register(KEY_A, all_target_ports=True)
-        generation, registrations = await of(b).read_full_status()
+        await reservations_of(a[1]).register(KEY_A, all_target_ports=True)
+        generation, registrations = await reservations_of(b).read_full_status()
         assert generation == 1
         assert sorted(it.relative_target_port for it in registrations) == [1, 2, 3, 4]
-        await of(a[3]).reserve(KEY_A, KIND)
+        await reservations_of(a[3]).reserve(KEY_A, KIND)
         assert [await write_status(path) for path in a] == [Status.GOOD] * 4
         assert await write_status(b) == Status.RESERVATION_CONFLICT
-        await of(a[0]).register(0, existing=KEY_A, all_target_ports=True)
-        assert await of(b).read_keys() == (2, [])
+        await reservations_of(a[0]).register(0, existing=KEY_A, all_target_ports=True)
+        assert await reservations_of(b).read_keys() == (2, [])
 
 
-async def test_registering_other_initiator_ports(tmp_path):
-    """SPEC_I_PT registers them through the target port that was asked."""
+async def test_spec_i_pt_registers_only_through_the_requesting_target_port(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, SECOND, 0), await cluster.all_paths(B)
         listed = [transport_ids.encode(B.port_name)]
-        await of(a).register(KEY_A, transport_ids=listed)
-        await of(a).reserve(KEY_A, KIND)
+        await reservations_of(a).register(KEY_A, transport_ids=listed)
+        await reservations_of(a).reserve(KEY_A, KIND)
         access = {path: await write_status(path) for path in b}
         assert [path for path, status in access.items() if status == Status.GOOD] == [b[2]]
-        _, registrations = await of(a).read_full_status()
+        _, registrations = await reservations_of(a).read_full_status()
         assert {(it.initiator_port, it.relative_target_port) for it in registrations} == {
             (A.port_name, await relative_target_port(a)),
             (B.port_name, await relative_target_port(b[2])),
         }
 
 
-async def test_registering_other_initiator_ports_through_all_target_ports(tmp_path):
+async def test_spec_i_pt_with_all_tg_pt_registers_every_path(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, SECOND, 0), await cluster.all_paths(B)
         listed = [transport_ids.encode(B.port_name)]
-        await of(a).register(KEY_A, transport_ids=listed, all_target_ports=True)
-        await of(a).reserve(KEY_A, KIND)
+        await reservations_of(a).register(KEY_A, transport_ids=listed, all_target_ports=True)
+        await reservations_of(a).reserve(KEY_A, KIND)
         assert [await write_status(path) for path in b] == [Status.GOOD] * 4
 
 
 @pytest.mark.parametrize("unregister", [False, True])
-async def test_moving_the_reservation_to_another_target_port(tmp_path, unregister):
+async def test_reservation_moves_to_another_target_port(tmp_path, unregister):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.connect(A, TARGET, 0), await cluster.all_paths(B)
-        await of(a).register(KEY_A)
-        await of(a).reserve(KEY_A, ReservationType.WRITE_EXCLUSIVE)
-        await of(a).register_and_move(
+        await reservations_of(a).register(KEY_A)
+        await reservations_of(a).reserve(KEY_A, ReservationType.WRITE_EXCLUSIVE)
+        await reservations_of(a).register_and_move(
             KEY_A,
             KEY_B,
             transport_ids.encode(B.port_name),
@@ -288,11 +286,14 @@ async def test_moving_the_reservation_to_another_target_port(tmp_path, unregiste
             Status.RESERVATION_CONFLICT,
             Status.GOOD,
         ]
-        assert await of(a).read_keys() == (2, [KEY_B] if unregister else [KEY_A, KEY_B])
+        assert await reservations_of(a).read_keys() == (
+            2,
+            [KEY_B] if unregister else [KEY_A, KEY_B],
+        )
 
 
 async def test_a_reserve_conflicts_with_the_same_initiator_through_another_target(tmp_path):
-    """RESERVE(6) belongs to one nexus, and ends with it; other nexuses' ends change nothing."""
+    """RESERVE(6) belongs to one nexus, and is released only when that nexus ends."""
     async with cluster_of(tmp_path) as cluster:
         first, second = await cluster.connect(A, TARGET, 0), await cluster.connect(A, SECOND, 0)
         assert (await first.execute(SAME_LUN, RESERVE_6)).good
@@ -311,15 +312,15 @@ async def test_a_reserve_conflicts_with_the_same_initiator_through_another_targe
         assert await write_status(second) == Status.GOOD
 
 
-async def test_the_loss_of_one_session_leaves_the_other_alone(tmp_path):
+async def test_loss_of_one_session_does_not_affect_the_other(tmp_path):
     """Two sessions of one initiator port, with one ISID, at two targets: two nexuses."""
     async with cluster_of(tmp_path) as cluster:
         first, second = await cluster.connect(A, TARGET, 0), await cluster.connect(A, SECOND, 0)
         b = await cluster.connect(B, TARGET, 0)
         for path in (first, second):
-            await of(path).register(KEY_A)
-        await of(first).reserve(KEY_A, KIND)
-        await of(b).register(KEY_B)
+            await reservations_of(path).register(KEY_A)
+        await reservations_of(first).reserve(KEY_A, KIND)
+        await reservations_of(b).register(KEY_B)
         store = cluster.live.hold(held_from=32 * MIB)
         writing = second.submit(
             LUN_AT_SECOND, write_16(32 * MIB // BLOCK, 1), data_out=b"a" * BLOCK
@@ -328,28 +329,30 @@ async def test_the_loss_of_one_session_leaves_the_other_alone(tmp_path):
         first.drop()
         await cluster.live.until(lambda: bool(cluster.live.events("connection_lost")))
         assert not writing.done
-        assert len((await of(b).read_keys())[1]) == 3, "registrations outlive their sessions"
+        assert len((await reservations_of(b).read_keys())[1]) == 3, (
+            "registrations survive their sessions"
+        )
         store.gate.set()
         assert (await writing).good
         assert await second.ready(LUN_AT_SECOND) == []
         assert await write_status(second) == Status.GOOD
 
 
-async def test_an_abort_through_one_target_reaches_tasks_of_another(tmp_path):
+async def test_preempt_and_abort_reaches_tasks_on_other_targets(tmp_path):
     """PREEMPT AND ABORT waits for the writes of each nexus that it preempts."""
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, TARGET, 0)
         for path in a:
-            await of(path).register(KEY_A)
-        await of(a[0]).reserve(KEY_A, KIND)
-        await of(b).register(KEY_B)
+            await reservations_of(path).register(KEY_A)
+        await reservations_of(a[0]).reserve(KEY_A, KIND)
+        await reservations_of(b).register(KEY_B)
         store = cluster.live.hold(held_from=32 * MIB)
         writes = []
         for number, path in enumerate(a):
             lba = 32 * MIB // BLOCK + number
             writes.append(path.submit(lun_of(path), write_16(lba, 1), data_out=b"a" * BLOCK))
             await store.begun.get()
-        fence = asyncio.create_task(of(b).preempt(KEY_B, KEY_A, KIND, abort=True))
+        fence = asyncio.create_task(reservations_of(b).preempt(KEY_B, KEY_A, KIND, abort=True))
         unit = cluster.live.app._units["disk"]
         await cluster.live.until(lambda: len(unit.reservations.registrations) == 1)
         assert all(task.aborted for task in unit.tasks.running() if task.cdb[0] == 0x8A)
@@ -361,7 +364,7 @@ async def test_an_abort_through_one_target_reaches_tasks_of_another(tmp_path):
         assert not any(write.done for write in writes)
 
 
-async def test_a_reset_is_heard_once_by_each_nexus(tmp_path):
+async def test_reset_notifies_each_nexus_once(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a, b = await cluster.all_paths(A), await cluster.connect(B, SECOND, 1)
         assert await b.task_management(TaskManagement.LOGICAL_UNIT_RESET, LUN_AT_SECOND) == 0
@@ -370,16 +373,16 @@ async def test_a_reset_is_heard_once_by_each_nexus(tmp_path):
         assert await a[0].ready(SAME_LUN) == []
 
 
-async def test_registrations_find_their_ports_after_a_restart(tmp_path):
+async def test_registrations_keep_their_target_ports_after_a_restart(tmp_path):
     async with cluster_of(tmp_path) as cluster:
         a = await cluster.all_paths(A)
         for path in (a[1], a[2]):
-            await of(path).register(KEY_A)
-        await of(a[1]).reserve(KEY_A, KIND)
-        before = await of(a[0]).read_full_status()
+            await reservations_of(path).register(KEY_A)
+        await reservations_of(a[1]).reserve(KEY_A, KIND)
+        before = await reservations_of(a[0]).read_full_status()
     async with cluster_of(tmp_path) as cluster:
         a = await cluster.all_paths(A)
-        assert await of(a[0]).read_full_status() == before
+        assert await reservations_of(a[0]).read_full_status() == before
         assert [await write_status(path) for path in a] == [
             Status.RESERVATION_CONFLICT,
             Status.GOOD,
@@ -388,8 +391,8 @@ async def test_registrations_find_their_ports_after_a_restart(tmp_path):
         ]
 
 
-async def test_two_hosts_that_write_without_a_reservation_are_named(tmp_path):
-    """Whichever targets they come through; several paths of one host are no fault."""
+async def test_two_hosts_that_write_without_a_reservation_are_logged(tmp_path):
+    """This holds across targets. Several paths of one host cause no warning."""
     async with cluster_of(tmp_path) as cluster:
         for path in await cluster.all_paths(A):
             assert await write_status(path) == Status.GOOD

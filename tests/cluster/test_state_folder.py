@@ -1,7 +1,7 @@
-"""A state folder that is damaged, full or cannot be written.
+"""A state directory that is damaged, full or not writable.
 
-Where PERSISTENT RESERVE OUT fails, nothing has happened. The folder is broken in ways that stop
-root, too.
+A failed PERSISTENT RESERVE OUT has no effect. The directory is broken in ways that also affect
+root.
 """
 
 from collections.abc import Callable
@@ -45,7 +45,7 @@ FAILED = (SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE.value)
 
 @dataclass(frozen=True)
 class Breakage:
-    """What is done to the folder, and undone."""
+    """A way to break the directory, and to repair it."""
 
     do: Callable[[Path], object]
     undo: Callable[[Path], object]
@@ -56,7 +56,7 @@ def document(folder):
 
 
 def hide(folder):
-    """As an unmounted file system does."""
+    """Make the directory disappear, as unmounting its file system would."""
     folder.rename(folder.with_name("elsewhere"))
 
 
@@ -65,7 +65,7 @@ def show(folder):
 
 
 def occupy(folder):
-    """A folder has the name of one of the files."""
+    """Replace one of the files with a directory."""
     document(folder).rename(folder.with_name("document"))
     document(folder).mkdir()
 
@@ -86,16 +86,16 @@ def replace_by_the_folder(folder):
 
 
 BREAKAGES = {
-    "gone": Breakage(hide, show),
+    "missing": Breakage(hide, show),
     "a file": Breakage(replace_by_a_file, replace_by_the_folder),
     "occupied": Breakage(occupy, vacate),
 }
 REQUESTS = {
-    # by the node that holds, or the one that is only registered, or the stranger
-    "REGISTER": ("stranger", REGISTER, 0, KEY_C),
+    # "a" is the holder, "b" is only registered, and "c" is not registered
+    "REGISTER": ("c", REGISTER, 0, KEY_C),
     "REGISTER another key": ("b", REGISTER, KEY_B, 0xBB),
     "unregister": ("a", REGISTER, KEY_A, 0),
-    "REGISTER AND IGNORE": ("stranger", REGISTER_AND_IGNORE, 0, KEY_C),
+    "REGISTER AND IGNORE": ("c", REGISTER_AND_IGNORE, 0, KEY_C),
     "RELEASE": ("a", RELEASE, KEY_A, 0),
     "CLEAR": ("b", CLEAR, KEY_B, 0),
     "PREEMPT": ("b", PREEMPT, KEY_B, KEY_A),
@@ -109,18 +109,18 @@ def sense_of(done):
 
 
 async def view(peer):
-    """All that a nexus can see of reservations, and feel of them."""
-    answers: list[object] = []
+    """Return a nexus's reservation reports and the status of its commands."""
+    responses: list[object] = []
     for action in (READ_KEYS, READ_RESERVATION, REPORT_CAPABILITIES, READ_FULL_STATUS):
         cdb = bytes([0x5E, action, 0, 0, 0, 0, 0, 0x10, 0, 0])
-        answers.append((await peer.command(cdb, read_bytes=4096)).data)
+        responses.append((await peer.command(cdb, read_bytes=4096)).data)
     for cdb, more in (
         (bytes(6), {}),
         (read_16(0, 1), {"read_bytes": BLOCK}),
         (write_16(0, 1), {"data": bytes(BLOCK), "immediate_bytes": BLOCK}),
     ):
-        answers.append((await peer.command(cdb, **more)).status)
-    return answers
+        responses.append((await peer.command(cdb, **more)).status)
+    return responses
 
 
 @pytest.mark.slow(after=4)
@@ -134,8 +134,7 @@ async def test_a_request_that_cannot_be_saved_changes_nothing(tmp_path, breakage
     async with serving(config, tmp_path) as live:
         live.allowed_error = "reservations_not_saved"
         nodes = {
-            name: await live.log_in(isid=bytes(5) + name[:1].encode())
-            for name in ("a", "b", "stranger")
+            name: await live.log_in(isid=bytes(5) + name[:1].encode()) for name in ("a", "b", "c")
         }
         await reserve_out(nodes["a"], REGISTER, 0, KEY_A)
         await reserve_out(nodes["b"], REGISTER, 0, KEY_B)
@@ -156,14 +155,12 @@ async def test_a_request_that_cannot_be_saved_changes_nothing(tmp_path, breakage
         after = [await view(node) for node in nodes.values()]
         assert after != before
     async with serving(config, tmp_path) as live:
-        again = [
-            await live.log_in(isid=bytes(5) + name[:1].encode()) for name in ("a", "b", "stranger")
-        ]
+        again = [await live.log_in(isid=bytes(5) + name[:1].encode()) for name in ("a", "b", "c")]
         assert [await view(node) for node in again] == after
 
 
 @pytest.mark.parametrize("breakage", BREAKAGES.values(), ids=BREAKAGES)
-async def test_a_restart_after_a_failure_finds_what_stood(tmp_path, breakage):
+async def test_restart_after_a_failed_save_keeps_the_previous_state(tmp_path, breakage):
     config = config_of(tmp_path, server={"state_dir": tmp_path / "state"})
     async with serving(config, tmp_path) as live:
         live.allowed_error = "reservations_not_saved"
@@ -178,8 +175,8 @@ async def test_a_restart_after_a_failure_finds_what_stood(tmp_path, breakage):
         assert await view(await live.log_in()) == before
 
 
-async def test_a_medium_that_refuses_a_state(tmp_path):
-    """The kernel takes the first bytes and refuses the rest; nothing half written is loaded."""
+async def test_partially_written_state_is_never_loaded(tmp_path):
+    """The kernel accepts the first bytes and rejects the rest."""
     config_of(tmp_path, server={"state_dir": tmp_path / "state"})
     config = tmp_path / "config.toml"
     kind = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -222,7 +219,7 @@ WRITE = {"data": bytes(BLOCK), "immediate_bytes": BLOCK}
 
 
 @pytest.mark.parametrize("file", ["", ".1"])
-async def test_a_node_that_was_fenced_stays_out_though_a_bit_flips(tmp_path, file):
+async def test_fenced_node_stays_fenced_after_a_bit_flip_in_the_state_file(tmp_path, file):
     """SPC-5 5.14.4: A damaged state file changes no reservation."""
     config = config_of(tmp_path, server={"state_dir": tmp_path / "state"})
     a_isid, b_isid = bytes(5) + b"a", bytes(5) + b"b"
@@ -243,8 +240,8 @@ async def test_a_node_that_was_fenced_stays_out_though_a_bit_flips(tmp_path, fil
 
 
 @pytest.mark.slow
-async def test_a_full_disk_keeps_nobody_from_taking_over(tmp_path):
-    """Not even where the first node registers when there is no space any more."""
+async def test_takeover_works_on_a_full_state_file_system(tmp_path):
+    """This holds even if the file system was full before the first registration."""
     with small_file_system(tmp_path) as mounted:
         config = config_of(tmp_path, server={"state_dir": mounted / "state"})
         async with serving(config, tmp_path) as live:

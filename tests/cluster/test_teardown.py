@@ -1,7 +1,8 @@
-"""Two nodes, one disk: what a node had under way when the other preempted it never lands later.
+"""Two nodes, one disk: a write that was in flight when its node was preempted never lands later.
 
-A owns the disk and has a write at some stage; its connection ends in some way, or does not; B
-preempts, with and without AND ABORT, writes over everything, and finds it so for good.
+A owns the disk and has a write at some stage. Its connection ends in some way, or stays open. B
+preempts it, with and without AND ABORT, overwrites everything, and must read back only its own
+data.
 """
 
 import asyncio
@@ -28,20 +29,20 @@ from tests.support.servers.live import MIB, config_of, serving
 BLOCK = 512
 ISID_A, ISID_B = bytes(5) + b"\x0a", bytes(5) + b"\x0b"
 KEY_A, KEY_B = 0xA, 0xB
-SIZE = MIB  # what the contested writes cover
-HELD_FROM = 32 * MIB  # a slow region, for what others have to wait for
+SIZE = MIB  # the range that both nodes write
+HELD_FROM = 32 * MIB  # I/O from here on stalls until the test releases it
 SLOW_LBA = HELD_FROM // BLOCK
 OF_A, OF_B, OLD = b"a", b"b", b"\0"
 
 
 async def settle():
-    """Let everything run that can run, sockets too."""
+    """Let all runnable tasks and socket callbacks run."""
     for _ in range(50):
         await asyncio.sleep(0)
 
 
 class Node:
-    """A, with its store; a stage leaves bytes in `late` that its host would still send."""
+    """Node A and its store. `late` has the bytes that A has yet to send."""
 
     def __init__(self, live, peer, store):
         self.live = live
@@ -50,26 +51,26 @@ class Node:
         self.late = b""
 
     async def begin(self, cdb, data, attribute=1):
-        """A command whose data all comes with it."""
+        """Send a command with all its data as immediate data."""
         _, pdu = self.peer.scsi(
             cdb, data=data, immediate_bytes=len(data), attribute=attribute, serve=False
         )
         await self.peer.send(pdu)
 
 
-# Stages: each returns when the server has come so far with A's write
+# Stages: each returns when A's write has reached that point in the server
 
 
 async def before_data_out(node):
-    """R2T is out, and nothing has come."""
+    """The R2T was sent, and no data has arrived."""
     data = OF_A * SIZE
     _, pdu = node.peer.scsi(write_16(0, SIZE // BLOCK), data=data, serve=False)
     await node.peer.send(pdu)
     node.late = node.peer.data_out(await node.peer.r2t(), data)
 
 
-async def amid_data_out(node):
-    """Half of the burst has come, up to the middle of a PDU."""
+async def during_data_out(node):
+    """Half of the burst has arrived, up to the middle of a PDU."""
     await before_data_out(node)
     half = len(node.late) // 2 + 1000
     await node.peer.send(node.late[:half])
@@ -84,8 +85,8 @@ async def before_the_last_byte(node):
     await settle()
 
 
-async def amid_unsolicited_data(node):
-    """The first burst was announced with the command; a part of it has come, then nothing."""
+async def during_unsolicited_data(node):
+    """The command announced unsolicited data, and only part of it has arrived."""
     length = 64 * 1024
     peer = node.peer
     command = ScsiCommand(
@@ -122,16 +123,16 @@ async def amid_unsolicited_data(node):
     await settle()
 
 
-async def waiting_for_its_turn(node):
-    """An ORDERED write behind one that the disk is slow with."""
+async def queued_by_attribute(node):
+    """An ORDERED write waits behind a stalled one."""
     await node.begin(write_16(SLOW_LBA, 1), OF_A * BLOCK)
     await node.store.begun.get()
     await node.begin(write_16(0, 8), OF_A * 8 * BLOCK, int(TaskAttribute.ORDERED))
     await settle()
 
 
-async def waiting_for_its_blocks(node):
-    """A write behind a COMPARE AND WRITE of the same blocks that the disk is slow with."""
+async def waiting_for_range_lock(node):
+    """A write waits behind a stalled COMPARE AND WRITE of the same blocks."""
     compare_and_write = bytes([0x89, 0, *SLOW_LBA.to_bytes(8), 0, 0, 0, 1, 0, 0])
     await node.begin(compare_and_write, OLD * BLOCK + OF_A * BLOCK)
     await node.store.begun.get()
@@ -140,13 +141,13 @@ async def waiting_for_its_blocks(node):
 
 
 async def running(node):
-    """In the hands of a worker thread, from where nothing can be taken back."""
+    """The write is running in a worker thread and cannot be cancelled."""
     await node.begin(write_16(SLOW_LBA, 8), OF_A * 8 * BLOCK)
     await node.store.begun.get()
 
 
 async def running_durably(node):
-    """With FUA."""
+    """Like `running`, with FUA."""
     cdb = bytearray(write_16(SLOW_LBA, 8))
     cdb[1] |= 0x08
     await node.begin(bytes(cdb), OF_A * 8 * BLOCK)
@@ -156,24 +157,24 @@ async def running_durably(node):
 Stage = Callable[[Node], Awaitable[None]]
 IN_TRANSFER: list[Stage] = [
     before_data_out,
-    amid_data_out,
+    during_data_out,
     before_the_last_byte,
-    amid_unsolicited_data,
+    during_unsolicited_data,
 ]
 BEHIND_A_SLOW_DISK: list[Stage] = [
-    waiting_for_its_turn,
-    waiting_for_its_blocks,
+    queued_by_attribute,
+    waiting_for_range_lock,
     running,
     running_durably,
 ]
 STAGES = IN_TRANSFER + BEHIND_A_SLOW_DISK
 
 
-# Ends of A's connection
+# How A's connection ends
 
 
-async def no_end(node):
-    """A hangs: nothing is heard of it, but its connection stands."""
+async def stay_connected(node):
+    """A hangs, but its connection stays open."""
 
 
 async def reset(node):
@@ -197,12 +198,12 @@ async def log_in_again(node):
     await node.live.until(lambda: bool(node.live.events("connection_lost")))
 
 
-ENDS = [no_end, reset, close, log_out, log_in_again]
+ENDS = [stay_connected, reset, close, log_out, log_in_again]
 
 
 def pairs(stages, ends):
-    """All of them; but where half a PDU was sent, nothing but its other half can follow."""
-    cut = (amid_data_out, before_the_last_byte)
+    """Parametrize over all combinations, except a logout after half a PDU."""
+    cut = (during_data_out, before_the_last_byte)
     both = [(s, e) for s in stages for e in ends if not (s in cut and e is log_out)]
     ids = [f"{s.__name__}-{e.__name__}" for s, e in both]
     return pytest.mark.parametrize(("stage", "end"), both, ids=ids)
@@ -211,7 +212,7 @@ def pairs(stages, ends):
 @pytest.mark.slow(after=8)
 @pytest.mark.parametrize("action", [PREEMPT, PREEMPT_AND_ABORT], ids=["PREEMPT", "AND_ABORT"])
 @pairs(STAGES, ENDS)
-async def test_nothing_of_the_preempted_lands_after_good(tmp_path, stage, end, action):
+async def test_no_write_of_the_preempted_node_lands_after_good(tmp_path, stage, end, action):
     async with serving(config_of(tmp_path), tmp_path) as live:
         a, b = await live.log_in(isid=ISID_A), await live.log_in(isid=ISID_B)
         await reserve_out(a, REGISTER, 0, KEY_A)
@@ -231,31 +232,31 @@ async def test_nothing_of_the_preempted_lands_after_good(tmp_path, stage, end, a
             assert (await fence).status == 0
         node.store.gate.set()
         assert (await fence).status == 0
-        await write_over_all(b)
-        if end is no_end and node.late:
+        await overwrite_all(b)
+        if end is stay_connected and node.late:
             with contextlib.suppress(ConnectionError):
                 await a.send(node.late)
         await settle()
-        assert await whose(b, 0) == OF_B
-        assert await whose(b, SLOW_LBA) == OF_B
+        assert await fill_byte(b, 0) == OF_B
+        assert await fill_byte(b, SLOW_LBA) == OF_B
 
 
-async def write_over_all(b):
+async def overwrite_all(b):
     for lba in (0, SLOW_LBA):
         done = await b.command(write_16(lba, SIZE // BLOCK), data=OF_B * SIZE)
         assert done.status == 0
 
 
-async def whose(b, lba):
-    """The one byte that the contested blocks are full of."""
+async def fill_byte(b, lba):
+    """Return the byte that fills the contested blocks."""
     data = (await b.command(read_16(lba, SIZE // BLOCK), read_bytes=SIZE)).data
-    assert data == data[:1] * SIZE, "of both"
+    assert data == data[:1] * SIZE, "the blocks have data of both nodes"
     return data[:1]
 
 
 @pytest.mark.slow(after=2)
 @pairs(IN_TRANSFER, ENDS[1:])
-async def test_a_write_in_transfer_is_never_applied_in_part(tmp_path, stage, end):
+async def test_write_in_transfer_is_never_partially_applied(tmp_path, stage, end):
     """SAM-6 6.3.4: After a nexus loss, a write whose data has not all arrived writes nothing."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         a, b = await live.log_in(isid=ISID_A), await live.log_in(isid=ISID_B)
@@ -263,13 +264,12 @@ async def test_a_write_in_transfer_is_never_applied_in_part(tmp_path, stage, end
         await stage(node)
         await end(node)
         await settle()
-        assert await whose(b, 0) == OLD
+        assert await fill_byte(b, 0) == OLD
         assert not live.app._units["disk"].tasks.unfinished
 
 
 @pytest.mark.parametrize("end", ENDS[1:4], ids=lambda end: end.__name__)
-async def test_what_waits_behind_a_lost_write_does_not_wait_for_ever(tmp_path, end):
-    """An ORDERED command of B behind A's transfer goes on as soon as A is gone."""
+async def test_ordered_command_runs_once_the_transfer_ahead_of_it_is_lost(tmp_path, end):
     async with serving(config_of(tmp_path), tmp_path) as live:
         a, b = await live.log_in(isid=ISID_A), await live.log_in(isid=ISID_B)
         node = Node(live, a, live.hold(held_from=HELD_FROM))
@@ -280,12 +280,14 @@ async def test_what_waits_behind_a_lost_write_does_not_wait_for_ever(tmp_path, e
         assert not writing.done()
         await end(node)
         assert (await writing).status == 0
-        assert await whose(b, 0) == OF_B
+        assert await fill_byte(b, 0) == OF_B
 
 
-async def test_a_preempt_at_the_head_of_the_queue_passes_a_hanging_transfer(tmp_path):
-    """SPC-4 clause 5.13.11.2.4.2 fears a task set that a failed initiator blocks; this one is not:
-    clusters send PREEMPT with HEAD OF QUEUE, and what is in transfer waits by itself."""
+async def test_head_of_queue_preempt_passes_a_stalled_transfer(tmp_path):
+    """A failed initiator cannot block the task set (see SPC-4 clause 5.13.11.2.4.2).
+
+    Clusters send PREEMPT with HEAD OF QUEUE, which does not wait for transfers.
+    """
     async with serving(config_of(tmp_path), tmp_path) as live:
         a, b = await live.log_in(isid=ISID_A), await live.log_in(isid=ISID_B)
         await reserve_out(a, REGISTER, 0, KEY_A)
@@ -301,14 +303,14 @@ async def test_a_preempt_at_the_head_of_the_queue_passes_a_hanging_transfer(tmp_
         )
         await a.send(ordered)
         await reserve_out(b, PREEMPT, KEY_B, KEY_A)
-        await write_over_all_of_transfer(b)
+        await overwrite_at_head_of_queue(b)
         await a.send(node.late)
         await settle()
-        assert await whose(b, 0) == OF_B
+        assert await fill_byte(b, 0) == OF_B
 
 
-async def write_over_all_of_transfer(b):
-    """As HEAD OF QUEUE: A's ORDERED write is before it and waits for A's transfer."""
+async def overwrite_at_head_of_queue(b):
+    """Write with HEAD OF QUEUE, because A's ORDERED write still waits for A's transfer."""
     done = await b.command(
         write_16(0, SIZE // BLOCK),
         data=OF_B * SIZE,

@@ -1,4 +1,4 @@
-"""Without a write cache, a power cut at any moment loses nothing that was answered."""
+"""Without a write cache, a power cut at any moment loses no acknowledged write."""
 
 import asyncio
 import itertools
@@ -26,24 +26,24 @@ from tests.support.system.small_file_system import remount, small_file_system
 SIZE = 8 * MIB
 BLOCK = 512
 BLOCKS = 8  # that each command changes
-STEP = 24 * KIB  # from one place to the next: not aligned to anything
-PLACES = range(SIZE // STEP)
+STEP = 24 * KIB  # between regions; deliberately unaligned
+REGIONS = range(SIZE // STEP)
 HOSTS = 8
-ANSWERS = 150  # before the power is cut
+ACKNOWLEDGEMENTS = 150  # before the power is cut
 IDENTITY = Identity.from_seed(1)
 
 WRITE, WRITE_AND_VERIFY, COMPARE_AND_WRITE, ORWRITE, WRITE_SAME = 0x8A, 0x8E, 0x89, 0x8B, 0x93
 
 
-def commands(place):
-    """The commands for a place: their CDB, their data and what the blocks hold then."""
-    lba, old, new = place * STEP // BLOCK, b"\x0f", bytes([place % 15 + 1 << 4])
+def commands(region):
+    """Return the commands for a region: CDB, data, and the resulting content."""
+    lba, old, new = region * STEP // BLOCK, b"\x0f", bytes([region % 15 + 1 << 4])
     length = BLOCKS * BLOCK
 
     def cdb(code, flags=0):
         return struct.pack(">BBQIxx", code, flags, lba, BLOCKS)
 
-    if place % 8 == 7:
+    if region % 8 == 7:
         both, half = old * (length // 2) + new * (length // 2), BLOCKS // 2
         copy = copy_list([named(IDENTITY.naa)], [segment(lba + half, lba, half, destination=0)])
         return (cdb(WRITE), both, both), (extended_copy(copy), copy, new * length)
@@ -57,7 +57,7 @@ def commands(place):
         (cdb(WRITE_SAME), new * BLOCK, new * length),
         (cdb(WRITE_SAME, 0x08), bytes(BLOCK), bytes(length)),  # UNMAP=1
         (struct.pack(">B6xHx", 0x42, len(unmap)), unmap, bytes(length)),
-    )[place % 8]
+    )[region % 8]
 
 
 @pytest.mark.slow(after=1)
@@ -65,14 +65,14 @@ def commands(place):
     ("suffix", "kind"),
     [(".img", ImageKind.FIXED), *itertools.product((".vhd", ".vhdx"), ImageKind)],
 )
-def test_a_power_cut_loses_no_answered_write(tmp_path, suffix, kind):
-    answered: dict[int, bytes] = {}
-    begun: set[int] = set()
+def test_power_cut_loses_no_acknowledged_write(tmp_path, suffix, kind):
+    acknowledged: dict[int, bytes] = {}
+    in_flight: set[int] = set()
 
     async def use(disk, host):
-        for place in PLACES[host::HOSTS]:
-            for cdb, data, then in commands(place):
-                begun.add(place)
+        for region in REGIONS[host::HOSTS]:
+            for cdb, data, content_after in commands(region):
+                in_flight.add(region)
                 nexus = make_nexus()
                 nexus.luns = {0: disk}
                 outcome = execute(disk, task_for(nexus, cdb, [data]))
@@ -81,12 +81,14 @@ def test_a_power_cut_loses_no_answered_write(tmp_path, suffix, kind):
                     if sense_of(result)[0] is SenseKey.ILLEGAL_REQUEST:
                         break  # a fixed image that cannot unmap
                     return
-                if len(answered) == ANSWERS:  # ext4 can confirm a sync that its shutdown interrupts
+                if (
+                    len(acknowledged) == ACKNOWLEDGEMENTS
+                ):  # ext4 can confirm a sync that its shutdown interrupts
                     return
-                answered[place] = then
-                if len(answered) == ANSWERS:
+                acknowledged[region] = content_after
+                if len(acknowledged) == ACKNOWLEDGEMENTS:
                     cut_power(mounted)
-            begun.remove(place)
+            in_flight.remove(region)
 
     async def use_until_the_power_is_cut():
         store = open_image(image, read_only=False)
@@ -107,6 +109,6 @@ def test_a_power_cut_loses_no_answered_write(tmp_path, suffix, kind):
         asyncio.run(use_until_the_power_is_cut())
         remount(mounted)
         content = content_of(image)
-    found = {at: content[at * STEP :][: BLOCKS * BLOCK] for at in answered.keys() - begun}
-    assert len(found) > ANSWERS // 2
-    assert found == {at: answered[at] for at in found}
+    found = {at: content[at * STEP :][: BLOCKS * BLOCK] for at in acknowledged.keys() - in_flight}
+    assert len(found) > ACKNOWLEDGEMENTS // 2
+    assert found == {at: acknowledged[at] for at in found}

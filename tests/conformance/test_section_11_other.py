@@ -67,23 +67,23 @@ class TestTaskManagement:
         assert (response.itt, response.flags, data) == (99, FINAL, b"")
         return response
 
-    def holding(self, itt=1):
+    def with_held_command(self, itt=1):
         target = Target()
         peer = logged_in(target)
         target.held = True
         peer.request(ScsiCommand(0x01, 0x81, itt=itt))
         return peer
 
-    def test_11_6_1_abort_task_of_a_task_that_is_there(self):
+    def test_11_6_1_abort_task_aborts_an_existing_task(self):
         """RFC 7143 11.6.1: ABORT TASK of an existing task aborts it and returns "function
         complete".
         """
-        peer = self.holding()
+        peer = self.with_held_command()
         response = self.manage(peer, TaskManagement.ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=1)
         assert response.response == TaskManagementResponse.FUNCTION_COMPLETE
         assert peer.target.commands == []
 
-    def test_11_6_1_abort_task_that_was_lost_plugs_the_gap(self):
+    def test_11_6_1_abort_task_of_a_lost_command_fills_the_cmd_sn_gap(self):
         """RFC 7143 11.6.1: ABORT TASK of a command that was lost in transit counts its CmdSN as
         received.
         """
@@ -96,19 +96,19 @@ class TestTaskManagement:
         ((answer, _),) = peer.request(ScsiCommand(0x01, 0x81, itt=2))
         assert answer.itt == 2
 
-    def test_11_6_1_abort_task_that_has_ended(self):
+    def test_11_6_1_abort_task_of_a_completed_task_finds_no_task(self):
         """RFC 7143 11.6.1: ABORT TASK of an unknown task returns "task does not exist"."""
         peer = logged_in()
         peer.request(ScsiCommand(0x01, 0x81, itt=1))
         response = self.manage(peer, TaskManagement.ABORT_TASK, referenced_task_tag=1, ref_cmd_sn=1)
         assert response.response == TaskManagementResponse.TASK_DOES_NOT_EXIST
 
-    def test_11_5_1_abort_task_of_a_task_management_request(self):
+    def test_11_5_1_abort_task_of_a_task_management_request_is_rejected(self):
         """RFC 7143 11.5.1: ABORT TASK of a task management request gets the response "function
         rejected".
         """
         peer = logged_in()
-        peer.target.manage = lambda request: None  # its answer takes its time
+        peer.target.manage = lambda request: None  # leaves the request pending
         reset = TaskManagementRequest(MANAGE, FINAL | TaskManagement.LOGICAL_UNIT_RESET, itt=1)
         assert peer.request(reset) == []
         response = self.manage(
@@ -127,7 +127,7 @@ class TestTaskManagement:
             TaskManagement.TARGET_COLD_RESET,
         ],
     )
-    def test_11_5_1_the_device_server_is_asked(self, function):
+    def test_11_5_1_request_is_passed_to_the_device_server(self, function):
         """RFC 7143 11.5.1: Every task management request gets a response."""
         peer = logged_in()
         peer.target.manage = lambda request: TaskManagementResponse.LUN_DOES_NOT_EXIST
@@ -165,8 +165,8 @@ class TestTaskManagement:
         assert succeeded is supported
         assert supported or response.response == TaskManagementResponse.NOT_SUPPORTED
 
-    def test_11_5_a_non_immediate_request_waits_for_its_turn(self):
-        peer = self.holding()
+    def test_11_5_non_immediate_request_waits_for_earlier_commands(self):
+        peer = self.with_held_command()
         pdu = TaskManagementRequest(0x02, FINAL | TaskManagement.ABORT_TASK_SET, itt=99, cmd_sn=3)
         assert peer.send(pdu) == []
         assert len(peer.target.commands) == 1
@@ -185,7 +185,7 @@ class TestNop:
         assert (pdu.itt, pdu.ttt, pdu.flags) == (5, NO_TAG, FINAL)
         assert echo == data
 
-    def test_11_18_3_an_echo_is_cut_to_what_the_initiator_takes(self):
+    def test_11_18_3_echo_is_truncated_to_the_initiators_segment_length(self):
         """RFC 7143 11.18.3: A NOP-In contains at most MaxRecvDataSegmentLength bytes of the ping
         data.
         """
@@ -193,13 +193,13 @@ class TestNop:
         ((_, echo),) = peer.request(NopOut(PING, itt=5), b"z" * 600)
         assert echo == b"z" * 512
 
-    def test_11_18_1_no_answer_without_a_tag(self):
+    def test_11_18_1_nop_out_without_a_tag_gets_no_response(self):
         """RFC 7143 11.18.1: A NOP-Out without a task tag gets no response."""
         peer = logged_in()
         assert peer.request(NopOut(PING)) == []
         assert not peer.closed
 
-    def test_11_19_1_a_ping_of_the_target(self):
+    def test_11_19_1_ping_from_the_target_requests_a_response(self):
         """RFC 7143 11.19: A ping from the target has a transfer tag, which requests a response, and
         no task tag.
         """
@@ -213,7 +213,7 @@ class TestNop:
         assert isinstance(peer.target.events[-1], PingAnswered)
         assert peer.target.connection.ping()
 
-    def test_11_18_2_an_answer_to_no_ping(self):
+    def test_11_18_2_nop_out_with_an_unknown_transfer_tag_is_ignored(self):
         peer = logged_in()
         peer.target.connection.ping()
         peer.request(NopOut(PING, ttt=0x5555))
@@ -221,7 +221,7 @@ class TestNop:
 
 
 class TestText:
-    def ask(self, peer, what):
+    def send_targets(self, peer, what):
         ((pdu, data),) = peer.request(
             TextRequest(itt=1, flags=FINAL), encode_pairs([("SendTargets", what)])
         )
@@ -229,7 +229,7 @@ class TestText:
         assert (pdu.flags, pdu.itt, pdu.ttt) == (FINAL, 1, NO_TAG)
         return decode_pairs(data)
 
-    def test_appendix_c_all_targets(self):
+    def test_appendix_c_send_targets_all_lists_every_target(self):
         """RFC 7143 13.3: SendTargets=All lists every target that the initiator may use, with its
         addresses and portal group tags.
         """
@@ -237,15 +237,15 @@ class TestText:
         for name, addresses in TARGETS.items():
             expected.append(("TargetName", name))
             expected += [("TargetAddress", address) for address in addresses]
-        assert self.ask(discovering(), "All") == expected
+        assert self.send_targets(discovering(), "All") == expected
 
     @pytest.mark.parametrize("what", ["All", "iqn.2026-11.lab.example:other"])
-    def test_appendix_c_a_normal_session_learns_of_no_other(self, what):
+    def test_appendix_c_normal_session_cannot_list_other_targets(self, what):
         """RFC 7143 13.3: In a normal session, SendTargets returns only the session's own target."""
         peer = logged_in(Target(Policy(targets=TARGETS)))
-        assert self.ask(peer, what) == [("SendTargets", "Reject")]
+        assert self.send_targets(peer, what) == [("SendTargets", "Reject")]
 
-    def test_11_10_2_a_request_in_parts_gets_empty_answers(self):
+    def test_11_10_2_continued_request_gets_an_empty_response(self):
         """RFC 7143 11.10.2: A Text Request with the C bit gets an empty response."""
         peer = discovering()
         text = encode_pairs([("SendTargets", "All")])
@@ -256,7 +256,7 @@ class TestText:
         assert pdu.flags == FINAL
         assert len(decode_pairs(data)) == 5
 
-    def test_11_11_1_f_is_not_answered_before_it_is_asked_for(self):
+    def test_11_11_1_f_bit_is_set_only_in_response_to_the_f_bit(self):
         """RFC 7143 11.11.1: A Text Response has the F bit only if the request has it."""
         peer = discovering()
         text = encode_pairs([("SendTargets", "All")])
@@ -274,13 +274,13 @@ class TestText:
         assert pdu.flags == FINAL
         assert len(decode_pairs(data)) == 5
 
-    def test_11_10_4_an_unknown_transfer_tag(self):
+    def test_11_10_4_unknown_transfer_tag_is_rejected(self):
         """RFC 7143 11.10.4: A Text Request with an unknown transfer tag is rejected."""
         ((pdu, _),) = discovering().request(TextRequest(itt=1, ttt=0x777))
         assert isinstance(pdu, Reject)
         assert pdu.reason == RejectReason.INVALID_PDU_FIELD
 
-    def test_7_12_a_negotiation_that_never_ends_leaves_no_trace(self):
+    def test_7_12_unfinished_negotiation_changes_nothing(self):
         """RFC 7143 7.12: A negotiation that fails in full feature phase changes no value."""
         peer = logged_in()
         pairs = [("MaxRecvDataSegmentLength", "512")]
@@ -293,8 +293,8 @@ class TestText:
     def test_6_4_login_keys_are_rejected_in_full_feature_phase(self, key):
         """RFC 7143 6.4: In full feature phase, only keys that allow it can be negotiated."""
         peer = logged_in()
-        answers = peer.request(TextRequest(itt=1), key.encode() + b"\0")
-        ((pdu, data),) = answers
+        responses = peer.request(TextRequest(itt=1), key.encode() + b"\0")
+        ((pdu, data),) = responses
         rejected = isinstance(pdu, Reject) or decode_pairs(data) == [(key.split("=")[0], "Reject")]
         assert rejected
 
@@ -307,13 +307,13 @@ class TestLogout:
         return response
 
     @pytest.mark.parametrize("reason", [LogoutReason.CLOSE_SESSION, LogoutReason.CLOSE_CONNECTION])
-    def test_11_15_1_closed(self, reason):
+    def test_11_15_1_logout_closes_the_connection(self, reason):
         peer = logged_in(cid=3)
         assert self.log_out(peer, reason, 3).response == 0
         assert peer.closed
         assert peer.target.events[-1] == LogoutRequested(9, reason)
 
-    def test_11_15_1_cid_not_found(self):
+    def test_11_15_1_logout_of_an_unknown_cid_fails(self):
         """RFC 7143 11.15.1: A logout of an unknown connection gets the response "CID not found"."""
         peer = logged_in(cid=3)
         assert self.log_out(peer, LogoutReason.CLOSE_CONNECTION, 4).response == 1
@@ -327,7 +327,7 @@ class TestLogout:
         assert self.log_out(peer, LogoutReason.REMOVE_CONNECTION_FOR_RECOVERY).response == 2
         assert not peer.closed
 
-    def test_11_14_1_reserved_reasons(self):
+    def test_11_14_1_reserved_reason_is_rejected(self):
         peer = logged_in()
         ((pdu, _),) = peer.request(LogoutRequest(LOGOUT, FINAL | 3, itt=9))
         assert isinstance(pdu, Reject)
@@ -343,15 +343,15 @@ class TestLogout:
         command = ScsiCommand(0x01, 0x81, itt=1, cmd_sn=1)
         logout = LogoutRequest(LOGOUT, FINAL, itt=2, cmd_sn=2)
         after = ScsiCommand(0x01, 0x81, itt=3, cmd_sn=2)
-        answers = peer.send_bytes(frame(command) + frame(logout) + frame(after))
-        assert isinstance(answers[-1][0], LogoutResponse)
-        assert all(pdu.itt in (1, 2) for pdu, _ in answers)
+        responses = peer.send_bytes(frame(command) + frame(logout) + frame(after))
+        assert isinstance(responses[-1][0], LogoutResponse)
+        assert all(pdu.itt in (1, 2) for pdu, _ in responses)
 
-    def test_11_14_a_numbered_logout_waits_for_its_turn(self):
+    def test_11_14_non_immediate_logout_waits_for_earlier_commands(self):
         peer = logged_in()
         assert peer.send(LogoutRequest(0x06, FINAL, itt=9, cmd_sn=2)) == []
-        answers = peer.send(ScsiCommand(0x01, 0x81, itt=1, cmd_sn=1))
-        assert isinstance(answers[-1][0], LogoutResponse)
+        responses = peer.send(ScsiCommand(0x01, 0x81, itt=1, cmd_sn=1))
+        assert isinstance(responses[-1][0], LogoutResponse)
 
 
 class TestAsyncMessages:
@@ -362,7 +362,7 @@ class TestAsyncMessages:
         assert pdu.stat_sn == peer.exp_stat_sn
         return pdu
 
-    def test_11_9_1_a_request_to_log_out(self):
+    def test_11_9_1_logout_request_carries_the_timeout(self):
         """RFC 7143 11.9.1: A logout request specifies how many seconds the initiator has."""
         peer = logged_in()
         peer.target.connection.request_logout(30)
@@ -370,7 +370,7 @@ class TestAsyncMessages:
         assert pdu.event == AsyncEvent.LOGOUT_REQUESTED
         assert (pdu.parameter1, pdu.parameter2, pdu.parameter3) == (0, 0, 30)
 
-    def test_11_9_1_a_connection_that_will_be_dropped(self):
+    def test_11_9_1_connection_drop_message_carries_the_cid_and_wait_times(self):
         """RFC 7143 11.9.1: The message "connection will be dropped" contains the CID and the times
         to wait.
         """
@@ -380,7 +380,7 @@ class TestAsyncMessages:
         assert pdu.event == AsyncEvent.CONNECTION_DROPPED
         assert (pdu.parameter1, pdu.parameter2, pdu.parameter3) == (6, 2, 0)
 
-    def test_11_9_an_async_message_takes_a_stat_sn(self):
+    def test_11_9_async_message_consumes_a_stat_sn(self):
         peer = logged_in()
         peer.target.connection.request_logout(30)
         self.message(peer)

@@ -57,7 +57,7 @@ def data_out(r2t, **fields):
 
 
 class TestAdditionalHeaders:
-    def test_11_2_2_3_a_cdb_of_32_bytes(self):
+    def test_11_2_2_3_extended_cdb_is_joined_with_the_first_16_bytes(self):
         """RFC 7143 11.2.2.3: The Extended CDB header segment contains the rest of a long CDB."""
         target = Target()
         target.held = True
@@ -67,7 +67,7 @@ class TestAdditionalHeaders:
         assert peer.request(pdu, ahs=ahs) == []
         assert target.commands[0].cdb == b"\x7f" + bytes(15) + bytes(range(16))
 
-    def test_11_2_2_3_a_cdb_whose_end_is_padded(self):
+    def test_11_2_2_3_padding_of_an_extended_cdb_is_removed(self):
         target = Target()
         target.held = True
         peer = logged_in(target=target)
@@ -77,7 +77,7 @@ class TestAdditionalHeaders:
 
 
 class TestDataIn:
-    def test_11_7_3_good_status_rides_on_the_last_data_in(self):
+    def test_11_7_3_last_data_in_carries_good_status(self):
         """RFC 7143 11.7.3: The last Data-In PDU may carry GOOD status. CHECK CONDITION comes in a
         SCSI Response.
         """
@@ -95,28 +95,28 @@ class TestDataIn:
         """
         peer = logged_in(("MaxRecvDataSegmentLength", "700"), ("MaxBurstLength", "1024"))
         peer.target.disk.content[:2560] = bytes(range(256)) * 10
-        answers = read(peer, 5, 2560)
-        assert [len(data) for _, data in answers] == [700, 324, 700, 324, 512]
-        assert [pdu.flags for pdu, _ in answers] == [0, 0x80, 0, 0x80, 0x81]
-        assert [pdu.data_sn for pdu, _ in answers] == [0, 1, 2, 3, 4]
-        assert [pdu.buffer_offset for pdu, _ in answers] == [0, 700, 1024, 1724, 2048]
-        assert b"".join(data for _, data in answers) == bytes(range(256)) * 10
+        responses = read(peer, 5, 2560)
+        assert [len(data) for _, data in responses] == [700, 324, 700, 324, 512]
+        assert [pdu.flags for pdu, _ in responses] == [0, 0x80, 0, 0x80, 0x81]
+        assert [pdu.data_sn for pdu, _ in responses] == [0, 1, 2, 3, 4]
+        assert [pdu.buffer_offset for pdu, _ in responses] == [0, 700, 1024, 1724, 2048]
+        assert b"".join(data for _, data in responses) == bytes(range(256)) * 10
 
     @pytest.mark.parametrize(
         ("blocks", "expected", "flag", "residual"),
         [(1, 1024, UNDERFLOW, 512), (3, 1024, OVERFLOW, 512), (2, 1024, 0, 0)],
     )
-    def test_11_4_5_residuals_of_reads(self, blocks, expected, flag, residual):
+    def test_11_4_5_reads_report_underflow_and_overflow(self, blocks, expected, flag, residual):
         """RFC 7143 11.4.5: A response reports overflow or underflow, never both, with the residual
         count.
         """
-        answers = read(logged_in(), blocks, expected)
-        last = answers[-1][0]
+        responses = read(logged_in(), blocks, expected)
+        last = responses[-1][0]
         assert (last.flags & 0x06, last.residual) == (flag, residual)
-        moved = sum(len(data) for pdu, data in answers if isinstance(pdu, DataIn))
+        moved = sum(len(data) for pdu, data in responses if isinstance(pdu, DataIn))
         assert moved == min(expected, blocks * BLOCK_LENGTH)
 
-    def test_11_4_5_a_failed_read_moved_nothing(self):
+    def test_11_4_5_failed_read_has_sense_data_and_a_full_residual(self):
         """RFC 7143 11.4.7: CHECK CONDITION includes sense data and its length."""
         pdu = ScsiCommand(0x01, FINAL_SIMPLE | READ, 0, 0, 1, 512, cdb=b"\xff" * 16)
         ((response, data),) = logged_in().request(pdu)
@@ -135,15 +135,15 @@ class TestDataIn:
 
         target = Target(disk=FailsLate())
         peer = logged_in(("MaxRecvDataSegmentLength", "512"), target=target)
-        answers = read(peer, 4, 2048)
-        assert [type(pdu) for pdu, _ in answers] == [DataIn, DataIn, DataIn, ScsiResponse]
-        response = answers[-1][0]
+        responses = read(peer, 4, 2048)
+        assert [type(pdu) for pdu, _ in responses] == [DataIn, DataIn, DataIn, ScsiResponse]
+        response = responses[-1][0]
         assert (response.exp_data_sn, response.status, response.residual) == (3, 2, 512)
-        assert not any(pdu.flags & STATUS for pdu, _ in answers[:-1])
+        assert not any(pdu.flags & STATUS for pdu, _ in responses[:-1])
 
 
 class TestResponse:
-    def test_11_4_a_command_without_data(self):
+    def test_11_4_command_without_data_gets_one_response(self):
         """RFC 7143 11.4: A command without data gets one SCSI Response."""
         ((response, data),) = logged_in().request(ScsiCommand(0x01, FINAL_SIMPLE, itt=0x77))
         assert isinstance(response, ScsiResponse)
@@ -160,7 +160,7 @@ class TestResponse:
         peer.request(ScsiCommand(0x01, 0x80 | attribute, itt=1))
         assert target.commands[0].attribute == attribute
 
-    def test_11_3_1_immediate_commands_with_data(self):
+    def test_11_3_1_immediate_write_consumes_no_cmd_sn(self):
         peer = logged_in()
         opcode = Opcode.SCSI_COMMAND | IMMEDIATE
         cdb = write_10(0, 1).ljust(16, b"\0")
@@ -172,7 +172,7 @@ class TestResponse:
 
 
 class TestWrites:
-    def test_11_3_4_immediate_data_alone(self):
+    def test_11_3_4_write_with_only_immediate_data_needs_no_r2t(self):
         """RFC 7143 11.3.4: The target requests the smaller of the CDB's length and the Expected
         Data Transfer Length.
         """
@@ -187,18 +187,18 @@ class TestWrites:
         peer = logged_in(("MaxBurstLength", "1024"), ("MaxOutstandingR2T", "1"))
         lun = 0x0003_0000_0000_0000
         ((r2t, _),) = write(peer, 5, 2560, lun=lun)
-        asked = []
+        requested = []
         while isinstance(r2t, ReadyToTransfer):
             assert (r2t.lun, r2t.itt) == (lun, 1)
             assert r2t.ttt != NO_TAG
-            asked.append((r2t.r2t_sn, r2t.buffer_offset, r2t.desired_length))
+            requested.append((r2t.r2t_sn, r2t.buffer_offset, r2t.desired_length))
             ((r2t, _),) = peer.send(data_out(r2t), b"\x22" * r2t.desired_length)
-        assert asked == [(0, 0, 1024), (1, 1024, 1024), (2, 2048, 512)]
+        assert requested == [(0, 0, 1024), (1, 1024, 1024), (2, 2048, 512)]
         assert (r2t.status, r2t.exp_data_sn) == (0, 3)
         assert peer.target.disk.content[:2560] == b"\x22" * 2560
 
     @pytest.mark.parametrize("outstanding", [1, 2, 3])
-    def test_13_17_no_more_r2ts_than_agreed(self, outstanding):
+    def test_13_17_outstanding_r2ts_stay_within_the_negotiated_limit(self, outstanding):
         """RFC 7143 13.17: A command has at most MaxOutstandingR2T open R2Ts."""
         peer = logged_in(("MaxBurstLength", "512"), ("MaxOutstandingR2T", str(outstanding)))
         waiting = [pdu for pdu, _ in write(peer, 8, 4096)]
@@ -206,13 +206,13 @@ class TestWrites:
         assert len({r2t.ttt for r2t in waiting}) == outstanding
         while waiting:
             r2t = waiting.pop(0)
-            answers = peer.send(data_out(r2t), b"\x33" * 512)
-            waiting += [pdu for pdu, _ in answers if isinstance(pdu, ReadyToTransfer)]
+            responses = peer.send(data_out(r2t), b"\x33" * 512)
+            waiting += [pdu for pdu, _ in responses if isinstance(pdu, ReadyToTransfer)]
             assert len(waiting) <= outstanding
-        assert [type(pdu) for pdu, _ in answers] == [ScsiResponse]
+        assert [type(pdu) for pdu, _ in responses] == [ScsiResponse]
         assert peer.target.disk.content[:4096] == b"\x33" * 4096
 
-    def test_11_7_a_sequence_in_many_pdus(self):
+    def test_11_7_sequence_of_many_pdus_completes_with_the_f_bit(self):
         """RFC 7143 11.7.1: A sequence of Data-Out PDUs is complete when its last byte arrives with
         the F bit.
         """
@@ -240,7 +240,7 @@ class TestWrites:
         ((response, _),) = peer.send(data_out(r2t), b"\x44" * 512)
         assert (response.flags & 0x06, response.residual) == (OVERFLOW, 512)
 
-    def test_11_7_4_two_writes_at_once_keep_their_data_apart(self):
+    def test_11_7_4_concurrent_writes_keep_their_data_separate(self):
         """RFC 7143 4.2.5.3: A Target Transfer Tag identifies one transfer for its duration."""
         peer = logged_in()
         first = write(peer, 1, 512, itt=1)[0][0]

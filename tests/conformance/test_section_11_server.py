@@ -1,4 +1,4 @@
-"""RFC 7143 section 11 where it needs a whole server: residuals of refused writes, and resets."""
+"""RFC 7143 section 11, tested against a server: residuals of rejected writes, and resets."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def compare_and_write(blocks):
     ],
     ids=["part of a block", "a block and a part", "halves too long", "halves too short"],
 )
-async def test_11_4_5_data_that_does_not_fit_the_cdb_is_refused_with_its_residual(
+async def test_11_4_5_data_that_does_not_fit_the_cdb_is_rejected_with_its_residual(
     tmp_path, cdb, length, flag, residual, immediate
 ):
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -40,7 +40,7 @@ async def test_11_4_5_data_that_does_not_fit_the_cdb_is_refused_with_its_residua
         assert not any((await peer.command(read_16(0, 8), read_bytes=8 * BLOCK)).data)
 
 
-async def test_11_5_1_target_cold_reset_ends_all_sessions_of_the_target(tmp_path):
+async def test_11_5_1_target_cold_reset_closes_all_sessions_of_the_target(tmp_path):
     """RFC 7143 11.5.1: TARGET COLD RESET closes all sessions of the target."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         bystander = await live.log_in(initiator=OTHER_INITIATOR)
@@ -57,7 +57,7 @@ async def test_11_5_1_target_cold_reset_needs_a_view_of_all_luns(tmp_path):
     """RFC 7143 11.5.1: TARGET COLD RESET from an initiator that does not see all LUNs gets the
     response "function authorization failed".
 
-    Who sees a part of the target resets that part, and ends nobody's session.
+    Such an initiator can reset only the LUNs that it sees, and cannot close other sessions.
     """
     disks = {name: {"path": f"{name}.img", "size": 1 << 20} for name in ("one", "two")}
     rules = [{"name": OTHER_INITIATOR, "luns": {0: "two"}}, "*"]
@@ -76,7 +76,7 @@ async def test_11_5_1_target_cold_reset_needs_a_view_of_all_luns(tmp_path):
         await peer.ended()
 
 
-async def test_11_5_1_logical_unit_reset_leaves_sessions_alone(tmp_path):
+async def test_11_5_1_logical_unit_reset_keeps_sessions_open(tmp_path):
     """RFC 7143 11.5.1: LOGICAL UNIT RESET resets one logical unit and closes no sessions."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         bystander = await live.log_in(initiator=OTHER_INITIATOR)

@@ -24,7 +24,7 @@ def exchange(peer, *pairs, flags=STAY):
 
 
 def challenged(algorithm="5", policy=POLICY):
-    """A login that has got as far as the target's challenge."""
+    """Return a login that has reached the target's challenge."""
     peer = EnginePeer(Target(policy))
     _, keys = exchange(peer, *names(), ("AuthMethod", "CHAP,None"))
     assert keys["AuthMethod"] == "CHAP"
@@ -38,7 +38,7 @@ def proof(keys, secret=SECRET):
     return "CHAP_R", format_binary(response)
 
 
-def assert_refused(response, peer):
+def assert_rejected(response, peer):
     assert response.status == LoginStatus.AUTHENTICATION_FAILURE
     assert peer.closed
 
@@ -50,7 +50,7 @@ def test_12_1_the_required_method_is_chosen(offer):
     assert keys["AuthMethod"] == "CHAP"
 
 
-def test_12_1_none_where_nothing_is_required():
+def test_12_1_none_is_chosen_if_no_authentication_is_required():
     """RFC 7143 12.1: The target accepts AuthMethod None only if it requires no authentication."""
     response, keys = exchange(EnginePeer(), *names(), ("AuthMethod", "CHAP,None"), flags=LEAVE)
     assert (keys["AuthMethod"], response.flags) == ("None", LEAVE)
@@ -59,7 +59,7 @@ def test_12_1_none_where_nothing_is_required():
 @pytest.mark.parametrize(
     ("offer", "choice"), [("5", "5"), ("7,5", "7"), ("5,8", "5"), ("99,6,8", "6")]
 )
-def test_12_1_3_the_initiators_order_of_algorithms(offer, choice):
+def test_12_1_3_initiators_order_selects_the_algorithm(offer, choice):
     """RFC 7143 12.1.3: The initiator's order of preference determines which CHAP algorithm is used.
     MD5 is supported.
     """
@@ -69,7 +69,7 @@ def test_12_1_3_the_initiators_order_of_algorithms(offer, choice):
 
 
 @pytest.mark.parametrize("algorithm", ["5", "6", "7", "8"])
-def test_12_1_3_the_right_answer_admits(algorithm):
+def test_12_1_3_correct_response_is_accepted(algorithm):
     """RFC 7143 9.2: CHAP is implemented."""
     peer, keys = challenged(algorithm)
     response, keys = exchange(peer, ("CHAP_N", "host"), proof(keys), flags=LEAVE)
@@ -77,7 +77,7 @@ def test_12_1_3_the_right_answer_admits(algorithm):
     assert "CHAP_R" not in keys, "the target proves itself only when it is challenged"
 
 
-def test_12_1_3_a_proof_in_base64():
+def test_12_1_3_response_in_base64_is_accepted():
     """RFC 7143 6.1: Binary values may be hexadecimal or base64."""
     peer, keys = challenged()
     raw = parse_binary(proof(keys)[1])
@@ -87,14 +87,14 @@ def test_12_1_3_a_proof_in_base64():
 
 
 @pytest.mark.parametrize("value", ["0x00", "0x", "", "deadbeef", "0x" + "00" * 2000, "0bAA=A"])
-def test_12_1_3_a_wrong_proof(value):
+def test_12_1_3_wrong_response_fails_the_login(value):
     """RFC 7143 12.1.3: A wrong CHAP response ends the login with status 0201h."""
     peer, _ = challenged()
     response, _ = exchange(peer, ("CHAP_N", "host"), ("CHAP_R", value), flags=LEAVE)
-    assert_refused(response, peer)
+    assert_rejected(response, peer)
 
 
-def test_12_1_3_mutual():
+def test_12_1_3_target_responds_to_a_mutual_challenge():
     """RFC 7143 12.1.3: The target responds to the initiator's challenge (mutual CHAP)."""
     peer, keys = challenged("7")
     ours = ("CHAP_I", "9"), ("CHAP_C", "0x" + "ab" * 32)
@@ -105,28 +105,30 @@ def test_12_1_3_mutual():
     assert parse_binary(keys["CHAP_R"]) == expected
 
 
-def test_9_2_1_a_reflected_challenge():
+def test_9_2_1_reflected_challenge_is_rejected():
     """RFC 7143 9.2.1: A login that reflects the target's challenge is rejected."""
     peer, keys = challenged()
     ours = ("CHAP_I", keys["CHAP_I"]), ("CHAP_C", keys["CHAP_C"])
     response, _ = exchange(peer, ("CHAP_N", "host"), proof(keys), *ours, flags=LEAVE)
-    assert_refused(response, peer)
+    assert_rejected(response, peer)
 
 
 def test_9_2_1_challenges_differ():
     """RFC 7143 9.2.1: CHAP challenges are random."""
-    asked = []
+    requested_lengths = []
 
     def random_bytes(length):
-        asked.append(length)
-        return bytes([len(asked)]) * length
+        requested_lengths.append(length)
+        return bytes([len(requested_lengths)]) * length
 
     seen = set()
     for _ in range(2):
         authenticator = ChapAuthenticator([Credentials("host", SECRET)], random_bytes)
         seen.add(dict(authenticator.receive({"CHAP_A": "7"}))["CHAP_C"])
     assert len(seen) == 2
-    assert sorted(asked) == [1, 1, 32, 32], "an identifier and a challenge of hash length each"
+    assert sorted(requested_lengths) == [1, 1, 32, 32], (
+        "an identifier and a challenge of hash length each"
+    )
 
 
 def test_12_authentication_happens_once():

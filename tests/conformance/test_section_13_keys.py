@@ -1,4 +1,4 @@
-"""RFC 7143 section 13: each operational key's result, and when it has no meaning."""
+"""RFC 7143 section 13: the result of each operational key, and when it is irrelevant."""
 
 import pytest
 
@@ -55,7 +55,7 @@ def answers_to(pairs, limits=LIMITS):
     ("key", "offer", "result"),
     [pytest.param(*row[1:], id=f"{row[0]}-{row[1]}={row[2]}") for row in RESULTS],
 )
-def test_result_functions(key, offer, result):
+def test_each_key_is_negotiated_with_its_result_function(key, offer, result):
     """RFC 7143 13: Each key is negotiated with its result function: minimum, maximum, AND, OR, or
     first common value.
     """
@@ -63,12 +63,12 @@ def test_result_functions(key, offer, result):
 
 
 @pytest.mark.parametrize("key", ["IFMarker", "OFMarker"])
-def test_13_25_markers_are_refused_but_understood(key):
+def test_13_25_markers_are_rejected_but_understood(key):
     """RFC 7143 13.25: Markers are rejected. Their keys never get the response NotUnderstood."""
     assert answers_to([*names(), (key, "Yes")])[key] in ("Reject", "No")
 
 
-def test_13_keys_without_meaning_in_discovery():
+def test_13_normal_session_keys_are_irrelevant_in_discovery():
     """RFC 7143 6.2: A key that does not apply to the session gets the response Irrelevant."""
     offers = [(key.name, format_value(key.default)) for key in TABLE if key.normal_session_only]
     answers = answers_to([*DISCOVERY_NAMES, *offers])
@@ -105,7 +105,7 @@ def test_13_14_first_burst_never_exceeds_max_burst():
 
 
 @pytest.mark.parametrize("stage", [0, 1])
-def test_13_9_the_portal_group_tag_is_in_the_first_answer(stage):
+def test_13_9_portal_group_tag_is_in_the_first_response(stage):
     """RFC 7143 13.9: The first Login Response contains TargetPortalGroupTag."""
     peer = EnginePeer(Target(Policy(portal_group_tag=7, alias="a disk")))
     _, data = peer.login(names(), flags=stage << 2)
@@ -114,7 +114,7 @@ def test_13_9_the_portal_group_tag_is_in_the_first_answer(stage):
     assert keys["TargetAlias"] == "a disk"
 
 
-def test_13_1_a_digest_that_the_target_requires():
+def test_13_1_login_without_a_required_digest_is_rejected():
     """RFC 7143 13.1: A login without a digest that the target requires is rejected."""
     target = Target(Policy(Limits(header_digest="CRC32C")))
     response, _ = EnginePeer(target).login([*names(), ("HeaderDigest", "None")])

@@ -45,7 +45,7 @@ def command(itt, cmd_sn, *, immediate=False):
 
 
 class TestCommandNumbering:
-    def test_4_2_2_1_exp_cmd_sn_counts_what_arrived(self):
+    def test_4_2_2_1_exp_cmd_sn_counts_received_commands(self):
         """RFC 7143 4.2.2.1: ExpCmdSN is the next CmdSN that the target expects. Every target PDU
         carries it.
         """
@@ -76,9 +76,9 @@ class TestCommandNumbering:
         peer = logged_in()
         assert peer.send(command(3, 3)) == []
         assert peer.send(command(2, 2)) == []
-        answers = peer.send(command(1, 1))
-        assert [pdu.itt for pdu, _ in answers] == [1, 2, 3]
-        assert answers[-1][0].exp_cmd_sn == 4
+        responses = peer.send(command(1, 1))
+        assert [pdu.itt for pdu, _ in responses] == [1, 2, 3]
+        assert responses[-1][0].exp_cmd_sn == 4
 
     def test_4_2_2_1_immediate_commands_do_not_wait_and_do_not_count(self):
         """RFC 7143 4.2.2.1: Immediate commands consume no CmdSN and do not wait for earlier
@@ -113,7 +113,7 @@ class TestCommandNumbering:
         peer.send(command(5, 5))
         assert [held.itt for held in target.commands] == [2, 3, 4, 5]
 
-    def test_4_2_2_1_max_cmd_sn_never_goes_back(self):
+    def test_4_2_2_1_max_cmd_sn_never_decreases(self):
         """RFC 7143 4.2.2.1: MaxCmdSN never decreases."""
         peer = logged_in()
         seen = []
@@ -125,7 +125,7 @@ class TestCommandNumbering:
 
 
 class TestStatusNumbering:
-    def test_4_2_2_2_every_status_takes_one_number(self):
+    def test_4_2_2_2_every_status_consumes_one_stat_sn(self):
         """RFC 7143 4.2.2.2: Each status response consumes the next StatSN of the connection."""
         peer = logged_in()
         requests = [
@@ -140,7 +140,7 @@ class TestStatusNumbering:
         numbers = [pdu.stat_sn for request in requests for pdu, _ in peer.send(request)]
         assert numbers == list(range(peer.exp_stat_sn, peer.exp_stat_sn + len(requests)))
 
-    def test_4_2_2_2_a_ping_of_the_target_takes_none(self):
+    def test_4_2_2_2_ping_from_the_target_consumes_no_stat_sn(self):
         peer = logged_in()
         assert peer.target.connection.ping()
         ((ping, _),) = peer.send_bytes(b"")
@@ -149,7 +149,7 @@ class TestStatusNumbering:
         ((answer, _),) = peer.send(command(1, 1))
         assert answer.stat_sn == peer.exp_stat_sn
 
-    def test_11_8_3_an_r2t_takes_none(self):
+    def test_11_8_3_r2t_consumes_no_stat_sn(self):
         """RFC 7143 11.8.3: An R2T carries the next StatSN and does not consume it."""
         peer = logged_in()
         cdb = write_10(0, 1).ljust(16, b"\0")
@@ -160,13 +160,13 @@ class TestStatusNumbering:
         assert isinstance(answer, ScsiResponse)
         assert answer.stat_sn == peer.exp_stat_sn
 
-    def test_11_7_4_data_in_without_status_carries_none(self):
+    def test_11_7_4_data_in_without_status_carries_no_stat_sn(self):
         """RFC 7143 11.7.4: A Data-In PDU without status carries no StatSN."""
         peer = logged_in(None, ("MaxRecvDataSegmentLength", "512"))
         cdb = read_10(0, 3).ljust(16, b"\0")
-        answers = peer.send(ScsiCommand(0x01, READ_FLAGS, 0, 0, 1, 1536, 1, cdb=cdb))
-        assert [type(pdu) for pdu, _ in answers] == [DataIn] * 3
-        assert [(pdu.flags & 1, pdu.stat_sn) for pdu, _ in answers] == [
+        responses = peer.send(ScsiCommand(0x01, READ_FLAGS, 0, 0, 1, 1536, 1, cdb=cdb))
+        assert [type(pdu) for pdu, _ in responses] == [DataIn] * 3
+        assert [(pdu.flags & 1, pdu.stat_sn) for pdu, _ in responses] == [
             (0, 0),
             (0, 0),
             (1, peer.exp_stat_sn),
@@ -174,7 +174,7 @@ class TestStatusNumbering:
 
 
 class TestTaskSets:
-    def test_4_2_3_3_no_answer_follows_the_task_management_response(self):
+    def test_4_2_3_3_aborted_task_gets_no_response(self):
         """RFC 7143 4.2.3.3: After the task management response, nothing more is sent for the
         affected tasks.
         """
@@ -218,14 +218,14 @@ class TestUnsolicitedData:
             ([("InitialR2T", "Yes")], WRITE_MORE_FLAGS, b""),
         ],
     )
-    def test_11_4_7_2_unsolicited_data_that_was_not_agreed_on(self, keys, flags, data):
+    def test_11_4_7_2_unexpected_unsolicited_data_fails_the_command(self, keys, flags, data):
         """RFC 7143 11.4.7.2: Unexpected unsolicited data ends the command with CHECK CONDITION."""
         peer = logged_in(None, *keys)
         cdb = write_10(0, 1).ljust(16, b"\0")
-        answers = peer.request(ScsiCommand(0x01, flags, 0, 0, 1, 512, cdb=cdb), data)
-        if not answers:  # announced unsolicited data is awaited first (11.4.2)
-            answers = peer.send(DataOut(flags=0x80, itt=1), bytes(512))
-        ((response, sense),) = answers
+        responses = peer.request(ScsiCommand(0x01, flags, 0, 0, 1, 512, cdb=cdb), data)
+        if not responses:  # announced unsolicited data is awaited first (11.4.2)
+            responses = peer.send(DataOut(flags=0x80, itt=1), bytes(512))
+        ((response, sense),) = responses
         assert response.status == 2
         assert (sense[2 + 2], sense[2 + 12], sense[2 + 13]) == (0x0B, 0x0C, 0x0C)
 
@@ -240,7 +240,7 @@ class TestUnsolicitedData:
         LogoutRequest(0x46, 0x81, itt=1),
     ],
 )
-def test_4_3_a_discovery_session_is_for_discovery_alone(pdu):
+def test_4_3_discovery_session_rejects_other_requests(pdu):
     """RFC 7143 4.3: A discovery session accepts SendTargets and a logout. Everything else is
     rejected.
     """

@@ -41,12 +41,12 @@ def transit(current, following):
 TO_OPERATIONAL, TO_FULL_FEATURE = transit(0, 1), transit(1, 3)
 
 
-def keys_of(answer):
-    return dict(decode_pairs(answer[1]))
+def keys_of(reply):
+    return dict(decode_pairs(reply[1]))
 
 
-def refused(peer, pairs, flags=TO_FULL_FEATURE, **fields):
-    """The status of a login that must end here, connection included."""
+def failure_status(peer, pairs, flags=TO_FULL_FEATURE, **fields):
+    """Return the status of a login that must fail and close the connection."""
     response, data = peer.login(pairs, flags, **fields)
     assert data == b""
     assert not response.flags & TRANSIT
@@ -58,7 +58,7 @@ class TestLoginPhaseStart:
     @pytest.mark.parametrize(
         "pdu", [cls() for opcode, cls in BY_OPCODE.items() if opcode != Opcode.LOGIN_REQUEST]
     )
-    def test_6_3_anything_before_login_ends_the_connection_unanswered(self, pdu):
+    def test_6_3_other_pdu_before_login_closes_the_connection_silently(self, pdu):
         """RFC 7143 6.3: If the first PDU is not a Login Request, the connection is closed without a
         response.
         """
@@ -66,7 +66,7 @@ class TestLoginPhaseStart:
         assert peer.send(pdu) == []
         assert peer.closed
 
-    def test_6_3_another_pdu_during_login_is_refused(self):
+    def test_6_3_other_pdu_during_login_is_rejected(self):
         """RFC 7143 6.3: Another PDU during the login gets a Login Response "invalid during login",
         and the connection is closed.
         """
@@ -78,33 +78,33 @@ class TestLoginPhaseStart:
         assert peer.closed
 
     @pytest.mark.parametrize("missing", ["InitiatorName", "TargetName"])
-    def test_6_3_1_the_first_request_names_both_ends(self, missing):
+    def test_6_3_1_first_request_must_name_the_initiator_and_the_target(self, missing):
         """RFC 7143 6.3.1: The first request identifies the initiator and, in a normal session, the
         target.
         """
         pairs = [pair for pair in names() if pair[0] != missing]
-        assert refused(EnginePeer(), pairs) == LoginStatus.MISSING_PARAMETER
+        assert failure_status(EnginePeer(), pairs) == LoginStatus.MISSING_PARAMETER
 
-    def test_6_3_1_a_session_is_normal_unless_it_says_otherwise(self):
+    def test_6_3_1_session_type_defaults_to_normal(self):
         target = Target()
         peer = EnginePeer(target)
         peer.login([pair for pair in names() if pair[0] != "SessionType"])
         assert target.connection.login_result is not None
         assert not target.connection.login_result.discovery
 
-    def test_11_13_5_unknown_target(self):
+    def test_11_13_5_unknown_target_fails_the_login(self):
         """RFC 7143 11.13.5: A Login Response with a status class other than 0 closes the
         connection.
         """
         pairs = names(target_name="iqn.2026-11.lab.example:nothing")
-        assert refused(EnginePeer(), pairs) == LoginStatus.NOT_FOUND
+        assert failure_status(EnginePeer(), pairs) == LoginStatus.NOT_FOUND
 
 
 ELSEWHERE = "[2001:db8::1]:3260"
 
 
 def held_login(flags=TO_OPERATIONAL, **policy):
-    """A login that waits until the server knows which server has the target."""
+    """Return a login that is held until the server knows which gateway owns the target."""
     peer = EnginePeer(Target(Policy(held=True, **policy)))
     request = LoginRequest(flags=flags, isid=ISID, itt=7, cmd_sn=1)
     assert peer.send(request, encode_pairs(names())) == []
@@ -112,7 +112,7 @@ def held_login(flags=TO_OPERATIONAL, **policy):
     return peer
 
 
-def answer_to(peer):
+def pending_response(peer):
     ((response, data),) = decode_stream(peer.target.sent())
     assert isinstance(response, LoginResponse)
     return response, dict(decode_pairs(data))
@@ -120,14 +120,14 @@ def answer_to(peer):
 
 class TestRedirection:
     @pytest.mark.parametrize("credentials", [None, Credentials("host", b"a secret of some length")])
-    def test_11_13_5_a_target_that_has_moved(self, credentials):
+    def test_11_13_5_moved_target_redirects_the_login(self, credentials):
         """RFC 7143 11.13.5: "Target moved temporarily" contains the new address. It may precede
         authentication, and ends the login.
         """
         peer = held_login(credentials=credentials)
         failed = peer.target.connection.refuse_session(TargetMoved(ELSEWHERE))
         assert (failed.initiator_name, failed.target_name) == (INITIATOR_NAME, TARGET_NAME)
-        response, keys = answer_to(peer)
+        response, keys = pending_response(peer)
         assert response.status == 0x0101
         assert (response.flags & TRANSIT, response.itt, response.isid) == (0, 7, ISID)
         assert keys.keys() == {"TargetAddress"}
@@ -137,12 +137,12 @@ class TestRedirection:
         """RFC 7143 13.8: In a redirection, TargetAddress has no portal group tag."""
         peer = held_login()
         peer.target.connection.refuse_session(TargetMoved(ELSEWHERE))
-        assert answer_to(peer)[1] == {"TargetAddress": ELSEWHERE}
+        assert pending_response(peer)[1] == {"TargetAddress": ELSEWHERE}
 
     @pytest.mark.parametrize("status", [LoginStatus.AUTHORIZATION_FAILURE, LoginStatus.NOT_FOUND])
-    def test_who_is_not_admitted_learns_no_address(self, status):
+    def test_denied_initiator_is_not_redirected(self, status):
         peer = EnginePeer(Target(Policy(held=True, refusals={INITIATOR_NAME: status})))
-        assert refused(peer, names()) == status
+        assert failure_status(peer, names()) == status
 
     def test_a_discovery_is_not_held(self):
         EnginePeer(Target(Policy(held=True))).login(DISCOVERY_NAMES)
@@ -150,26 +150,26 @@ class TestRedirection:
     def test_a_login_continues_after_it_was_held(self):
         peer = held_login(portal_group_tag=7)
         assert peer.target.connection.resume_login() is None
-        response, keys = answer_to(peer)
+        response, keys = pending_response(peer)
         assert (response.status, response.flags) == (0, transit(0, 1))
         assert keys["TargetPortalGroupTag"] == "7"
         response, _ = peer.login(flags=transit(1, 3), itt=7)
         assert (response.status, response.tsih) == (0, TSIH)
 
-    def test_a_login_of_one_request_is_held_once(self):
+    def test_single_request_login_completes_after_it_is_resumed(self):
         peer = held_login(transit(1, 3))
         event = peer.target.connection.resume_login()
         assert isinstance(event, SessionRequested)
         peer.target.connection.accept_session(TSIH, TargetSession(event.login_result.parameters))
-        assert answer_to(peer)[0].tsih == TSIH
+        assert pending_response(peer)[0].tsih == TSIH
 
-    def test_the_terms_may_change_while_a_login_is_held(self):
+    def test_access_is_checked_again_when_a_held_login_resumes(self):
         peer = held_login(refusals=(refusals := {}))
         refusals[INITIATOR_NAME] = LoginStatus.AUTHORIZATION_FAILURE
         assert isinstance(peer.target.connection.resume_login(), LoginFailed)
-        assert answer_to(peer)[0].status == LoginStatus.AUTHORIZATION_FAILURE
+        assert pending_response(peer)[0].status == LoginStatus.AUTHORIZATION_FAILURE
 
-    def test_a_held_login_must_wait(self):
+    def test_request_during_a_held_login_fails_it(self):
         peer = held_login()
         response, _ = peer.login(flags=transit(0, 1), itt=7)
         assert response.status == LoginStatus.INITIATOR_ERROR
@@ -180,41 +180,44 @@ class TestStages:
     @pytest.mark.parametrize(
         ("current", "following"), [(0, 0), (1, 0), (1, 1), (0, 2), (1, 2), (2, 3), (3, 3), (2, 1)]
     )
-    def test_11_12_3_illegal_transitions(self, current, following):
+    def test_11_12_3_illegal_transitions_are_rejected(self, current, following):
         """RFC 7143 11.12.3: The only legal stage transitions are 0 to 1, 0 to 3 and 1 to 3."""
-        assert refused(EnginePeer(), names(), transit(current, following)) == 0x0200
+        assert failure_status(EnginePeer(), names(), transit(current, following)) == 0x0200
 
-    def test_6_3_a_stage_cannot_be_left_backwards(self):
+    def test_6_3_login_cannot_return_to_an_earlier_stage(self):
         """RFC 7143 6.3: A login never returns to an earlier stage."""
         peer = EnginePeer()
         peer.login(names(), transit(0, 1))
-        assert refused(peer, [], transit(0, 3)) == LoginStatus.INITIATOR_ERROR
+        assert failure_status(peer, [], transit(0, 3)) == LoginStatus.INITIATOR_ERROR
 
-    def test_11_13_6_no_transit_that_was_not_asked_for(self):
+    def test_11_13_6_t_bit_is_set_only_in_response_to_the_t_bit(self):
         """RFC 7143 11.13.6: A Login Response has the T bit only if the request has it."""
         peer = EnginePeer()
         for pairs in (names(), []):
             response, _ = peer.login(pairs, SECURITY_ONLY)
             assert response.flags == SECURITY_ONLY
 
-    def test_6_3_2_the_target_stays_until_authentication_is_over(self):
+    def test_6_3_2_security_stage_continues_until_authentication_succeeds(self):
         """RFC 7143 6.3.2: The security stage ends only after successful authentication."""
         peer = EnginePeer(Target(SECURE))
-        answer = peer.login([*names(), ("AuthMethod", "CHAP")], transit(0, 1))
-        assert not answer[0].flags & TRANSIT
-        assert keys_of(answer)["AuthMethod"] == "CHAP"
+        reply = peer.login([*names(), ("AuthMethod", "CHAP")], transit(0, 1))
+        assert not reply[0].flags & TRANSIT
+        assert keys_of(reply)["AuthMethod"] == "CHAP"
 
-    def test_6_3_security_stage_skipped_where_it_is_required(self):
+    def test_6_3_skipping_required_authentication_fails_the_login(self):
         """RFC 7143 6.3.2: A login that skips the required authentication is rejected."""
-        assert refused(EnginePeer(Target(SECURE)), names()) == LoginStatus.AUTHENTICATION_FAILURE
+        assert (
+            failure_status(EnginePeer(Target(SECURE)), names())
+            == LoginStatus.AUTHENTICATION_FAILURE
+        )
 
-    def test_6_3_3_operational_keys_are_not_settled_in_the_security_stage(self):
+    def test_6_3_3_operational_keys_are_not_negotiated_in_the_security_stage(self):
         """RFC 7143 6.3.3: Operational keys are negotiated in the operational stage."""
         peer = EnginePeer(Target(SECURE))
-        answer = peer.login([*names(), ("HeaderDigest", "CRC32C")], SECURITY_ONLY)
-        assert keys_of(answer).get("HeaderDigest") in (None, "Reject")
+        reply = peer.login([*names(), ("HeaderDigest", "CRC32C")], SECURITY_ONLY)
+        assert keys_of(reply).get("HeaderDigest") in (None, "Reject")
 
-    def test_7_12_a_login_that_never_ends_is_ended(self):
+    def test_7_12_endless_login_is_terminated(self):
         """RFC 7143 7.12: A failed or endless negotiation ends the login with an initiator error."""
         peer = EnginePeer()
         peer.login(names(), OPERATIONAL_ONLY)
@@ -228,7 +231,7 @@ class TestStages:
 
 class TestLoginHeader:
     @pytest.mark.parametrize("version_min", [1, 255])
-    def test_11_12_4_no_common_version(self, version_min):
+    def test_11_12_4_login_without_a_common_version_is_rejected(self, version_min):
         """RFC 7143 11.12.4: A login without a common version is rejected. The response contains the
         lowest supported version.
         """
@@ -254,11 +257,11 @@ class TestLoginHeader:
         assert (response.isid, response.itt) == (ISID, 0x11223344)
 
     @pytest.mark.parametrize("change", [{"isid": bytes(6)}, {"tsih": 7}, {"cid": 9}])
-    def test_6_3_the_identity_of_a_login_does_not_change(self, change):
+    def test_6_3_changed_isid_tsih_or_cid_fails_the_login(self, change):
         """RFC 7143 11.12.5: ISID, TSIH and CID stay the same during a login."""
         peer = EnginePeer()
         peer.login(names(), transit(0, 1))
-        assert refused(peer, [], transit(1, 3), **change) == LoginStatus.INITIATOR_ERROR
+        assert failure_status(peer, [], transit(1, 3), **change) == LoginStatus.INITIATOR_ERROR
 
     def test_11_13_a_task_tag_that_changes_during_the_login_is_echoed(self):
         """iSCSIConsole uses a new tag for each request."""
@@ -273,7 +276,7 @@ class TestLoginHeader:
         response, _ = EnginePeer().login(names(), exp_stat_sn=expected)
         assert response.stat_sn == expected
 
-    def test_11_12_8_numbering_begins_where_the_initiator_says(self):
+    def test_11_12_8_login_sets_the_initial_cmd_sn(self):
         """RFC 7143 11.12.8: The CmdSN of the leading login is the session's initial CmdSN."""
         peer = EnginePeer()
         peer.cmd_sn = 0xFFFFFFFF
@@ -295,7 +298,7 @@ class TestLoginHeader:
 
 
 class TestTextOverManyPdus:
-    def test_11_12_2_a_request_in_parts_gets_empty_answers(self):
+    def test_11_12_2_continued_request_gets_empty_responses(self):
         """RFC 7143 11.12.2: A Login Request with the C bit gets an empty response."""
         peer = EnginePeer()
         text = encode_pairs([*names(), ("HeaderDigest", "None")])
@@ -313,32 +316,33 @@ class TestTextOverManyPdus:
 
     def test_11_12_1_t_and_c_exclude_each_other(self):
         """RFC 7143 11.12.1: A Login Request must not have both the T bit and the C bit."""
-        assert refused(EnginePeer(), names(), transit(1, 3) | CONTINUE) == 0x0200
+        assert failure_status(EnginePeer(), names(), transit(1, 3) | CONTINUE) == 0x0200
 
-    def test_11_13_7_a_long_answer_comes_in_parts(self):
+    def test_11_13_7_long_response_is_split(self):
         """RFC 7143 11.13.7: A long response is split. All parts but the last have the C bit."""
         peer = EnginePeer()
         offers = [(f"X-example.lab.continued.{n}", "1") for n in range(240)]
         text = encode_pairs([*names(), *offers[:120]]), encode_pairs(offers[120:])
-        answer = peer.send(
+        reply = peer.send(
             LoginRequest(flags=CONTINUE | OPERATIONAL_ONLY, isid=ISID, cmd_sn=1), text[0]
         )[0]
-        assert answer[1] == b""
-        answer = peer.send(LoginRequest(flags=transit(1, 3), isid=ISID, cmd_sn=1), text[1])[0]
-        collected = answer[1]
-        while answer[0].flags & CONTINUE:
-            assert not answer[0].flags & TRANSIT
-            assert len(answer[1]) <= 8192
-            answer = peer.login([], transit(1, 3))
-            collected += answer[1]
-        assert answer[0].flags == transit(1, 3)
+        assert reply[1] == b""
+        reply = peer.send(LoginRequest(flags=transit(1, 3), isid=ISID, cmd_sn=1), text[1])[0]
+        collected = reply[1]
+        while reply[0].flags & CONTINUE:
+            assert not reply[0].flags & TRANSIT
+            assert len(reply[1]) <= 8192
+            reply = peer.login([], transit(1, 3))
+            collected += reply[1]
+        assert reply[0].flags == transit(1, 3)
         assert sum(value == "NotUnderstood" for _, value in decode_pairs(collected)) == 240
 
-    def test_6_1_a_pair_is_not_cut_short(self):
-        """RFC 7143 6.1: Each key=value pair ends with a NUL. The C bit says that the text continues
-        in the next PDU.
-        """
-        assert refused(EnginePeer(), [*names(), ("-NotAKey", "1")]) == LoginStatus.INITIATOR_ERROR
+    def test_6_1_invalid_key_name_fails_the_login(self):
+        """RFC 7143 6.1: A key name that violates the text format fails the login."""
+        assert (
+            failure_status(EnginePeer(), [*names(), ("-NotAKey", "1")])
+            == LoginStatus.INITIATOR_ERROR
+        )
 
 
 class TestNegotiation:
@@ -352,7 +356,7 @@ class TestNegotiation:
         error.
         """
         pairs = [*names(), ("MaxBurstLength", "65536"), ("MaxBurstLength", "65536")]
-        assert refused(EnginePeer(), pairs) == LoginStatus.INITIATOR_ERROR
+        assert failure_status(EnginePeer(), pairs) == LoginStatus.INITIATOR_ERROR
 
     @pytest.mark.parametrize(
         ("key", "value"),
@@ -369,7 +373,7 @@ class TestNegotiation:
             ("HeaderDigest", "CRC64"),
         ],
     )
-    def test_6_2_what_is_not_admissible_is_rejected(self, key, value):
+    def test_6_2_inadmissible_value_is_rejected(self, key, value):
         """RFC 7143 6.2: A value that is not allowed gets the response Reject."""
         assert keys_of(EnginePeer().login([*names(), (key, value)]))[key] == "Reject"
 
@@ -386,12 +390,12 @@ class TestNegotiation:
         assert "InitiatorAlias" not in keys
         assert keys["MaxRecvDataSegmentLength"] == str(Limits().max_recv_data_segment_length)
 
-    def test_6_2_2_hexadecimal_numbers(self):
+    def test_6_2_2_hexadecimal_numbers_are_accepted(self):
         """RFC 7143 6.1: Numbers may be decimal or hexadecimal."""
         keys = keys_of(EnginePeer().login([*names(), ("MaxBurstLength", "0x10000")]))
         assert keys["MaxBurstLength"] == "65536"
 
-    def test_4_2_7_1_names_compare_without_case(self):
+    def test_4_2_7_1_names_are_case_insensitive(self):
         """RFC 7143 4.2.7.1: iSCSI names are compared in their normalized form."""
         target = Target()
         EnginePeer(target).login(names(TARGET_NAME.upper(), INITIATOR_NAME.upper()))

@@ -18,7 +18,7 @@ OTHER_ISID = bytes.fromhex("400001370001")
 
 @dataclass
 class Device:
-    """What a session tells of its nexus."""
+    """A target device that records which nexuses are attached and lost."""
 
     attached: list[Nexus] = field(default_factory=list)
     lost: list[Nexus] = field(default_factory=list)
@@ -30,7 +30,7 @@ class Device:
         return nexus in self.attached and nexus not in self.lost
 
     def abort_tasks(self, nexus, luns):
-        """Nothing is ever under way here."""
+        """Do nothing, because these tests run no tasks."""
 
     def detach(self, nexus, *, lost):
         assert lost
@@ -55,14 +55,14 @@ class Server:
     device: Device = field(default_factory=Device)
 
     def __post_init__(self):
-        service = open_service(TARGET_NAME, OTHER_TARGET)
-        service.devices = dict.fromkeys(service.devices, self.device)
-        self.registry = SessionRegistry(service)
+        running = open_service(TARGET_NAME, OTHER_TARGET)
+        running.devices = dict.fromkeys(running.devices, self.device)
+        self.registry = SessionRegistry(running)
 
     def log_in(
         self, isid=ISID, tsih=0, cid=0, *, target=TARGET_NAME, initiator=INITIATOR_NAME, group=1
     ):
-        """A connection whose login came as far as its session."""
+        """Return a connection whose login has opened a session."""
         connection = Connection(self.registry)
         login_result = LoginResult(
             initiator, isid, tsih, cid, LoginOptions(target, Limits(), group), Parameters()
@@ -76,7 +76,7 @@ def tsih_of(connection):
     return connection.session.tsih
 
 
-def refusal(server, isid, tsih, cid):
+def failure_status(server, isid, tsih, cid):
     with pytest.raises(LoginError) as raised:
         server.log_in(isid, tsih, cid)
     return raised.value.status
@@ -93,16 +93,16 @@ def test_6_3_1_a_new_isid_without_tsih_opens_a_session():
 
 
 @pytest.mark.parametrize("isid", [ISID, OTHER_ISID])
-def test_6_3_1_a_tsih_that_is_not_the_isids(isid):
+def test_6_3_1_tsih_that_does_not_match_the_isid_is_rejected(isid):
     """RFC 7143 6.3.1: A login with a TSIH that does not belong to the ISID is rejected."""
     server = Server()
     first = server.log_in()
     wrong = tsih_of(first) if isid == OTHER_ISID else tsih_of(first) + 1
-    assert refusal(server, isid, wrong, 0) == LoginStatus.SESSION_DOES_NOT_EXIST
+    assert failure_status(server, isid, wrong, 0) == LoginStatus.SESSION_DOES_NOT_EXIST
     assert not first.closed
 
 
-def test_6_3_5_session_reinstatement():
+def test_6_3_5_session_reinstatement_replaces_the_session_and_its_nexus():
     """RFC 7143 6.3.5: Session reinstatement terminates the old session and its tasks, and opens a
     new session.
 
@@ -119,7 +119,7 @@ def test_6_3_5_session_reinstatement():
     assert list(server.registry.by_tsih) == [tsih_of(second)]
 
 
-def test_6_3_4_connection_reinstatement():
+def test_6_3_4_connection_reinstatement_keeps_the_nexus():
     """RFC 7143 6.3.4: Connection reinstatement terminates the old connection and its tasks. The
     session and its nexus continue.
     """
@@ -132,14 +132,14 @@ def test_6_3_4_connection_reinstatement():
     assert first.session is not None
     assert second.session is not None
     assert second.session.nexus is first.session.nexus
-    assert server.device.lost == [], "the nexus lives on"
+    assert server.device.lost == [], "the nexus survives"
 
 
-def test_6_3_1_a_second_connection_is_one_too_many():
+def test_6_3_1_second_connection_is_rejected():
     """RFC 7143 13.2: A session has at most MaxConnections connections."""
     server = Server()
     first = server.log_in(cid=1)
-    assert refusal(server, ISID, tsih_of(first), 2) == LoginStatus.TOO_MANY_CONNECTIONS
+    assert failure_status(server, ISID, tsih_of(first), 2) == LoginStatus.TOO_MANY_CONNECTIONS
     assert not first.closed
 
 

@@ -29,14 +29,14 @@ def logged_in(*keys):
 
 
 def damaged(peer, pdu, data, offset):
-    """A PDU of which one byte changed on its way."""
-    whole = bytearray(frame(pdu, data, b"", **peer.digests))
-    whole[offset] ^= 1
-    return bytes(whole)
+    """Return a framed PDU with one corrupted byte."""
+    stream = bytearray(frame(pdu, data, b"", **peer.digests))
+    stream[offset] ^= 1
+    return bytes(stream)
 
 
-def rejection(peer, answers):
-    pdu, data = answers[0]
+def rejection(peer, responses):
+    pdu, data = responses[0]
     assert isinstance(pdu, Reject)
     assert pdu.itt == 0xFFFFFFFF
     assert len(data) == 48
@@ -54,11 +54,11 @@ class TestDigests:
         assert data == b"odd"
 
     @pytest.mark.parametrize("offset", [1, 20, 47, 48])
-    def test_7_8_a_header_digest_error_ends_the_connection(self, offset):
+    def test_7_8_header_digest_error_closes_the_connection(self, offset):
         """RFC 7143 7.8: A header digest error closes the connection."""
         peer = logged_in(*BOTH_DIGESTS)
-        whole = damaged(peer, NopOut(PING, itt=1, cmd_sn=1), b"", offset)
-        assert peer.send_bytes(whole) == []
+        stream = damaged(peer, NopOut(PING, itt=1, cmd_sn=1), b"", offset)
+        assert peer.send_bytes(stream) == []
         assert peer.closed
         assert isinstance(peer.target.events[-1], ConnectionFailed)
 
@@ -70,24 +70,24 @@ class TestDigests:
         """
         peer = logged_in(*BOTH_DIGESTS)
         pdu = NopOut(PING, itt=1, cmd_sn=1)
-        answers = peer.send_bytes(damaged(peer, pdu, data, 48 + 4))
-        reject, header = rejection(peer, answers)
-        assert len(answers) == 1
+        responses = peer.send_bytes(damaged(peer, pdu, data, 48 + 4))
+        reject, header = rejection(peer, responses)
+        assert len(responses) == 1
         assert reject.reason == RejectReason.DATA_DIGEST_ERROR
         assert header == pdu.pack()
         assert not peer.closed
 
-    def test_7_8_damaged_data_out_ends_the_task_once_all_of_it_came(self):
+    def test_7_8_data_digest_error_fails_the_task_after_its_last_data_out(self):
         """RFC 7143 7.8: A write with a data digest error ends with CHECK CONDITION "protocol
         service CRC error", after its remaining data has arrived.
         """
         peer = logged_in(*BOTH_DIGESTS)
         ((r2t, _),) = peer.request(ScsiCommand(0x01, 0xA1, 0, 0, 1, 1024, cdb=WRITE_CDB))
         first = DataOut(flags=0, itt=1, ttt=r2t.ttt)
-        answers = peer.send_bytes(damaged(peer, first, bytes(512), 60))
-        reject, _ = rejection(peer, answers)
+        responses = peer.send_bytes(damaged(peer, first, bytes(512), 60))
+        reject, _ = rejection(peer, responses)
         assert reject.reason == RejectReason.DATA_DIGEST_ERROR
-        assert len(answers) == 1, "the rest of the sequence is still on its way"
+        assert len(responses) == 1, "the rest of the sequence is still on its way"
         second = DataOut(flags=0x80, itt=1, ttt=r2t.ttt, data_sn=1, buffer_offset=512)
         ((response, sense),) = peer.send(second, bytes(512))
         assert isinstance(response, ScsiResponse)
@@ -97,19 +97,19 @@ class TestDigests:
 
 
 class TestFormatErrors:
-    def test_7_7_a_segment_above_what_was_declared(self):
+    def test_7_7_oversized_segment_closes_the_connection(self):
         """RFC 7143 7.7: A format error closes the connection."""
         peer = logged_in()
         pdu = NopOut(PING, lengths=262145, itt=1)
         assert peer.send_bytes(pdu.pack()) == []
         assert peer.closed
 
-    def test_7_7_a_login_segment_above_8192(self):
+    def test_7_7_login_segment_above_8192_closes_the_connection(self):
         peer = EnginePeer()
         assert peer.send_bytes(LoginRequest(lengths=8193).pack()) == []
         assert peer.closed
 
-    def test_11_2_2_an_ahs_outside_its_header(self):
+    def test_11_2_2_ahs_that_overruns_its_header_closes_the_connection(self):
         peer = logged_in()
         pdu = ScsiCommand(0x01, 0x81, itt=1, cmd_sn=1)
         peer.send(pdu, ahs=b"\x00\x40\x01\x00")
@@ -118,7 +118,7 @@ class TestFormatErrors:
 
 class TestReject:
     @pytest.mark.parametrize("opcode", [0x07, 0x1C, 0x20, 0x21, 0x25, 0x31, 0x3F])
-    def test_11_17_1_opcodes_that_no_initiator_sends(self, opcode):
+    def test_11_17_1_non_initiator_opcodes_are_rejected(self, opcode):
         """RFC 7143 11.2.1.2: Opcodes that an initiator must not send are rejected."""
         peer = logged_in()
         pdu = NopOut(opcode, itt=1)
@@ -126,7 +126,7 @@ class TestReject:
         assert reject.reason in (RejectReason.COMMAND_NOT_SUPPORTED, RejectReason.PROTOCOL_ERROR)
         assert header == pdu.pack()
 
-    def test_11_17_1_a_task_tag_that_is_in_use(self):
+    def test_11_17_1_task_tag_in_use_is_rejected(self):
         """RFC 7143 11.17.1: A command with a task tag that is in use is rejected with "task in
         progress".
         """
@@ -134,11 +134,11 @@ class TestReject:
         peer = EnginePeer(target)
         peer.log_in()
         peer.request(ScsiCommand(0x01, 0xA1, 0, 0, 1, 1024, cdb=WRITE_CDB))
-        answers = peer.request(ScsiCommand(0x01, 0x81, itt=1))
-        reject, _ = rejection(peer, answers)
+        responses = peer.request(ScsiCommand(0x01, 0x81, itt=1))
+        reject, _ = rejection(peer, responses)
         assert reject.reason == RejectReason.TASK_IN_PROGRESS
 
-    def test_7_3_a_rejected_request_was_not_received(self):
+    def test_7_3_rejected_request_does_not_consume_its_cmd_sn(self):
         """RFC 7143 7.3: The CmdSN of a rejected non-immediate request counts as not received."""
         peer = logged_in()
         reject, _ = rejection(peer, peer.request(TextRequest(itt=1, ttt=0x1234)))
@@ -152,8 +152,8 @@ class TestReject:
         and changes nothing else.
         """
         peer = logged_in()
-        answers = peer.send(LoginRequest())
-        assert [type(pdu) for pdu, _ in answers] == [Reject]
+        responses = peer.send(LoginRequest())
+        assert [type(pdu) for pdu, _ in responses] == [Reject]
 
 
 class TestSequenceErrors:
@@ -171,7 +171,7 @@ class TestSequenceErrors:
             {"flags": 0, "length": 1024},
         ],
     )
-    def test_7_9_data_out_that_breaks_its_sequence_ends_the_session(self, change):
+    def test_7_9_data_out_that_breaks_its_sequence_closes_the_session(self, change):
         """RFC 7143 7.9: An unexpected Data-Out PDU closes the session (error recovery level 0)."""
         peer = logged_in()
         fields = dict(change)
@@ -183,7 +183,7 @@ class TestSequenceErrors:
         assert isinstance(peer.target.events[-1], ConnectionFailed)
         assert not any(peer.target.disk.content[:1024])
 
-    def test_7_9_a_gap_in_data_sn_ends_the_task_once_all_of_it_came(self):
+    def test_7_9_data_sn_gap_fails_the_task_after_its_last_data_out(self):
         """RFC 7143 7.9: A gap in DataSN indicates a lost PDU, and terminates the task."""
         peer = logged_in()
         ttt = self.r2t(peer)
@@ -197,9 +197,9 @@ class TestSequenceErrors:
 
 
 class TestEarlyStatus:
-    """Section 11.4.2: no status while data is still to come."""
+    """Section 11.4.2: no status is sent while data is outstanding."""
 
-    def test_11_4_2_a_refused_write_waits_for_its_unsolicited_data(self):
+    def test_11_4_2_rejected_write_waits_for_its_unsolicited_data(self):
         """RFC 7143 11.4.2: The status of a write is deferred while the initiator is still sending
         its data.
         """
@@ -212,13 +212,13 @@ class TestEarlyStatus:
         assert isinstance(response, ScsiResponse)
         assert response.status == 2
 
-    def test_11_4_2_its_tag_is_in_use_until_then(self):
+    def test_11_4_2_tag_stays_in_use_while_the_status_is_deferred(self):
         peer = logged_in(("InitialR2T", "No"))
         assert peer.request(ScsiCommand(0x01, 0x21, 0, 0, 1, 1024, cdb=b"\xff" * 16)) == []
         reject, _ = rejection(peer, peer.request(ScsiCommand(0x01, 0x81, itt=1)))
         assert reject.reason == RejectReason.TASK_IN_PROGRESS
 
-    def test_11_4_2_a_write_that_takes_less_is_answered_after_all_came(self):
+    def test_11_4_2_write_with_excess_data_completes_after_all_of_it_arrives(self):
         peer = logged_in(("InitialR2T", "No"))
         cdb = write_10(0, 1).ljust(16, b"\0")
         assert peer.request(ScsiCommand(0x01, 0x21, 0, 0, 1, 1024, cdb=cdb)) == []

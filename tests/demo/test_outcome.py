@@ -1,4 +1,4 @@
-"""The summary of a play."""
+"""The summary of a simulation."""
 
 from dataclasses import replace
 from typing import get_args
@@ -22,7 +22,7 @@ TAKEOVER = Takeover(
 
 
 @pytest.mark.parametrize("arrived", [True, False])
-def test_a_takeover(arrived):
+def test_summary_of_a_takeover_shows_the_gap_and_its_phases(arrived):
     takeover = replace(TAKEOVER, first_record=17 if arrived else 16)
     lines = summary(Outcome([takeover], 32))
     assert f"3.25 s between record 15 of node A and record {17 if arrived else 16}" in lines[0]
@@ -32,7 +32,7 @@ def test_a_takeover(arrived):
     assert max(map(len, lines)) <= 80
 
 
-def test_an_owner_that_keeps_the_disk():
+def test_summary_lists_incidents_in_which_the_owner_kept_the_disk():
     kept: list[Takeover | Kept] = [Kept(type, "B", "A") for type in get_args(IncidentType)]
     assert summary(Outcome(kept, 9)) == [
         "Node A lost power. Node B continued writing.",

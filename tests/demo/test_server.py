@@ -31,7 +31,7 @@ async def test_only_errors_are_collected(tmp_path, caplog):
     assert (LOGGER.handlers, LOGGER.propagate) == before
 
 
-async def test_a_server_that_cannot_start(tmp_path):
+async def test_failed_start_restores_the_logger(tmp_path):
     before = LOGGER.handlers[:], LOGGER.propagate
     (tmp_path / "quorum.img").mkdir()
     with pytest.raises(StartError):

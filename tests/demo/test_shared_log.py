@@ -1,4 +1,4 @@
-"""Whole records can be read back, and anything else is not a record."""
+"""Complete records can be decoded, and nothing else can."""
 
 import pytest
 from hypothesis import given
@@ -22,7 +22,7 @@ def test_a_wrong_byte_makes_a_record_invalid(position, change):
     assert Record.decode(bytes(block)) is None
 
 
-def test_a_torn_block_is_none():
+def test_torn_block_is_not_a_record():
     first, second = (Record(number, "A").encode(512) for number in (1, 2))
     assert Record.decode(first[:256] + second[256:]) is None
 

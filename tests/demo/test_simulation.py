@@ -1,4 +1,4 @@
-"""The play on a good server, and on servers with a fault, which it must notice."""
+"""The simulation against a correct server, and against faulty servers that it must detect."""
 
 import asyncio
 from collections.abc import Callable
@@ -23,12 +23,12 @@ POWER_OF_B = Incident("power", "B", 1.0)
 NETWORK = Incident("network", "A", 1.0)
 SLOW = Incident("slow", "A", 1.0)
 ENDLESS = replace(FAST, together_s=60.0)  # until something fails
-# The owner has time to answer, and the challenger to be refused, also on a busy machine.
+# Gives the owner time to respond and to preempt the challenger, even on a busy machine.
 PATIENT = replace(FAST, challenge_s=0.5, alone_s=0.5)
 
 
-class Played:
-    """A play on a running server. `at` runs a function when an event is told."""
+class Scenario:
+    """A simulation on a running server. `at` registers a hook for an event."""
 
     def __init__(self, server):
         self.events: list[Event] = []
@@ -38,12 +38,12 @@ class Played:
         self.prepare(POWER_OF_A)
 
     def prepare(self, *incidents, timing=FAST):
-        self.play = self._server.simulation(incidents, timing, self._on_event)
-        self.a, self.b = self.play.nodes.values()
+        self.simulation = self._server.simulation(incidents, timing, self._on_event)
+        self.a, self.b = self.simulation.nodes.values()
 
     async def run(self, *incidents, timing=FAST):
         self.prepare(*incidents, timing=timing)
-        return await self.play.run()
+        return await self.simulation.run()
 
     def at(self, type, who, hook):
         self._hooks[type, who] = hook
@@ -54,8 +54,8 @@ class Played:
             hook()
 
     @property
-    def told(self):
-        """What was told, without the records."""
+    def transcript(self):
+        """The event lines, without the records."""
         return [f"{e.node} {e.text}" for e in self.events if e.type != "record"]
 
     def put(self, lba, block):
@@ -63,7 +63,7 @@ class Played:
         assert self.unit.store.write_now(lba * BLOCK, [block])
 
     def forget(self, node=None):
-        """Let the server forget the registration of a node, or the reservation."""
+        """Remove a node's registration, or else the reservation, from the server."""
         known = self.unit.reservations
         state = replace(known, reservation=None)
         if node is not None:
@@ -72,35 +72,37 @@ class Played:
         self.unit._reservations = state
         self.unit._update_unrestricted()
 
-    async def fails(self, complaint):
-        with pytest.raises(DemoFailed, match=complaint):
-            await self.play.run()
+    async def fails(self, message):
+        with pytest.raises(DemoFailed, match=message):
+            await self.simulation.run()
         assert self.a.session.closed
         assert self.b.session.closed
 
 
 @pytest.fixture
-async def played(tmp_path):
+async def scenario(tmp_path):
     async with demo_server(tmp_path) as server:
-        played = Played(server)
-        yield played
-        await played.play.close()
+        scenario = Scenario(server)
+        yield scenario
+        await scenario.simulation.close()
 
 
 class TestIncidents:
-    async def test_the_owner_loses_its_power(self, played):
-        outcome = await played.run(POWER_OF_A)
+    async def test_other_node_takes_over_when_the_owner_loses_power(self, scenario):
+        outcome = await scenario.run(POWER_OF_A)
         (takeover,) = outcome.results
         assert isinstance(takeover, Takeover)
         assert (takeover.old, takeover.new, takeover.unfinished) == ("A", "B", True)
         assert takeover.first_record - takeover.last_record in (1, 2)
         assert takeover.challenge_s >= FAST.challenge_s
         assert min(takeover.noticed_s, takeover.target_s) > 0
-        records = [int(event.disk) for event in played.events if event.type == "record"]
-        gone = set(range(takeover.last_record + 1, takeover.first_record))  # never acknowledged
-        assert records == sorted(set(range(1, outcome.last_record + 1)) - gone)
-        assert [event.at_s for event in played.events] == sorted(e.at_s for e in played.events)
-        beginnings = [
+        records = [int(event.disk) for event in scenario.events if event.type == "record"]
+        unacknowledged = set(
+            range(takeover.last_record + 1, takeover.first_record)
+        )  # never acknowledged
+        assert records == sorted(set(range(1, outcome.last_record + 1)) - unacknowledged)
+        assert [event.at_s for event in scenario.events] == sorted(e.at_s for e in scenario.events)
+        prefixes = [
             "A logs in",
             "B logs in",
             "A registers key 000000414D736674",
@@ -117,117 +119,116 @@ class TestIncidents:
             "A registers key 000000414D736674",
             "A reads all",
         ]
-        assert len(played.told) == len(beginnings)
-        for line, beginning in zip(played.told, beginnings, strict=True):
-            assert line.startswith(beginning)
-        assert set(played.unit.reservations.registrations.values()) == {
-            played.a.key,
-            played.b.key,
+        assert len(scenario.transcript) == len(prefixes)
+        for line, prefix in zip(scenario.transcript, prefixes, strict=True):
+            assert line.startswith(prefix)
+        assert set(scenario.unit.reservations.registrations.values()) == {
+            scenario.a.key,
+            scenario.b.key,
         }
 
-    async def test_the_other_node_loses_its_power(self, played):
-        outcome = await played.run(POWER_OF_B)
+    async def test_owner_keeps_the_disk_when_the_other_node_loses_power(self, scenario):
+        outcome = await scenario.run(POWER_OF_B)
         assert outcome.results == [Kept("power", "A", "B")]
-        assert played.told[5:-1] == ["B LOSES POWER", "B reconnects as the same nexus"]
+        assert scenario.transcript[5:-1] == ["B LOSES POWER", "B reconnects as the same nexus"]
 
     @pytest.mark.slow
-    async def test_the_network_is_cut(self, played):
-        """Both nodes reach the disk. The owner defends it, and the challenger loses."""
-        outcome = await played.run(NETWORK, timing=PATIENT)
+    async def test_owner_defends_the_disk_during_a_network_partition(self, scenario):
+        outcome = await scenario.run(NETWORK, timing=PATIENT)
         assert outcome.results == [Kept("network", "A", "B")]
-        told = [line.partition(":")[0] for line in played.told[5:-1]]
-        assert told == [
+        transcript = [line.partition(":")[0] for line in scenario.transcript[5:-1]]
+        assert transcript == [
             "A NETWORK DOWN",
             "B misses 2 heartbeats from A",
             "B challenges, waits 0.5 s",
             "A preempts the challenger",
             "B is preempted",
-            f"B {[e for e in played.events if e.type == 'refused'][1].text.split(':')[0]}",
+            f"B {[e for e in scenario.events if e.type == 'refused'][1].text.split(':')[0]}",
             "A can reach B again",
             "B registers key 000000424D736674",
         ]
 
-    async def test_the_disk_is_slow(self, played):
+    async def test_owner_keeps_a_slow_disk(self, scenario):
         slow: list[int] = []
-        played.at("power", "A", lambda: slow.append(played._server.app.faults.count))
-        outcome = await played.run(SLOW)
+        scenario.at("power", "A", lambda: slow.append(scenario._server.app.faults.count))
+        outcome = await scenario.run(SLOW)
         assert outcome.results == [Kept("slow", "A", "B")]
-        assert (slow, played._server.app.faults.count) == ([1], 0)
+        assert (slow, scenario._server.app.faults.count) == ([1], 0)
 
-    async def test_an_owner_that_does_not_defend_the_disk(self, played, monkeypatch):
-        """It lives and writes. The disk refuses it, and it becomes the other node."""
+    async def test_owner_that_does_not_defend_the_disk_loses_it(self, scenario, monkeypatch):
+        """It keeps writing, gets a reservation conflict, and rejoins as the standby."""
 
-        async def nothing(self):
-            """Do not look for challengers."""
+        async def do_nothing(self):
+            """Ignore challengers."""
 
-        monkeypatch.setattr(Node, "_renew", nothing)
-        outcome = await played.run(NETWORK, POWER_OF_B)
+        monkeypatch.setattr(Node, "_renew", do_nothing)
+        outcome = await scenario.run(NETWORK, POWER_OF_B)
         first, second = outcome.results
         assert isinstance(first, Takeover)
         assert isinstance(second, Takeover)
         assert (first.old, first.new, first.unfinished) == ("A", "B", False)
         assert (second.old, second.new, second.unfinished) == ("B", "A", True)
 
-    async def test_a_button(self, played):
-        """What it breaks comes before what is planned, and only when all is well."""
-        played.prepare(POWER_OF_B, timing=replace(FAST, lead_s=0.5))
-        played.play.press("slow")  # nothing has begun
-        assert not played.play.is_steady
-        played.at("record", "A", lambda: played.play.press("power"))
-        played.at("power", "A", lambda: played.play.press("slow"))
-        outcome = await played.play.run()
+    async def test_button_press_replaces_the_planned_incident(self, scenario):
+        """A press is ignored unless the cluster is in a steady state."""
+        scenario.prepare(POWER_OF_B, timing=replace(FAST, lead_s=0.5))
+        scenario.simulation.press("slow")  # not started yet
+        assert not scenario.simulation.is_steady
+        scenario.at("record", "A", lambda: scenario.simulation.press("power"))
+        scenario.at("power", "A", lambda: scenario.simulation.press("slow"))
+        outcome = await scenario.simulation.run()
         first, second = outcome.results
         assert isinstance(first, Takeover)
         assert isinstance(second, Takeover)
         assert (first.new, second.new) == ("B", "A")
 
 
-async def test_plays_follow_each_other_on_one_disk(played):
-    """The server must not take the new play for a failover."""
+async def test_consecutive_simulations_each_record_one_failover(scenario):
+    """The server must not mistake the start of a new simulation for a failover."""
     for _ in range(2):
-        outcome = await played.run(POWER_OF_A)
+        outcome = await scenario.run(POWER_OF_A)
         assert len(outcome.results) == 1
-    names = [node.session.initiator.name for node in (played.a, played.b)]
-    assert [[one.old, one.new] for one in played.unit.failovers()] == [names] * 2
+    names = [node.session.initiator.name for node in (scenario.a, scenario.b)]
+    assert [[one.old, one.new] for one in scenario.unit.failovers()] == [names] * 2
 
 
-class TestServersThatAreWrong:
-    async def test_reservations_end_with_the_connection(self, played):
-        played.at("power", "A", played.forget)
-        await played.fails("lost the registration or the reservation of node A")
+class TestFaultyServers:
+    async def test_reservation_lost_with_the_connection_is_detected(self, scenario):
+        scenario.at("power", "A", scenario.forget)
+        await scenario.fails("lost the registration or the reservation of node A")
 
-    async def test_a_registration_ends_with_the_connection(self, played, monkeypatch):
+    async def test_registration_lost_with_the_connection_is_detected(self, scenario, monkeypatch):
         async def only_b(self):
-            return 3, [played.b.key]
+            return 3, [scenario.b.key]
 
-        played.at("power", "A", lambda: monkeypatch.setattr(Reservations, "read_keys", only_b))
-        await played.fails("lost the registration or the reservation of node A")
+        scenario.at("power", "A", lambda: monkeypatch.setattr(Reservations, "read_keys", only_b))
+        await scenario.fails("lost the registration or the reservation of node A")
 
-    async def test_clear_does_nothing(self, played, monkeypatch):
-        monkeypatch.setattr(Reservations, "clear", nothing)
-        await played.fails("a node is still registered after CLEAR")
+    async def test_ineffective_clear_is_detected(self, scenario, monkeypatch):
+        monkeypatch.setattr(Reservations, "clear", do_nothing)
+        await scenario.fails("a node is still registered after CLEAR")
 
-    async def test_a_registration_is_not_kept(self, played, monkeypatch):
-        monkeypatch.setattr(Reservations, "register", nothing)
-        await played.fails("the registered keys do not match the keys of the two nodes")
+    async def test_ineffective_register_is_detected(self, scenario, monkeypatch):
+        monkeypatch.setattr(Reservations, "register", do_nothing)
+        await scenario.fails("the registered keys do not match the keys of the two nodes")
 
-    async def test_a_reservation_is_invisible(self, played, monkeypatch):
-        monkeypatch.setattr(Reservations, "read_reservation", nothing)
-        await played.fails("node B does not see the reservation")
+    async def test_invisible_reservation_is_detected(self, scenario, monkeypatch):
+        monkeypatch.setattr(Reservations, "read_reservation", do_nothing)
+        await scenario.fails("node B does not see the reservation")
 
-    async def test_a_challenger_is_preempted_without_an_owner(self, played):
+    async def test_challenger_preempted_without_an_owner_is_detected(self, scenario):
         def arm():
-            played.at("wait", "B", lambda: played.forget(played.b))
+            scenario.at("wait", "B", lambda: scenario.forget(scenario.b))
 
         # The first wait is for heartbeats, the second is the challenge.
-        played.at("wait", "B", arm)
-        await played.fails("node B was preempted, but node A is off")
+        scenario.at("wait", "B", arm)
+        await scenario.fails("node B was preempted, but node A is off")
 
-    async def test_a_preemption_does_nothing(self, played, monkeypatch):
-        monkeypatch.setattr(Reservations, "preempt", nothing)
-        await played.fails("node B is not the only registered node")
+    async def test_ineffective_preempt_is_detected(self, scenario, monkeypatch):
+        monkeypatch.setattr(Reservations, "preempt", do_nothing)
+        await scenario.fails("node B is not the only registered node")
 
-    async def test_a_preemption_gives_no_reservation(self, played, monkeypatch):
+    async def test_preempt_without_a_new_reservation_is_detected(self, scenario, monkeypatch):
         preempt = Reservations.preempt
 
         async def and_release(self, key, victim, kind):
@@ -235,104 +236,104 @@ class TestServersThatAreWrong:
             await self.release(key, kind)
 
         monkeypatch.setattr(Reservations, "preempt", and_release)
-        await played.fails("node B does not hold the reservation")
+        await scenario.fails("node B does not hold the reservation")
 
-    async def test_an_acknowledged_record_is_lost(self, played):
-        played.at("power", "A", lambda: played.put(1, bytes(BLOCK)))
-        await played.fails("record 1 of node A was acknowledged but is missing")
+    async def test_lost_acknowledged_record_is_detected(self, scenario):
+        scenario.at("power", "A", lambda: scenario.put(1, bytes(BLOCK)))
+        await scenario.fails("record 1 of node A was acknowledged but is missing")
 
-    async def test_a_record_is_overwritten(self, played):
+    async def test_overwritten_record_is_detected(self, scenario):
         other = Record(1, "C").encode(BLOCK)
-        played.at("power", "A", lambda: played.put(1, other))
-        await played.fails("node C overwrote record 1 of node A")
+        scenario.at("power", "A", lambda: scenario.put(1, other))
+        await scenario.fails("node C overwrote record 1 of node A")
 
-    async def test_a_record_appears_that_nobody_has_written(self, played):
+    async def test_record_that_no_node_wrote_is_detected(self, scenario):
         def write_two():
-            following = len(played.play.scene.log.writers) + 1
+            following = len(scenario.simulation.scene.log.writers) + 1
             for number in (following, following + 1):
-                played.put(number, Record(number, "A").encode(BLOCK))
+                scenario.put(number, Record(number, "A").encode(BLOCK))
 
-        played.at("power", "A", write_two)
-        await played.fails("is on the disk, but no node wrote it")
+        scenario.at("power", "A", write_two)
+        await scenario.fails("is on the disk, but no node wrote it")
 
-    async def test_the_preempted_node_can_write(self, played, monkeypatch):
-        def open_the_gate():
+    async def test_write_by_the_preempted_node_is_detected(self, scenario, monkeypatch):
+        def allow_everything():
             monkeypatch.setattr(State, "conflicts", lambda *_: False)
 
-        played.at("good", "B", open_the_gate)
-        await played.fails("node A could write without a registration")
+        scenario.at("good", "B", allow_everything)
+        await scenario.fails("node A could write without a registration")
 
-    async def test_a_refused_write_changes_the_disk(self, played, monkeypatch):
+    async def test_rejected_write_that_changes_the_disk_is_detected(self, scenario, monkeypatch):
         write = Session.write
 
-        async def always(self, lun, lba, data, **how):
+        async def always(self, lun, lba, data, **options):
             try:
-                await write(self, lun, lba, data, **how)
+                await write(self, lun, lba, data, **options)
             except CommandFailed:
-                played.put(lba, bytes(data))
+                scenario.put(lba, bytes(data))
                 raise
 
         monkeypatch.setattr(Session, "write", always)
-        await played.fails("a rejected write modified the disk")
+        await scenario.fails("a rejected write modified the disk")
 
-    async def test_the_new_owner_loses_its_reservation(self, played):
-        played.at("refused", "A", played.forget)
-        await played.fails("node B has lost its reservation")
+    async def test_reservation_lost_by_the_new_owner_is_detected(self, scenario):
+        scenario.at("refused", "A", scenario.forget)
+        await scenario.fails("node B has lost its reservation")
 
-    async def test_a_record_is_lost_after_the_takeover(self, played):
-        played.at("refused", "A", lambda: played.put(2, bytes(BLOCK)))
-        await played.fails("record 2 of node [AB] was acknowledged but is missing")
+    async def test_record_lost_after_the_takeover_is_detected(self, scenario):
+        scenario.at("refused", "A", lambda: scenario.put(2, bytes(BLOCK)))
+        await scenario.fails("record 2 of node [AB] was acknowledged but is missing")
 
-    async def test_the_disk_refuses_its_owner(self, played, monkeypatch):
-        def close_the_gate():
+    async def test_conflict_for_the_owner_stops_the_simulation(self, scenario, monkeypatch):
+        def reject_writes():
             monkeypatch.setattr(
                 State, "conflicts", lambda _, nexus, access: access.name == "WRITES"
             )
-            played.unit.unrestricted = frozenset()
+            scenario.unit.unrestricted = frozenset()
 
-        played.prepare(timing=ENDLESS)
-        played.at("record", "A", close_the_gate)
+        scenario.prepare(timing=ENDLESS)
+        scenario.at("record", "A", reject_writes)
         with pytest.raises(CommandFailed, match="RESERVATION CONFLICT"):
-            await played.play.run()
+            await scenario.simulation.run()
 
 
-async def nothing(self, *_, **__):
+async def do_nothing(self, *_, **__):
     """Do nothing, with status GOOD."""
 
 
 @pytest.mark.parametrize(("owner", "incidents"), [("A", []), ("B", [POWER_OF_A])])
-async def test_an_error_while_an_owner_renews_ends_the_play(played, monkeypatch, owner, incidents):
+async def test_error_during_a_renewal_stops_the_simulation(scenario, monkeypatch, owner, incidents):
     async def fails(self):
         if self.name == owner:
             raise ClientError("renewal")
 
     monkeypatch.setattr(Node, "_renew", fails)
     with pytest.raises(ClientError, match="renewal"):
-        await played.run(*incidents, timing=ENDLESS)
+        await scenario.run(*incidents, timing=ENDLESS)
 
 
-async def test_a_refusal_without_a_conflict_is_an_error(played, monkeypatch):
+async def test_failure_other_than_a_conflict_is_an_error(scenario, monkeypatch):
     write = Session.write
 
-    async def medium_error(self, lun, lba, data, **how):
-        if self is played.a.session and played.play.scene.owner == "B":
+    async def medium_error(self, lun, lba, data, **options):
+        if self is scenario.a.session and scenario.simulation.scene.owner == "B":
             raise CommandFailed("WRITE(16)", lun, Result(Status.CHECK_CONDITION))
-        await write(self, lun, lba, data, **how)
+        await write(self, lun, lba, data, **options)
 
     monkeypatch.setattr(Session, "write", medium_error)
     with pytest.raises(CommandFailed, match="CHECK CONDITION"):
-        await played.play.run()
+        await scenario.simulation.run()
 
 
-async def test_cancelling_closes_the_sessions(played):
-    playing = asyncio.create_task(played.play.run())
+async def test_cancelling_closes_the_sessions(scenario):
+    running = asyncio.create_task(scenario.simulation.run())
     challenging = asyncio.Event()
-    played.at("wait", "B", challenging.set)
+    scenario.at("wait", "B", challenging.set)
     await challenging.wait()
-    playing.cancel()
+    running.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await playing
-    assert played.b.session.closed
+        await running
+    assert scenario.b.session.closed
 
 
 def test_the_challenger_waits_for_more_than_two_renewals():

@@ -1,4 +1,4 @@
-"""The output of the demo: a picture of 80 columns on a terminal, lines elsewhere."""
+"""The demo's output: an 80-column live view on a terminal, and plain lines elsewhere."""
 
 import asyncio
 import io
@@ -26,7 +26,7 @@ def console(*, terminal, height=24, width=80):
     ), output
 
 
-async def a_play():
+async def make_simulation():
     return Simulation(
         Portal("127.0.0.1"),
         "iqn.2026-11.x:y",
@@ -42,7 +42,7 @@ def record(who, number):
     return Event(number / 10, who, "record", f"writes record {number}", str(number))
 
 
-def test_plain_lines():
+def test_events_without_a_terminal_are_plain_lines():
     printer, output = console(terminal=False)
     print_event(printer, Event(0.0123, "A", "step", "logs in [green]"))
     print_event(printer, Event(12.5, "B", "good", "x" * 100))
@@ -74,16 +74,16 @@ def test_records_of_one_node_share_a_row():
 async def picture(height=24, events=0, width=80):
     printer, output = console(terminal=True, height=height, width=width)
     timeline = LiveTimeline(printer)
-    play = await a_play()
-    a, b = play.nodes.values()
+    simulation = await make_simulation()
+    a, b = simulation.nodes.values()
     a.state, a.registered, a.last_record = "no power", True, 15
     b.state, b.challenging, b.registered = "challenging", True, True
     b.wait = Wait("challenge", 0.0, 2.0)
-    play.scene.owner = "A"
-    play.scene.log.writers = dict.fromkeys(range(1, 16), "A")
+    simulation.scene.owner = "A"
+    simulation.scene.log.writers = dict.fromkeys(range(1, 16), "A")
     for number in range(events):
         timeline.on_event(Event(number, "AB"[number % 2], "step", f"event {number}", "disk"))
-    printer.print(timeline.picture(play))
+    printer.print(timeline.picture(simulation))
     return output.getvalue().splitlines()
 
 
@@ -118,7 +118,7 @@ async def test_the_log_has_a_column_for_each_node():
 
 
 @pytest.mark.parametrize(("height", "width"), [(24, 80), (50, 80), (20, 60), (20, 40)])
-async def test_it_fits_the_terminal_and_shows_the_latest(height, width):
+async def test_view_fits_the_terminal_and_shows_the_latest_event(height, width):
     lines = await picture(height, events=100, width=width)
     assert len(lines) < height
     assert "event 99" in lines[-1]
@@ -129,16 +129,16 @@ async def test_the_last_event_is_visible_if_lines_wrap():
     timeline = LiveTimeline(printer)
     for number in range(100):
         timeline.on_event(Event(number, "A", "step", f"says what it takes two lines for: {number}"))
-    printer.print(timeline.picture(await a_play()))
+    printer.print(timeline.picture(await make_simulation()))
     lines = output.getvalue().splitlines()
     assert len(lines) < 20
     assert "for: 99" in lines[-1]
 
 
-async def test_it_is_drawn_while_the_failover_runs():
+async def test_view_is_drawn_while_the_simulation_runs():
     printer, output = console(terminal=True)
     timeline = LiveTimeline(printer)
-    async with timeline.watching(await a_play()):
+    async with timeline.watching(await make_simulation()):
         while "Node A" not in output.getvalue():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0)
         timeline.on_event(Event(1.0, "A", "step", "the last event"))

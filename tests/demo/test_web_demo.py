@@ -1,4 +1,4 @@
-"""The demo on the web page: what the page gets, and what its buttons do."""
+"""The demo in the web UI: its status, and its buttons."""
 
 import asyncio
 from dataclasses import replace
@@ -16,12 +16,12 @@ ENDLESS = replace(FAST, lead_s=60.0, together_s=60.0)  # until a button is press
 
 
 class Page:
-    """What a browser sees and does."""
+    """The control requests that the web UI sends."""
 
     def __init__(self, server):
         self._directory = server.state_dir
 
-    async def look(self):
+    async def status(self):
         demo: Json = (await asyncio.to_thread(ask, self._directory, "status"))["demo"]
         return demo
 
@@ -29,7 +29,7 @@ class Page:
         await asyncio.to_thread(ask, self._directory, "demo", action=action, **more)
 
     async def until(self, condition):
-        while not condition(demo := await self.look()):
+        while not condition(demo := await self.status()):
             pass
         return demo
 
@@ -45,9 +45,9 @@ def labels(demo):
 
 
 @pytest.mark.slow
-async def test_it_plays_when_somebody_looks_and_again_when_asked(server):
+async def test_demo_starts_when_viewed_and_restarts_on_request(server):
     stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
-    playing = asyncio.create_task(stage.run())
+    running = asyncio.create_task(stage.run())
     before = stage.report()
     assert (before["owner"], before["story"], before["outcome"], labels({**before})) == (
         None,
@@ -60,39 +60,39 @@ async def test_it_plays_when_somebody_looks_and_again_when_asked(server):
         assert demo["outcome"][0].startswith("Failover: ")
         assert demo["owner"] == "B"
         assert labels(demo) == ["Run again", "Run another scenario"]
-        told = [f"{event['node']} {event['text']}" for event in demo["story"]]
-        assert told[0] == "A connects to the disk."
-        assert not any("{" in text for text in told)
+        lines = [f"{event['node']} {event['text']}" for event in demo["story"]]
+        assert lines[0] == "A connects to the disk."
+        assert not any("{" in text for text in lines)
         await page.press("again")
         await page.until(lambda demo: not demo["outcome"])
-    playing.cancel()
+    running.cancel()
     assert not stage.failures
 
 
-async def test_buttons_and_seeds(server):
+async def test_buttons_cause_incidents_and_seeds_are_validated(server):
     stage, page = WebDemo(server, CLASSIC_SEED, ENDLESS), Page(server)
-    playing = asyncio.create_task(stage.run())
+    running = asyncio.create_task(stage.run())
     demo = await page.until(labels)
     assert labels(demo) == ["Power off node A", "Disconnect the network", "Slow down the disk"]
     await page.press("power")
     demo = await page.until(lambda demo: demo["owner"] == "B")
-    await page.press("again", seed=7)  # as an address with this seed does
+    await page.press("again", seed=7)  # like a URL with this seed
     demo = await page.until(lambda demo: demo["owner"] == "A")
     assert (demo["seed"], demo["outcome"]) == (7, None)
     for action, seed in (("again", 10_000), ("again", "x"), ("again", True), ("explode", None)):
         with pytest.raises(ControlError, match=r"seed: must be|unknown action"):
             await page.press(action, seed=seed)
-    playing.cancel()
+    running.cancel()
 
 
 async def test_a_disk_that_fails_is_reported(server, monkeypatch):
-    async def nothing(self, *_, **__):
+    async def do_nothing(self, *_, **__):
         """Do nothing, with status GOOD."""
 
-    monkeypatch.setattr(Reservations, "clear", nothing)
+    monkeypatch.setattr(Reservations, "clear", do_nothing)
     stage, page = WebDemo(server, CLASSIC_SEED, FAST), Page(server)
-    playing = asyncio.create_task(stage.run())
+    running = asyncio.create_task(stage.run())
     demo = await page.until(lambda demo: demo["outcome"])
     assert demo["outcome"] == ["The demo failed: a node is still registered after CLEAR"]
     assert stage.failures == [f"seed {CLASSIC_SEED}: a node is still registered after CLEAR"]
-    playing.cancel()
+    running.cancel()

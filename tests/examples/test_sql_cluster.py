@@ -44,7 +44,7 @@ def test_all_files_name_the_same_nodes():
     assert [names.split() for names in fenced] == [nodes, nodes]
 
 
-def test_a_node_is_never_admitted_without_its_registration():
+def test_fencing_always_removes_the_registration_of_a_node():
     """Pacemaker uses all devices of a level, but any device if there are no levels."""
     devices = dict(re.findall(r"^primitive (\S+) stonith:(\S+)", read("cluster.crm"), re.MULTILINE))
     (level,) = re.findall(r"^fencing_topology (\S+)$", read("cluster.crm"), re.MULTILINE)

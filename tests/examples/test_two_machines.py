@@ -1,4 +1,4 @@
-"""The files of examples/two-machines agree with each other and with their page."""
+"""The files of examples/two-machines agree with each other and with the manual."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""The example that docs/python-api.md shows does what it says."""
+"""The example in docs/python-api.md works as described."""
 
 import runpy
 
@@ -8,11 +8,11 @@ from tests.support.servers.server import ROOT, TARGET
 EXAMPLE = ROOT / "examples" / "two_nodes.py"
 
 
-async def test_it_runs(tmp_path, capsys):
+async def test_example_runs_twice_and_prints_the_documented_lines(tmp_path, capsys):
     main = runpy.run_path(str(EXAMPLE))["main"]
     async with serving(config_of(tmp_path), tmp_path) as live:
         host, port = live.address()
-        for _ in range(2):  # it leaves the disk's reservations as it has found them
+        for _ in range(2):  # it restores the disk's reservations
             await main(f"iscsi://{host}:{port}/{TARGET}")
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "b, not registered: WRITE(16) to LUN 0: RESERVATION CONFLICT"

@@ -1,8 +1,8 @@
 """The table of attacks.
 
-An attack is a coroutine that gets a `Siege`. One call is one round: a bounded number of steps, the
-same for the same seed. Its name is the function's; its docstring says what it does and, where that
-is more than to serve everybody else, what the server has to do.
+An attack is a coroutine that gets a `Siege`. One call is one round: a bounded number of steps,
+which is the same for the same seed. The function's name is the attack's name. Its docstring
+describes the attack, and anything that the server must do besides serving other clients.
 """
 
 from collections.abc import Awaitable, Callable

@@ -16,7 +16,7 @@ WARM, COLD = TaskManagement.TARGET_WARM_RESET, TaskManagement.TARGET_COLD_RESET
 
 
 async def all_of(peer, *commands):
-    """Send commands together, and wait until each is answered."""
+    """Send commands together, and wait for all responses."""
     await peer.send(*[pdu for _, pdu in commands])
     for tag, _ in commands:
         await peer.finish(tag)

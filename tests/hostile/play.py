@@ -14,9 +14,8 @@ AREAS = [
 
 
 async def play(siege, name, seconds=None):
-    """Run one round, or rounds for `seconds`.
-
-    Then, with the last round's connections still open, somebody new must be able to log in.
+    """Run one round, or rounds for `seconds`. Then check that a new client can log in while the
+    last round's connections are still open.
     """
     try:
         async with asyncio.timeout(seconds) as limit:
@@ -40,7 +39,7 @@ class Sent:
 
 
 def play_alone(place, name, seconds, seed):
-    """Run an attack in a new event loop, in a process of its own."""
+    """Run an attack in a new event loop, for use in a separate process."""
 
     async def run():
         siege = Siege(place, seed)

@@ -25,7 +25,7 @@ ACTIONS = [RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER]
 
 
 async def answer_aborted(peer):
-    """Set TAS, so that the server also answers commands that another node aborts."""
+    """Set TAS, so that commands that another node aborts also get a response."""
     await persistent_reserve_out(peer, REGISTER_AND_IGNORE, 0, 1, lun=BAD_LUN)
     await persistent_reserve_out(
         peer, CLEAR, 1, lun=BAD_LUN

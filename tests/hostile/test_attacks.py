@@ -1,6 +1,7 @@
-"""One round of each attack beside a good client: no wrong byte, no lost session, bounded memory.
+"""One round of each attack next to a correct client: no wrong data, no lost session, bounded
+memory.
 
-`python -m tests.hostile --only NAME` plays one of them alone.
+`python -m tests.hostile --only NAME` runs a single attack.
 """
 
 import pytest
@@ -14,18 +15,18 @@ from tests.support.scenarios.siege import under_siege
 @pytest.mark.timeout(600)
 @pytest.mark.slow
 @pytest.mark.parametrize("areas", AREAS, ids=["small", "large"])
-async def test_attacks(tmp_path, areas):
-    """One after the other on one server."""
+async def test_server_withstands_every_attack(tmp_path, areas):
+    """The attacks run in sequence against one server."""
     async with under_siege(tmp_path) as siege:
         for name, attack in ATTACKS.items():
             if attack.__module__ in areas:
-                print(name)  # the last one that a failure shows is the culprit
+                print(name)  # after a failure, the last name printed is the culprit
                 await play(siege, name)
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.slow
-async def test_attacks_with_commands_on_each_engine(tmp_path, io_engine):
+async def test_every_io_engine_withstands_the_command_attacks(tmp_path, io_engine):
     async with under_siege(tmp_path, io_engine.command) as siege:
         for name, attack in ATTACKS.items():
             if attack.__module__ == commands.__name__:

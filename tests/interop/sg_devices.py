@@ -1,4 +1,4 @@
-"""Disks of a target as SCSI generic devices for sg3_utils, without a kernel: see sg_to_socket.c."""
+"""Exposes LUNs as SCSI generic devices to sg3_utils without a kernel: see sg_to_socket.c."""
 
 import asyncio
 import struct
@@ -28,7 +28,7 @@ class SgTools:
             yield
 
     async def run(self, *command):
-        """What the program prints. Raises if it fails."""
+        """Return the program's output, or raise if it fails."""
         env = {"LD_PRELOAD": str(self._library), "SG_SOCKET": str(self._socket)}
         done = await asyncio.to_thread(run_tool, command, env=env)
         return done.stdout + done.stderr

@@ -1,4 +1,4 @@
-"""QEMU and sg3_utils leave copies between disks to the server (EXTENDED COPY)."""
+"""QEMU and sg3_utils offload copies between disks to the server (EXTENDED COPY)."""
 
 import asyncio
 import re
@@ -23,7 +23,7 @@ class Copies:
         self.live = live
         self.content = content
 
-    def counted(self, lun):
+    def statistics_of(self, lun):
         return self.live.app._units["one" if lun == 0 else "two"].statistics
 
     def url(self, lun):
@@ -32,9 +32,9 @@ class Copies:
 
     async def require_copy(self):
         """Nothing was read or written over the network, and both disks have the same content."""
-        assert [self.counted(lun).read_commands for lun in (0, 1)] == [0, 0]
-        assert [self.counted(lun).write_commands for lun in (0, 1)] == [0, 0]
-        assert self.counted(1).copied_bytes == SIZE
+        assert [self.statistics_of(lun).read_commands for lun in (0, 1)] == [0, 0]
+        assert [self.statistics_of(lun).write_commands for lun in (0, 1)] == [0, 0]
+        assert self.statistics_of(1).copied_bytes == SIZE
         same = ["qemu-img", "compare", "-f", "raw", "-F", "raw", self.content, self.url(1)]
         await asyncio.to_thread(run_tool, same)
 
@@ -61,7 +61,7 @@ def test_qemu_copies_a_disk_without_reading_it(tmp_path, other):
 
 @pytest.mark.slow
 def test_sg_xcopy_copies_a_disk(tmp_path):
-    """It asks for the limits, and takes the largest segment that they allow."""
+    """It queries the limits, and uses the largest segment that they allow."""
 
     async def run():
         async with two_disks(tmp_path, "two.img", holes=True) as copies:

@@ -1,4 +1,4 @@
-"""After garbage and cut connections, the server still serves other initiators."""
+"""After garbage and reset connections, the server still serves other initiators."""
 
 import contextlib
 import os
@@ -24,7 +24,7 @@ def server(tmp_path_factory):
 
 
 async def assert_serves(server):
-    """A new client can write and read, and the server has logged no error of its own."""
+    """Check that a new client can write and read, and that no traceback was logged."""
     data = os.urandom(65536)
     async with Session.connect(Portal(*server.address), TARGET) as session:
         await session.ready(0)
@@ -46,7 +46,7 @@ def noise(seed):
     return random.Random(seed).randbytes(4096)
 
 
-STRANGERS = {
+GARBAGE = {
     "nothing": b"",
     "one byte": b"\x43",
     "zeroes": bytes(4096),
@@ -63,17 +63,17 @@ STRANGERS = {
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize("stranger", STRANGERS)
-async def test_garbage_instead_of_a_login(server, stranger):
+@pytest.mark.parametrize("garbage", GARBAGE)
+async def test_garbage_instead_of_a_login_closes_the_connection(server, garbage):
     with await Peer.connect(server.address) as peer:
-        await peer.send(STRANGERS[stranger])
+        await peer.send(GARBAGE[garbage])
         await peer.ended()  # after the login timeout at the latest
     await assert_serves(server)
 
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(8))
-async def test_garbage_in_the_full_feature_phase(server, seed):
+async def test_server_survives_garbage_in_full_feature_phase(server, seed):
     with await Peer.connect(server.address) as peer:
         await peer.log_in()
         with contextlib.suppress(OSError):
@@ -82,7 +82,7 @@ async def test_garbage_in_the_full_feature_phase(server, seed):
     await assert_serves(server)
 
 
-async def test_garbage_with_another_session_at_work(server):
+async def test_garbage_does_not_affect_another_session(server):
     async with Session.connect(Portal(*server.address), TARGET) as honest:
         await honest.ready(0)
         for seed in range(8):
@@ -94,8 +94,7 @@ async def test_garbage_with_another_session_at_work(server):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("sent_bytes", [0, 1, BHS_LENGTH, BHS_LENGTH + 1000])
-async def test_a_connection_cut_within_a_write_burst(server, sent_bytes):
-    """Each block has its old or new data, and nothing waits for the rest."""
+async def test_reset_during_a_write_burst_leaves_each_block_old_or_new(server, sent_bytes):
     old, new = bytes(MIB), b"\xa5" * MIB
     async with Session.connect(Portal(*server.address), TARGET) as session:
         await session.ready(0)
@@ -116,7 +115,7 @@ async def test_a_connection_cut_within_a_write_burst(server, sent_bytes):
     await assert_serves(server)
 
 
-async def test_a_connection_cut_within_a_read_burst(server):
+async def test_server_survives_a_reset_during_a_read_burst(server):
     """An initiator requests much more than it reads, and resets the connection."""
     for _ in range(4):
         with await Peer.connect(server.address) as peer:
@@ -124,8 +123,8 @@ async def test_a_connection_cut_within_a_read_burst(server):
             await peer.ready()
             for _ in range(16):
                 await peer.send(peer.scsi(read_16(0, 2048), read_bytes=MIB)[1])
-            answer, _ = await peer.receive()
-            assert isinstance(answer, DataIn)
+            response, _ = await peer.receive()
+            assert isinstance(response, DataIn)
             peer.reset()
     await assert_serves(server)
 
@@ -144,7 +143,7 @@ async def test_the_same_isid_again_reinstates_the_session(server):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("header", [False, True])
 @pytest.mark.parametrize("data", [False, True])
-async def test_digests_both_ways(server, header, data):
+async def test_data_round_trips_with_every_digest_combination(server, header, data):
     initiator = Initiator(header_digest=header, data_digest=data)
     content = os.urandom(MIB + 512 * 3)
     async with Session.connect(Portal(*server.address), TARGET, initiator) as session:

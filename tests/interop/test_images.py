@@ -55,7 +55,7 @@ def test_images_by_qemu_are_served(tmp_path, serve):
         run_tool(["qemu-img", "compare", "-f", kind, "-F", "raw", tmp_path / name, expected])
 
 
-def test_our_images_are_written_and_qemu_agrees(tmp_path, serve):
+def test_qemu_reads_our_images_after_writing_them_through_the_server(tmp_path, serve):
     raw = random_image(tmp_path / "raw.img", SIZE, holes=True)
     for name, options in OURS.items():
         done("create", tmp_path / name, "--size", SIZE, *options)
@@ -75,7 +75,7 @@ def test_our_images_are_written_and_qemu_agrees(tmp_path, serve):
 
 
 @pytest.mark.slow
-def test_children_of_one_golden_image(tmp_path, serve):
+def test_children_of_one_golden_image_are_written_independently(tmp_path, serve):
     golden = tmp_path / "golden.vhd"
     raw = random_image(tmp_path / "raw.img", SIZE)
     done("convert", raw, golden)

@@ -1,7 +1,7 @@
 """libiscsi's conformance suites (iscsi-test-cu): none fails, and only the listed tests skip.
 
-The program counts a skipped test as passed and only prints [SKIPPED]; the list of those that may,
-with the reasons, is iscsi_test_cu_skips.toml. A listed test that no longer skips fails here too.
+The program counts a skipped test as passed and only prints [SKIPPED]. iscsi_test_cu_skips.toml
+lists the allowed skips with their reasons. A listed test that no longer skips also fails.
 """
 
 import re
@@ -22,7 +22,7 @@ LISTED = tomllib.loads(Path(__file__).with_name("iscsi_test_cu_skips.toml").read
 FAMILY = "ALL"
 
 
-# What follows the verdict is said while the next suite is set up, and belongs to no test.
+# Output after the verdict comes from the next suite's setup, and belongs to no test.
 VERDICT = re.compile(r"(?m)(?<![\]\w])(passed|FAILED)(?=$| {4}\[)")
 
 
@@ -38,7 +38,7 @@ class Outcome:
 
     @property
     def verdict(self):
-        """`passed`, `FAILED` or nothing: the suite died in this test."""
+        """`passed`, `FAILED`, or empty if the suite crashed in this test."""
         found = VERDICT.search(self.text)
         return found[1] if found else ""
 
@@ -93,7 +93,7 @@ URL_OPTIONS = {"thin-4096-header-digest": "?header_digest=crc32c"}
 
 
 def run_all_suites(kind, directory):
-    """Two portals, since the multipath suite wants two ways to the same disk."""
+    """Run with two portals, because the multipath suite needs two paths to the disk."""
     disk = {"path": directory / "disk.img", "size": 64 * MIB, **DISKS[kind]}
     portals = ("127.0.0.1:0", "127.0.0.2:0")
     setup = Setup({"disk": disk}, target=TARGETS.get(kind, {}), portals=portals)
@@ -103,7 +103,7 @@ def run_all_suites(kind, directory):
 
 
 def listed(section, kind):
-    """Each test that a section of the list names for this kind of disk, and what it may say."""
+    """Map each test that a section lists for this kind of disk to its allowed messages."""
     found: dict[str, list[str]] = {}
     for entry in LISTED[section]:
         if kind not in entry.get("only_on", [kind]):
@@ -114,19 +114,19 @@ def listed(section, kind):
     return found
 
 
-def assert_as_listed(said, allowed):
+def assert_as_listed(printed, allowed):
     unlisted = {
         name: lines
-        for name, lines in said.items()
+        for name, lines in printed.items()
         if not all(any(part in line for part in allowed.get(name, ())) for line in lines)
     }
     assert not unlisted
-    assert sorted(said) == sorted(allowed), "a listed test did not do what the list says"
+    assert sorted(printed) == sorted(allowed), "a listed test did not do what the list says"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", DISKS)
-def test_all_suites(tmp_path, kind):
+def test_all_suites_pass_except_the_listed_tests(tmp_path, kind):
     report = run_all_suites(kind, tmp_path)
     assert "Run Summary:" in report.output, report.output[-2000:]
     assert sorted(report.outcomes) == sorted(known_tests(FAMILY))
@@ -136,7 +136,7 @@ def test_all_suites(tmp_path, kind):
     assert_as_listed(skipped, listed("skip", kind))
 
 
-def test_the_list_names_real_tests_and_says_why():
+def test_skip_list_has_real_tests_and_reasons():
     names = {*known_tests(FAMILY), *(test.split(".")[0] for test in known_tests(FAMILY))}
     for entry in [*LISTED["skip"], *LISTED["wrong"]]:
         assert entry["reason"]
@@ -155,7 +155,7 @@ def read_only_server(tmp_path):
         yield server
 
 
-def test_read_only_suite_on_a_read_only_disk(read_only_server):
+def test_read_only_suite_passes_on_a_read_only_disk(read_only_server):
     report = run_suites([read_only_server.url()], "ALL.ReadOnly")
     assert report.outcomes.keys() == {"ReadOnly.ReadOnlySBC"}
     outcome = report.outcomes["ReadOnly.ReadOnlySBC"]

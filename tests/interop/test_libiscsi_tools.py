@@ -56,7 +56,7 @@ def test_discovery_names_the_target_and_its_luns(server):
     ]
 
 
-def test_discovery_hides_what_the_initiator_may_not_use(serve, tmp_path):
+def test_discovery_hides_targets_that_the_initiator_may_not_use(serve, tmp_path):
     server = serve(setup(tmp_path, initiators=["iqn.2026-11.example.test:friend"]))
     command = ["iscsi-ls", f"iscsi://{server.portal}"]
     assert TARGET not in run_tool(command, check=False).stdout
@@ -64,8 +64,8 @@ def test_discovery_hides_what_the_initiator_may_not_use(serve, tmp_path):
     assert TARGET in run_tool([*command, *friend]).stdout
 
 
-def test_standard_inquiry(server):
-    answer = run_tool(["iscsi-inq", server.url()]).stdout
+def test_iscsi_inq_shows_the_standard_inquiry_data(server):
+    output = run_tool(["iscsi-inq", server.url()]).stdout
     for expected in (
         "Peripheral Device Type:DIRECT_ACCESS",
         "Removable:0",
@@ -74,10 +74,10 @@ def test_standard_inquiry(server):
         "Product:Roadrunner",
         "Version Descriptor:0960 iSCSI",
     ):
-        assert expected in answer
+        assert expected in output
 
 
-def test_vital_product_data(server):
+def test_iscsi_inq_reads_every_vpd_page(server):
     for page, expected in VPD_PAGES.items():
         done = run_tool(["iscsi-inq", "-e", "1", "-c", str(page), server.url()])
         assert expected in done.stdout
@@ -91,9 +91,9 @@ def test_identity_survives_a_restart_and_a_move(serve, tmp_path):
     def identity(path):
         disks = {"disk": {"path": path, "size": MIB}}
         server = serve(Setup(disks, server=state))
-        answer = run_tool(["iscsi-inq", "-e", "1", "-c", "131", server.url()]).stdout
+        output = run_tool(["iscsi-inq", "-e", "1", "-c", "131", server.url()]).stdout
         assert server.process.stop() == 0
-        return answer
+        return output
 
     first = identity(tmp_path / "old.img")
     (tmp_path / "old.img").rename(tmp_path / "new.img")
@@ -101,19 +101,19 @@ def test_identity_survives_a_restart_and_a_move(serve, tmp_path):
 
 
 @pytest.mark.parametrize(("lun", "block_size", "size"), [(0, 512, 64 * MIB), (1, 4096, 3 * GIB)])
-def test_capacity(server, lun, block_size, size):
-    answer = run_tool(["iscsi-readcapacity16", server.url(lun)]).stdout
-    assert f"RETURNED LOGICAL BLOCK ADDRESS:{size // block_size - 1}\n" in answer
-    assert f"LOGICAL BLOCK LENGTH IN BYTES:{block_size}\n" in answer
-    assert "LBPME:1" in answer
+def test_readcapacity16_shows_the_size_and_block_size(server, lun, block_size, size):
+    output = run_tool(["iscsi-readcapacity16", server.url(lun)]).stdout
+    assert f"RETURNED LOGICAL BLOCK ADDRESS:{size // block_size - 1}\n" in output
+    assert f"LOGICAL BLOCK LENGTH IN BYTES:{block_size}\n" in output
+    assert "LBPME:1" in output
 
 
-def test_software_write_protect(server):
+def test_software_write_protect_blocks_writes_until_cleared(server):
     write = ["qemu-io", "-f", "raw", "-c", "write 0 4k", server.url()]
     run_tool(write)
     assert swp(server, "on") == "SWP:1"
-    refused = run_tool(write, check=False)
-    assert "wrote" not in refused.stdout
+    rejected = run_tool(write, check=False)
+    assert "wrote" not in rejected.stdout
     assert swp(server, "off") == "SWP:0"
     run_tool(write)
 
@@ -124,8 +124,7 @@ def swp(server, value):
     return run_tool(["iscsi-swp", server.url()]).stdout.strip()
 
 
-def test_mutual_chap(serve, tmp_path):
-    """It unmasks a target that does not know the secret."""
+def test_mutual_chap_rejects_a_target_with_the_wrong_secret(serve, tmp_path):
     chap = {"user": "host", "secret_file": secret_file(tmp_path / "host", INITIATOR_SECRET)}
     back = {"user": "disks", "secret_file": secret_file(tmp_path / "back", TARGET_SECRET)}
     server = serve(setup(tmp_path, chap=chap, mutual_chap=back))

@@ -50,7 +50,7 @@ def test_the_lab_config_serves_from_a_fresh_clone(tmp_path):
     assert sizes == {"quorum.img": 1024 * MIB, "data.img": 10240 * MIB}
 
 
-# Refusing to start
+# Failing to start
 
 
 @pytest.mark.slow
@@ -86,12 +86,9 @@ def test_a_port_in_use_is_named(tmp_path):
 
 
 @pytest.mark.slow
-async def test_an_initiator_that_stays_is_left_behind_after_the_bound(serve, tmp_path):
+async def test_drain_times_out_if_an_initiator_stays_logged_in(serve, tmp_path):
     server = serve(Setup({"disk": disk(tmp_path)}, server=DRAIN_BOUND))
     with await Peer.connect(server.address) as peer:
         await peer.log_in()
         server.process.send_signal(signal.SIGINT)
         assert server.process.wait() == 0
-
-
-# Killed

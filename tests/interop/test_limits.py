@@ -1,4 +1,4 @@
-"""QEMU calculates with the limits that a disk reports, and aborts if they contradict each other."""
+"""QEMU computes with the limits that a disk reports, and aborts if they are inconsistent."""
 
 import pytest
 

@@ -76,7 +76,7 @@ def server(kind, serve, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_whole_image_there_and_back(kind, server, tmp_path):
+def test_image_round_trips_through_the_server(kind, server, tmp_path):
     image = random_image(tmp_path / "source.img", SIZE, holes=True)
     where = kind.where(server)
     upload(image, where)
@@ -88,7 +88,7 @@ def test_a_whole_image_there_and_back(kind, server, tmp_path):
 
 @pytest.mark.parametrize("kind", ["chap"], indirect=True)
 @pytest.mark.parametrize("credentials", ["", f"{USER}%wrong-secret-12", f"nobody%{SECRET}"])
-def test_wrong_credentials_see_nothing(server, credentials):
+def test_wrong_credentials_fail_the_login(server, credentials):
     with pytest.raises(AssertionError, match=r"(?i)auth|login|target"):
         qemu_io(Where(server.url(credentials=credentials)), ["read 0 4k"])
 
@@ -99,7 +99,7 @@ BLOCK_SIZES = [512, 4096]
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("block_size", BLOCK_SIZES)
 @pytest.mark.parametrize("write_cache", [True, False])
-def test_patterns_come_back(serve, tmp_path, block_size, write_cache):
+def test_written_patterns_are_read_back(serve, tmp_path, block_size, write_cache):
     # QEMU 7.2 requests the mapping of a thin disk in units of 512 bytes, and fails for 4096.
     thin = block_size == 512
     settings = disk(
@@ -124,7 +124,7 @@ def test_discard_and_zeroes_read_back_as_zeroes(serve, tmp_path):
     assert (tmp_path / "disk.img").stat().st_blocks < allocated
 
 
-def test_two_initiators_write_side_by_side(serve, tmp_path):
+def test_two_initiators_write_concurrently_without_corruption(serve, tmp_path):
     setup = Setup({"one": disk(tmp_path / "one.img"), "two": disk(tmp_path / "two.img")})
     server = serve(setup)
 

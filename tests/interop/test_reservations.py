@@ -1,4 +1,4 @@
-"""Persistent reservations after a kill of the server, and without its state folder."""
+"""Persistent reservations after the server is killed."""
 
 from pyiscsi_target.client.cdbs import persistent_reserve_in, write_16
 from tests.support.protocol.peer import Peer
@@ -35,7 +35,7 @@ async def keys_of(node):
 async def logged_in(address, initiator):
     node = await Peer.connect(address)
     await node.log_in(initiator=initiator)
-    await node.command(bytes(6))  # takes the unit attention for power on
+    await node.command(bytes(6))  # clears the power-on unit attention
     return node
 
 
@@ -45,7 +45,7 @@ def setup_of(directory):
     return Setup({"disk": disk}, server={"state_dir": directory / "state"})
 
 
-async def test_a_failover_over_a_killed_server(tmp_path):
+async def test_failover_works_after_the_server_was_killed(tmp_path):
     setup = setup_of(tmp_path)
     (tmp_path / "first").mkdir()
     (tmp_path / "second").mkdir()

@@ -19,15 +19,15 @@ from tests.interop.test_lifecycle import (
     start_fails,
     test_a_second_server_on_the_same_image_waits_until_the_first_is_dead,
 )
-from tests.interop.test_reservations import NODE_1, test_a_failover_over_a_killed_server
+from tests.interop.test_reservations import NODE_1, test_failover_works_after_the_server_was_killed
 from tests.support.servers import server as test_server
 from tests.support.servers.like_windows import CTRL_BREAK
 from tests.support.servers.server import ROOT, TARGET, Setup
 from tests.support.system.process import run_tool
 
 __all__ = [
-    "test_a_failover_over_a_killed_server",
     "test_a_second_server_on_the_same_image_waits_until_the_first_is_dead",
+    "test_failover_works_after_the_server_was_killed",
 ]
 
 PROGRAM = "tests.support.servers.like_windows"
@@ -41,29 +41,29 @@ def like_windows(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_snapshots_of_served_disks(serve, tmp_path):
-    """Open files can be neither replaced nor deleted, and read-only ones not deleted either."""
+async def test_served_disks_can_be_snapshotted_restored_and_cleaned_up(serve, tmp_path):
+    """Windows cannot replace or delete open files, or delete read-only ones."""
     names = ("raw.img", "dynamic.vhd", "dynamic.vhdx")
     disks = {name.replace(".", "-"): disk(tmp_path, name) for name in names}
     server = serve(Setup(disks))
     state = tmp_path / "server0" / "state"
 
-    async def each_has(expected, then):
+    async def check_and_write(expected, then):
         async with Session.connect(Portal(*server.address), TARGET) as session:
             for lun in range(len(disks)):
                 await session.ready(lun)
                 assert await session.read(lun, 7, 1) == expected
                 await session.write(lun, 7, then)
 
-    await each_has(bytes(512), TEXT)
+    await check_and_write(bytes(512), TEXT)
     ask(state, "snapshot", snapshot="one", disks=[*disks])
-    await each_has(TEXT, bytes(512))
+    await check_and_write(TEXT, bytes(512))
     ask(state, "snapshot", snapshot="two", disks=[*disks])
     ask(state, "restore", snapshot="one", disks=[*disks])
-    await each_has(TEXT, TEXT)
+    await check_and_write(TEXT, TEXT)
     ask(state, "delete-snapshot", snapshot="two", disks=[*disks])
     ask(state, "delete-snapshot", snapshot="one", disks=[*disks])
-    await each_has(TEXT, TEXT)
+    await check_and_write(TEXT, TEXT)
     server.process.send_signal(CTRL_BREAK)
     assert server.process.wait() == 0
     assert {*os.listdir(tmp_path)} == {"server0", *names}
@@ -71,7 +71,7 @@ async def test_snapshots_of_served_disks(serve, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_purge_never_succeeds_behind_the_back_of_a_server(serve, tmp_path):
+async def test_purge_fails_if_the_running_server_cannot_be_reached(serve, tmp_path):
     server = serve(Setup({"disk": disk(tmp_path)}))
     state = tmp_path / "server0" / "state"
     async with Session.connect(Portal(*server.address), TARGET, Initiator(NODE_1)) as session:
@@ -91,18 +91,18 @@ async def test_a_purge_never_succeeds_behind_the_back_of_a_server(serve, tmp_pat
 
 
 @pytest.mark.slow
-def test_the_web_page(serve):
+def test_web_ui_serves_the_status(serve):
     server = serve(
         Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0.0.1:0"})
     )
-    with urllib.request.urlopen(f"http://{server.web()}/api/status", timeout=30) as answer:
-        assert json.load(answer)["disks"][0]["name"] == "data"
+    with urllib.request.urlopen(f"http://{server.web()}/api/status", timeout=30) as response:
+        assert json.load(response)["disks"][0]["name"] == "data"
     server.process.send_signal(CTRL_BREAK)
     assert server.process.wait() == 0
 
 
 @pytest.mark.slow
-def test_a_state_folder_belongs_to_one_server(serve, tmp_path):
+def test_second_server_cannot_use_the_same_state_directory(serve, tmp_path):
     serve(Setup({"disk": disk(tmp_path)}))
     state = {"state_dir": tmp_path / "server0" / "state"}
     second = Setup({"disk": disk(tmp_path, "other.img")}, server=state)
@@ -117,7 +117,7 @@ def run_like_windows(*arguments):
 
 
 @pytest.mark.slow
-def test_nobody_else_writes_to_the_parent_of_a_disk(serve, tmp_path):
+def test_parent_of_a_served_disk_cannot_be_modified(serve, tmp_path):
     """Its children would break."""
     base, child = tmp_path / "base.vhdx", tmp_path / "child.vhdx"
     run_like_windows("disk", "create", base, "--size", "64MiB")
@@ -129,7 +129,7 @@ def test_nobody_else_writes_to_the_parent_of_a_disk(serve, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_closed_pipe_ends_a_command_without_a_word():
+def test_closed_pipe_ends_a_command_silently():
     reader, writer = os.pipe()
     os.close(reader)
     command = [sys.executable, "-m", PROGRAM, "serve", "--help"]
@@ -141,7 +141,7 @@ def test_a_closed_pipe_ends_a_command_without_a_word():
 
 
 @pytest.mark.slow
-def test_only_folders_can_be_private(tmp_path):
+def test_secrets_are_kept_in_a_private_directory(tmp_path):
     config = tmp_path / "lab.toml"
     image = disk(tmp_path)["path"]
     run_like_windows("init", config, "--disk", f"{image}=64MiB", "--chap")

@@ -41,7 +41,7 @@ NOTATION = pytest.mark.parametrize("encode", [format_binary, base64_of])
 
 
 class Exchange:
-    """An authenticator that has sent its challenge, and an initiator that can answer it."""
+    """An authenticator that has sent its challenge, and an initiator that can respond."""
 
     def __init__(self, *credentials, algorithm="7"):
         self.algorithm = algorithm
@@ -54,15 +54,15 @@ class Exchange:
         message = bytes([self.identifier]) + secret + self.challenge
         return bytes(HASHES[self.algorithm](message).digest())
 
-    def answer(self, **keys):
-        """Send a correct response, changed and extended by `keys`. Return the target's answer."""
+    def respond(self, **keys):
+        """Send a correct response, overridden by `keys`, and return the target's keys."""
         pairs = {"CHAP_N": "host", "CHAP_R": format_binary(self.proof()), **keys}
         return dict(self.authenticator.receive(pairs))
 
-    def refused(self, **keys):
-        """Send a response that must be refused. Return the reason."""
+    def failure_reason(self, **keys):
+        """Send a response that must be rejected, and return the reason."""
         with pytest.raises(AuthenticationFailure) as caught:
-            self.answer(**keys)
+            self.respond(**keys)
         assert caught.value.status == LoginStatus.AUTHENTICATION_FAILURE
         assert not self.authenticator.done
         return str(caught.value)
@@ -79,29 +79,29 @@ class TestEveryAlgorithm:
         exchange = Exchange(algorithm=algorithm)
         assert exchange.sent["CHAP_A"] == algorithm
         assert not exchange.authenticator.done
-        assert exchange.answer(CHAP_R=encode(exchange.proof())) == {}
+        assert exchange.respond(CHAP_R=encode(exchange.proof())) == {}
         assert exchange.authenticator.done
 
-    def test_a_wrong_secret_is_refused(self, algorithm):
+    def test_wrong_secret_is_rejected(self, algorithm):
         exchange = Exchange(algorithm=algorithm)
-        exchange.refused(CHAP_R=format_binary(exchange.proof(b"another secret")))
+        exchange.failure_reason(CHAP_R=format_binary(exchange.proof(b"another secret")))
 
     @pytest.mark.parametrize("change", [-1, 1])
-    def test_a_response_of_wrong_length_is_refused(self, algorithm, change):
+    def test_response_of_the_wrong_length_is_rejected(self, algorithm, change):
         exchange = Exchange(algorithm=algorithm)
         length = len(exchange.proof())
         proof = (exchange.proof() + b"\0")[: length + change]
-        reason = exchange.refused(CHAP_R=format_binary(proof))
+        reason = exchange.failure_reason(CHAP_R=format_binary(proof))
         assert reason == f"CHAP_R has {length + change} bytes instead of {length}"
 
     @NOTATION
-    def test_the_target_answers_the_challenge_of_the_initiator(self, algorithm, encode):
+    def test_target_responds_to_the_initiators_challenge(self, algorithm, encode):
         exchange = Exchange(MUTUAL, algorithm=algorithm)
         challenge = b"what the initiator asks"
-        answer = exchange.answer(CHAP_I="200", CHAP_C=encode(challenge))
-        assert answer["CHAP_N"] == "disk"
+        respond = exchange.respond(CHAP_I="200", CHAP_C=encode(challenge))
+        assert respond["CHAP_N"] == "disk"
         proof = HASHES[algorithm](b"\xc8" + MUTUAL_SECRET + challenge).digest()
-        assert parse_binary(answer["CHAP_R"]) == proof
+        assert parse_binary(respond["CHAP_R"]) == proof
 
     def test_the_challenge_is_as_long_as_the_hash(self, algorithm):
         exchange = Exchange(algorithm=algorithm)
@@ -110,26 +110,26 @@ class TestEveryAlgorithm:
 
 class TestAlgorithmChoice:
     @pytest.mark.parametrize("offer", ["", "4", "55", "5 ", "0x5", "md5", ","])
-    def test_no_common_algorithm(self, offer):
+    def test_offer_without_a_common_algorithm_is_rejected(self, offer):
         authenticator = ChapAuthenticator([ONE_WAY], Randomness())
         with pytest.raises(AuthenticationFailure, match="no common"):
             authenticator.receive({"CHAP_A": offer})
 
 
-class TestAnswer:
+class TestResponse:
     @pytest.mark.parametrize("name", ["", "Host", "host ", "other", "hóst"])
-    def test_a_wrong_name_is_refused(self, name):
-        assert Exchange().refused(CHAP_N=name) == "wrong CHAP name or secret"
+    def test_wrong_name_is_rejected(self, name):
+        assert Exchange().failure_reason(CHAP_N=name) == "wrong CHAP name or secret"
 
     def test_a_wrong_name_and_a_wrong_secret_have_the_same_message(self):
-        wrong_secret = Exchange().refused(CHAP_R="0x" + "00" * 32)
-        assert Exchange().refused(CHAP_N="other") == wrong_secret
+        wrong_secret = Exchange().failure_reason(CHAP_R="0x" + "00" * 32)
+        assert Exchange().failure_reason(CHAP_N="other") == wrong_secret
 
     @pytest.mark.parametrize("value", ["", "12", "0x", "0b", "0xzz", "0b!", "0x" + "0" * 5000])
     def test_a_response_must_be_a_binary_value(self, value):
-        assert Exchange().refused(CHAP_R=value).startswith("CHAP_R: ")
+        assert Exchange().failure_reason(CHAP_R=value).startswith("CHAP_R: ")
 
-    def test_a_response_to_another_challenge_is_refused(self):
+    def test_response_to_another_challenge_is_rejected(self):
         random_bytes = Randomness()
         first, second = (ChapAuthenticator([ONE_WAY], random_bytes) for _ in range(2))
         asked = dict(first.receive({"CHAP_A": "7"}))
@@ -140,39 +140,39 @@ class TestAnswer:
 
 
 class TestMutual:
-    def test_it_is_optional_for_the_initiator(self):
-        assert Exchange(MUTUAL).answer() == {}
+    def test_mutual_chap_is_optional_for_the_initiator(self):
+        assert Exchange(MUTUAL).respond() == {}
 
-    def test_not_configured(self):
-        reason = Exchange().refused(CHAP_I="1", CHAP_C="0x0102")
+    def test_mutual_chap_fails_unless_it_is_configured(self):
+        reason = Exchange().failure_reason(CHAP_I="1", CHAP_C="0x0102")
         assert reason == "the initiator wants mutual CHAP, which is not configured"
 
     @NOTATION
-    def test_a_reflected_challenge_is_refused(self, encode):
+    def test_reflected_challenge_is_rejected(self, encode):
         exchange = Exchange(MUTUAL)
-        reason = exchange.refused(CHAP_I="1", CHAP_C=encode(exchange.challenge))
+        reason = exchange.failure_reason(CHAP_I="1", CHAP_C=encode(exchange.challenge))
         assert "reflected" in reason
 
     @pytest.mark.parametrize("identifier", ["", "256", "-1", "x", "0x100"])
     def test_an_identifier_must_be_a_byte(self, identifier):
-        reason = Exchange(MUTUAL).refused(CHAP_I=identifier, CHAP_C="0x0102")
+        reason = Exchange(MUTUAL).failure_reason(CHAP_I=identifier, CHAP_C="0x0102")
         assert reason.startswith("CHAP_I: ")
 
     @pytest.mark.parametrize("challenge", ["", "0x", "0b", "12", "0x" + "00" * 1025])
     def test_a_challenge_must_be_a_binary_value(self, challenge):
-        reason = Exchange(MUTUAL).refused(CHAP_I="1", CHAP_C=challenge)
+        reason = Exchange(MUTUAL).failure_reason(CHAP_I="1", CHAP_C=challenge)
         assert reason.startswith("CHAP_C: ")
 
     @pytest.mark.parametrize("half", [{"CHAP_I": "1"}, {"CHAP_C": "0x0102"}])
     def test_a_challenge_needs_both_keys(self, half):
-        Exchange(MUTUAL).refused(**half)
+        Exchange(MUTUAL).failure_reason(**half)
 
     def test_the_target_sends_no_response_to_an_unauthenticated_initiator(self):
         exchange = Exchange(MUTUAL)
-        exchange.refused(CHAP_R="0x" + "00" * 32, CHAP_I="1", CHAP_C="0x0102")
+        exchange.failure_reason(CHAP_R="0x" + "00" * 32, CHAP_I="1", CHAP_C="0x0102")
 
 
-class TestSeveral:
+class TestSeveralCredentials:
     """An old and a new secret, or several users: each is valid."""
 
     NEW_SECRET = b"the secret that comes next"
@@ -183,22 +183,22 @@ class TestSeveral:
     )
 
     @pytest.mark.parametrize("valid", VALID)
-    def test_each_is_accepted(self, valid):
+    def test_each_credential_is_accepted(self, valid):
         exchange = Exchange(*self.VALID)
-        exchange.answer(CHAP_N=valid.name, CHAP_R=format_binary(exchange.proof(valid.secret)))
+        exchange.respond(CHAP_N=valid.name, CHAP_R=format_binary(exchange.proof(valid.secret)))
         assert exchange.authenticator.done
 
-    def test_a_secret_belongs_to_its_name(self):
+    def test_secret_is_valid_only_with_its_name(self):
         exchange = Exchange(*self.VALID)
-        reason = exchange.refused(CHAP_N="guest")
+        reason = exchange.failure_reason(CHAP_N="guest")
         assert reason == "wrong CHAP name or secret"
 
-    def test_mutual_chap_belongs_to_the_secret(self):
+    def test_mutual_chap_depends_on_the_matching_credential(self):
         ours = {"CHAP_I": "1", "CHAP_C": "0x0102"}
-        Exchange(*self.VALID).refused(**ours)
+        Exchange(*self.VALID).failure_reason(**ours)
         exchange = Exchange(*self.VALID)
         proof = format_binary(exchange.proof(self.NEW_SECRET))
-        assert exchange.answer(CHAP_R=proof, **ours)["CHAP_N"] == "disk"
+        assert exchange.respond(CHAP_R=proof, **ours)["CHAP_N"] == "disk"
 
 
 class TestOrder:
@@ -210,7 +210,7 @@ class TestOrder:
             {"CHAP_N": "host"},
         ],
     )
-    def test_a_response_before_the_challenge_is_refused(self, keys):
+    def test_response_before_the_challenge_is_rejected(self, keys):
         authenticator = ChapAuthenticator([ONE_WAY], Randomness())
         with pytest.raises(AuthenticationFailure, match="CHAP_A is missing"):
             authenticator.receive(keys)
@@ -223,11 +223,11 @@ class TestOrder:
         with pytest.raises(AuthenticationFailure, match=f"{missing} is missing"):
             exchange.authenticator.receive(keys)
 
-    def test_keys_after_the_end_are_refused(self):
+    def test_keys_after_authentication_are_rejected(self):
         exchange = Exchange()
-        exchange.answer()
+        exchange.respond()
         with pytest.raises(AuthenticationFailure):
-            exchange.answer()
+            exchange.respond()
 
 
 class TestSecrecy:
@@ -245,9 +245,9 @@ class TestSecrecy:
         return not any(leak in text for leak in leaks)
 
     @pytest.mark.parametrize("show", SHOWN)
-    def test_credentials_and_authenticator(self, show):
+    def test_representations_contain_no_secret(self, show):
         exchange = Exchange(MUTUAL)
-        exchange.answer(CHAP_I="1", CHAP_C="0x0102")
+        exchange.respond(CHAP_I="1", CHAP_C="0x0102")
         assert self.hides(show(MUTUAL))
         assert self.hides(show(exchange.authenticator))
         assert "host" in show(MUTUAL)
@@ -262,14 +262,14 @@ class TestSecrecy:
             {"CHAP_I": "1", "CHAP_C": "zz"},
         ],
     )
-    def test_errors(self, keys):
-        assert self.hides(Exchange(MUTUAL).refused(**keys))
+    def test_errors_contain_no_secret(self, keys):
+        assert self.hides(Exchange(MUTUAL).failure_reason(**keys))
 
-    def test_answers(self):
+    def test_responses_contain_no_secret(self):
         exchange = Exchange(MUTUAL)
-        answer = exchange.answer(CHAP_I="1", CHAP_C="0x0102")
+        respond = exchange.respond(CHAP_I="1", CHAP_C="0x0102")
         assert self.hides(repr(exchange.sent))
-        assert self.hides(repr(answer))
+        assert self.hides(repr(respond))
 
 
 def test_the_algorithms_match_the_iana_registry():

@@ -33,7 +33,7 @@ class Arrivals:
     ("later", "earlier", "distance"),
     [(5, 3, 2), (3, 3, 0), (0, WRAP - 1, 1), (2, WRAP - 3, 5), (3, 5, WRAP - 2)],
 )
-def test_serial_distance(later, earlier, distance):
+def test_serial_distance_wraps_at_32_bits(later, earlier, distance):
     assert serial_distance(later, earlier) == distance
 
 
@@ -46,7 +46,7 @@ class TestOrder:
         assert window.max_cmd_sn == before
 
     def test_a_command_is_counted_before_it_runs(self, start):
-        """So its answer acknowledges it (section 4.2.2.1)."""
+        """Its response therefore acknowledges it (section 4.2.2.1)."""
         window = CommandWindow(start, 4)
         seen: list[int] = []
         for cmd_sn in (start + 1, start):
@@ -59,22 +59,22 @@ class TestOrder:
     depth=st.integers(1, 8),
     arrivals=st.lists(st.integers(-3, 12), max_size=60),
 )
-def test_against_a_model(start, depth, arrivals):
-    """Each command runs once and in order. It is answered at once."""
-    subject = Arrivals(start, depth)
+def test_random_arrivals_match_the_model(start, depth, arrivals):
+    """Each command runs once, in order, and completes immediately."""
+    sequence = Arrivals(start, depth)
     waiting: set[int] = set()
     due = 0
     limit = depth
     for distance in arrivals:
         if due <= distance < limit:
             waiting.add(distance)
-        subject.arrive(distance)
+        sequence.arrive(distance)
         while due in waiting:
             due += 1
-        assert subject.delivered == list(range(due))
-        assert subject.expected == due
-        answered = due + depth - limit
-        assert (subject.window.count(), subject.window.outstanding) == (due, answered)
-        subject.window.complete(answered)
-        limit += answered
-        assert len(subject.window.early) < depth
+        assert sequence.delivered == list(range(due))
+        assert sequence.expected == due
+        completed = due + depth - limit
+        assert (sequence.window.count(), sequence.window.outstanding) == (due, completed)
+        sequence.window.complete(completed)
+        limit += completed
+        assert len(sequence.window.early) < depth

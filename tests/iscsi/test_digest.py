@@ -21,7 +21,7 @@ EXAMPLES = [
 
 
 @pytest.mark.parametrize(("covered", "wire"), EXAMPLES)
-def test_the_examples_of_the_standard(covered, wire):
+def test_digests_match_the_examples_in_the_standard(covered, wire):
     assert digest(covered) == bytes.fromhex(wire)
     assert matches(covered, bytes.fromhex(wire), 0)
 

@@ -19,7 +19,7 @@ from tests.support.protocol.pdus import frame
 
 MAX_SEGMENT = 1 << 20
 ALL = 1 << 30
-SMALL_BUFFER = 2 * SMALL_REST_LENGTH  # room for a PDU after a part of any size
+SMALL_BUFFER = 2 * SMALL_REST_LENGTH  # fits a PDU after a partial one of any size
 
 
 @dataclass(frozen=True)
@@ -63,10 +63,10 @@ class Receiver:
         framed: list[Framed] = []
         view = memoryview(stream)
         while len(view) and self.framer.broken is None:
-            room = self.framer.writable()
-            assert len(room) > 0
-            length = min(len(room), len(view), chunk)
-            room[:length] = view[:length]
+            space = self.framer.writable()
+            assert len(space) > 0
+            length = min(len(space), len(view), chunk)
+            space[:length] = view[:length]
             view = view[length:]
             self.framer.received(length)
             framed += self._frames(limit)
@@ -143,7 +143,7 @@ class TestDelivery:
 
     @pytest.mark.parametrize("words", [1, 12, 255])
     @EITHER_DIGEST
-    def test_additional_headers(self, words, digests):
+    def test_additional_headers_are_framed(self, words, digests):
         sent = [Sent(1, b"data", bytes(range(4)) * words), Sent(2)]
         assert Receiver(None, **digests).feed(stream_of(sent, digests)) == [
             pdu.framed() for pdu in sent
@@ -157,10 +157,10 @@ class TestDelivery:
     def test_frames_returns_no_more_than_the_limit(self):
         """A login needs this, because it changes the digests of the next PDU."""
         receiver = Receiver()
-        room = receiver.framer.writable()
+        space = receiver.framer.writable()
         plain, digested = Sent(1), Sent(2, b"data")
         stream = plain.stream() + digested.stream(header_digest=True, data_digest=True)
-        room[: len(stream)] = stream
+        space[: len(stream)] = stream
         receiver.framer.received(len(stream))
         assert len(receiver.framer.frames(1)) == 1
         receiver.framer.header_digest = receiver.framer.data_digest = True
@@ -183,7 +183,7 @@ class TestDigests:
         assert "header digest" in str(receiver.framer.broken)
 
     @given(length=st.integers(1, 40), data=st.data())
-    def test_wrong_data_is_marked_and_framing_goes_on(self, length, data):
+    def test_wrong_data_digest_is_marked_and_framing_continues(self, length, data):
         stream = bytearray(Sent(1, b"d" * length).stream(data_digest=True))
         bit = data.draw(st.integers(BHS_LENGTH * 8, len(stream) * 8 - 1))
         stream[bit // 8] ^= 1 << bit % 8
@@ -211,7 +211,7 @@ class TestLimits:
             assert framed == []
             assert "DataSegmentLength" in str(receiver.framer.broken)
 
-    def test_the_header_is_enough_to_detect_it(self):
+    def test_oversized_segment_is_detected_from_the_header_alone(self):
         receiver = Receiver(max_segment=512)
         receiver.feed(Sent(1, bytes(513)).stream()[:BHS_LENGTH])
         assert receiver.framer.broken is not None
@@ -263,14 +263,14 @@ class TestMemory:
 
     @pytest.mark.parametrize("length", [SMALL_BUFFER - 100, SMALL_BUFFER, 10 * SMALL_BUFFER])
     @EITHER_DIGEST
-    def test_a_pdu_longer_than_a_buffer(self, length, digests):
+    def test_pdu_longer_than_a_buffer_is_framed(self, length, digests):
         pool = CountingPool(SMALL_BUFFER)
         sent = [Sent(1, b"before"), Sent(2, b"d" * length), Sent(3, b"after")]
         assert Receiver(pool, **digests).feed(stream_of(sent, digests), 3000) == [
             pdu.framed() for pdu in sent
         ]
 
-    def test_buffers_are_used_again(self):
+    def test_buffers_are_reused(self):
         pool = BufferPool(SMALL_BUFFER)
         receiver = Receiver(pool)
         receiver.feed(Sent(1).stream())
@@ -286,7 +286,7 @@ class TestMemory:
         other.feed(Sent(2, b"x" * 900).stream())
         assert one.feed(stream[50:]) == [Sent(1, b"one's data").framed()]
 
-    def test_no_buffer_is_kept_after_an_error(self):
+    def test_oversized_header_allocates_no_large_buffer(self):
         receiver = Receiver(CountingPool(RECEIVE_BUFFER_LENGTH), max_segment=8192)
         huge = NopOut(lengths=0xFFFFFF).pack() + bytes(2 * SMALL_REST_LENGTH)
         receiver.feed(huge)
@@ -305,7 +305,7 @@ class TestPool:
         assert pool.take() is second
         assert pool.take() is first
 
-    def test_it_keeps_a_limited_number(self):
+    def test_pool_keeps_a_limited_number_of_buffers(self):
         pool = BufferPool(64, keep=1)
         kept, left = pool.take(), pool.take()
         pool.give(kept)
@@ -313,7 +313,7 @@ class TestPool:
         assert pool.take() is kept
         assert pool.take() is not left
 
-    def test_it_keeps_only_its_own_size(self):
+    def test_pool_discards_buffers_of_another_size(self):
         pool = BufferPool(64)
         other = memoryview(bytearray(65))
         pool.give(other)

@@ -28,7 +28,7 @@ from pyiscsi_target.iscsi.text import ProtocolError
 SECURITY, OPERATIONAL, FULL_FEATURE = Phase.SECURITY, Phase.OPERATIONAL, Phase.FULL_FEATURE
 SEGMENT_MAX = 2**24 - 1
 
-# What section 13 says about each key: "Use", "Senders", "Default", "Irrelevant when" and the
+# What section 13 specifies for each key: "Use", "Senders", "Default", "Irrelevant when" and the
 # result function.
 NUMBERS: dict[str, tuple[Callable[[int, int], int], int, int, int]] = {
     # result function, default, lowest, highest
@@ -97,12 +97,12 @@ def answer(name, text, ours=None, phase=OPERATIONAL):
 
 
 class TestTable:
-    def test_it_has_the_keys_of_section_13_and_of_chap(self):
+    def test_table_has_the_keys_of_section_13_and_of_chap(self):
         named = OPERATIONAL_ONLY | SECURITY_ONLY | LOGIN_ONLY | EVERYWHERE | {"SendTargets"}
         assert set(KEYS) == named
         assert len(TABLE) == len(KEYS)
 
-    def test_use_senders_and_relevance(self):
+    def test_use_senders_and_relevance_match_section_13(self):
         for key in TABLE:
             (phase,) = (phase for names, phase in USE if key.name in names)
             sender = Sender.INITIATOR if key.name in FROM_INITIATOR else Sender.BOTH
@@ -110,7 +110,7 @@ class TestTable:
             assert (key.name, key.phase, key.sender) == (key.name, phase, sender)
             assert key.normal_session_only is (key.name in IRRELEVANT_IN_DISCOVERY), key.name
 
-    def test_defaults(self):
+    def test_defaults_match_section_13(self):
         defaults: dict[str, Value] = {name: row[1] for name, row in NUMBERS.items()}
         defaults |= dict.fromkeys(BOOLEANS, True)
         defaults |= LISTS
@@ -139,14 +139,14 @@ class TestTable:
 @pytest.mark.parametrize("name", NUMBERS)
 class TestNumbers:
     @given(data=st.data())
-    def test_result(self, name, data):
+    def test_result_is_the_first_supported_value(self, name, data):
         function, _, lowest, highest = NUMBERS[name]
         ours = data.draw(st.integers(lowest, highest))
         theirs = data.draw(st.integers(lowest, highest))
         notation = data.draw(st.sampled_from(NOTATIONS))
         assert answer(name, notation(theirs), ours) == str(function(ours, theirs))
 
-    def test_the_range(self, name):
+    def test_value_out_of_range_is_rejected(self, name):
         _, _, lowest, highest = NUMBERS[name]
         assert answer(name, str(lowest), lowest) == str(lowest)
         assert answer(name, str(highest), highest) == str(highest)
@@ -160,7 +160,7 @@ class TestNumbers:
 
 @pytest.mark.parametrize("name", BOOLEANS)
 class TestBooleans:
-    def test_result(self, name):
+    def test_result_follows_the_boolean_function(self, name):
         for ours, theirs in itertools.product([True, False], repeat=2):
             expected = BOOLEANS[name](ours, theirs)
             assert answer(name, format_value(theirs), ours) == format_value(expected)
@@ -172,7 +172,7 @@ class TestBooleans:
 
 @pytest.mark.parametrize("name", LISTS)
 class TestLists:
-    def test_result(self, name):
+    def test_result_is_the_minimum_or_maximum(self, name):
         for ours, offer, result in (
             ("a,b", "a,b", "a"),
             ("a,b", "b,a", "b"),  # the order of the offer decides (section 6.2.1)
@@ -217,7 +217,7 @@ class TestDeclarations:
         assert running.declared == {"InitiatorAlias": "é" * 127}
 
 
-class TestPlaces:
+class TestKeyUsage:
     def test_a_key_in_the_wrong_phase_is_rejected(self):
         for key in TABLE:
             for phase in (SECURITY, OPERATIONAL, FULL_FEATURE):
@@ -232,7 +232,7 @@ class TestPlaces:
             assert running.answer([(name, "x")], OPERATIONAL) == [(name, REJECT)]
 
     @pytest.mark.parametrize("name", ["X-com.example.key", "Nonsense", "maxburstlength"])
-    def test_an_unknown_key(self, name):
+    def test_unknown_key_is_not_understood(self, name):
         assert answer(name, "value") == NOT_UNDERSTOOD
 
 
@@ -328,7 +328,7 @@ class TestFinish:
             running.finish()
 
     @pytest.mark.parametrize("name", ["HeaderDigest", "DataDigest"])
-    def test_a_negotiated_required_digest(self, name):
+    def test_required_digest_is_accepted_when_negotiated(self, name):
         running = negotiation({name: "CRC32C"})
         running.answer([(name, "None,CRC32C")], OPERATIONAL)
         running.finish()
@@ -347,7 +347,7 @@ class TestFinish:
     st.sampled_from([SECURITY, OPERATIONAL, FULL_FEATURE]),
     st.booleans(),
 )
-def test_any_offer_is_answered_or_refused(offers, phase, discovery):
+def test_random_offers_get_an_answer_or_a_protocol_error(offers, phase, discovery):
     running = negotiation(discovery=discovery)
     try:
         answers = running.answer(offers, phase)

@@ -29,7 +29,7 @@ values = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size
 
 class TestPairs:
     @given(st.lists(st.tuples(names, values), max_size=10))
-    def test_round_trip(self, pairs):
+    def test_pairs_round_trip(self, pairs):
         assert decode_pairs(encode_pairs(pairs)) == pairs
 
     @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ class TestPairs:
             b"K" * (KEY_NAME_LENGTH + 1) + b"=v\0",
         ],
     )
-    def test_invalid_text_is_refused(self, data):
+    def test_invalid_text_is_rejected(self, data):
         with pytest.raises(ProtocolError) as caught:
             decode_pairs(data)
         assert caught.value.status == LoginStatus.INITIATOR_ERROR
@@ -101,7 +101,7 @@ class TestAssembler:
         rest = whole[sum(map(len, parts[:-1])) :]
         assert assembler.add(rest, more=False) == whole
 
-    def test_it_can_be_used_again(self):
+    def test_assembler_can_be_reused(self):
         assembler = TextAssembler()
         assembler.add(b"a", more=True)
         assert assembler.add(b"b", more=False) == b"ab"
@@ -121,7 +121,7 @@ class TestAssembler:
         with pytest.raises(ProtocolError):
             assembler.add(b"x", more=False)
 
-    def test_another_limit(self):
+    def test_length_limit_is_configurable(self):
         assembler = TextAssembler(limit_bytes=4)
         assert assembler.add(b"1234", more=False) == b"1234"
         with pytest.raises(ProtocolError):
@@ -150,7 +150,7 @@ class TestNumbers:
             ("0xffffffffffffffff", 2**64 - 1),
         ],
     )
-    def test_decimal_and_hexadecimal(self, text, number):
+    def test_decimal_and_hexadecimal_are_parsed(self, text, number):
         assert parse_number(text, 0, 2**64 - 1) == number
 
     @pytest.mark.parametrize(
@@ -172,12 +172,12 @@ class TestNumbers:
             "1\n",
         ],
     )
-    def test_anything_else_is_refused(self, text):
+    def test_other_notations_are_rejected(self, text):
         with pytest.raises(ValueError, match="not a number"):
             parse_number(text, 0, 1000)
 
     @pytest.mark.parametrize("text", ["511", "16777216", "0x1000000"])
-    def test_the_range(self, text):
+    def test_number_out_of_range_is_rejected(self, text):
         with pytest.raises(ValueError, match="is not between 512 and 16777215"):
             parse_number(text, 512, 16777215)
 
@@ -188,14 +188,14 @@ class TestNumbers:
 
 class TestBinary:
     @given(st.binary(min_size=1, max_size=LARGE_BINARY_LENGTH))
-    def test_both_notations(self, value):
+    def test_hexadecimal_and_base64_are_parsed(self, value):
         assert parse_binary(format_binary(value)) == value
         assert parse_binary("0X" + value.hex().upper()) == value
         encoded = base64.b64encode(value).decode()
         assert parse_binary("0b" + encoded) == value
         assert parse_binary("0B" + encoded) == value
 
-    def test_an_odd_number_of_digits(self):
+    def test_odd_number_of_digits_gets_a_leading_zero(self):
         assert parse_binary("0xabc") == b"\x0a\xbc"
 
     @pytest.mark.parametrize(
@@ -217,7 +217,7 @@ class TestBinary:
             "0o17",
         ],
     )
-    def test_anything_else_is_refused(self, text):
+    def test_other_notations_are_rejected(self, text):
         with pytest.raises(ValueError):  # noqa: PT011 - binascii's messages are not ours
             parse_binary(text)
 
@@ -230,6 +230,6 @@ class TestBinary:
                 parse_binary(encode(too_long), limit)
 
 
-def test_a_protocol_error_has_an_answer_for_each_phase():
+def test_protocol_error_has_a_reject_reason_and_a_login_status():
     error = ProtocolError("x", RejectReason.INVALID_PDU_FIELD, LoginStatus.NOT_FOUND)
     assert (str(error), error.reason, error.status) == ("x", 0x09, 0x0203)

@@ -1,8 +1,8 @@
-"""Network cards of machines in QEMU. Each one reaches a single portal, and nothing else."""
+"""Network cards of QEMU guests. Each one reaches a single portal, and nothing else."""
 
-PORTAL = "10.0.{card}.100:3260"  # where the machine finds what a card is connected to
+PORTAL = "10.0.{card}.100:3260"  # the address at which the guest reaches a card's portal
 
-# Each connection starts this. While the card is connected to nothing, it waits for a minute.
+# Runs for each connection. While the card is disconnected, it waits for up to a minute.
 _CABLE = """#!/bin/sh
 exec 2>/dev/null
 for try in $(seq 300); do
@@ -13,7 +13,7 @@ done
 
 
 def connect(folder, card, portal):
-    """Connect a card to the portal of a server, for all coming connections."""
+    """Connect a card to a server's portal, for all future connections."""
     (folder / f"card{card}.portal").write_text(f"{portal}\n", encoding="utf-8")
 
 

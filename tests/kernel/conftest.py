@@ -8,7 +8,7 @@ from tests.support.system.process import tool
 
 @pytest.fixture(scope="session")
 def linux(tmp_path_factory):
-    """A Linux machine that is logged in nowhere."""
+    """A Linux guest without any sessions."""
     tool(QEMU)  # before the image is built
     with booted(tmp_path_factory.mktemp("linux"), LINUX) as guest:
         yield guest

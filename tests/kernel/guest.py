@@ -21,10 +21,10 @@ from tests.kernel.image import image
 from tests.support.system.process import child, tool
 
 QEMU = "qemu-system-x86_64"
-LINUX = "iqn.2026-11.example.test:linux"  # the name of the guest that most stories share
+LINUX = "iqn.2026-11.example.test:linux"  # the initiator name of the guest that most tests share
 MEMORY = "384"  # MiB
 BOOT_TIMEOUT_S = 300  # emulated, on a busy machine
-BOOT_AND_STORY_S = 900  # for pytest; the first boot has to build the image
+TEST_TIMEOUT_S = 900  # for pytest; the first boot has to build the image
 CARDS = 2
 
 _BOOT_FILES = Path(__file__).parent / "boot"
@@ -45,7 +45,7 @@ class Script:
 
 
 class Guest:
-    """A running guest. `console` has what its kernel said."""
+    """A running guest. `console` has its kernel's output."""
 
     def __init__(self, console, folder, commands):
         self.console = console
@@ -55,15 +55,15 @@ class Guest:
         self._scripts: dict[int, Future[tuple[int, str]]] = {}
 
     def connect(self, *portals):
-        """Connect the network cards to the portals of a server, for all coming connections."""
+        """Connect the network cards to a server's portals, for all future connections."""
         for card, portal in enumerate(portals):
             connect(self._folder, card, portal)
 
     def disconnect(self, *cards):
-        """Let new connections wait for the next server, while those that exist continue.
+        """Make new connections wait for the next server, while existing ones continue.
 
-        Without a server, QEMU accepts each connection and closes it at once. Then iscsid may never
-        log in again, which is a known fault of open-iscsi.
+        Without a server, QEMU accepts each connection and closes it immediately. iscsid may then
+        never log in again, which is a known bug in open-iscsi.
         """
         for card in cards or range(CARDS):
             disconnect(self._folder, card)
@@ -81,20 +81,20 @@ class Guest:
         return self.start(script).wait()[1].strip()
 
     def freeze(self):
-        """Stop the machine between two instructions. To others it looks like a power cut."""
+        """Pause the guest. To other hosts, this looks like a power failure."""
         self.console.send_signal(signal.SIGSTOP)
 
     def thaw(self):
         self.console.send_signal(signal.SIGCONT)
 
     def cut(self, card):
-        """Pull the cable out of a network card."""
-        self._tell_qemu("set_link", name=f"card{card}", up=False)
+        """Unplug the cable of a network card."""
+        self._qmp("set_link", name=f"card{card}", up=False)
 
-    def mend(self, card):
-        self._tell_qemu("set_link", name=f"card{card}", up=True)
+    def reconnect_cable(self, card):
+        self._qmp("set_link", name=f"card{card}", up=True)
 
-    def _tell_qemu(self, command, **arguments):
+    def _qmp(self, command, **arguments):
         with socket.socket(socket.AF_UNIX) as control:
             control.settimeout(30)
             control.connect(str(self._folder / "qmp"))
@@ -107,7 +107,7 @@ class Guest:
                         assert "error" not in answer, answer
 
     def read_answers(self, answers):
-        """Tell the scripts how they ended, until the guest ends."""
+        """Deliver each script's result, until the guest exits."""
         for line in answers:
             number, status, output = line.rstrip("\n").split(" ")
             text = base64.b64decode(output).decode(errors="replace")
@@ -118,7 +118,7 @@ class Guest:
 
 @contextlib.contextmanager
 def booted(folder, initiator):
-    """Run a guest during the block. At the end its power is cut."""
+    """Run a guest during the block, and power it off at the end."""
     system = image()
     folder.mkdir(exist_ok=True)
     initial = folder / "initrd"
@@ -159,7 +159,7 @@ def _boot(system, initial, initiator):
 
 @functools.cache
 def accelerator(kernel):
-    """Return "kvm" where a kernel starts with it. That /dev/kvm exists and opens proves nothing."""
+    """Return "kvm" if a kernel starts with it, which an accessible /dev/kvm does not prove."""
     command = [tool(QEMU), "-accel", "kvm", "-nodefaults", "-display", "none", "-no-reboot"]
     options = ["-m", "256", "-kernel", kernel, "-append", "panic=-1"]
     try:  # without a root file system it panics, and with `panic=-1` it resets
@@ -170,7 +170,7 @@ def accelerator(kernel):
 
 
 def _initial_files(system):
-    """Return the initial file system: what finds and mounts the real one."""
+    """Return the initramfs, which finds and mounts the root file system."""
     folders = ["dev", "memory", "modules", "packages", "root"]
     files = {"busybox": system.busybox, **{name: _BOOT_FILES / name for name in ("init", "start")}}
     files |= {f"modules/{path.name}": path for path in system.modules}

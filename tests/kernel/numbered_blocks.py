@@ -1,6 +1,6 @@
-"""Blocks that a guest writes. Each says its number, and how often it was written.
+"""Blocks that a guest writes, each with its number and a write count.
 
-So a write that was acknowledged and is lost is seen, and also one that comes late.
+This exposes both a lost acknowledged write and a stale one.
 """
 
 import contextlib
@@ -38,7 +38,7 @@ for writer in $writers; do wait $writer; done
 
 
 class NumberedBlocks:
-    """They are at the beginning of `device`, and so is nothing else."""
+    """Numbered blocks at the start of `device`, which must hold no other data there."""
 
     def __init__(self, guest, device):
         self._guest, self._device = guest, device
@@ -63,7 +63,7 @@ class NumberedBlocks:
         load.wait()
 
     def check(self):
-        """Each block is there as it was acknowledged last. Nobody may write meanwhile."""
+        """Check that each block has its last acknowledged content. No writes may be running."""
         read = f"dd if={self._device} bs=4k count={_COUNT} iflag=direct status=none"
         found = self._guest.run(f"{read} | sed 's/ *$//'")
         written = 'read -r version < /run/blocks/$block; echo "$block $version"'

@@ -28,7 +28,7 @@ def log_in(guest, settings=None, *, card=0):
 
 
 def log_out(guest):
-    """Log out everywhere, and forget all targets."""
+    """Log out of all targets, and delete their records."""
     guest.run("iscsiadm -m node --logoutall=all; rm -rf /etc/iscsi/nodes /etc/iscsi/send_targets")
 
 
@@ -40,7 +40,7 @@ def serving_to(guest, setup, folder):
         try:
             yield server
         finally:
-            guest.run("if mountpoint -q /mnt; then umount -l /mnt; fi")  # a failed story leaves it
+            guest.run("if mountpoint -q /mnt; then umount -l /mnt; fi")  # left by a failed test
             log_out(guest)
 
 
@@ -51,6 +51,6 @@ def disk(guest, lun=0, *, card=0):
 
 
 def wait_for_writes(guest, device, mebibytes):
-    """Wait until the disk has got so much since the kernel found it."""
+    """Wait until this much has been written to the disk since the kernel found it."""
     sectors, statistics = mebibytes * 2048, f"/sys/class/block/{device.removeprefix('/dev/')}/stat"
     guest.run(f"until set -- $(cat {statistics}); [ $7 -ge {sectors} ]; do sleep 0.1; done")

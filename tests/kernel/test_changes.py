@@ -1,15 +1,15 @@
-"""The administrator changes what is served, the secret and who is admitted, while a host writes."""
+"""The administrator changes the disks, the secret and the access rules while a host writes."""
 
 import re
 
 import pytest
 
 from tests.kernel.administration import command, secret_file
-from tests.kernel.guest import BOOT_AND_STORY_S, LINUX
+from tests.kernel.guest import LINUX, TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import CHAP, disk, log_in, serving_to, wait_for_writes
 from tests.support.servers.server import Setup, events
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 OLD_SECRET = "secret-of-linux"
 

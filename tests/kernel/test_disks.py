@@ -1,19 +1,19 @@
-"""A Linux host finds one LUN alone, fills a file system, grows it and gives space back."""
+"""A Linux host scans for one LUN, fills a file system, expands it and trims it."""
 
 import pytest
 
 from tests.kernel.administration import command
-from tests.kernel.guest import BOOT_AND_STORY_S
+from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to
 from tests.support.servers.server import Setup
 from tests.support.storage.images import MIB
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 FIO = "fio --name=load --filename=/mnt/load --ioengine=libaio --iodepth=16 --verify=crc32c"
 
 
-def test_a_scan_for_one_lun_finds_that_one(linux, tmp_path):
+def test_scan_for_one_lun_finds_only_that_lun(linux, tmp_path):
     """Kubernetes and OpenStack scan like this. The command may be the first one of the session."""
     disks = {f"disk{lun}": {"path": "ram:", "size": f"{lun + 1} MiB"} for lun in range(4)}
     with serving_to(linux, Setup(disks), tmp_path):
@@ -26,7 +26,7 @@ def test_a_scan_for_one_lun_finds_that_one(linux, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_file_system_grows_and_gives_space_back(linux, tmp_path):
+def test_file_system_can_be_expanded_and_trimmed(linux, tmp_path):
     image = tmp_path / "data.img"
     with serving_to(linux, Setup({"data": {"path": image, "size": "64 MiB"}}), tmp_path):
         log_in(linux)

@@ -1,15 +1,15 @@
-"""Two Linux hosts share a disk. One freezes or loses its power, and the other takes the disk over.
+"""Two Linux hosts share a disk. One freezes or loses power, and the other takes the disk over.
 
-Both protect themselves by persistent reservations, as clusters do.
+Both use persistent reservations, as clusters do.
 """
 
 import pytest
 
-from tests.kernel.guest import BOOT_AND_STORY_S, booted
+from tests.kernel.guest import TEST_TIMEOUT_S, booted
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to, wait_for_writes
 from tests.support.servers.server import Setup
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 SHARED = Setup({"shared": {"path": "ram:", "size": "64 MiB"}})
 REGISTRANTS_MAY_WRITE = "--prout-type=5"
@@ -33,7 +33,7 @@ def take_over(guest, key, from_key, device):
     guest.run(f"sg_persist --out --preempt-abort {keys} {REGISTRANTS_MAY_WRITE} {device}")
 
 
-def test_a_host_that_wakes_up_can_write_no_more(linux, neighbour, tmp_path):
+def test_preempted_host_cannot_write_after_it_resumes(linux, neighbour, tmp_path):
     with serving_to(linux, SHARED, tmp_path) as server:
         neighbour.connect(server.portal)
         for guest in (linux, neighbour):
@@ -52,12 +52,12 @@ def test_a_host_that_wakes_up_can_write_no_more(linux, neighbour, tmp_path):
         linux.thaw()
         status, output = load.wait(check=False)
         assert status != 0, output
-        linux.console.wait_for_line("reservation conflict", timeout_s=BOOT_AND_STORY_S)
+        linux.console.wait_for_line("reservation conflict", timeout_s=TEST_TIMEOUT_S)
         neighbour.run(f"yes mine | head -c 4M | cmp -n {4 << 20} - {theirs}")
         log_out(neighbour)
 
 
-def test_after_a_power_cut_all_commits_are_there(linux, neighbour, tmp_path):
+def test_commits_survive_a_power_failure_of_the_owner(linux, neighbour, tmp_path):
     with serving_to(linux, SHARED, tmp_path) as server:
         neighbour.connect(server.portal)
         for guest in (linux, neighbour):
@@ -70,8 +70,8 @@ def test_after_a_power_cut_all_commits_are_there(linux, neighbour, tmp_path):
             " echo $commit >> /mnt/commits; sync /mnt/commits; echo commit $commit > /dev/console;"
             " done"
         )
-        neighbour.console.wait_for_line("^commit 20$", timeout_s=BOOT_AND_STORY_S)
-        neighbour.freeze()  # for ever
+        neighbour.console.wait_for_line("^commit 20$", timeout_s=TEST_TIMEOUT_S)
+        neighbour.freeze()  # permanently
         known = len(neighbour.console.matches("^commit "))
 
         write = f"dd if=/dev/zero of={disk(linux)} count=1 oflag=direct"

@@ -3,11 +3,11 @@
 import pytest
 
 from pyiscsi_target.config.ceph_iscsi import naa_of
-from tests.kernel.guest import BOOT_AND_STORY_S
+from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import disk, log_in, serving_to
 from tests.support.servers.server import Setup
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 WWN = "4fc1071d-7e2f-4df0-95c8-925a617e2d62"
 # What Ceph's documentation tells Linux hosts to set.
@@ -37,7 +37,7 @@ end
 
 
 @pytest.mark.slow
-def test_the_multipath_settings_for_ceph_iscsi_go_on_working(linux, tmp_path):
+def test_multipath_settings_for_ceph_iscsi_keep_working(linux, tmp_path):
     data = {
         "path": "ram:",
         "size": "64 MiB",

@@ -1,4 +1,4 @@
-"""iPXE starts machines from our disks. It is an initiator of its own, without a kernel."""
+"""iPXE boots guests from our disks, with its own initiator and no kernel."""
 
 import contextlib
 
@@ -6,16 +6,16 @@ import pytest
 
 from tests.kernel.administration import secret_file
 from tests.kernel.cards import PORTAL, card_options, connect
-from tests.kernel.guest import BOOT_AND_STORY_S, BOOT_TIMEOUT_S, QEMU
+from tests.kernel.guest import BOOT_TIMEOUT_S, QEMU, TEST_TIMEOUT_S
 from tests.support.servers.server import TARGET, Setup, events, serving
 from tests.support.system.process import child, tool
 
-pytestmark = pytest.mark.timeout(BOOT_AND_STORY_S)
+pytestmark = pytest.mark.timeout(TEST_TIMEOUT_S)
 
 PREFIX = f"iscsi:{PORTAL.format(card=0).partition(':')[0]}"
 DISK_BYTES = 16 << 20  # iPXE reads nothing from disks that have less than one cylinder
 
-# The first sector of a disk: sends the text behind it to the serial port, and halts.
+# A boot sector that prints the text that follows it on the serial port, and halts.
 _CODE = bytes.fromhex("31c0 8ed8 be007d baf803 ac 84c0 7403 ee ebf8 f4 ebfd")
 
 
@@ -29,7 +29,7 @@ def make_disk(path, text):
 
 @contextlib.contextmanager
 def machine(folder, portal, *script):
-    """Switch on a machine whose network card has iPXE, which runs the script."""
+    """Start a guest whose network card runs the script in iPXE."""
     lines = ["#!ipxe", "set initiator-iqn iqn.2026-11.example.test:ipxe", *script, ""]
     (folder / "boot.ipxe").write_text("\n".join(lines), encoding="utf-8")
     connect(folder, 0, portal)
@@ -42,7 +42,7 @@ def machine(folder, portal, *script):
         yield console
 
 
-def test_a_machine_starts_from_lun_0(tmp_path):
+def test_guest_boots_from_lun_0(tmp_path):
     disk = make_disk(tmp_path / "disk.img", "started from LUN 0")
     with (
         serving(Setup({"system": {"path": disk}}), tmp_path) as server,
@@ -64,7 +64,7 @@ def test_lun_18_is_written_in_hexadecimal(tmp_path):
         assert console.wait_for_line(r"LUN \d+\.", timeout_s=BOOT_TIMEOUT_S)[0] == "LUN 18."
 
 
-def test_refusals_and_then_chap_in_both_directions(tmp_path):
+def test_mutual_chap_boots_only_with_both_correct_secrets(tmp_path):
     secrets = {"chap": "secret-of-ipxe", "mutual_chap": "secret-of-disks"}
     accounts = {
         key: {"user": key, "secret_file": secret_file(tmp_path, secret)}

@@ -4,16 +4,16 @@ import pytest
 
 from tests.kernel.administration import secret_file
 from tests.kernel.cards import PORTAL
-from tests.kernel.guest import BOOT_AND_STORY_S
+from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import CHAP, DIGESTS, configure, disk, log_in, node, serving_to
 from tests.support.servers.server import TARGET, Setup, events
 
-pytestmark = pytest.mark.timeout(BOOT_AND_STORY_S)
+pytestmark = pytest.mark.timeout(TEST_TIMEOUT_S)
 
 DISK = {"data": {"path": "ram:", "size": "64 MiB"}}
 
 
-def test_discovery_leads_to_the_disk(linux, tmp_path):
+def test_host_discovers_the_target_and_reads_the_disk(linux, tmp_path):
     portal = PORTAL.format(card=0)
     with serving_to(linux, Setup(DISK, server={"advertise": [portal]}), tmp_path):
         found = linux.run(f"iscsiadm -m discovery -t sendtargets -p {portal}")
@@ -23,7 +23,7 @@ def test_discovery_leads_to_the_disk(linux, tmp_path):
 
 
 @pytest.mark.slow
-def test_chap_in_both_directions(linux, tmp_path):
+def test_mutual_chap_fails_with_a_wrong_secret_and_succeeds_with_the_right_one(linux, tmp_path):
     settings = {
         f"{CHAP}authmethod": "CHAP",
         f"{CHAP}username": "linux",
@@ -47,7 +47,7 @@ def test_chap_in_both_directions(linux, tmp_path):
 
 
 @pytest.mark.slow
-def test_digests_protect_headers_and_data(linux, tmp_path):
+def test_writes_succeed_with_header_and_data_digests(linux, tmp_path):
     with serving_to(linux, Setup(DISK), tmp_path) as server:
         log_in(linux, DIGESTS)
         session = linux.run("iscsiadm -m session -P 2")

@@ -1,13 +1,13 @@
-"""A Linux host reaches a disk on two paths, which multipath makes one disk. Then one is cut."""
+"""A Linux host reaches a disk on two paths, combined by multipath, and then loses one."""
 
 import pytest
 
 from tests.kernel.cards import PORTAL
-from tests.kernel.guest import BOOT_AND_STORY_S
+from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import disk, serving_to, wait_for_writes
 from tests.support.servers.server import Setup
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 KEY = "0xa"
 # An emulated host may lose both paths for a moment. Its commands wait for one of them.
@@ -35,8 +35,8 @@ def wait_for_path(guest, device, state):
 
 
 @pytest.mark.slow
-def test_the_other_path_carries_on(linux, tmp_path):
-    """Discovery at one address finds both, though the server has one portal for them."""
+def test_io_continues_on_the_other_path(linux, tmp_path):
+    """Discovery at one address finds both paths, although the server has only one portal."""
     addresses = [PORTAL.format(card=card) for card in (0, 1)]
     disks = {"data": {"path": "ram:", "size": "64 MiB"}}
     with serving_to(linux, Setup(disks, server={"advertise": addresses}), tmp_path) as server:
@@ -46,7 +46,7 @@ def test_the_other_path_carries_on(linux, tmp_path):
         for key, value in IMPATIENT.items():
             linux.run(f"iscsiadm -m node -o update -n '{key}' -v {value}")
         linux.run(CONFIG)
-        multipathd = linux.start("exec multipathd -d")  # not as a daemon, to see it end
+        multipathd = linux.start("exec multipathd -d")  # in the foreground, to observe its exit
         try:
             linux.run("iscsiadm -m node --login")
             paths = [disk(linux, card=card) for card in (0, 1)]
@@ -71,14 +71,14 @@ def test_the_other_path_carries_on(linux, tmp_path):
             linux.cut(0)
             wait_for_path(linux, paths[0], "faulty")
             load.wait()
-            linux.mend(0)
+            linux.reconnect_cable(0)
             wait_for_path(linux, paths[0], "ready")
 
-            linux.cut(1)  # the path that was lost still may write
+            linux.cut(1)  # the restored path is still registered
             linux.run("echo all is well > /mnt/file && sync /mnt/file && umount /mnt")
         finally:
             for card in (0, 1):
-                linux.mend(card)
+                linux.reconnect_cable(card)
             linux.run("if mountpoint -q /mnt; then umount -l /mnt; fi")
             linux.run("busybox killall multipathd")
             multipathd.wait()

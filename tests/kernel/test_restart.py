@@ -1,12 +1,12 @@
-"""The server goes away while a Linux host writes, and comes back: first itself, then its disks."""
+"""The server is killed while a Linux host writes. It returns first, and its disks later."""
 
 import pytest
 
-from tests.kernel.guest import BOOT_AND_STORY_S
+from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.open_iscsi import disk, log_in, log_out, serving_to, wait_for_writes
 from tests.support.servers.server import Setup, serving
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 LOAD = (
     "fio --name=load --filename=/mnt/load --size=8M --rw=randwrite --bsrange=4k-64k --direct=1"

@@ -1,22 +1,22 @@
-"""A Linux host goes on while one of two gateways fails. See `two_gateways`."""
+"""A Linux host keeps running while one of two gateways fails. See `two_gateways`."""
 
 import os
 import sys
 
 import pytest
 
-from tests.kernel.guest import BOOT_AND_STORY_S
+from tests.kernel.guest import TEST_TIMEOUT_S
 from tests.kernel.image import image
 from tests.support.servers.server import ROOT
 from tests.support.system.process import run_tool
 
-pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(BOOT_AND_STORY_S)]
+pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gets a network of its own")
+@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
 @pytest.mark.usefixtures("ceph")  # which skips the test if Ceph is not installed
 def test_a_host_with_multipath_loses_nothing():
-    image()  # building it needs the network of this host
+    image()  # building it needs network access
     command = ["unshare", "--net", sys.executable, "-m", "tests.kernel.two_gateways"]
-    done = run_tool(command, timeout_s=BOOT_AND_STORY_S, env={"PYTHONPATH": str(ROOT)})
+    done = run_tool(command, timeout_s=TEST_TIMEOUT_S, env={"PYTHONPATH": str(ROOT)})
     assert "the host has lost nothing" in done.stdout

@@ -29,10 +29,10 @@ pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.timeout(1800)]
 EXAMPLE = ROOT / "examples" / "two-machines"
 HOST = Initiator("iqn.2026-11.lab.example:host")
 KEY = 0xA
-BLOCKS = 16  # each is written again and again
-ANSWERS = 300  # before the power is cut
+BLOCKS = 16  # each is overwritten repeatedly
+ACKNOWLEDGEMENTS = 300  # before the power is cut
 
-# The steps of the page, without Pacemaker
+# The steps in the manual, without Pacemaker
 START_DRBD = """set -e
 modprobe drbd
 sed '/fencing /d; /handlers {/,/}/d' /root/iscsi.res > /etc/drbd.d/iscsi.res
@@ -57,13 +57,13 @@ UNIT = "/etc/systemd/system/pyiscsi-target.service"
 
 
 def test_a_power_cut_loses_nothing(tmp_path):
-    """No answered write, no reservation, not even one without APTPL, and no identity."""
+    """Acknowledged writes, reservations (even without APTPL) and identifiers all survive."""
     libraries = tmp_path / "libraries"
     install_libraries(libraries)
     disks = tmp_path / "disks"
     disks.mkdir()
-    play, package = Path(__file__).parent / "two_machines", ROOT / "pyiscsi_target"
-    make_disks(disks, play, ("drbd-utils", "python3"), EXAMPLE, libraries, package)
+    scenario, package = Path(__file__).parent / "two_machines", ROOT / "pyiscsi_target"
+    make_disks(disks, scenario, ("drbd-utils", "python3"), EXAMPLE, libraries, package)
     how = accelerator(disks / "kernel")
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
         port = stack.enter_context(switch(tmp_path, 3260, cards=2))
@@ -85,7 +85,7 @@ def test_a_power_cut_loses_nothing(tmp_path):
 
 
 def install_libraries(folder):
-    """Those of the program, for Debian's Python."""
+    """Install the program's dependencies for Debian's Python."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     command = [sys.executable, "-m", "pip", "install", "--quiet", "--target", folder]
     platform = ["--platform", "manylinux2014_x86_64", "--python-version", "3.11"]
@@ -94,14 +94,14 @@ def install_libraries(folder):
 
 async def cut_power(portal, first, second):
     (target,) = await discover(portal, HOST)
-    answered = [0] * BLOCKS  # the last number in each block
+    acknowledged = [0] * BLOCKS  # the last number in each block
     enough = asyncio.Event()
 
     async def write(session, block):
         while True:
-            await session.write(0, block, content(answered[block] + 1))
-            answered[block] += 1
-            if sum(answered) >= ANSWERS:
+            await session.write(0, block, content(acknowledged[block] + 1))
+            acknowledged[block] += 1
+            if sum(acknowledged) >= ACKNOWLEDGEMENTS:
                 enough.set()
 
     session = await Session.connect(portal, target.name, HOST)
@@ -121,7 +121,7 @@ async def cut_power(portal, first, second):
     second.run("/root/by-hand start")
     async with Session.connect(portal, target.name, HOST) as session:
         await session.ready(0)
-        for block, number in enumerate(answered):  # the next write may have arrived, too
+        for block, number in enumerate(acknowledged):  # the next write may have arrived, too
             assert await session.read(0, block, 1) in (content(number), content(number + 1))
         assert await identity(session) == before
         held = await Reservations(session, 0).read_reservation()

@@ -29,7 +29,7 @@ DEVICE = "/dev/dm-0"
 _PATIENCE_S = 300  # the host is emulated
 
 
-def story(linux, pair):
+def run_scenario(linux, pair):
     left, right = pair.start_both()
     linux.connect(*map(str, pair.portals.values()))
     configure_multipath(linux)
@@ -59,7 +59,7 @@ def story(linux, pair):
         right.send_signal(signal.SIGSTOP)
         left.wait_for_line(ACTIVE, timeout_s=_PATIENCE_S)
     blocks.check()
-    blocks.write()  # also those that the frozen gateway may still write
+    blocks.write()  # including those that the frozen gateway may still write
     right.send_signal(signal.SIGCONT)
     right.wait_for_line(STANDBY, nth=2, timeout_s=_PATIENCE_S)
     blocks.check()
@@ -91,7 +91,7 @@ def connect(linux, pair):
 
 
 def configure_multipath(linux):
-    """As the documentation says, and with a key for reservations."""
+    """Configure multipath as the manual describes, with a reservation key."""
     page = (ROOT / "docs/connecting.md").read_text(encoding="utf-8")
     found = re.search(r"# /etc/multipath.conf\n(.+?)```", page, re.DOTALL)
     assert found is not None
@@ -103,7 +103,7 @@ def configure_multipath(linux):
 
 
 def check_reservation(linux, pair, active):
-    """It is there, and another host may not write."""
+    """Check that the reservation exists, and that another host cannot write."""
     assert linux.run(f"mpathpersist --in --read-keys {DEVICE}").count(KEY) == CARDS
     reservation = linux.run(f"mpathpersist --in --read-reservation {DEVICE}")
     assert "Write Exclusive, registrants only" in reservation
@@ -127,7 +127,7 @@ def _main():
         (folder / "ceph").mkdir()
         ceph = closing.enter_context(running_ceph(folder / "ceph"))
         linux = closing.enter_context(booted(folder / "linux", LINUX))
-        story(linux, Pair(ceph, folder, closing, portals))
+        run_scenario(linux, Pair(ceph, folder, closing, portals))
     print("the host has lost nothing")
 
 

@@ -3,7 +3,7 @@ import pytest
 from pyiscsi_target.load_generator.load import Latencies
 
 
-def test_percentiles_are_right_to_one_percent():
+def test_percentiles_are_accurate_to_one_percent():
     latencies = Latencies()
     for microseconds in range(1, 1001):
         latencies.add(microseconds * 1000)
@@ -11,7 +11,7 @@ def test_percentiles_are_right_to_one_percent():
         assert latencies.percentile_s(percent) == pytest.approx(percent * 1e-5, rel=0.01)
 
 
-def test_merged_latencies_are_those_of_both():
+def test_merged_latencies_include_both_sets():
     quick, slow = Latencies(), Latencies()
     for _ in range(3):
         quick.add(1_000)
@@ -23,7 +23,7 @@ def test_merged_latencies_are_those_of_both():
 
 
 @pytest.mark.parametrize("latency_ns", [0, 1, 10**15])
-def test_the_shortest_and_the_longest_count_too(latency_ns):
+def test_extreme_latencies_are_counted(latency_ns):
     latencies = Latencies()
     latencies.add(latency_ns)
     assert latencies.count == 1

@@ -23,16 +23,16 @@ def find(url):
     return asyncio.run(probe(parse_url(url), Initiator(), 30, writes=False, overwrite=None)).info
 
 
-def test_without_a_lun_the_first_disk_is_taken(tgt):
+def test_first_disk_is_used_if_no_lun_is_given(tgt):
     assert find(tgt.url().removesuffix("/0")).lun == 1
 
 
-def test_a_lun_that_is_no_disk_is_named_with_those_that_are(tgt):
+def test_lun_that_is_not_a_disk_is_rejected_with_the_available_luns(tgt):
     with pytest.raises(NotMeasured, match=r"LUN 0 is not a disk; available LUNs: 1$"):
         find(tgt.url(0))
 
 
-def test_a_lun_that_does_not_exist(tgt):
+def test_missing_lun_is_rejected_with_the_available_luns(tgt):
     with pytest.raises(NotMeasured, match=r"LUN 7 is not a disk; available LUNs: 1$"):
         find(tgt.url(7))
 

@@ -8,12 +8,12 @@ TARGET = 'targets."iqn.2026-11.example.test:disks"'
 
 
 KEY, OTHER_KEY = "00" * 32, "01" * 32
-PASSWORD = "a password of hosts"
+SECRET = "a long CHAP secret"
 
 
-def digests(folder, *, alias="a", password=PASSWORD, key=KEY, **disk):
+def digests(folder, *, alias="a", secret=SECRET, key=KEY, **disk):
     folder.mkdir(exist_ok=True)
-    (folder / "secret").write_text(f"{password}\n", encoding="utf-8")
+    (folder / "secret").write_text(f"{secret}\n", encoding="utf-8")
     path = folder / "config.toml"
     chap = {"user": "cluster", "secret_file": "secret"}
     tables = {
@@ -36,12 +36,12 @@ def test_the_same_config_in_other_folders_is_equal(tmp_path):
     assert one.sum == other.sum
 
 
-def test_another_disk_is_harmful_and_named_first(tmp_path):
+def test_different_disk_is_harmful_and_reported_first(tmp_path):
     one, other = digests(tmp_path / "a"), digests(tmp_path / "b", serial="1", alias="b")
     assert one.difference(other) == Difference("disks.data.serial", is_harmful=True)
 
 
-def test_what_hosts_do_not_write_to_is_harmless(tmp_path):
+def test_different_alias_is_harmless(tmp_path):
     one, other = digests(tmp_path / "a"), digests(tmp_path / "b", alias="b")
     difference = one.difference(other)
     assert difference is not None
@@ -49,25 +49,25 @@ def test_what_hosts_do_not_write_to_is_harmless(tmp_path):
     assert not difference.is_harmful
 
 
-def test_a_disk_that_was_resized_on_one_machine_is_the_same(tmp_path):
+def test_different_disk_size_is_not_a_difference(tmp_path):
     assert digests(tmp_path / "a").difference(digests(tmp_path / "b", size="2 GiB")) is None
 
 
-def test_a_disk_that_one_machine_does_not_know_yet_is_harmless(tmp_path):
+def test_disk_missing_on_one_gateway_is_harmless(tmp_path):
     one = digests(tmp_path / "a")
     known = {key: value for key, value in one.disks.items() if not key.startswith("disks.data.")}
     difference = one.difference(Digests(known, one.others))
     assert difference == Difference("disks.data.path", is_harmful=False)
 
 
-def test_another_password_is_harmless_and_named(tmp_path):
-    one, other = digests(tmp_path / "a"), digests(tmp_path / "b", password="another password")
+def test_different_chap_secret_is_harmless_and_reported(tmp_path):
+    one, other = digests(tmp_path / "a"), digests(tmp_path / "b", secret="another CHAP secret")
     difference = one.difference(other)
     assert difference == Difference("server.discovery.chap[0].secret_file", is_harmful=False)
 
 
-def test_nothing_tells_whether_a_password_was_guessed(tmp_path):
-    """Without the key, its digest says nothing. With it, each says the same 16 bits."""
+def test_secret_digest_is_keyed_and_too_short_to_confirm_a_guess(tmp_path):
+    """Without the key, the digest reveals nothing. With it, a secret reveals only 16 bits."""
     one, other = digests(tmp_path / "a"), digests(tmp_path / "b", key=OTHER_KEY)
     assert one.passwords is not None
     assert other.passwords is not None

@@ -1,6 +1,6 @@
-"""What two gateways say to each other while one of them is updated.
+"""Messages between two gateways during a rolling upgrade.
 
-`SAID` is what those of 651490b say, whose messages have no version.
+`OLD_QUESTION` and `OLD_ANSWER` come from release 651490b, whose messages have no version.
 """
 
 from pyiscsi_target.config.load import load_config
@@ -9,7 +9,7 @@ from pyiscsi_target.pair.messages import UNKNOWN, Answer, difference, question
 from tests.support.servers.server import toml_document
 
 TARGET = "iqn.2026-11.example.test:disks"
-SAID = {
+OLD_QUESTION = {
     "from": "b",
     "digest": "ff2ddf78eda5e565",
     "digests": {
@@ -32,7 +32,7 @@ SAID = {
         },
     },
 }
-ANSWERED = {
+OLD_ANSWER = {
     "address": "v2:192.0.2.1:0/1",
     "sessions": 1,
     "reached": ["iqn.2026-11.example.test:host"],
@@ -42,7 +42,7 @@ ANSWERED = {
 
 
 def digests(folder, key=None):
-    """Those of the config that gave `SAID`."""
+    """Return the digests of the config that produced `OLD_QUESTION`."""
     (folder / "config.toml").write_text(
         toml_document(
             {
@@ -75,31 +75,31 @@ def digests(folder, key=None):
     return Digests.of(load_config(folder / "config.toml"), key)
 
 
-def test_an_older_standby_with_the_same_config(tmp_path):
+def test_older_standby_with_the_same_config_shows_no_difference(tmp_path):
     own = digests(tmp_path, "00")
-    assert difference(SAID, own) is None
-    assert {"disks": own.disks, "others": own.others} == SAID["digests"]
+    assert difference(OLD_QUESTION, own) is None
+    assert {"disks": own.disks, "others": own.others} == OLD_QUESTION["digests"]
 
 
-def test_an_older_gateway_finds_all_that_it_needs(tmp_path):
-    """It passes `digests` and `differs` on to its classes, which take no other fields."""
-    asked = question("b", digests(tmp_path, "00"), in_full=True, hand_over=None)
-    assert SAID.items() <= asked.items()
+def test_messages_keep_the_fields_that_an_older_gateway_needs(tmp_path):
+    """It passes `digests` and `differs` to classes that accept no other fields."""
+    message = question("b", digests(tmp_path, "00"), in_full=True, hand_over=None)
+    assert OLD_QUESTION.items() <= message.items()
     answer = Answer(1, {"host": 2.5}, Difference("disks.data.path", is_harmful=True))
     encoded = answer.encode()
-    assert ANSWERED.keys() - {"address"} <= encoded.keys()
-    assert encoded["differs"] == ANSWERED["differs"]
+    assert OLD_ANSWER.keys() - {"address"} <= encoded.keys()
+    assert encoded["differs"] == OLD_ANSWER["differs"]
 
 
-def test_an_answer_of_an_older_gateway():
-    answer = Answer.decode(ANSWERED)
+def test_answer_of_an_older_gateway_is_decoded():
+    answer = Answer.decode(OLD_ANSWER)
     assert answer.differs == Difference("disks.data.path", is_harmful=True)
     assert not answer.silent
-    newer = {**ANSWERED, "version": 9, "differs": {**ANSWERED["differs"], "since": 1}, "new": 1}
+    newer = {**OLD_ANSWER, "version": 9, "differs": {**OLD_ANSWER["differs"], "since": 1}, "new": 1}
     assert Answer.decode(newer) == answer
 
 
-def test_another_password_is_noticed_after_all_digests_are_there(tmp_path):
+def test_different_chap_secret_is_identified_from_the_full_digests(tmp_path):
     own = Digests({}, {}, {"a.secret_file": "0001"})
     other = Digests({}, {}, {"a.secret_file": "0002"})
     assert difference(question("b", own, in_full=False, hand_over=None), own) is None

@@ -55,7 +55,7 @@ def test_a_disk_that_cannot_be_opened_is_not_ready(cdb):
     assert sense_of(run(lu, ONE, cdb, [bytes(BLOCK)])) == CANNOT_BE_OPENED
 
 
-def test_a_disk_that_cannot_be_opened_still_says_who_it_is():
+def test_unavailable_disk_still_reports_its_identity():
     lu = attached_disk(ONE)
     identity = data_of(run(lu, ONE, INQUIRY_83))
     lu.take_store(AbsentStore("gone", like=lu.store), lu.settings)
@@ -79,7 +79,7 @@ def test_a_unit_attention_is_reported_once_instead_of_the_command():
 
 
 @pytest.mark.parametrize("cdb", [INQUIRY, REPORT_LUNS], ids=["INQUIRY", "REPORT LUNS"])
-def test_commands_that_pass_a_unit_attention_leave_it(cdb):
+def test_inquiry_and_report_luns_leave_a_unit_attention_pending(cdb):
     lu = attached_disk(ONE)
     lu.attentions.establish(ONE, Asc.POWER_ON_OCCURRED)
     assert run(lu, ONE, cdb).status == Status.GOOD
@@ -108,7 +108,7 @@ def test_a_unit_attention_comes_before_an_invalid_command(cdb):
     assert sense_of(run(lu, ONE, cdb))[0] is SenseKey.ILLEGAL_REQUEST
 
 
-def test_mode_select_tells_the_others():
+def test_mode_select_notifies_the_other_nexuses():
     lu = attached_disk(ONE, TWO)
     page = bytes.fromhex("0a0a 06 10 0000 0000 0000 0000")  # control mode page, D_SENSE=1
     assert run(lu, ONE, "15 10 00 00 10", [bytes(4) + page]).status == Status.GOOD
@@ -121,7 +121,7 @@ def test_mode_select_tells_the_others():
 # Ejected, write protected
 
 
-def test_a_unit_without_medium_refuses_the_medium_only():
+def test_unit_without_a_medium_rejects_only_medium_access():
     lu = make_disk()
     lu.ejected = True
     for cdb in (TEST_UNIT_READY, READ, CAPACITY, "35"):
@@ -154,7 +154,7 @@ WRITES = {
     ],
     ids=["by configuration", "by the store"],
 )
-def test_a_read_only_disk_refuses_writes(settings, capabilities):
+def test_read_only_disk_rejects_writes(settings, capabilities):
     lu = make_disk(settings, capabilities=capabilities)
     for cdb, blocks in WRITES.values():
         result = run(lu, ONE, cdb, [b"\1" * blocks * BLOCK])
@@ -165,7 +165,7 @@ def test_a_read_only_disk_refuses_writes(settings, capabilities):
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_software_write_protection(name):
+def test_software_write_protection_rejects_writes_until_cleared(name):
     lu = make_disk()
     cdb, blocks = WRITES[name]
     data = [bytes(blocks * BLOCK)]
@@ -181,7 +181,7 @@ def test_software_write_protection(name):
 # Before data is solicited
 
 
-def test_no_data_is_asked_for_if_the_command_may_not_run():
+def test_no_data_is_solicited_for_a_rejected_command():
     lu = attached_disk(ONE, TWO)
     write = task_for(ONE, "2a 00 00000000 00 0003")
     assert data_out_length(lu, write) == 3 * BLOCK
@@ -191,17 +191,17 @@ def test_no_data_is_asked_for_if_the_command_may_not_run():
         ("2a 20 00000000 00 0003", Asc.INVALID_FIELD_IN_CDB),
         ("85", Asc.INVALID_COMMAND_OPERATION_CODE),
     ):
-        refusal = data_out_length(lu, task_for(ONE, cdb))
-        assert isinstance(refusal, Result)
-        assert sense_of(refusal)[1] is asc
+        rejection = data_out_length(lu, task_for(ONE, cdb))
+        assert isinstance(rejection, Result)
+        assert sense_of(rejection)[1] is asc
     lu.attentions.establish(ONE, Asc.POWER_ON_OCCURRED)
-    refusal = data_out_length(lu, write)
-    assert isinstance(refusal, Result)
-    assert sense_of(refusal)[1] is Asc.POWER_ON_OCCURRED
+    rejection = data_out_length(lu, write)
+    assert isinstance(rejection, Result)
+    assert sense_of(rejection)[1] is Asc.POWER_ON_OCCURRED
     run(lu, TWO, "16")
-    refusal = data_out_length(lu, write)
-    assert isinstance(refusal, Result)
-    assert refusal.status == Status.RESERVATION_CONFLICT
+    rejection = data_out_length(lu, write)
+    assert isinstance(rejection, Result)
+    assert rejection.status == Status.RESERVATION_CONFLICT
 
 
 @pytest.mark.parametrize(
@@ -221,7 +221,7 @@ def test_no_data_is_asked_for_if_the_command_may_not_run():
         ("2e 00 00000000 00 0003", 3 * BLOCK),
     ],
 )
-def test_data_out_length_of(cdb, length):
+def test_data_out_length_is_derived_from_the_cdb(cdb, length):
     assert data_out_length(make_disk(), task_for(ONE, cdb)) == length
 
 
@@ -240,7 +240,7 @@ def test_an_unexpected_error_is_an_internal_target_failure(caplog):
     assert record.exc_info is not None
 
 
-def test_an_unexpected_error_in_a_coroutine_too():
+def test_unexpected_error_in_a_coroutine_is_an_internal_target_failure():
     lu = make_disk()
     lu.store.flush = None
     assert sense_of(run(lu, ONE, "35")) == (
@@ -250,7 +250,7 @@ def test_an_unexpected_error_in_a_coroutine_too():
     assert not lu.tasks.unfinished
 
 
-def test_refusals_are_counted():
+def test_rejected_commands_are_counted():
     lu = make_disk()
     run(lu, ONE, READ)
     run(lu, ONE, "5c")
@@ -270,14 +270,14 @@ def write_at(lba, attribute=SIMPLE, nexus=ONE):
 
 
 @pytest.mark.parametrize("attribute", [ORDERED, HEAD])
-def test_an_idle_unit_runs_any_attribute_at_once(attribute):
+def test_idle_unit_runs_any_attribute_inline(attribute):
     lu = make_disk()
     assert isinstance(execute(lu, write_at(1, attribute)), Result)
     assert not lu.tasks.unfinished
 
 
 @pytest.mark.parametrize("attribute", [4, 5, 7])
-def test_attributes_that_mean_nothing_here(attribute):
+def test_unsupported_task_attributes_are_rejected(attribute):
     task = write_at(1)
     task.attribute = attribute
     result = execute(make_disk(), task)
@@ -285,7 +285,7 @@ def test_attributes_that_mean_nothing_here(attribute):
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_MESSAGE_ERROR)
 
 
-async def test_an_ordered_task_separates_what_is_around_it():
+async def test_ordered_task_is_a_barrier_for_simple_tasks():
     lu, store = make_slow_disk()
     tasks = [write_at(1), write_at(2, nexus=TWO), write_at(3, ORDERED, TWO), write_at(4)]
     pending = [start(execute(lu, task)) for task in tasks]
@@ -330,7 +330,7 @@ async def test_a_task_that_had_to_wait_is_checked_again():
     assert store.log == [("write", BLOCK, BLOCK)]
 
 
-async def test_a_registered_task_leaves_the_task_set_when_it_finishes_at_once():
+async def test_registered_task_that_completes_inline_leaves_the_task_set():
     lu = make_disk()
     task = write_at(1)
     lu.tasks.enter(task, executing=False)

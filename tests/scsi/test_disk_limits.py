@@ -1,4 +1,4 @@
-"""The limits that a disk reports never contradict each other, whatever the disk lives on."""
+"""The limits that a disk reports are consistent on every backend."""
 
 import struct
 from dataclasses import replace
@@ -24,13 +24,13 @@ SIZE = 64 * MIB
 
 
 def check_limits(lu):
-    """What hosts take for granted: the standard says it, or they calculate with it."""
+    """Check the relations that the standard requires or that initiators rely on."""
     page = struct.unpack(">xBHIIIIIIIQ20x", data_of(run(lu, NEXUS, "12 01 b0 00ff"))[4:])
     compare, aligned, longest, optimal, _, unmap, ranges, granularity, alignment, same = page
     provisioning = data_of(run(lu, NEXUS, "12 01 b2 00ff"))[4:]
     capacity = data_of(run(lu, NEXUS, "9e 10 0000000000000000 00000020"))
     assert int.from_bytes(capacity[8:12]) == lu.block_size
-    assert not aligned % (1 << (capacity[13] & 0x0F))  # or Linux takes no notice of it
+    assert not aligned % (1 << (capacity[13] & 0x0F))  # otherwise Linux ignores it
     assert 0 < aligned <= optimal <= longest
     assert not optimal % aligned
     assert not longest % aligned
@@ -54,15 +54,15 @@ def settings_for(block_size, physical):
     st.one_of(st.integers(9, 32).map(lambda exponent: 1 << exponent), st.just(15 * MIB)),
     st.booleans(),
 )
-def test_every_granularity(block_size, physical, granularity, thin):
-    """A thin pool frees up to 1 GiB at once, and some disk arrays free 15 MiB."""
+def test_limits_are_consistent_for_every_granularity(block_size, physical, granularity, thin):
+    """A thin pool frees up to 1 GiB at a time, and some disk arrays free 15 MiB."""
     capabilities = Capabilities(deallocate_granularity_bytes=granularity)
     settings = replace(settings_for(block_size, physical), thin=thin)
     check_limits(make_disk(settings, capabilities=capabilities))
 
 
-def test_a_medium_with_large_blocks():
-    """Hosts align to them, but SQL Server and ESXi accept no physical blocks of more than 4 KiB."""
+def test_large_physical_blocks_are_reported_as_the_transfer_granularity():
+    """Hosts align to it, but SQL Server and ESXi reject physical blocks above 4 KiB."""
     for prefers, aligned in ((16 << 10, 32), (64 << 10, 128), (2 * MIB, 2048)):
         capabilities = Capabilities(physical_block_bytes=prefers)
         lu = make_disk(DiskSettings(physical_block_size=4096), capabilities=capabilities)
@@ -89,7 +89,7 @@ KINDS: dict[str, tuple[str, NewImage | None]] = {
 
 @pytest.fixture(params=["holes", "no holes"])
 def holes(request, monkeypatch):
-    """As on exFAT, SMB, 9p, Windows and macOS, where files have no holes."""
+    """Run with and without hole punching, which exFAT, SMB, 9p, Windows and macOS lack."""
     if request.param == "no holes":
         monkeypatch.setattr(opening, "can_punch", lambda fd, size_bytes: False)
 
@@ -119,14 +119,13 @@ def open_kind(tmp_path):
     # A VHD has sectors of 512 bytes.
     [(kind, size) for kind in KINDS for size in (512, 4096) if size == 512 or "vhd " not in kind],
 )
-def test_every_kind_of_store(open_kind, kind, block_size, discards):
+def test_limits_are_consistent_for_every_kind_of_store(open_kind, kind, block_size, discards):
     store = open_kind(kind, block_size, discards=discards)
     settings = settings_for(block_size, store.capabilities.physical_block_bytes)
     check_limits(LogicalUnit("disk", store, Identity.from_seed(SEED), settings))
 
 
-def test_what_a_disk_reports_is_accepted():
-    """Also the longest WRITE SAME, with and without UNMAP."""
+def test_write_same_of_the_reported_maximum_length_succeeds():
     for granularity in (4096, 32 * MIB):
         capabilities = Capabilities(deallocate_granularity_bytes=granularity)
         lu = make_disk(size_bytes=3 * 32 * MIB, capabilities=capabilities)
@@ -146,8 +145,8 @@ def test_what_a_disk_reports_is_accepted():
         (4096, 2 * MIB, 2 * MIB),
     ],
 )
-def test_windows_trims(block_size, frees, granularity):
-    """Windows 11 refuses to trim disks that say less than 32 KiB. Less is freed if a host asks."""
+def test_unmap_granularity_is_at_least_32_kib(block_size, frees, granularity):
+    """Windows 11 does not trim disks that report less. Smaller ranges are still freed."""
     settings = settings_for(block_size, 4096)
     lu = make_disk(settings, capabilities=Capabilities(deallocate_granularity_bytes=frees))
     page = data_of(run(lu, NEXUS, "12 01 b0 00ff"))

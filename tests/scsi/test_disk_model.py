@@ -1,8 +1,7 @@
-"""All block commands compared with the simplest model of a disk: a bytearray.
+"""All block commands, compared with a bytearray as the model of a disk.
 
-Random commands go to a disk whose store answers at once or makes them wait. One after another, they
-must give the same results as the model. If several run at once, the result of the exclusive
-commands must be the same as in some order.
+Random commands run against a store that completes inline or asynchronously. In sequence, they must
+give the same results as the model. Concurrent exclusive commands must be serializable.
 """
 
 import asyncio
@@ -50,12 +49,12 @@ commands = st.builds(
 
 
 def pattern(command, blocks):
-    """Recognizable data: every block its own, few values, so that comparisons also succeed."""
+    """Return blocks with few distinct values, so that some comparisons succeed."""
     return b"".join(bytes([command.fill + n % 2]) * BLOCK for n in range(blocks))
 
 
 def extent_cdb(opcodes, command, flags=0):
-    """The 10, 12 or 16 byte CDB, by the variant."""
+    """Build the 10-, 12- or 16-byte CDB that the variant selects."""
     opcode = bytes.fromhex(opcodes)[command.variant % 3 if len(opcodes) == 6 else 0]
     lba, blocks = command.lba, command.blocks
     group = opcode >> 5
@@ -138,7 +137,7 @@ def write_same(command):
     data = b"" if no_data else bytes([command.fill]) * BLOCK
 
     def step(model):
-        blocks = command.blocks or BLOCKS - command.lba  # none: to the end
+        blocks = command.blocks or BLOCKS - command.lba  # zero means to the end
         if not fits(command) or blocks <= 0:
             return b"", OUT_OF_RANGE
         start = command.lba * BLOCK
@@ -219,11 +218,11 @@ def check(result, expected, command):
 
 
 @given(st.lists(commands, min_size=1, max_size=25), st.booleans(), st.booleans())
-def test_one_command_after_another(script, now, write_cache):
+def test_sequential_commands_match_the_model(script, now, write_cache):
     lu, store = make_disk(now, write_cache)
     model = bytearray(BLOCKS * BLOCK)
 
-    async def play():
+    async def run_script():
         for command in script:
             cdb, data, step = KINDS[command.kind](command)
             half = len(data) // 3
@@ -235,10 +234,10 @@ def test_one_command_after_another(script, now, write_cache):
         assert not lu.tasks.unfinished
         assert not lu.ranges.conflicts(0, BLOCKS, True)
 
-    asyncio.run(play())
+    asyncio.run(run_script())
 
 
-# COMPARE AND WRITE and ORWRITE at once: there must be an order that explains it all.
+# Concurrent COMPARE AND WRITE and ORWRITE must match some serial order.
 exclusive = st.builds(
     Command,
     kind=st.sampled_from(["compare and write", "orwrite"]),
@@ -249,8 +248,8 @@ exclusive = st.builds(
 )
 
 
-class HaltingStore(MemoryStore):
-    """Gives way to other tasks in the middle of every operation, one block at a time."""
+class YieldingStore(MemoryStore):
+    """Yields to other tasks after each block of a read or write."""
 
     async def read(self, offset_bytes, into):
         for start in range(0, len(into), BLOCK):
@@ -265,17 +264,17 @@ class HaltingStore(MemoryStore):
 
 
 def outcomes(order):
-    """The content and each command's sense code if they run in this order."""
+    """Return the content and each command's sense code if the commands run in this order."""
     model = bytearray(BLOCKS * BLOCK)
     codes = {id(command): KINDS[command.kind](command)[2](model)[1] for command in order}
     return bytes(model), codes
 
 
 @given(st.lists(exclusive, min_size=2, max_size=4))
-def test_exclusive_commands_at_once_are_in_some_order(script):
-    lu, store = make_disk(False, True, HaltingStore)
+def test_concurrent_exclusive_commands_are_serializable(script):
+    lu, store = make_disk(False, True, YieldingStore)
 
-    async def play():
+    async def run_script():
         pending = []
         for command in script:
             cdb, data, _ = KINDS[command.kind](command)
@@ -284,8 +283,8 @@ def test_exclusive_commands_at_once_are_in_some_order(script):
             pending.append(asyncio.ensure_future(outcome))
         return list(await asyncio.gather(*pending))
 
-    script = [replace(command) for command in script]  # equal ones are still different ones
-    results = asyncio.run(play())
+    script = [replace(command) for command in script]  # make equal commands distinct
+    results = asyncio.run(run_script())
     seen = {
         id(command): Asc((result.sense[12], result.sense[13])) if result.sense else None
         for command, result in zip(script, results, strict=True)

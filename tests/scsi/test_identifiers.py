@@ -16,7 +16,7 @@ SEEDS = st.integers(0, (1 << 64) - 1)
 
 
 @given(SEEDS)
-def test_names_are_locally_assigned_whatever_the_seed(seed):
+def test_identifiers_are_locally_assigned_for_every_seed(seed):
     identity = Identity.from_seed(seed)
     assert identity.naa[0] >> 4 == 3
     assert identity.eui64[0] & 0x03 == 0x02
@@ -25,28 +25,28 @@ def test_names_are_locally_assigned_whatever_the_seed(seed):
 
 
 @given(SEEDS, SEEDS)
-def test_names_differ_where_the_lower_bits_of_the_seeds_do(one, other):
+def test_identifiers_differ_if_the_low_bits_of_the_seeds_differ(one, other):
     mask = (1 << 56) - 1
     assert (one & mask == other & mask) or naa_from_seed(one) != naa_from_seed(other)
     assert (one & mask == other & mask) or eui64_from_seed(one) != eui64_from_seed(other)
 
 
 @given(SEEDS)
-def test_a_new_disk_has_one_name_for_paths_and_multipath(random):
+def test_new_disk_has_the_same_naa_and_eui_64(random):
     identity = Identity.from_seed(seed_of_new_disk(random))
     assert identity.naa == identity.eui64
     assert identity.naa[0] in (0x32, 0x36, 0x3A, 0x3E)
     assert identity.naa[1:] == random.to_bytes(8)[1:]
 
 
-def test_an_older_disk_keeps_its_names():
-    """They were made by version 0.1.0."""
+def test_existing_disk_keeps_its_identifiers():
+    """Version 0.1.0 generated these identifiers."""
     identity = Identity.from_seed(0x7E8213F29C4B0A55)
     assert identity.naa.hex() == "3e8213f29c4b0a55"
     assert identity.eui64.hex() == "7e8213f29c4b0a55"
 
 
-def test_serial_and_texts_can_be_overridden_without_touching_the_names():
+def test_overriding_the_serial_and_vendor_keeps_the_wwn():
     plain = Identity.from_seed(7)
     named = Identity.from_seed(7, vendor="ACME", product="Quorum", serial="Q-1")
     assert plain.serial == "0000000000000007"
@@ -69,13 +69,13 @@ def test_serial_and_texts_can_be_overridden_without_touching_the_names():
         ("eui64", b"\x02"),
     ],
 )
-def test_what_does_not_fit_its_page_is_refused(field, value):
+def test_value_that_does_not_fit_its_field_is_rejected(field, value):
     with pytest.raises(ValueError, match=field):
         dataclasses.replace(Identity.from_seed(1), **{field: value})
 
 
 @pytest.mark.parametrize("seed", [-1, 1 << 64])
-def test_a_seed_has_64_bits(seed):
+def test_seed_outside_64_bits_is_rejected(seed):
     with pytest.raises(ValueError, match="64 bits"):
         Identity.from_seed(seed)
 
@@ -85,7 +85,7 @@ LONG = "6001405F2A3B4C5D6E7F8091A2B3C4D5"
 
 @pytest.mark.parametrize("prefix", ["", "0x", "naa.", "wwn-0x", "NAA."])
 @pytest.mark.parametrize("digits", [LONG, "2" * 16, "3" * 16, "5" * 16])
-def test_the_name_of_another_target(prefix, digits):
+def test_naa_from_another_target_is_parsed_and_used(prefix, digits):
     naa = parse_naa(prefix + digits.lower())
     assert naa == bytes.fromhex(digits)
     identity = Identity.from_seed(7, naa=naa)
@@ -94,7 +94,7 @@ def test_the_name_of_another_target(prefix, digits):
     assert identity.serial == Identity.from_seed(7).serial
 
 
-def test_its_own_name_changes_nothing():
+def test_configuring_the_generated_naa_changes_nothing():
     plain = Identity.from_seed(7)
     assert Identity.from_seed(7, naa=plain.naa) == plain
 
@@ -112,7 +112,7 @@ def test_its_own_name_changes_nothing():
         ("5" * 32, "have 16"),
     ],
 )
-def test_what_is_no_naa_name(text, why):
+def test_invalid_naa_is_rejected_with_the_reason(text, why):
     with pytest.raises(ValueError, match=why):
         parse_naa(text)
 

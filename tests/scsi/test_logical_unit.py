@@ -33,7 +33,7 @@ CAPACITY = "25"
 CANNOT_BE_OPENED = (SenseKey.NOT_READY, Asc.LOGICAL_UNIT_IS_IN_PROCESS_OF_BECOMING_READY)
 
 
-def test_every_nexus_hears_that_a_disk_is_back():
+def test_every_nexus_is_notified_when_a_disk_becomes_available_again():
     lu = attached_disk(ONE, TWO)
     store = store_of(lu)
     lu.take_store(AbsentStore("gone", like=store), lu.settings)
@@ -45,7 +45,7 @@ def test_every_nexus_hears_that_a_disk_is_back():
         assert run(lu, nexus, READ).status == Status.GOOD
 
 
-async def test_a_new_size_is_told_to_all():
+async def test_resize_notifies_every_nexus_once():
     lu = attached_disk(ONE, TWO)
     await asyncio.gather(*(lu.resize(2 * MIB) for _ in range(2)))
     for nexus in (ONE, TWO):
@@ -53,7 +53,7 @@ async def test_a_new_size_is_told_to_all():
         assert run(lu, nexus, CAPACITY).data == bytes.fromhex("00000fff00000200")
 
 
-async def test_a_smaller_size_waits_for_those_who_use_what_goes():
+async def test_shrinking_waits_for_running_commands():
     lu, medium = make_slow_disk()
     last = f"2a 00 {lu.block_count - 1:08x} 00 0001"
     writing = start(execute(lu, task_for(ONE, last, [bytes(512)])))
@@ -74,7 +74,7 @@ async def test_a_smaller_size_waits_for_those_who_use_what_goes():
     assert lu.block_count == size_bytes // 2 // 512
 
 
-async def test_a_size_that_cannot_be():
+async def test_failed_resize_keeps_the_capacity():
     lu = attached_disk(ONE)
     store_of(lu).failing = {"resize"}
     with pytest.raises(StorageError):
@@ -83,7 +83,7 @@ async def test_a_size_that_cannot_be():
     assert not lu.attentions.pending
 
 
-def test_low_space_is_told_to_all_once():
+def test_low_space_notifies_every_nexus_once():
     lu = make_disk(DiskSettings(space_warning_bytes=MIB))
     for nexus in (ONE, TWO):
         lu.attentions.attach(nexus)
@@ -112,7 +112,7 @@ def write_at(lba, attribute=SIMPLE, nexus=ONE):
     ("by", "tas", "answered"),
     [(ONE, True, False), (TWO, True, True), (TWO, False, False), (None, True, False)],
 )
-async def test_task_aborted_status(by, tas, answered):
+async def test_task_aborted_status_needs_tas_and_an_abort_by_another_nexus(by, tas, answered):
     lu, store = make_slow_disk()
     lu.mode.task_aborted_status = tas
     task = write_at(1)
@@ -139,7 +139,7 @@ def test_detach_forgets_the_nexus():
     assert not lu.attentions.pending
 
 
-def test_reset_puts_everything_back():
+def test_reset_clears_reserve_removal_prevention_and_mode_parameters():
     lu = attached_disk(ONE, TWO)
     run(lu, ONE, "1e 00 00 00 01")
     run(lu, ONE, "1b 00 00 00 00")
@@ -152,8 +152,8 @@ def test_reset_puts_everything_back():
     assert not lu.prevented_by
 
 
-async def test_a_size_that_is_new_but_perhaps_not_for_good(monkeypatch):
-    """The last flush failed, but the store has the new size, so initiators must know it."""
+async def test_resize_whose_flush_fails_still_reports_the_new_capacity(monkeypatch):
+    """The store has the new size, so initiators must be notified."""
     lu = attached_disk(ONE)
     store = store_of(lu)
     resize = store.resize

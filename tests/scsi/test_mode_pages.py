@@ -27,7 +27,7 @@ SWP_AND_TAS = bytes.fromhex("02 10 08 40 0000 0000 0000")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_page_lengths(page):
+def test_pages_have_the_standard_length_and_header(page):
     state = ModeState(DiskSettings())
     length = LENGTHS[page.key]
     assert len(state.current[page.key]) == len(state.changeable[page.key]) == length
@@ -36,7 +36,7 @@ def test_page_lengths(page):
     assert page.header(length) == (long if page.subpage else short)
 
 
-def test_the_soft_threshold():
+def test_space_warning_is_reported_as_the_soft_threshold():
     """SBC-4: enabled, soft, decreasing, of the available resources, in threshold sets."""
     body = ModeState(DiskSettings(space_warning_bytes=5 << 30)).current[PROVISIONING_KEY]
     assert body == bytes(12) + bytes.fromhex("80 01 0000 00001400")
@@ -53,7 +53,7 @@ def test_a_subpage_has_the_long_header():
 
 
 @pytest.mark.parametrize("write_cache", [False, True])
-def test_the_write_cache_setting_is_the_default_of_wce_and_allows_it(write_cache):
+def test_write_cache_setting_decides_the_default_and_mask_of_wce(write_cache):
     state = ModeState(DiskSettings(write_cache=write_cache))
     assert state.write_cache_enabled is write_cache
     assert state.defaults[CACHING_KEY][0] == (0x04 if write_cache else 0)
@@ -78,7 +78,7 @@ def test_committed_bits_show_as_attributes_until_reset():
     assert state.write_cache_enabled
 
 
-def test_committing_what_is_already_so_is_no_change():
+def test_committing_the_current_values_reports_no_change():
     state = ModeState(DiskSettings())
     assert not state.commit(dict(state.current))
     assert not state.commit({})
@@ -93,8 +93,8 @@ def test_only_changeable_bits_may_differ():
             if state.changeable[key][bit // 8] >> bit % 8 & 1:
                 state.check(key, bytes(changed), 6)
                 continue
-            with pytest.raises(ScsiError) as refused:
+            with pytest.raises(ScsiError) as rejected:
                 state.check(key, bytes(changed), 6)
-            pointer = refused.value.field
+            pointer = rejected.value.field
             assert pointer is not None
             assert (pointer.byte, pointer.bit, pointer.in_cdb) == (6 + bit // 8, bit % 8, False)

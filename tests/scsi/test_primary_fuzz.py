@@ -39,7 +39,7 @@ HANDLERS: tuple[Handler, ...] = (
     REPORT_SUPPORTED_OPCODES,
     report_supported.report_supported_tmfs,
 )
-# Where the allocation length is, for those that have one
+# The position of the allocation length in each CDB that has one
 ALLOCATION_LENGTH: dict[Handler, slice] = {
     diagnostics.receive_diagnostic_results: slice(3, 5),
     inquiry.inquiry: slice(3, 5),
@@ -59,7 +59,7 @@ async def _finish(outcome):
 
 @pytest.mark.parametrize("handler", HANDLERS, ids=lambda handler: handler.__name__)
 @given(cdb=st.binary(min_size=16, max_size=16), data_out=st.binary(max_size=64))
-def test_any_bytes_end_in_a_result_or_in_sense_data(handler, cdb, data_out):
+def test_random_input_gives_a_result_or_sense_data(handler, cdb, data_out):
     lu, nexus = make_disk(), make_nexus()
     nexus.luns[0] = lu
     try:

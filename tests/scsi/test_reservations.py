@@ -1,4 +1,4 @@
-"""Persistent reservations as pure state, told by three hosts (SPC-5 clause 5.14)."""
+"""Persistent reservations as pure state transitions, with three hosts (SPC-5 clause 5.14)."""
 
 import pytest
 
@@ -38,18 +38,18 @@ ALL_REGISTERED = State(ALL_KEYS, generation=3)
 
 
 def held(kind, holder=ONE):
-    """All three are registered, and one of them made a reservation."""
+    """Return a state in which all three hosts are registered and `holder` has reserved."""
     key = ALL_KEYS[holder]
     return change(ALL_REGISTERED, holder, Request(RESERVE, key, scope_and_type=kind)).state
 
 
-def refused(state, nexus, request, ports=()):
+def rejection_asc(state, nexus, request, ports=()):
     with pytest.raises(ScsiError) as error:
         change(state, nexus, request, ports)
     return error.value.asc
 
 
-def conflicts(state, nexus, request):
+def assert_conflict(state, nexus, request):
     with pytest.raises(ReservationConflict):
         change(state, nexus, request)
 
@@ -57,7 +57,7 @@ def conflicts(state, nexus, request):
 # Registering
 
 
-def test_register_change_the_key_and_unregister():
+def test_register_adds_changes_and_removes_a_key():
     first = change(NOTHING, ONE, Request(REGISTER, 0, KEY_1)).state
     assert first == State({ONE: KEY_1}, generation=1)
     second = change(first, ONE, Request(REGISTER, KEY_1, OTHER)).state
@@ -66,10 +66,12 @@ def test_register_change_the_key_and_unregister():
 
 
 @pytest.mark.parametrize(
-    ("nexus", "key"), [(ONE, 0), (ONE, KEY_2), (TWO, KEY_1)], ids=["none", "another's", "not mine"]
+    ("nexus", "key"),
+    [(ONE, 0), (ONE, KEY_2), (TWO, KEY_1)],
+    ids=["none", "key of another nexus", "unregistered nexus"],
 )
-def test_register_wants_the_registered_key(nexus, key):
-    conflicts(State({ONE: KEY_1}), nexus, Request(REGISTER, key, OTHER))
+def test_register_with_a_wrong_key_conflicts(nexus, key):
+    assert_conflict(State({ONE: KEY_1}), nexus, Request(REGISTER, key, OTHER))
 
 
 @pytest.mark.parametrize("action", [REGISTER, IGNORE])
@@ -85,7 +87,7 @@ def test_register_and_ignore_takes_any_key():
 
 
 @pytest.mark.parametrize("action", [REGISTER, IGNORE])
-def test_aptpl_is_the_last_one_heard(action):
+def test_last_registration_sets_aptpl(action):
     on = change(NOTHING, ONE, Request(action, 0, KEY_1, aptpl=True)).state
     assert on.aptpl
     assert change(on, ONE, Request(RESERVE, KEY_1, scope_and_type=WE)).state.aptpl
@@ -102,7 +104,7 @@ def test_all_target_ports_register_together():
     assert change(state, (A, 3), request, (1, 2)).state.registrations == {TWO: KEY_2}
 
 
-def test_all_target_ports_change_the_key_where_there_is_one():
+def test_all_target_ports_changes_only_existing_registrations():
     state = State({ONE: KEY_1, (A, 3): KEY_1})
     request = Request(REGISTER, KEY_1, OTHER, all_target_ports=True)
     assert change(state, ONE, request, (1, 2, 3)).state.registrations == {
@@ -112,13 +114,13 @@ def test_all_target_ports_change_the_key_where_there_is_one():
 
 
 @pytest.mark.parametrize("key", [0, KEY_1])
-def test_all_target_ports_conflict_where_one_port_does(key):
+def test_all_target_ports_conflicts_if_any_port_does(key):
     state = State({ONE_PATH_2: KEY_2} | ({ONE: KEY_1} if key else {}))
     with pytest.raises(ReservationConflict):
         change(state, ONE, Request(REGISTER, key, OTHER, all_target_ports=True), (1, 2))
 
 
-def test_specified_initiator_ports_register_too():
+def test_specified_initiator_ports_are_registered():
     request = Request(REGISTER, 0, KEY_1, initiator_ports=(A, B, C))
     assert change(NOTHING, ONE, request).state == State(
         {ONE: KEY_1, TWO: KEY_1, THREE: KEY_1}, generation=1
@@ -132,31 +134,31 @@ def test_specified_initiator_ports_register_too():
     }
 
 
-def test_no_specified_initiator_port_may_be_registered():
+def test_specifying_a_registered_initiator_port_is_rejected():
     request = Request(REGISTER, 0, KEY_1, initiator_ports=(B, C))
-    asc = refused(State({TWO: KEY_2}), ONE, request)
+    asc = rejection_asc(State({TWO: KEY_2}), ONE, request)
     assert asc is Asc.INVALID_FIELD_IN_PARAMETER_LIST
 
 
-def test_the_registered_cannot_specify_initiator_ports():
+def test_registrant_cannot_specify_initiator_ports():
     request = Request(REGISTER, KEY_1, OTHER, initiator_ports=(C,))
-    assert refused(State({ONE: KEY_1}), ONE, request) is Asc.INVALID_FIELD_IN_PARAMETER_LIST
+    assert rejection_asc(State({ONE: KEY_1}), ONE, request) is Asc.INVALID_FIELD_IN_PARAMETER_LIST
 
 
 def test_registrations_are_bounded(monkeypatch):
     monkeypatch.setattr(reservations, "REGISTRATIONS_MAXIMUM", 3)
     newcomer = ("iqn.2026-11.lab.example:d,i,0x400001370000", 1)
     for action in (REGISTER, IGNORE):
-        asc = refused(ALL_REGISTERED, newcomer, Request(action, 0, OTHER))
+        asc = rejection_asc(ALL_REGISTERED, newcomer, Request(action, 0, OTHER))
         assert asc is Asc.INSUFFICIENT_REGISTRATION_RESOURCES
     change(ALL_REGISTERED, ONE, Request(REGISTER, KEY_1, OTHER))
     move = Request(MOVE, KEY_1, OTHER, destination=newcomer)
-    assert refused(held(WE), ONE, move) is Asc.INSUFFICIENT_REGISTRATION_RESOURCES
+    assert rejection_asc(held(WE), ONE, move) is Asc.INSUFFICIENT_REGISTRATION_RESOURCES
 
 
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("action", [REGISTER, IGNORE])
-def test_the_reservation_goes_with_its_holders(kind, action):
+def test_reservation_is_released_when_its_last_holder_unregisters(kind, action):
     result = change(held(kind), ONE, Request(action, KEY_1, 0))
     if kind in ALL_REGISTRANTS:
         assert result.state.reservation == Reservation(kind, None)
@@ -165,23 +167,23 @@ def test_the_reservation_goes_with_its_holders(kind, action):
         assert change(left, THREE, Request(action, KEY_3, 0)).state == State(generation=6)
         return
     assert result.state.reservation is None
-    told = {TWO, THREE} if kind in REGISTRANTS_ONLY else set()
-    assert result.attentions == dict.fromkeys(told, Asc.RESERVATIONS_RELEASED)
+    notified = {TWO, THREE} if kind in REGISTRANTS_ONLY else set()
+    assert result.attentions == dict.fromkeys(notified, Asc.RESERVATIONS_RELEASED)
 
 
-def test_another_registrant_may_go():
+def test_reservation_survives_when_another_registrant_unregisters():
     state = change(held(WE_RO), TWO, Request(REGISTER, KEY_2, 0)).state
     assert state.reservation == Reservation(WE_RO, ONE)
 
 
-def test_a_changed_key_leaves_the_reservation():
+def test_reservation_survives_a_change_of_the_holders_key():
     state = change(held(WE), ONE, Request(REGISTER, KEY_1, OTHER)).state
     assert state.reservation == Reservation(WE, ONE)
-    conflicts(state, TWO, Request(PREEMPT, KEY_2, KEY_1, WE))
+    assert_conflict(state, TWO, Request(PREEMPT, KEY_2, KEY_1, WE))
     assert change(state, TWO, Request(PREEMPT, KEY_2, OTHER, WE)).state.is_holder(TWO)
 
 
-# What all but registering want
+# Requirements of every action except registering
 
 
 @pytest.mark.parametrize("action", sorted(set(ServiceAction) - {REGISTER, IGNORE, REPLACE}))
@@ -190,18 +192,18 @@ def test_a_changed_key_leaves_the_reservation():
     [(ONE, KEY_2), (ONE, 0), (ONE_PATH_2, KEY_1), (ONE_PATH_2, 0)],
     ids=["wrong key", "no key", "another path", "unregistered"],
 )
-def test_a_registrant_with_its_key(action, nexus, key):
+def test_actions_conflict_without_the_registered_key(action, nexus, key):
     request = Request(action, key, KEY_2, WE, destination=THREE)
-    conflicts(held(WE), nexus, request)
-    conflicts(ALL_REGISTERED, nexus, request)
-    conflicts(NOTHING, nexus, request)
+    assert_conflict(held(WE), nexus, request)
+    assert_conflict(ALL_REGISTERED, nexus, request)
+    assert_conflict(NOTHING, nexus, request)
 
 
 # Reserving
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_one_reservation_at_a_time(kind):
+def test_second_reservation_conflicts_unless_it_is_identical(kind):
     state = held(kind)
     assert state.generation == ALL_REGISTERED.generation
     assert [state.is_holder(nexus) for nexus in (ONE, TWO, ONE_PATH_2)] == [
@@ -214,34 +216,34 @@ def test_one_reservation_at_a_time(kind):
     if kind in ALL_REGISTRANTS:
         assert change(state, TWO, again) == Change(state)
     else:
-        conflicts(state, TWO, again)
+        assert_conflict(state, TWO, again)
     for other in set(TYPES) - {kind}:
-        conflicts(state, ONE, Request(RESERVE, KEY_1, scope_and_type=other))
+        assert_conflict(state, ONE, Request(RESERVE, KEY_1, scope_and_type=other))
 
 
 @pytest.mark.parametrize("scope_and_type", [0x0, 0x2, 0x4, 0x9, 0xF, 0x11, 0x25])
-def test_only_what_exists_can_be_reserved(scope_and_type):
+def test_invalid_scope_or_type_is_rejected(scope_and_type):
     for request in (
         Request(RESERVE, KEY_1, scope_and_type=scope_and_type),
         Request(PREEMPT, KEY_1, KEY_1, scope_and_type=scope_and_type),
     ):
         state = held(WE) if request.action is PREEMPT else ALL_REGISTERED
-        assert refused(state, ONE, request) is Asc.INVALID_FIELD_IN_CDB
+        assert rejection_asc(state, ONE, request) is Asc.INVALID_FIELD_IN_CDB
 
 
 # Releasing
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_release(kind):
+def test_release_notifies_the_registrants_that_had_access(kind):
     result = change(held(kind), ONE, Request(RELEASE, KEY_1, scope_and_type=kind))
     assert result.state == ALL_REGISTERED
-    told = {TWO, THREE} if kind not in (WE, EA) else set()
-    assert result.attentions == dict.fromkeys(told, Asc.RESERVATIONS_RELEASED)
+    notified = {TWO, THREE} if kind not in (WE, EA) else set()
+    assert result.attentions == dict.fromkeys(notified, Asc.RESERVATIONS_RELEASED)
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_release_by_another(kind):
+def test_release_by_another_registrant_works_only_for_all_registrants_types(kind):
     result = change(held(kind), TWO, Request(RELEASE, KEY_2, scope_and_type=kind))
     if kind in ALL_REGISTRANTS:
         assert set(result.attentions) == {ONE, THREE}
@@ -250,15 +252,15 @@ def test_release_by_another(kind):
         assert result == Change(held(kind))
 
 
-def test_nothing_to_release():
+def test_release_without_a_reservation_changes_nothing():
     request = Request(RELEASE, KEY_1, scope_and_type=WE)
     assert change(ALL_REGISTERED, ONE, request) == Change(ALL_REGISTERED)
 
 
 @pytest.mark.parametrize("scope_and_type", [WE_RO, 0x0, 0x11])
-def test_release_of_what_is_not_held(scope_and_type):
+def test_release_with_the_wrong_scope_or_type_is_rejected(scope_and_type):
     request = Request(RELEASE, KEY_1, scope_and_type=scope_and_type)
-    assert refused(held(WE), ONE, request) is Asc.INVALID_RELEASE_OF_PERSISTENT_RESERVATION
+    assert rejection_asc(held(WE), ONE, request) is Asc.INVALID_RELEASE_OF_PERSISTENT_RESERVATION
 
 
 # Clearing
@@ -276,8 +278,8 @@ def test_any_registrant_may_clear(kind):
 
 @pytest.mark.parametrize("kind", TYPES)
 @pytest.mark.parametrize("wanted", TYPES)
-def test_preempt_the_holder(kind, wanted):
-    """By its key, and by zero where all registrants hold the reservation."""
+def test_preempting_the_holder_takes_over_the_reservation(kind, wanted):
+    """The action key is the holder's key, or zero for an all-registrants reservation."""
     by_all = kind in ALL_REGISTRANTS
     result = change(held(kind), TWO, Request(ABORT, KEY_2, 0 if by_all else KEY_1, wanted))
     lost = {ONE, THREE} if by_all else {ONE}
@@ -296,8 +298,8 @@ def test_preempt_the_holder(kind, wanted):
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_preempt_a_registrant(kind):
-    """Type and scope mean nothing, the reservation stays."""
+def test_preempting_a_registrant_keeps_the_reservation(kind):
+    """The type and scope are ignored."""
     result = change(held(kind), ONE, Request(PREEMPT, KEY_1, KEY_3, 0xFF))
     assert result.state.registrations == {ONE: KEY_1, TWO: KEY_2}
     assert result.state.reservation == held(kind).reservation
@@ -305,20 +307,20 @@ def test_preempt_a_registrant(kind):
     assert not result.aborts
 
 
-def test_preempt_without_a_reservation_makes_none():
+def test_preempt_without_a_reservation_does_not_create_one():
     result = change(ALL_REGISTERED, ONE, Request(ABORT, KEY_1, KEY_2, WE_RO))
     assert result.state == State({ONE: KEY_1, THREE: KEY_3}, generation=4)
     assert result.aborts == {TWO}
 
 
-def test_preempt_every_path_of_a_key():
+def test_preempt_removes_every_path_with_the_key():
     state = State({ONE: KEY_1, ONE_PATH_2: KEY_1, TWO: KEY_2}, Reservation(WE_RO, ONE_PATH_2))
     result = change(state, TWO, Request(ABORT, KEY_2, KEY_1, WE_RO))
     assert result.state == State({TWO: KEY_2}, Reservation(WE_RO, TWO), 1)
     assert set(result.attentions) == result.aborts == {ONE, ONE_PATH_2}
 
 
-def test_preempt_the_own_key_from_another_path():
+def test_preempting_the_own_key_removes_only_the_other_paths():
     state = State({ONE: KEY_1, ONE_PATH_2: KEY_1}, Reservation(WE_RO, ONE_PATH_2))
     result = change(state, ONE, Request(ABORT, KEY_1, KEY_1, WE_RO))
     assert result.state == State({ONE: KEY_1}, Reservation(WE_RO, ONE), 1)
@@ -326,7 +328,7 @@ def test_preempt_the_own_key_from_another_path():
     assert result.aborts == {ONE, ONE_PATH_2}
 
 
-def test_the_holder_changes_the_type():
+def test_holder_changes_the_type_by_preempting_itself():
     result = change(held(WE), ONE, Request(PREEMPT, KEY_1, KEY_1, EA_AR))
     assert result.state == State(ALL_KEYS, Reservation(EA_AR, None), 4)
     assert result.attentions == dict.fromkeys((TWO, THREE), Asc.RESERVATIONS_RELEASED)
@@ -342,11 +344,11 @@ def test_a_registrant_may_preempt_itself():
 
 @pytest.mark.parametrize("action", [PREEMPT, ABORT])
 @pytest.mark.parametrize("kind", [None, *TYPES])
-def test_preempt_of_a_key_that_nobody_has(action, kind):
+def test_preempt_of_an_unregistered_key_conflicts(action, kind):
     state = ALL_REGISTERED if kind is None else held(kind)
-    conflicts(state, ONE, Request(action, KEY_1, OTHER, WE))
+    assert_conflict(state, ONE, Request(action, KEY_1, OTHER, WE))
     if kind not in ALL_REGISTRANTS:
-        asc = refused(state, ONE, Request(action, KEY_1, 0, WE))
+        asc = rejection_asc(state, ONE, Request(action, KEY_1, 0, WE))
         assert asc is Asc.INVALID_FIELD_IN_PARAMETER_LIST
 
 
@@ -355,7 +357,7 @@ def test_preempt_of_a_key_that_nobody_has(action, kind):
 
 @pytest.mark.parametrize("kind", [WE, EA, WE_RO, EA_RO])
 @pytest.mark.parametrize("unregister", [False, True])
-def test_move_to_a_newcomer(kind, unregister):
+def test_move_registers_a_new_destination(kind, unregister):
     request = Request(MOVE, KEY_1, OTHER, destination=TWO_PATH_2, unregister=unregister, aptpl=True)
     result = change(held(kind), ONE, request, (1, 2))
     keys = {TWO: KEY_2, THREE: KEY_3, TWO_PATH_2: OTHER} | ({} if unregister else {ONE: KEY_1})
@@ -368,12 +370,12 @@ def test_move_to_a_registrant_replaces_its_key():
     assert state.is_holder(TWO)
 
 
-def test_move_is_for_the_one_holder():
+def test_only_the_single_holder_can_move_a_reservation():
     move = Request(MOVE, KEY_1, OTHER, destination=THREE)
-    assert refused(ALL_REGISTERED, ONE, move) is Asc.INVALID_FIELD_IN_CDB
-    conflicts(held(WE, TWO), ONE, move)
+    assert rejection_asc(ALL_REGISTERED, ONE, move) is Asc.INVALID_FIELD_IN_CDB
+    assert_conflict(held(WE, TWO), ONE, move)
     for kind in ALL_REGISTRANTS:
-        conflicts(held(kind), ONE, move)
+        assert_conflict(held(kind), ONE, move)
 
 
 @pytest.mark.parametrize(
@@ -381,9 +383,9 @@ def test_move_is_for_the_one_holder():
     [(0, THREE), (OTHER, ONE), (OTHER, ONE_PATH_2), (OTHER, (C, 7))],
     ids=["no key", "itself", "itself by another path", "no such port"],
 )
-def test_what_cannot_be_moved(action_key, destination):
+def test_move_with_an_invalid_key_or_destination_is_rejected(action_key, destination):
     request = Request(MOVE, KEY_1, action_key, destination=destination)
-    asc = refused(held(WE), ONE, request, (1, 2))
+    asc = rejection_asc(held(WE), ONE, request, (1, 2))
     assert asc is Asc.INVALID_FIELD_IN_PARAMETER_LIST
 
 
@@ -401,12 +403,12 @@ def test_a_lost_reservation_is_replaced(kind, aptpl):
     assert result == Change(State({TWO: KEY_2}, Reservation(kind, holder), 0, aptpl))
 
 
-def test_what_replaces_nothing():
+def test_invalid_replace_lost_reservation_is_rejected():
     assert (
-        refused(held(WE), ONE, Request(REPLACE, 0, KEY_1, WE))
+        rejection_asc(held(WE), ONE, Request(REPLACE, 0, KEY_1, WE))
         is Asc.INVALID_RELEASE_OF_PERSISTENT_RESERVATION
     )
-    conflicts(LOST, ONE, Request(REPLACE, KEY_1, KEY_1, WE))
+    assert_conflict(LOST, ONE, Request(REPLACE, KEY_1, KEY_1, WE))
     for request, asc in (
         (Request(REPLACE, 0, 0, WE), Asc.INVALID_FIELD_IN_PARAMETER_LIST),
         (
@@ -416,23 +418,23 @@ def test_what_replaces_nothing():
         (Request(REPLACE, 0, KEY_1, 0x2), Asc.INVALID_FIELD_IN_CDB),
         (Request(REPLACE, 0, KEY_1, 0x15), Asc.INVALID_FIELD_IN_CDB),
     ):
-        assert refused(LOST, ONE, request) is asc
+        assert rejection_asc(LOST, ONE, request) is asc
 
 
-# What an operator may do
+# Operator actions
 
 
 @pytest.mark.parametrize("kind", TYPES)
-def test_an_orphan_is_purged(kind):
-    """As by PREEMPT AND ABORT, and nobody takes over."""
+def test_purge_removes_the_registration_and_its_reservation(kind):
+    """It acts like PREEMPT AND ABORT, except that no host takes over."""
     result = purge(held(kind), A)
     stays = kind in ALL_REGISTRANTS
     expected = Reservation(kind, None) if stays else None
     assert result.state == State({TWO: KEY_2, THREE: KEY_3}, expected, 4)
-    told = {ONE: Asc.REGISTRATIONS_PREEMPTED}
+    notified = {ONE: Asc.REGISTRATIONS_PREEMPTED}
     if kind in REGISTRANTS_ONLY:
-        told |= dict.fromkeys((TWO, THREE), Asc.RESERVATIONS_RELEASED)
-    assert result.attentions == told
+        notified |= dict.fromkeys((TWO, THREE), Asc.RESERVATIONS_RELEASED)
+    assert result.attentions == notified
     assert result.aborts == {ONE}
 
 
@@ -454,9 +456,9 @@ def test_the_generation_wraps():
     assert change(state, ONE, Request(REGISTER, 0, KEY_1)).state.generation == 0
 
 
-# Who may do what (SPC-5 table 71)
+# Access rules (SPC-5 table 71)
 
-HOLDER, REGISTERED, STRANGER = ONE, TWO, ONE_PATH_2
+HOLDER, REGISTERED, UNREGISTERED = ONE, TWO, ONE_PATH_2
 F, T = False, True
 # ALWAYS UNLESS_RESERVED READS WRITES CONTROLS RESERVE RELEASE PERSISTENT
 ALL_PASS = (F, F, F, F, F, F, F, F)
@@ -466,7 +468,7 @@ COMPATIBLE_ONLY = (F, F, F, F, F, T, T, F)
 
 
 @pytest.mark.parametrize(
-    ("kind", "registered", "stranger"),
+    ("kind", "registered", "unregistered"),
     [
         (None, COMPATIBLE_ONLY, COMPATIBLE_ONLY),
         (WE, READS_PASS, READS_PASS),
@@ -477,7 +479,7 @@ COMPATIBLE_ONLY = (F, F, F, F, F, T, T, F)
         (EA_AR, ALL_PASS, NONE_PASS),
     ],
 )
-def test_the_access_table(kind, registered, stranger):
+def test_conflicts_match_the_access_table(kind, registered, unregistered):
     state = ALL_REGISTERED if kind is None else held(kind)
 
     def row(nexus):
@@ -485,11 +487,11 @@ def test_the_access_table(kind, registered, stranger):
 
     assert row(HOLDER) == (ALL_PASS if kind else registered)
     assert row(REGISTERED) == registered
-    assert row(STRANGER) == stranger
-    unrestricted = frozenset(nexus for nexus in (*ALL_KEYS, STRANGER) if not any(row(nexus)))
+    assert row(UNREGISTERED) == unregistered
+    unrestricted = frozenset(nexus for nexus in (*ALL_KEYS, UNREGISTERED) if not any(row(nexus)))
     assert state.unrestricted == unrestricted
 
 
-def test_nobody_is_restricted_if_nobody_is_registered():
+def test_no_nexus_is_restricted_without_registrations():
     assert NOTHING.unrestricted is None
     assert not any(NOTHING.conflicts(ONE, access) for access in Access)

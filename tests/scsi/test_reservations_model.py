@@ -40,14 +40,14 @@ class Row:
 
 @dataclass
 class Model:
-    """`outcome` is "good", "conflict" or "check"; `told` and `ended` are of the last request."""
+    """The reference model. `attentions` and `aborted` describe the last request."""
 
     rows: list[Row] = field(default_factory=list)
     kind: int = 0  # 0: no reservation
     generation: int = 0
     aptpl: bool = False
-    told: dict[NexusKey, Asc] = field(default_factory=dict)
-    ended: set[NexusKey] = field(default_factory=set)
+    attentions: dict[NexusKey, Asc] = field(default_factory=dict)
+    aborted: set[NexusKey] = field(default_factory=set)
 
     def row(self, nexus):
         for row in self.rows:
@@ -55,10 +55,10 @@ class Model:
                 return row
         return None
 
-    def tell(self, asc, but):
+    def notify(self, asc, but):
         for row in self.rows:
             if row.nexus != but:
-                self.told[row.nexus] = asc
+                self.attentions[row.nexus] = asc
 
     def hold(self, nexus, kind):
         self.kind = kind
@@ -70,120 +70,120 @@ class Model:
         for row in self.rows:
             row.holds = False
 
-    def request(self, nexus, asked):
-        self.told, self.ended = {}, set()
-        if asked.action == 0x08:  # nothing is ever lost here
+    def request(self, nexus, parameters):
+        self.attentions, self.aborted = {}, set()
+        if parameters.action == 0x08:  # the model never loses a reservation
             return "check"
-        mine = self.row(nexus)
-        if asked.action == 0x06:
-            return self.register(nexus, asked)
-        if asked.action == 0x00:
-            if (mine.key if mine else 0) != asked.key:
+        own_row = self.row(nexus)
+        if parameters.action == 0x06:
+            return self.register(nexus, parameters)
+        if parameters.action == 0x00:
+            if (own_row.key if own_row else 0) != parameters.key:
                 return "conflict"
-            return self.register(nexus, asked)
-        if mine is None or mine.key != asked.key:
+            return self.register(nexus, parameters)
+        if own_row is None or own_row.key != parameters.key:
             return "conflict"
         handlers = {1: self.reserve, 2: self.release, 3: self.clear, 7: self.move}
-        return handlers.get(asked.action, self.preempt)(mine, asked)
+        return handlers.get(parameters.action, self.preempt)(own_row, parameters)
 
-    def register(self, nexus, asked):
-        mine = self.row(nexus)
-        if asked.action_key == 0:
-            if mine is None:
+    def register(self, nexus, parameters):
+        own_row = self.row(nexus)
+        if parameters.action_key == 0:
+            if own_row is None:
                 return "good"
-            was_holder, kind = mine.holds, self.kind
-            self.rows.remove(mine)
+            was_holder, kind = own_row.holds, self.kind
+            self.rows.remove(own_row)
             if was_holder and kind in (5, 6):
-                self.tell(RELEASED, nexus)
+                self.notify(RELEASED, nexus)
             if was_holder and (kind < 7 or not self.rows):
                 self.free()
-        elif mine is None:
-            self.rows.append(Row(nexus, asked.action_key, holds=self.kind in (7, 8)))
+        elif own_row is None:
+            self.rows.append(Row(nexus, parameters.action_key, holds=self.kind in (7, 8)))
         else:
-            mine.key = asked.action_key
+            own_row.key = parameters.action_key
         self.generation += 1
-        self.aptpl = asked.aptpl
+        self.aptpl = parameters.aptpl
         return "good"
 
-    def reserve(self, mine, asked):
+    def reserve(self, own_row, parameters):
         if self.kind == 0:
-            self.hold(mine.nexus, asked.scope_and_type)
+            self.hold(own_row.nexus, parameters.scope_and_type)
             return "good"
-        return "good" if mine.holds and self.kind == asked.scope_and_type else "conflict"
+        return "good" if own_row.holds and self.kind == parameters.scope_and_type else "conflict"
 
-    def release(self, mine, asked):
-        if self.kind == 0 or not mine.holds:
+    def release(self, own_row, parameters):
+        if self.kind == 0 or not own_row.holds:
             return "good"
-        if self.kind != asked.scope_and_type:
+        if self.kind != parameters.scope_and_type:
             return "check"
         if self.kind not in (1, 3):
-            self.tell(RELEASED, mine.nexus)
+            self.notify(RELEASED, own_row.nexus)
         self.free()
         return "good"
 
-    def clear(self, mine, asked):
-        self.tell(CLEARED, mine.nexus)
+    def clear(self, own_row, parameters):
+        self.notify(CLEARED, own_row.nexus)
         self.rows = []
         self.free()
         self.generation += 1
         return "good"
 
-    def preempt(self, mine, asked):
+    def preempt(self, own_row, parameters):
         by_all = self.kind in (7, 8)
-        if asked.action_key == 0 and not by_all:
+        if parameters.action_key == 0 and not by_all:
             return "check"
         if by_all:
-            takes = asked.action_key == 0
+            takes = parameters.action_key == 0
         else:
-            takes = any(row.holds and row.key == asked.action_key for row in self.rows)
+            takes = any(row.holds and row.key == parameters.action_key for row in self.rows)
         if takes and by_all:
-            victims = [row for row in self.rows if row is not mine]
+            victims = [row for row in self.rows if row is not own_row]
         else:
-            victims = [row for row in self.rows if row.key == asked.action_key]
+            victims = [row for row in self.rows if row.key == parameters.action_key]
             if not victims:
                 return "conflict"
-        if asked.action == 0x05:
-            self.ended = {row.nexus for row in victims}
+        if parameters.action == 0x05:
+            self.aborted = {row.nexus for row in victims}
         for row in victims:
-            if row is not mine or not takes:
+            if row is not own_row or not takes:
                 self.rows.remove(row)
         if takes:
-            if self.kind != asked.scope_and_type:
-                self.tell(RELEASED, mine.nexus)
-            self.hold(mine.nexus, asked.scope_and_type)
+            if self.kind != parameters.scope_and_type:
+                self.notify(RELEASED, own_row.nexus)
+            self.hold(own_row.nexus, parameters.scope_and_type)
         elif not self.rows:
             self.free()
         for row in victims:
-            if row is not mine:
-                self.told[row.nexus] = LOST
+            if row is not own_row:
+                self.attentions[row.nexus] = LOST
         self.generation += 1
         return "good"
 
-    def move(self, mine, asked):
+    def move(self, own_row, parameters):
         if self.kind == 0:
             return "check"
-        if not mine.holds or self.kind in (7, 8):
+        if not own_row.holds or self.kind in (7, 8):
             return "conflict"
-        assert asked.destination is not None
-        if asked.action_key == 0 or asked.destination[0] == mine.nexus[0]:
+        assert parameters.destination is not None
+        if parameters.action_key == 0 or parameters.destination[0] == own_row.nexus[0]:
             return "check"
-        there = self.row(asked.destination)
-        if there is None:
-            there = Row(asked.destination, 0)
-            self.rows.append(there)
-        there.key = asked.action_key
-        mine.holds, there.holds = False, True
-        if asked.unregister:
-            self.rows.remove(mine)
+        destination_row = self.row(parameters.destination)
+        if destination_row is None:
+            destination_row = Row(parameters.destination, 0)
+            self.rows.append(destination_row)
+        destination_row.key = parameters.action_key
+        own_row.holds, destination_row.holds = False, True
+        if parameters.unregister:
+            self.rows.remove(own_row)
         self.generation += 1
-        self.aptpl = asked.aptpl
+        self.aptpl = parameters.aptpl
         return "good"
 
-    def may(self, nexus, access):
-        mine = self.row(nexus)
+    def allows(self, nexus, access):
+        own_row = self.row(nexus)
         if access in (Access.RESERVE, Access.RELEASE) and self.rows:
-            return bool(self.kind and mine and (mine.holds or self.kind >= 5))
-        if self.kind == 0 or (mine and (mine.holds or self.kind >= 5)):
+            return bool(self.kind and own_row and (own_row.holds or self.kind >= 5))
+        if self.kind == 0 or (own_row and (own_row.holds or self.kind >= 5)):
             return True
         if access in (Access.WRITES, Access.CONTROLS):
             return False
@@ -210,42 +210,46 @@ class Machine(RuleBasedStateMachine):
         super().__init__()
         self.state, self.model = NOTHING, Model()
 
-    def ask(self, nexus, request):
+    def submit(self, nexus, request):
         before = self.state
-        told: dict[NexusKey, Asc] = {}
-        ended: set[NexusKey] = set()
+        attentions: dict[NexusKey, Asc] = {}
+        aborted: set[NexusKey] = set()
         try:
             result = change(before, nexus, request, PORTS)
-            self.state, told, ended = result.state, dict(result.attentions), set(result.aborts)
+            self.state, attentions, aborted = (
+                result.state,
+                dict(result.attentions),
+                set(result.aborts),
+            )
             outcome = "good"
         except ReservationConflict:
             outcome = "conflict"
         except ScsiError:
             outcome = "check"
         assert outcome == self.model.request(nexus, request)
-        assert (told, ended) == (self.model.told, self.model.ended)
-        assert nexus not in told
+        assert (attentions, aborted) == (self.model.attentions, self.model.aborted)
+        assert nexus not in attentions
 
     @rule(nexus=st.sampled_from(NEXUSES), request=REQUESTS)
-    def anything(self, nexus, request):
-        self.ask(nexus, request)
+    def any_request(self, nexus, request):
+        self.submit(nexus, request)
 
     @rule(nexus=st.sampled_from(NEXUSES), key=st.sampled_from(KEYS[1:]))
     def join(self, nexus, key):
-        self.ask(nexus, Request(ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, key))
+        self.submit(nexus, Request(ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY, 0, key))
 
-    def ask_with_its_key(self, nexus, action, request, action_key):
+    def submit_with_registered_key(self, nexus, action, request, action_key):
         row = self.model.row(nexus)
         key = row.key if row else 0
-        self.ask(nexus, replace(request, action=action, key=key, action_key=action_key))
+        self.submit(nexus, replace(request, action=action, key=key, action_key=action_key))
 
     @rule(nexus=st.sampled_from(NEXUSES), request=REQUESTS)
-    def with_its_key(self, nexus, request):
-        self.ask_with_its_key(nexus, request.action, request, request.action_key)
+    def request_with_registered_key(self, nexus, request):
+        self.submit_with_registered_key(nexus, request.action, request, request.action_key)
 
     @rule(nexus=st.sampled_from(NEXUSES), request=REQUESTS)
     def reserve(self, nexus, request):
-        self.ask_with_its_key(nexus, ServiceAction.RESERVE, request, 0)
+        self.submit_with_registered_key(nexus, ServiceAction.RESERVE, request, 0)
 
     @rule(number=st.integers(0, 5), request=REQUESTS, action=st.sampled_from(HOLDERS))
     def by_a_holder(self, number, request, action):
@@ -254,7 +258,7 @@ class Machine(RuleBasedStateMachine):
             kind = self.model.kind if request.aptpl else request.scope_and_type
             request = replace(request, scope_and_type=kind)
             nexus = holders[number % len(holders)]
-            self.ask_with_its_key(nexus, action, request, request.action_key)
+            self.submit_with_registered_key(nexus, action, request, request.action_key)
 
     @rule(by=st.integers(0, 5), of=st.integers(0, 5), request=REQUESTS)
     def preempt(self, by, of, request):
@@ -262,10 +266,10 @@ class Machine(RuleBasedStateMachine):
         if rows:
             victim = rows[of % len(rows)].key if self.model.kind < 7 or of else 0
             action = PREEMPTS[request.unregister]
-            self.ask_with_its_key(rows[by % len(rows)].nexus, action, request, victim)
+            self.submit_with_registered_key(rows[by % len(rows)].nexus, action, request, victim)
 
     @invariant()
-    def the_same_is_registered_and_held(self):
+    def state_matches_the_model(self):
         rows = {(row.nexus, row.key, row.holds) for row in self.model.rows}
         registered = self.state.registrations.items()
         assert rows == {(nexus, key, self.state.is_holder(nexus)) for nexus, key in registered}
@@ -275,10 +279,10 @@ class Machine(RuleBasedStateMachine):
         assert self.model.aptpl == self.state.aptpl
 
     @invariant()
-    def the_same_may_be_done(self):
+    def access_matches_the_model(self):
         for nexus in NEXUSES:
             for access in Access:
-                assert self.state.conflicts(nexus, access) is not self.model.may(nexus, access)
+                assert self.state.conflicts(nexus, access) is not self.model.allows(nexus, access)
 
 
 Machine.TestCase.settings = settings(stateful_step_count=40)

@@ -47,11 +47,11 @@ def test_information_of_zero_is_valid():
     assert encode_sense(error, descriptor=False)[0] == 0xF0
 
 
-def test_descriptor_format_without_descriptors():
+def test_descriptor_format_without_details_has_only_the_header():
     assert encode_sense(no_sense(), descriptor=True).hex() == "7200000000000000"
 
 
-def test_descriptor_format_lists_what_is_known():
+def test_descriptor_format_includes_every_available_detail():
     error = ScsiError(
         SenseKey.ABORTED_COMMAND,
         Asc.DATA_PHASE_ERROR,
@@ -72,7 +72,7 @@ def test_descriptor_format_lists_what_is_known():
         (invalid_parameter_field(2, 7), Asc.INVALID_FIELD_IN_PARAMETER_LIST, "8f0002"),
     ],
 )
-def test_field_pointers_of_the_shorthands(error, asc, pointer):
+def test_invalid_field_helpers_set_the_field_pointer(error, asc, pointer):
     assert error.sense_key is SenseKey.ILLEGAL_REQUEST
     assert error.asc is asc
     sense = encode_sense(error, descriptor=False)
@@ -84,6 +84,6 @@ def test_reservation_conflict_is_a_status_without_sense():
     assert ReservationConflict().status is Status.RESERVATION_CONFLICT
 
 
-def test_every_code_has_its_own_name():
+def test_sense_codes_have_no_aliases():
     assert len(Asc) == len({asc.value for asc in Asc})
     assert list(Asc.__members__) == [asc.name for asc in Asc]  # an alias would vanish

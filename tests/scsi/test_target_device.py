@@ -38,7 +38,7 @@ def make_task(nexus, cdb, lun=0):
 
 
 def attached(nexus):
-    """A device that `nexus` is attached to, without pending unit attentions."""
+    """Return a device with `nexus` attached and no pending unit attentions."""
     device = TargetDevice("iqn.2026-11.lab.example:disks")
     device.attach(nexus)
     for lu in nexus.luns.values():
@@ -69,12 +69,12 @@ def nexus():
         (0x0000_0000_0000_0001, -1),
     ],
 )
-def test_lun_number(lun, number):
+def test_lun_field_is_decoded_or_reported_as_invalid(lun, number):
     assert lun_number(lun) == number
 
 
 @pytest.mark.parametrize("lun", [0x0005 << 48, 0x4005 << 48], ids=["peripheral", "flat"])
-def test_the_lun_chooses_the_unit(nexus, lun):
+def test_lun_selects_the_logical_unit(nexus, lun):
     device = attached(nexus)
     assert data_of(execute(device, nexus, "25", lun)).hex() == "00000fff00000200"
     assert data_of(execute(device, nexus, "25")).hex() == "000007ff00000200"
@@ -90,7 +90,7 @@ def test_a_nexus_reaches_only_its_own_luns(nexus):
 
 
 @pytest.mark.parametrize("lun", [1 << 48, 0x8000 << 48, 1], ids=["free", "unknown", "deeper"])
-def test_a_lun_where_nothing_is(nexus, lun):
+def test_unmapped_lun_supports_only_inquiry_and_request_sense(nexus, lun):
     device = attached(nexus)
     assert data_of(execute(device, nexus, INQUIRY, lun))[0] == 0x7F
     sense = data_of(execute(device, nexus, REQUEST_SENSE, lun))
@@ -100,7 +100,7 @@ def test_a_lun_where_nothing_is(nexus, lun):
     assert device.data_out_length(make_task(nexus, WRITE, lun)) == 0
 
 
-def test_lun_0_reports_luns_even_when_nothing_is_there():
+def test_lun_0_supports_report_luns_even_if_unmapped():
     nexus = make_nexus()
     nexus.luns[3] = make_disk()
     device = attached(nexus)
@@ -113,7 +113,7 @@ def test_lun_0_reports_luns_even_when_nothing_is_there():
     )
 
 
-def test_the_report_luns_well_known_unit(nexus):
+def test_well_known_lun_supports_only_the_mandatory_commands(nexus):
     device = attached(nexus)
     lun = WELL_KNOWN_REPORT_LUNS
     assert execute(device, nexus, TEST_UNIT_READY, lun).status == Status.GOOD
@@ -129,7 +129,7 @@ def test_the_report_luns_well_known_unit(nexus):
 # I_T nexuses
 
 
-def test_a_new_nexus_hears_of_the_power_on_on_every_unit(nexus):
+def test_new_nexus_gets_a_power_on_attention_from_every_unit(nexus):
     device = TargetDevice("t")
     device.attach(nexus)
     for lun in (0, 5 << 48):
@@ -140,34 +140,34 @@ def test_a_new_nexus_hears_of_the_power_on_on_every_unit(nexus):
         assert execute(device, nexus, READ, lun).status == Status.GOOD
 
 
-def test_a_nexus_that_comes_back_hears_of_the_loss(nexus):
+def test_returning_nexus_gets_a_nexus_loss_attention(nexus):
     device = attached(nexus)
     device.detach(nexus, lost=True)
     again = make_nexus()
     again.luns.update(nexus.luns)
     device.attach(again)
     assert sense_of(execute(device, again, READ))[1] is Asc.I_T_NEXUS_LOSS_OCCURRED
-    stranger = make_nexus("stranger")
-    stranger.luns.update(nexus.luns)
-    device.attach(stranger)
-    assert sense_of(execute(device, stranger, READ))[1] is POWER_ON
+    new_nexus = make_nexus("new")
+    new_nexus.luns.update(nexus.luns)
+    device.attach(new_nexus)
+    assert sense_of(execute(device, new_nexus, READ))[1] is POWER_ON
 
 
-def test_the_memory_of_nexuses_is_bounded(nexus, monkeypatch):
+def test_number_of_remembered_nexuses_is_bounded(nexus, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.scsi.target_device._REMEMBERED_NEXUSES", 2)
     device = TargetDevice("t")
-    heard = []
+    reported = []
     for name in ("a", "b", "a", "c", "a", "b"):
         visitor = make_nexus(name)
         visitor.luns.update(nexus.luns)
         device.attach(visitor)
-        heard.append(sense_of(execute(device, visitor, READ))[1])
+        reported.append(sense_of(execute(device, visitor, READ))[1])
         device.detach(visitor, lost=False)
     new, known = POWER_ON, Asc.I_T_NEXUS_LOSS_OCCURRED
-    assert heard == [new, new, known, new, known, new]
+    assert reported == [new, new, known, new, known, new]
 
 
-def test_detach_ends_what_the_nexus_held(nexus):
+def test_detach_releases_reserve_and_removal_prevention(nexus):
     device = attached(nexus)
     execute(device, nexus, "16")
     execute(device, nexus, "1e 00 00 00 01")
@@ -177,7 +177,7 @@ def test_detach_ends_what_the_nexus_held(nexus):
     device.detach(nexus, lost=True)
 
 
-async def test_detach_aborts_the_tasks_of_the_nexus_alone():
+async def test_detach_aborts_only_the_tasks_of_that_nexus():
     lu, store = make_slow_disk()
     nexus, other = make_nexus("one"), make_nexus("two")
     nexus.luns[0] = other.luns[0] = lu
@@ -199,7 +199,7 @@ async def test_detach_aborts_the_tasks_of_the_nexus_alone():
     assert not lu.tasks.unfinished
 
 
-async def test_hosts_are_told_of_changed_luns(nexus):
+async def test_hosts_are_notified_of_changed_luns(nexus):
     device = attached(nexus)
     removed = nexus.luns.pop(5)
     nexus.luns[1] = make_disk()
@@ -216,7 +216,7 @@ async def test_hosts_are_told_of_changed_luns(nexus):
     assert sense_of(execute(device, nexus, READ, 5 << 48)) == NO_LUN
 
 
-def test_luns_changed_of_a_nexus_that_is_not_attached_is_nothing(nexus):
+def test_luns_changed_ignores_a_detached_nexus(nexus):
     TargetDevice("t").luns_changed(nexus)
     assert nexus not in nexus.luns[0].attentions.nexuses
 
@@ -224,7 +224,7 @@ def test_luns_changed_of_a_nexus_that_is_not_attached_is_nothing(nexus):
 @pytest.mark.parametrize(
     "asked", [0, 5 << 48, WELL_KNOWN_REPORT_LUNS], ids=["LUN 0", "LUN 5", "well-known"]
 )
-def test_report_luns_settles_the_change_for_all_luns(nexus, asked):
+def test_report_luns_clears_the_attention_on_all_luns(nexus, asked):
     device = attached(nexus)
     device.luns_changed(nexus)
     data_of(execute(device, nexus, REPORT_LUNS, asked))
@@ -235,7 +235,7 @@ def test_report_luns_settles_the_change_for_all_luns(nexus, asked):
 # The transfer of data-out
 
 
-def test_data_out_length(nexus):
+def test_data_out_length_is_zero_for_reads_and_the_transfer_length_for_writes(nexus):
     device = attached(nexus)
     assert device.data_out_length(make_task(nexus, "2a 00 00000000 00 0004")) == 4 * BLOCK
     assert device.data_out_length(make_task(nexus, READ)) == 0
@@ -250,36 +250,36 @@ def test_data_out_length(nexus):
     ],
     ids=["COMPARE AND WRITE", "WRITE SAME(10)", "WRITE SAME(16)"],
 )
-def test_more_data_than_the_cdb_asks_for_is_not_cut_off(nexus, cdb):
-    """The second half of the data would begin at the wrong place."""
+def test_transfer_length_that_differs_from_the_cdb_is_rejected(nexus, cdb):
+    """Otherwise, the second half of the data would start at the wrong offset."""
     device = attached(nexus)
     length = device.data_out_length(make_task(nexus, cdb))
     assert isinstance(length, int)
     assert device.data_out_length(make_task(nexus, cdb), length) == length
     for announced in (length - BLOCK, length + BLOCK, 2 * length):
-        refusal = device.data_out_length(make_task(nexus, cdb), announced)
-        assert isinstance(refusal, Result)
-        assert sense_of(refusal)[1] is Asc.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT
-        assert refusal.data_out_length == length
+        rejection = device.data_out_length(make_task(nexus, cdb), announced)
+        assert isinstance(rejection, Result)
+        assert sense_of(rejection)[1] is Asc.INVALID_FIELD_IN_COMMAND_INFORMATION_UNIT
+        assert rejection.data_out_length == length
 
 
-def test_data_out_length_refuses_what_must_not_run(nexus):
+def test_data_out_length_rejects_commands_that_cannot_run(nexus):
     device = attached(nexus)
-    refusal = device.data_out_length(make_task(nexus, "2a 00 00000800 00 0001"))
-    assert isinstance(refusal, Result)
-    assert sense_of(refusal)[1] is Asc.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE
+    rejection = device.data_out_length(make_task(nexus, "2a 00 00000800 00 0001"))
+    assert isinstance(rejection, Result)
+    assert sense_of(rejection)[1] is Asc.LOGICAL_BLOCK_ADDRESS_OUT_OF_RANGE
     nexus.luns[0].reserved_by = make_nexus("holder")
-    refusal = device.data_out_length(make_task(nexus, WRITE))
-    assert isinstance(refusal, Result)
-    assert refusal.status == Status.RESERVATION_CONFLICT
+    rejection = device.data_out_length(make_task(nexus, WRITE))
+    assert isinstance(rejection, Result)
+    assert rejection.status == Status.RESERVATION_CONFLICT
 
 
-def test_data_out_length_does_not_raise_what_nobody_expected(nexus):
+def test_unexpected_error_in_data_out_length_is_an_internal_target_failure(nexus):
     device = attached(nexus)
     nexus.luns[0].block_count = None
-    refusal = device.data_out_length(make_task(nexus, WRITE))
-    assert isinstance(refusal, Result)
-    assert sense_of(refusal) == (SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE)
+    rejection = device.data_out_length(make_task(nexus, WRITE))
+    assert isinstance(rejection, Result)
+    assert sense_of(rejection) == (SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE)
 
 
 def test_a_registered_task_is_in_the_task_set_until_it_finishes(nexus):

@@ -49,7 +49,7 @@ class Work:
     executing: Task
     pending: "asyncio.Task[Result]"
     transferring: Task
-    told: list[Task] = field(default_factory=list)  # what the transport heard of
+    notified: list[Task] = field(default_factory=list)  # aborts reported to the transport
 
     @property
     def tasks(self):
@@ -57,7 +57,7 @@ class Work:
 
 
 @dataclass
-class Bench:
+class Scenario:
     target: TargetDevice
     another_target: TargetDevice
     disk: LogicalUnit
@@ -76,12 +76,12 @@ class Bench:
         transferring = task_for(nexus, WRITE, tag=tag + 1)
         executing.lun = transferring.lun = lun << 48
         work = Work(executing, start(device.execute(executing)), transferring)
-        transferring.on_abort = lambda: work.told.append(transferring)
+        transferring.on_abort = lambda: work.notified.append(transferring)
         device.register(transferring)
         self.work[name, lun] = work
 
     async def manage(self, function, lun=0, tag=0):
-        """The response to `me`. Then everything can end."""
+        """Send the function from `me`, unblock the stores, and return the response."""
         response = self.target.manage(function, self.me, lun, tag)
         self.open_gates()
         return response
@@ -94,7 +94,7 @@ class Bench:
             store.gate.set()
 
     async def finish(self):
-        """Let everything end, so that no coroutine is left."""
+        """Finish every task, so that no coroutine is left pending."""
         self.open_gates()
         for work in self.work.values():
             await work.pending
@@ -102,7 +102,7 @@ class Bench:
             for work in self.work.values():
                 device.finish(work.transferring)
 
-    def heard(self, name, lu):
+    def take_attentions(self, name, lu):
         def attentions():
             while (asc := lu.attentions.take(getattr(self, name))) is not None:
                 yield asc
@@ -111,11 +111,11 @@ class Bench:
 
 
 @pytest.fixture
-async def bench():
+async def scenario():
     (disk, store), (second, second_store) = make_slow_disk(), make_slow_disk()
     stores = [store, second_store]
     me, other, elsewhere, idle = map(make_nexus, ("me", "other", "elsewhere", "idle"))
-    made = Bench(
+    made = Scenario(
         TargetDevice("t"), TargetDevice("u"), disk, second, stores, me, other, elsewhere, idle
     )
     for nexus in (me, other, idle):
@@ -180,78 +180,79 @@ def aborted_by(row, name, lun):
 
 @every_function
 @both_tas
-async def test_which_tasks_go_and_how_they_are_answered(bench, row, tas):
+async def test_function_aborts_the_specified_tasks_with_the_specified_status(scenario, row, tas):
     """SAM-6 7: Each task management function aborts the tasks that the standard lists. Tasks of
     other initiators end with TASK ABORTED if TAS=1, and without a response if TAS=0.
     """
-    for lu in (bench.disk, bench.second):
+    for lu in (scenario.disk, scenario.second):
         lu.mode.task_aborted_status = tas
-    await bench.manage(row.function)
-    for (name, lun), work in bench.work.items():
+    await scenario.manage(row.function)
+    for (name, lun), work in scenario.work.items():
         expected = aborted_by(row, name, lun)
         assert (work.executing.aborted, work.transferring.aborted) == expected, (name, lun)
-        assert work.told == ([work.transferring] if expected[1] else []), (name, lun)
+        assert work.notified == ([work.transferring] if expected[1] else []), (name, lun)
         for task in work.tasks:
             assert task.answer_aborted is (task.aborted and tas and name != "me"), (name, lun)
         status = (await work.pending).status
         answered = work.executing.aborted and tas and name != "me"
         assert (status == Status.TASK_ABORTED) is answered, (name, lun)
-    await bench.finish()
+    await scenario.finish()
 
 
 @every_function
 @both_tas
-async def test_who_hears_of_it(bench, row, tas):
+async def test_function_raises_unit_attentions_on_the_affected_nexuses(scenario, row, tas):
     """SAM-6 7: Each affected nexus gets one unit attention (29h or 2Fh/00h), regardless of the
     target that it uses.
     """
-    for lu in (bench.disk, bench.second):
+    for lu in (scenario.disk, scenario.second):
         lu.mode.task_aborted_status = tas
-    await bench.manage(row.function)
-    for lu, names, reached in (
-        (bench.disk, ("me", "other", "elsewhere", "idle"), True),
-        (bench.second, ("me", "other", "idle"), row.second),
+    await scenario.manage(row.function)
+    for lu, names, affected in (
+        (scenario.disk, ("me", "other", "elsewhere", "idle"), True),
+        (scenario.second, ("me", "other", "idle"), row.second),
     ):
         for name in names:
             expected: list[Asc] = []
-            if reached and row.reset is not None:
+            if affected and row.reset is not None:
                 expected = [row.reset]
-            elif reached and row.loss and name == "me":
+            elif affected and row.loss and name == "me":
                 expected = [LOSS]
-            elif reached and row.theirs and not tas and name in ("other", "elsewhere"):
+            elif affected and row.theirs and not tas and name in ("other", "elsewhere"):
                 expected = [CLEARED]
-            assert bench.heard(name, lu) == expected, (name, lu is bench.disk)
-    await bench.finish()
+            assert scenario.take_attentions(name, lu) == expected, (name, lu is scenario.disk)
+    await scenario.finish()
 
 
 @every_function
-async def test_later_commands_wait_for_an_aborted_write(bench, row):
-    """It cannot be stopped, but nobody sees it change the disk any more: not on another path of the
-    host that knows of the abort, and not on a host that took over from it."""
-    store = bench.stores[0]
-    assert bench.target.manage(row.function, bench.me, 0, 0) is {
+async def test_later_commands_wait_for_an_aborted_write(scenario, row):
+    """The write cannot be stopped, but neither another path of the same host nor a host that took
+    over may see it change the disk.
+    """
+    store = scenario.stores[0]
+    assert scenario.target.manage(row.function, scenario.me, 0, 0) is {
         Function.QUERY_TASK: Response.FUNCTION_SUCCEEDED,
         Function.QUERY_TASK_SET: Response.FUNCTION_SUCCEEDED,
     }.get(row.function, Response.FUNCTION_COMPLETE)
-    bench.disk.attentions.pending.clear()
+    scenario.disk.attentions.pending.clear()
     reads = []
     waits = row.mine != "none"
-    for nexus in (bench.me, bench.idle):
+    for nexus in (scenario.me, scenario.idle):
         before = len(store.asked("read"))
-        reads.append(start(bench.disk_read(nexus)))
-        assert isinstance(bench.target.execute(task_for(nexus, TEST_UNIT_READY)), Result)
+        reads.append(start(scenario.disk_read(nexus)))
+        assert isinstance(scenario.target.execute(task_for(nexus, TEST_UNIT_READY)), Result)
         elsewhere = task_for(nexus, "28 00 00000001 00 0001")
-        reads.append(start(bench.target.execute(elsewhere)))
+        reads.append(start(scenario.target.execute(elsewhere)))
         await settle()
         assert len(store.asked("read")) == before + 1 + (not waits)
-    await bench.finish()
+    await scenario.finish()
     assert [(await read).status for read in reads] == [Status.GOOD] * 4
-    assert not bench.disk.slow_path
+    assert not scenario.disk.slow_path
 
 
 @pytest.mark.parametrize("attribute", [TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE])
-async def test_an_aborted_task_has_no_place_in_the_order(attribute):
-    """After an abort, hosts ask whether the disk is ready. Without an answer they log out."""
+async def test_aborted_task_does_not_block_later_tasks(attribute):
+    """After an abort, hosts send TEST UNIT READY and log out if it gets no response."""
     lu, store = make_slow_disk()
     me = make_nexus("me")
     write = task_for(me, WRITE, DATA, attribute)
@@ -269,32 +270,32 @@ async def test_an_aborted_task_has_no_place_in_the_order(attribute):
 
 
 @every_function
-async def test_without_any_task(bench, row):
+async def test_function_completes_if_there_are_no_tasks(scenario, row):
     """There is nothing to wait for. Only ABORT TASK reports that there is no such task."""
-    await bench.finish()
+    await scenario.finish()
     expected = {Function.ABORT_TASK: Response.TASK_DOES_NOT_EXIST}
-    response = bench.target.manage(row.function, bench.me, 0)
+    response = scenario.target.manage(row.function, scenario.me, 0)
     assert response is expected.get(row.function, Response.FUNCTION_COMPLETE)
-    assert bench.heard("other", bench.disk) == ([row.reset] if row.reset else [])
+    assert scenario.take_attentions("other", scenario.disk) == ([row.reset] if row.reset else [])
 
 
 @every_function
-async def test_a_lun_where_nothing_is(bench, row):
-    response = await bench.manage(row.function, lun=4 << 48)
-    if row.second:  # the LUN means nothing to what concerns the whole target
+async def test_only_target_wide_functions_accept_an_unmapped_lun(scenario, row):
+    response = await scenario.manage(row.function, lun=4 << 48)
+    if row.second:  # target-wide functions ignore the LUN
         assert response is Response.FUNCTION_COMPLETE
     else:
         assert response is Response.INCORRECT_LOGICAL_UNIT_NUMBER
-        assert not any(task.aborted for work in bench.work.values() for task in work.tasks)
-    await bench.finish()
+        assert not any(task.aborted for work in scenario.work.values() for task in work.tasks)
+    await scenario.finish()
 
 
-async def test_clear_aca_is_not_supported(bench):
-    assert await bench.manage(Function.CLEAR_ACA) is Response.FUNCTION_NOT_SUPPORTED
-    await bench.finish()
+async def test_clear_aca_is_not_supported(scenario):
+    assert await scenario.manage(Function.CLEAR_ACA) is Response.FUNCTION_NOT_SUPPORTED
+    await scenario.finish()
 
 
-# What resets leave and take (SAM-6 clause 6.3.3, SPC-5 clause 5.14.1, SPC-2 clause 5.5.1)
+# What survives a reset (SAM-6 clause 6.3.3, SPC-5 clause 5.14.1, SPC-2 clause 5.5.1)
 
 PERSISTENT = State(
     {("me,i,0x400001370000", 1): 1, ("other,i,0x400001370000", 1): 2},
@@ -304,7 +305,7 @@ PERSISTENT = State(
 
 
 @every_function
-async def test_persistent_reservations_outlive_every_function(row):
+async def test_persistent_reservations_survive_every_function(row):
     """SPC-5 5.14.1: Persistent reservations survive every reset."""
     target, lu = TargetDevice("t"), make_disk(reservations=PERSISTENT)
     nexus = make_nexus("other")
@@ -316,78 +317,78 @@ async def test_persistent_reservations_outlive_every_function(row):
 
 @every_function
 @pytest.mark.parametrize("holder", ["me", "other", "elsewhere"])
-async def test_a_reserve_is_released_by_resets(bench, row, holder):
+async def test_a_reserve_is_released_by_resets(scenario, row, holder):
     """SPC-5 5.14.1: A RESERVE(6) or RESERVE(10) is released by a reset or a nexus loss."""
-    nexus: Nexus = getattr(bench, holder)
-    bench.disk.reserved_by = nexus
-    await bench.manage(row.function)
+    nexus: Nexus = getattr(scenario, holder)
+    scenario.disk.reserved_by = nexus
+    await scenario.manage(row.function)
     released = row.reset is not None or (row.loss and holder == "me")
-    assert bench.disk.reserved_by is (None if released else nexus)
-    await bench.finish()
+    assert scenario.disk.reserved_by is (None if released else nexus)
+    await scenario.finish()
 
 
 @every_function
 @pytest.mark.parametrize("preventer", ["me", "other"])
-async def test_prevention_of_removal_ends_likewise(bench, row, preventer):
-    nexus: Nexus = getattr(bench, preventer)
-    bench.disk.prevented_by.add(nexus)
-    await bench.manage(row.function)
+async def test_removal_prevention_is_cleared_by_resets(scenario, row, preventer):
+    nexus: Nexus = getattr(scenario, preventer)
+    scenario.disk.prevented_by.add(nexus)
+    await scenario.manage(row.function)
     released = row.reset is not None or (row.loss and preventer == "me")
-    assert (nexus in bench.disk.prevented_by) is not released
-    await bench.finish()
+    assert (nexus in scenario.disk.prevented_by) is not released
+    await scenario.finish()
 
 
 @every_function
-async def test_mode_parameters_return_to_their_saved_values_by_resets(bench, row):
-    bench.disk.mode.task_aborted_status = True
-    await bench.manage(row.function)
-    assert bench.disk.mode.task_aborted_status is (row.reset is None)
-    await bench.finish()
+async def test_resets_restore_the_default_mode_parameters(scenario, row):
+    scenario.disk.mode.task_aborted_status = True
+    await scenario.manage(row.function)
+    assert scenario.disk.mode.task_aborted_status is (row.reset is None)
+    await scenario.finish()
 
 
-async def test_a_target_reset_leaves_units_that_the_nexus_cannot_reach(bench):
+async def test_target_reset_skips_units_that_the_nexus_cannot_reach(scenario):
     private = make_disk()
-    bench.other.luns[7] = private
-    bench.target.luns_changed(bench.other)
+    scenario.other.luns[7] = private
+    scenario.target.luns_changed(scenario.other)
     private.attentions.pending.clear()
-    await bench.manage(Function.TARGET_WARM_RESET)
-    assert bench.heard("other", private) == []
-    await bench.finish()
+    await scenario.manage(Function.TARGET_WARM_RESET)
+    assert scenario.take_attentions("other", private) == []
+    await scenario.finish()
 
 
-async def test_two_luns_of_one_disk_hear_once(bench):
+async def test_disk_at_two_luns_gets_one_unit_attention(scenario):
     """Unit attentions and task set belong to the logical unit, not to the LUN."""
-    bench.me.luns[9] = bench.disk
-    bench.target.luns_changed(bench.me)
-    bench.disk.attentions.pending.clear()
-    assert await bench.manage(Function.LOGICAL_UNIT_RESET, lun=9 << 48) is (
+    scenario.me.luns[9] = scenario.disk
+    scenario.target.luns_changed(scenario.me)
+    scenario.disk.attentions.pending.clear()
+    assert await scenario.manage(Function.LOGICAL_UNIT_RESET, lun=9 << 48) is (
         Response.FUNCTION_COMPLETE
     )
-    assert all(task.aborted for task in bench.work["me", 0].tasks)
-    assert bench.heard("me", bench.disk) == [LU_RESET]
-    await bench.finish()
+    assert all(task.aborted for task in scenario.work["me", 0].tasks)
+    assert scenario.take_attentions("me", scenario.disk) == [LU_RESET]
+    await scenario.finish()
 
 
 # ABORT TASK and the queries, one task at a time
 
 
-@pytest.mark.parametrize("tag", [4, 8, 77])  # the others' tags, and nobody's
-async def test_abort_task_of_a_task_that_is_not_there(bench, tag):
-    assert await bench.manage(Function.ABORT_TASK, tag=tag) is Response.TASK_DOES_NOT_EXIST
-    assert not any(task.aborted for work in bench.work.values() for task in work.tasks)
-    await bench.finish()
+@pytest.mark.parametrize("tag", [4, 8, 77])  # tags of other nexuses, and an unused tag
+async def test_abort_task_with_an_unknown_tag_aborts_nothing(scenario, tag):
+    assert await scenario.manage(Function.ABORT_TASK, tag=tag) is Response.TASK_DOES_NOT_EXIST
+    assert not any(task.aborted for work in scenario.work.values() for task in work.tasks)
+    await scenario.finish()
 
 
-async def test_abort_task_on_another_lun(bench):
-    assert await bench.manage(Function.ABORT_TASK, lun=LUN_1) is Response.TASK_DOES_NOT_EXIST
-    await bench.finish()
+async def test_abort_task_does_not_find_a_task_on_another_lun(scenario):
+    assert await scenario.manage(Function.ABORT_TASK, lun=LUN_1) is Response.TASK_DOES_NOT_EXIST
+    await scenario.finish()
 
 
-async def test_abort_task_of_a_task_in_transfer_completes_at_once(bench):
-    response = bench.target.manage(Function.ABORT_TASK, bench.me, 0, 1)
+async def test_abort_task_of_a_task_in_transfer_completes_immediately(scenario):
+    response = scenario.target.manage(Function.ABORT_TASK, scenario.me, 0, 1)
     assert response is Response.FUNCTION_COMPLETE
-    assert bench.work["me", 0].told
-    await bench.finish()
+    assert scenario.work["me", 0].notified
+    await scenario.finish()
 
 
 @pytest.mark.parametrize(
@@ -396,77 +397,77 @@ async def test_abort_task_of_a_task_in_transfer_completes_at_once(bench):
         (0, Response.FUNCTION_SUCCEEDED),
         (1, Response.FUNCTION_SUCCEEDED),
         (2, Response.FUNCTION_COMPLETE),  # at LUN 1
-        (4, Response.FUNCTION_COMPLETE),  # another's
+        (4, Response.FUNCTION_COMPLETE),  # another nexus's tag
     ],
 )
-async def test_query_task(bench, tag, response):
+async def test_query_task_finds_only_the_tasks_of_its_nexus_and_lun(scenario, tag, response):
     """SAM-6 7.8: QUERY TASK and QUERY TASK SET report whether tasks exist."""
-    assert bench.target.manage(Function.QUERY_TASK, bench.me, 0, tag) is response
-    await bench.finish()
+    assert scenario.target.manage(Function.QUERY_TASK, scenario.me, 0, tag) is response
+    await scenario.finish()
 
 
 @pytest.mark.parametrize("query", [Function.QUERY_TASK, Function.QUERY_TASK_SET])
-async def test_a_query_does_not_count_what_is_aborted(bench, query):
-    """Though it has not ended yet, it is no longer in the task set."""
-    bench.target.manage(Function.ABORT_TASK_SET, bench.me, 0)
-    assert bench.target.manage(query, bench.me, 0) is Response.FUNCTION_COMPLETE
-    await bench.finish()
+async def test_query_ignores_aborted_tasks(scenario, query):
+    """An aborted task has left the task set, even if it is still running."""
+    scenario.target.manage(Function.ABORT_TASK_SET, scenario.me, 0)
+    assert scenario.target.manage(query, scenario.me, 0) is Response.FUNCTION_COMPLETE
+    await scenario.finish()
 
 
-async def test_query_async_event_tells_of_a_unit_attention(bench):
-    """SAM-6 clause 7.10; asking does not clear it."""
-    bench.disk.attentions.establish(bench.me, LU_RESET)
+async def test_query_async_event_reports_a_pending_unit_attention(scenario):
+    """The query does not clear it (SAM-6 clause 7.10)."""
+    scenario.disk.attentions.establish(scenario.me, LU_RESET)
     for _ in range(2):
-        response = bench.target.manage(Function.QUERY_ASYNC_EVENT, bench.me, 0)
+        response = scenario.target.manage(Function.QUERY_ASYNC_EVENT, scenario.me, 0)
         assert response is Response.FUNCTION_SUCCEEDED
-    response = bench.target.manage(Function.QUERY_ASYNC_EVENT, bench.me, LUN_1)
+    response = scenario.target.manage(Function.QUERY_ASYNC_EVENT, scenario.me, LUN_1)
     assert response is Response.FUNCTION_COMPLETE
-    assert bench.heard("me", bench.disk) == [LU_RESET]
-    await bench.finish()
+    assert scenario.take_attentions("me", scenario.disk) == [LU_RESET]
+    await scenario.finish()
 
 
-# Aborts on top of aborts
+# Tasks that are aborted twice
 
 
 @pytest.mark.parametrize("later", [Function.CLEAR_TASK_SET, Function.LOGICAL_UNIT_RESET])
 @both_tas
-async def test_a_task_that_its_own_nexus_aborted_stays_unanswered(bench, later, tas):
-    """And that nexus is not told that another cleared it."""
-    bench.disk.mode.task_aborted_status = tas
-    own = bench.target.manage(Function.ABORT_TASK_SET, bench.other, 0)
-    await bench.manage(later)
-    assert (await bench.work["other", 0].pending).status != Status.TASK_ABORTED
-    assert not bench.work["other", 0].executing.answer_aborted
-    assert CLEARED not in bench.heard("other", bench.disk)
+async def test_task_aborted_by_its_own_nexus_never_gets_a_response(scenario, later, tas):
+    """Nor does that nexus get COMMANDS CLEARED BY ANOTHER INITIATOR."""
+    scenario.disk.mode.task_aborted_status = tas
+    own = scenario.target.manage(Function.ABORT_TASK_SET, scenario.other, 0)
+    await scenario.manage(later)
+    assert (await scenario.work["other", 0].pending).status != Status.TASK_ABORTED
+    assert not scenario.work["other", 0].executing.answer_aborted
+    assert CLEARED not in scenario.take_attentions("other", scenario.disk)
     assert own is Response.FUNCTION_COMPLETE
-    await bench.finish()
+    await scenario.finish()
 
 
-async def test_a_task_that_another_cleared_stays_answered(bench):
-    bench.disk.mode.task_aborted_status = True
-    clearing = bench.target.manage(Function.CLEAR_TASK_SET, bench.me, 0)
-    own = bench.target.manage(Function.ABORT_TASK_SET, bench.other, 0)
-    bench.open_gates()
-    assert (await bench.work["other", 0].pending).status == Status.TASK_ABORTED
+async def test_task_cleared_by_another_nexus_keeps_its_task_aborted_status(scenario):
+    scenario.disk.mode.task_aborted_status = True
+    clearing = scenario.target.manage(Function.CLEAR_TASK_SET, scenario.me, 0)
+    own = scenario.target.manage(Function.ABORT_TASK_SET, scenario.other, 0)
+    scenario.open_gates()
+    assert (await scenario.work["other", 0].pending).status == Status.TASK_ABORTED
     assert own is clearing is Response.FUNCTION_COMPLETE
-    await bench.finish()
+    await scenario.finish()
 
 
-async def test_all_wait_for_what_a_lost_nexus_has_left(bench):
-    bench.target.detach(bench.other, lost=True)
-    read = start(bench.disk_read(bench.idle))
+async def test_commands_wait_for_the_stale_writes_of_a_lost_nexus(scenario):
+    scenario.target.detach(scenario.other, lost=True)
+    read = start(scenario.disk_read(scenario.idle))
     await settle()
-    assert not bench.stores[0].asked("read")
-    await bench.finish()
+    assert not scenario.stores[0].asked("read")
+    await scenario.finish()
     assert (await read).status == Status.GOOD
 
 
-async def test_after_a_cold_reset_a_new_session_hears_of_a_power_on(bench):
-    bench.target.detach(bench.other, lost=True)
-    bench.target.attach(bench.other)
-    assert bench.heard("other", bench.disk) == [LOSS]
-    await bench.manage(Function.TARGET_COLD_RESET)
-    bench.target.detach(bench.other, lost=True)
-    bench.target.attach(bench.other)
-    assert bench.heard("other", bench.disk) == [FIRST]
-    await bench.finish()
+async def test_new_session_after_a_cold_reset_gets_a_power_on_attention(scenario):
+    scenario.target.detach(scenario.other, lost=True)
+    scenario.target.attach(scenario.other)
+    assert scenario.take_attentions("other", scenario.disk) == [LOSS]
+    await scenario.manage(Function.TARGET_COLD_RESET)
+    scenario.target.detach(scenario.other, lost=True)
+    scenario.target.attach(scenario.other)
+    assert scenario.take_attentions("other", scenario.disk) == [FIRST]
+    await scenario.finish()

@@ -1,4 +1,4 @@
-"""TransportIDs of iSCSI initiator ports, and every length in them that may be wrong."""
+"""TransportIDs of iSCSI initiator ports, including invalid lengths."""
 
 import pytest
 from hypothesis import given
@@ -17,7 +17,7 @@ def transport_id(name, *, kind=0x45, length=None):
     return bytes((kind, 0)) + (len(padded) if length is None else length).to_bytes(2) + padded
 
 
-def refusal(parameters, offset=OFFSET):
+def rejected_field(parameters, offset=OFFSET):
     with pytest.raises(ScsiError) as error:
         transport_ids.decode(bytes(offset) + parameters, offset)
     assert error.value.asc is Asc.INVALID_FIELD_IN_PARAMETER_LIST
@@ -25,7 +25,7 @@ def refusal(parameters, offset=OFFSET):
     return error.value.field
 
 
-def test_an_initiator_port_there_and_back():
+def test_initiator_port_round_trips():
     encoded = transport_ids.encode(PORT)
     assert encoded == bytes.fromhex("45 00 0030") + PORT.encode() + bytes(48 - len(PORT))
     decoded = transport_ids.decode(bytes(3) + encoded + b"\xff", 3)
@@ -40,11 +40,11 @@ def test_names_are_terminated_and_padded(length):
     assert encoded.endswith(b"\0")
 
 
-def test_case_does_not_count():
+def test_names_are_case_insensitive():
     assert transport_ids.decode(transport_id(PORT.upper().encode()), 0).name == PORT
 
 
-def test_an_initiator_device():
+def test_initiator_device_name_is_decoded():
     decoded = transport_ids.decode(transport_id(DEVICE.encode(), kind=0x05), 0)
     assert (decoded.name, decoded.is_port) == (DEVICE, False)
     assert transport_ids.device_name(PORT) == DEVICE
@@ -69,15 +69,15 @@ def test_an_initiator_device():
         (transport_id(PORT.encode(), kind=0x05), 4, 7),
     ],
     ids=[
-        "header cut",
+        "truncated header",
         "another protocol",
         "reserved format",
         "too short",
-        "no multiple of four",
+        "not a multiple of four",
         "longer than the list",
         "longer than a name",
         "not terminated",
-        "no UTF-8",
+        "invalid UTF-8",
         "empty",
         "port without ISID",
         "ISID too short",
@@ -85,12 +85,12 @@ def test_an_initiator_device():
         "device with ISID",
     ],
 )
-def test_what_is_wrong_is_pointed_at(parameters, byte, bit):
-    assert refusal(parameters) == FieldPointer(OFFSET + byte, bit, in_cdb=False)
+def test_invalid_transport_id_is_rejected_with_a_field_pointer(parameters, byte, bit):
+    assert rejected_field(parameters) == FieldPointer(OFFSET + byte, bit, in_cdb=False)
 
 
 @given(st.binary(max_size=300), st.integers(0, 300))
-def test_any_bytes_are_read_within_their_bounds(parameters, offset):
+def test_random_input_is_never_read_out_of_bounds(parameters, offset):
     try:
         decoded = transport_ids.decode(parameters, offset)
     except ScsiError:

@@ -1,4 +1,4 @@
-"""Unit attention conditions: per nexus, once each, in their precedence (SAM-6 clause 5.14)."""
+"""Unit attention conditions: per nexus, once each, by precedence (SAM-6 clause 5.14)."""
 
 import pytest
 
@@ -51,7 +51,7 @@ def test_a_condition_is_reported_once_to_each_nexus():
         ([Asc.POWER_ON_OCCURRED, Asc.DEVICE_INTERNAL_RESET], [Asc.POWER_ON_OCCURRED]),
     ],
 )
-def test_precedence(established, reported):
+def test_conditions_are_reported_and_superseded_by_precedence(established, reported):
     attentions = UnitAttentions()
     nexus = make_nexus()
     attentions.attach(nexus)
@@ -60,7 +60,7 @@ def test_precedence(established, reported):
     assert taken(attentions, nexus) == reported
 
 
-def test_a_nexus_that_left_is_told_nothing():
+def test_detached_nexus_gets_no_unit_attention():
     attentions = UnitAttentions()
     nexus = make_nexus()
     attentions.attach(nexus)

@@ -20,7 +20,7 @@ IN_THE_DRIVE_OF_A_SERVER = "O:BAD:AI(A;OICIID;0x1200a9;;;BU)(A;CIID;LC;;;BU)(A;C
 PROFILE = f"O:SYD:PAI(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)(A;OICI;FA;;;{USER})"
 
 
-def test_the_sid_of_a_service_follows_from_its_name():
+def test_service_sid_is_derived_from_its_name():
     assert service_sid("trustedinstaller") == INSTALLER
 
 

@@ -21,7 +21,7 @@ _numbers = count()
 
 
 class Gateways:
-    """Servers with the same object. Each has a client of its own, because it has its own user."""
+    """Servers that share one object. Each has its own user, and therefore its own client."""
 
     def __init__(self, ceph, closing):
         self._conf, self._closing = ceph.conf, closing
@@ -49,7 +49,7 @@ def gateways(ceph):
         yield Gateways(ceph, closing)
 
 
-def test_documents_outlive_their_owner(gateways):
+def test_documents_survive_their_owner(gateways):
     first = gateways.server("first")
     owned = first.open([RBD])[RBD]
     assert not owned.has("disk")
@@ -62,7 +62,7 @@ def test_documents_outlive_their_owner(gateways):
     assert gateways.reader().load("disk") == {"serial": "\u00fc"}
 
 
-def test_an_owner_that_answers_stays_the_owner(gateways):
+def test_responsive_owner_is_not_replaced(gateways):
     owned = gateways.server("first").open([RBD])[RBD]
     with pytest.raises(OwnedByOther, match=r'"first", which listens on 192\.0\.2\.1:3260; stop'):
         gateways.server("second").open([RBD])
@@ -84,8 +84,8 @@ def test_a_server_that_was_replaced_saves_nothing(gateways):
     assert second.load("disk") == {"saved": "in time"}
 
 
-def test_of_two_servers_that_replace_a_third_one_wins(gateways, monkeypatch):
-    """The slower one fences the dead server, too, but finds the other as the owner then."""
+def test_only_one_of_two_competing_servers_replaces_a_dead_owner(gateways, monkeypatch):
+    """The slower one also fences the dead server, but then finds the other as the owner."""
     gateways.server("dead").open([RBD])
     dead = gateways.reader().owner()
     assert dead is not None
@@ -103,8 +103,8 @@ def test_of_two_servers_that_replace_a_third_one_wins(gateways, monkeypatch):
     faster[0].save("disk", {})
 
 
-def test_a_server_that_dies_before_it_is_the_owner(gateways):
-    """The dead owner stays named until another server has fenced it, too."""
+def test_takeover_succeeds_after_another_server_died_while_taking_over(gateways):
+    """The dead owner stays on record until the next server has also fenced it."""
     owned = gateways.server("first").open([RBD])[RBD]
     owner = gateways.reader().owner()
     assert owner is not None
@@ -116,7 +116,7 @@ def test_a_server_that_dies_before_it_is_the_owner(gateways):
         owned.save("disk", {"saved": "late"})
 
 
-def test_an_owner_that_the_cluster_has_forgotten_is_heard_again(gateways):
+def test_owner_restores_a_lost_watch(gateways):
     servers = gateways.server("first")
     owned = servers.open([RBD])[RBD]
     owned._watch.close()

@@ -1,4 +1,4 @@
-"""Memory for data in bulk."""
+"""Page-aligned buffers for bulk data."""
 
 import ctypes
 import mmap
@@ -9,7 +9,7 @@ from pyiscsi_target.util.memory import page_aligned
 
 
 @pytest.mark.parametrize("length", [1, 4096, 512 * 1024 + 48, 2 << 20])
-def test_it_begins_with_a_page(length):
+def test_buffer_is_page_aligned_and_zeroed(length):
     memory = page_aligned(length)
     assert (len(memory), memory.itemsize, memory.readonly) == (length, 1, False)
     assert bytes(memory) == bytes(length)

@@ -17,7 +17,7 @@ def test_a_missing_permission_names_the_owner_of_the_folder(monkeypatch, tmp_pat
     assert reason(error(errno.ENOENT, missing)) == "No such file or directory"
 
 
-def test_a_container_without_its_folder_says_how_to_mount_it(monkeypatch, tmp_path):
+def test_missing_container_volume_error_explains_how_to_mount_it(monkeypatch, tmp_path):
     monkeypatch.setenv(VOLUME, str(tmp_path))
     for number in (errno.ENOENT, errno.EACCES, errno.EROFS):
         assert f"--volume DIRECTORY:{tmp_path}" in reason(error(number, tmp_path / "config.toml"))

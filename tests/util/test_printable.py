@@ -1,4 +1,4 @@
-"""Text from outside comes out on one line, and does nothing."""
+"""Untrusted text is shown on one line, with control characters escaped."""
 
 import pytest
 
@@ -14,9 +14,9 @@ from pyiscsi_target.util.printable import one_line
         ("\x1b[2J\x9b2J\x7f", r"\x1b[2J\x9b2J\x7f"),
         ("\u202eright\u2066\u200b\ufeff", r"\u202eright\u2066\u200b\ufeff"),
         ("\u2028\u2029\U000e0041", r"\u2028\u2029\U000e0041"),
-        ("\udcff.vhd", r"\udcff.vhd"),  # a file name that is no UTF-8
+        ("\udcff.vhd", r"\udcff.vhd"),  # a file name that is not UTF-8
     ],
 )
-def test_one_line(text, shown):
+def test_control_characters_are_escaped_idempotently(text, shown):
     assert one_line(text) == shown
     assert one_line(shown) == shown

@@ -1,4 +1,4 @@
-"""A name that is nearly that of an existing file."""
+"""Finding existing files whose names differ only in case, spaces or normalization."""
 
 import unicodedata
 from pathlib import Path
@@ -9,7 +9,7 @@ from pyiscsi_target.util.similar_names import SimilarNames
 
 
 @pytest.mark.parametrize(
-    ("there", "wanted"),
+    ("existing", "wanted"),
     [
         ("disks/data.img", "disks/Data.IMG"),
         ("disks/data.img", "disks/data.img "),
@@ -18,15 +18,15 @@ from pyiscsi_target.util.similar_names import SimilarNames
         (unicodedata.normalize("NFD", "Köln.img"), unicodedata.normalize("NFC", "köln.img")),
     ],
 )
-def test_it_is_found(tmp_path, there, wanted):
-    file = tmp_path / there
+def test_similar_name_is_found(tmp_path, existing, wanted):
+    file = tmp_path / existing
     file.parent.mkdir(exist_ok=True)
     file.touch()
     assert list(SimilarNames().of(tmp_path / wanted)) == [file]
 
 
 @pytest.mark.parametrize("wanted", ["data.img", "data2.img", "other/data.img", "data.img/x"])
-def test_other_names_are_other_files(tmp_path, wanted):
+def test_identical_or_different_name_is_not_similar(tmp_path, wanted):
     (tmp_path / "data.img").touch()
     assert list(SimilarNames().of(tmp_path / wanted)) == []
 
@@ -38,7 +38,7 @@ def test_each_folder_is_listed_once(tmp_path, monkeypatch):
     assert list(names.of(tmp_path / "b.img")) == []
 
 
-def test_a_drive_that_is_away_has_no_similar_name(monkeypatch):
+def test_unavailable_drive_has_no_similar_name(monkeypatch):
     """On Windows, the root of a path may be missing."""
     monkeypatch.setattr("os.path.lexists", lambda _: False)
     monkeypatch.setattr(Path, "is_dir", lambda _: False)

@@ -22,7 +22,7 @@ async def test_a_timer_survives_failures_and_logs_repeated_ones_once():
     assert failures(records) == ["no thread", "other"]
 
 
-async def test_an_event_ends_the_pause():
+async def test_wake_event_interrupts_the_interval():
     wake, calls, tasks = asyncio.Event(), asyncio.Queue[bool](), BackgroundTasks()
     timer = periodically(lambda: calls.put_nowait(wake.is_set()), 3600, immediately=True, wake=wake)
     task = tasks.start(timer)

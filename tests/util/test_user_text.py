@@ -14,7 +14,7 @@ chap = { user = "a", secret_file = "secret" }
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_config_and_secret_as_editors_save_them(tmp_path, encoding, newline):
+def test_config_and_secret_load_in_any_common_encoding(tmp_path, encoding, newline):
     (tmp_path / "config.toml").write_text(CONFIG, encoding, newline=newline)
     (tmp_path / "secret").write_text("twelve bytes\n \n\n", encoding, newline=newline)
     (target,) = load_config(tmp_path / "config.toml").targets.values()

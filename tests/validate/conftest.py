@@ -9,9 +9,9 @@ from tests.support.servers.live import MIB, config_of, serving
 
 @pytest.fixture(autouse=True)
 def few_takeovers():
-    """In place of 100, which a busy machine does not manage in time.
+    """Run 3 takeovers instead of 100, which would time out on a busy machine.
 
-    Not through `monkeypatch`, which would then be the first fixture, and undo its changes last.
+    Using `monkeypatch` here would make it the first fixture, so it would undo its changes last.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(arbitration, "_DISKS", 3)

@@ -24,7 +24,7 @@ async def cluster(live):
     assert await made.clean_up() == []
 
 
-async def test_under_a_reservation(cluster):
+async def test_reservation_rejects_only_the_unregistered_node(cluster):
     owner, outsider = cluster.nodes[:2]
     await pr.hold(owner.nexus)
     conflicting = [*writing(cluster), *CONTROLLING]
@@ -33,7 +33,7 @@ async def test_under_a_reservation(cluster):
     assert len(await wrongly_accepted(owner.nexus, conflicting)) == len(conflicting)
 
 
-async def test_without_a_reservation_nothing_changes(cluster, live):
+async def test_probe_commands_do_not_change_the_disk(cluster, live):
     """Commands that a target may accept by mistake do nothing."""
     unit = live.app._units["disk"]
     mode, written = dict(unit.mode.current), unit.statistics.write_bytes
@@ -49,7 +49,7 @@ async def test_allowed_commands_have_no_data_out(cluster):
     assert not any(request.data_out for request in allowed(cluster))
 
 
-async def test_a_harmless_write_with_data(live):
+async def test_harmless_write_carries_the_existing_data(live):
     cluster = Cluster(options_for(live, allow_writes=True))
     await gates.free_disk(cluster)
     assert cluster.scratch_before is not None

@@ -23,7 +23,7 @@ def documented():
 
 
 @pytest.mark.slow
-async def test_the_verdict(tmp_path):
+async def test_verdicts_for_tgtd_match_the_documentation(tmp_path):
     image = tmp_path / "shared.img"
     image.touch()
     os.truncate(image, SIZE_BYTES)

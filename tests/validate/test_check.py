@@ -1,4 +1,4 @@
-"""The decorator that makes checks, and the rules that all checks keep."""
+"""The decorator that defines checks, and the rules that every check follows."""
 
 import re
 
@@ -9,7 +9,7 @@ from pyiscsi_target.validate.check import Area, WindowsTest
 from pyiscsi_target.validate.gates import free_disk, writes
 
 
-def test_a_check_is_made_of_its_function():
+def test_check_takes_its_id_and_text_from_its_function():
     area = Area("Colours")
 
     @area.check("SPC-5 clause 1", free_disk, writes, fix="paint it")
@@ -31,11 +31,11 @@ def test_a_check_is_made_of_its_function():
     assert dark_red.gates == (free_disk, writes)
 
 
-def test_no_id_twice():
+def test_check_ids_are_unique():
     assert len({check.id for check in CHECKS}) == len(CHECKS)
 
 
-def test_every_test_of_windows_is_covered():
+def test_every_windows_validation_test_is_covered():
     assert {check.windows for check in CHECKS} == {*WindowsTest, ""}
 
 

@@ -1,4 +1,4 @@
-"""Names, keys and scratch blocks of the cluster. It never changes registrations of others."""
+"""The cluster's names, keys and scratch blocks. Foreign registrations are never changed."""
 
 import pytest
 
@@ -23,8 +23,8 @@ async def cluster(live):
     assert await made.clean_up() == []
 
 
-async def register_a_stranger(live, key=FOREIGN_KEY):
-    """Register another initiator, and end its session."""
+async def register_foreign_key(live, key=FOREIGN_KEY):
+    """Register another initiator, and close its session."""
     async with Session.connect(Portal(*live.address()), TARGET) as session:
         await session.ready(0)
         await Reservations(session, 0).register(key)
@@ -43,11 +43,11 @@ def registered(live):
         (("iqn.a:x", "iqn.a:y", "iqn.a:z"), ["iqn.a:x", "iqn.a:y", "iqn.a:z"]),
     ],
 )
-def test_names_of_nodes(given, names):
+def test_node_names_are_generated_or_taken_as_given(given, names):
     assert list(node_names(3, given)) == names
 
 
-def test_too_few_names():
+def test_too_few_names_are_an_error():
     with pytest.raises(ValueError, match="2 initiator names for 3 nodes"):
         node_names(3, ("iqn.a:x", "iqn.a:y"))
 
@@ -69,7 +69,7 @@ def test_scratch_blocks_lie_at_the_end_of_the_first_mib(block_size, block_count,
     assert disk.scratch_lba == lba
 
 
-async def test_keys_are_marked_and_never_the_same(live):
+async def test_keys_are_marked_and_unique(live):
     cluster = Cluster(options_for(live))
     keys = [node.key for node in cluster.nodes] + [cluster.new_key() for _ in range(20)]
     assert len(set(keys)) == 23
@@ -81,7 +81,7 @@ async def test_keys_are_marked_and_never_the_same(live):
 
 
 async def test_only_own_registrations_are_removed(live, cluster):
-    await register_a_stranger(live)
+    await register_foreign_key(live)
     for node in cluster.nodes:
         await pr.register(node.nexus)
     await cluster.unregister_all()
@@ -91,14 +91,14 @@ async def test_only_own_registrations_are_removed(live, cluster):
 
 async def test_clear_is_not_sent_if_others_are_registered(live, cluster):
     await pr.register(cluster.first)
-    await register_a_stranger(live)
+    await register_foreign_key(live)
     with pytest.raises(Skipped, match="other initiators are registered: 000000000000F00Dh"):
         await cluster.clear(cluster.first)
     assert registered(live) == [cluster.nodes[0].key, FOREIGN_KEY]
     cluster.may_be_registered = True
 
 
-async def test_registrations_that_cannot_be_removed(cluster, breaker):
+async def test_clean_up_reports_registrations_that_cannot_be_removed(cluster, breaker):
     await pr.register(cluster.first)
 
     def never(state, requester, request, right):
@@ -114,7 +114,7 @@ async def test_registrations_that_cannot_be_removed(cluster, breaker):
     await gates.all_nodes(cluster)
 
 
-async def test_a_second_path_is_kept(cluster, live):
+async def test_second_path_is_reused_and_reconnected(cluster, live):
     cluster.usable_portals = [Portal(*live.address(0)), Portal(*live.address(1))]
     path = await cluster.second_path(cluster.nodes[0])
     assert path.portal == cluster.usable_portals[1]

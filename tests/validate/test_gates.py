@@ -1,4 +1,4 @@
-"""Gates prepare the nodes and the disk, or say why a check cannot run."""
+"""Gates prepare the nodes and the disk, or report why a check cannot run."""
 
 import pytest
 
@@ -17,7 +17,7 @@ from tests.support.servers.broken_target import illegal_request
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
-OLD_KEY = 0xABCDEF << 40 | KEY_MARK  # of an earlier run
+OLD_KEY = 0xABCDEF << 40 | KEY_MARK  # from an earlier run
 
 
 @pytest.fixture
@@ -36,10 +36,10 @@ async def test_the_first_disk_is_the_default(cluster):
         True,
     )
     assert {nexus.lun for nexus in cluster.nexuses()} == {0}
-    assert not cluster.nodes[1].nexus.connected, "one node is enough to look at it"
+    assert not cluster.nodes[1].nexus.connected, "one node is enough to inspect the disk"
 
 
-async def test_the_chosen_disk(live):
+async def test_lun_option_selects_the_disk(live):
     cluster = Cluster(options_for(live, lun=1))
     await gates.disk(cluster)
     assert {nexus.lun for nexus in cluster.nexuses()} == {1}
@@ -48,7 +48,7 @@ async def test_the_chosen_disk(live):
     await cluster.clean_up()
 
 
-async def test_there_is_no_such_disk(live):
+async def test_missing_lun_prevents_the_check(live):
     cluster = Cluster(options_for(live, lun=7))
     with pytest.raises(Skipped, match=r"LUN 7 is not a disk.*\(disks: 0, 1\)") as skip:
         await gates.disk(cluster)
@@ -56,7 +56,7 @@ async def test_there_is_no_such_disk(live):
     await cluster.clean_up()
 
 
-async def test_there_is_no_disk_at_all(tmp_path):
+async def test_target_without_disks_prevents_the_check(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"luns": {}}})
     async with serving(config, tmp_path) as live:
         cluster = Cluster(options_for(live))
@@ -66,7 +66,7 @@ async def test_there_is_no_disk_at_all(tmp_path):
         await cluster.clean_up()
 
 
-async def test_other_devices_than_disks_are_ignored(cluster, breaker):
+async def test_devices_that_are_not_disks_are_ignored(cluster, breaker):
     breaker.answer(0x12, illegal_request, when=lambda task: task.lun == 0)
     await gates.disk(cluster)
     assert cluster.disks == [1]
@@ -78,8 +78,7 @@ async def test_the_number_of_disks_is_limited(cluster, monkeypatch):
     assert cluster.disks == [0]
 
 
-async def test_a_node_that_cannot_come_back(cluster, monkeypatch):
-    """The first gate fails, and all later ones skip."""
+async def test_failed_login_fails_one_gate_and_skips_later_ones(cluster, monkeypatch):
     await gates.all_nodes(cluster)
     cluster.nodes[1].nexus.drop()
     monkeypatch.setattr(Acl, "rule_for", lambda *_: None)
@@ -105,7 +104,7 @@ async def test_every_check_begins_with_a_clean_disk(cluster, live):
         assert await nexus.take_attentions() == [], "nothing is left over"
 
 
-async def test_a_reserve_of_others_is_left_alone(cluster, live):
+async def test_foreign_reserve_6_prevents_the_check(cluster, live):
     async with Session.connect(Portal(*live.address()), TARGET) as session:
         await session.ready(0)
         await gates.disk(cluster)
@@ -127,7 +126,7 @@ async def test_leftovers_of_a_killed_run_are_removed(cluster, live):
     assert not live.app._units["disk"].reservations.registrations
 
 
-async def test_leftovers_under_another_name_stay(cluster, live):
+async def test_leftovers_of_another_initiator_name_are_kept(cluster, live):
     async with Session.connect(
         Portal(*live.address()), TARGET, Initiator("iqn.2026-11.lab.example:other")
     ) as session:
@@ -138,7 +137,7 @@ async def test_leftovers_under_another_name_stay(cluster, live):
     assert list(live.app._units["disk"].reservations.registrations.values()) == [OLD_KEY]
 
 
-async def test_one_session_per_name(cluster, monkeypatch):
+async def test_session_limit_prevents_second_paths(cluster, monkeypatch):
     monkeypatch.setattr(
         sessions.SessionRegistry, "_new_tsih", _no_more_than(3, sessions.SessionRegistry._new_tsih)
     )
@@ -157,7 +156,7 @@ def _no_more_than(count, real):
     return new_tsih
 
 
-async def test_a_third_nexus(live):
+async def test_third_nexus_uses_second_paths_only_with_two_nodes(live):
     two, three = (Cluster(options_for(live, initiator_names=node_names(n))) for n in (2, 3))
     for cluster, paths in ((two, [2, 2]), (three, [1, 1, 1])):
         await gates.free_disk(cluster)
@@ -167,7 +166,7 @@ async def test_a_third_nexus(live):
 
 
 @pytest.mark.parametrize("offset", [510, 1 << 16, (128 << 10) - 1])
-async def test_a_disk_with_data_may_be_used(live, tmp_path, offset):
+async def test_disk_with_data_needs_the_idle_option(live, tmp_path, offset):
     """An unregistered host is invisible, but its file system is not."""
     with (tmp_path / "disk.img").open("r+b") as image:
         image.seek(offset)
@@ -190,7 +189,7 @@ async def test_an_empty_disk_needs_no_idle_option(live):
     await cluster.clean_up()
 
 
-async def test_the_gate_for_writes(live, cluster):
+async def test_writes_gate_needs_allow_writes(live, cluster):
     await gates.free_disk(cluster)
     assert cluster.scratch_before is None
     with pytest.raises(Skipped, match="run again with --allow-writes") as skip:
@@ -204,7 +203,7 @@ async def test_the_gate_for_writes(live, cluster):
     await writing.clean_up()
 
 
-async def test_a_protected_disk_takes_no_writes(live, breaker):
+async def test_write_protected_disk_prevents_write_checks(live, breaker):
     cluster = Cluster(options_for(live, allow_writes=True))
     await gates.free_disk(cluster)
     await gates.unprotected(cluster)
@@ -221,7 +220,7 @@ async def test_a_protected_disk_takes_no_writes(live, breaker):
     await cluster.clean_up()
 
 
-async def test_a_disk_without_capacity(cluster, breaker):
+async def test_empty_capacity_response_fails_the_disk_gate(cluster, breaker):
     breaker.answer(0x9E, lambda *_: Result(data=b""))
     with pytest.raises(Exception, match=r"READ CAPACITY\(16\)"):
         await gates.disk(cluster)

@@ -22,7 +22,7 @@ async def nexus(live):
     return made
 
 
-def test_each_path_has_an_isid_of_its_own():
+def test_each_path_has_a_distinct_isid():
     assert isid_of(1, 1) == b"\x80VAL\x01\x01"
     assert len({isid_of(node, path) for node in range(1, 9) for path in (1, 2, 200)}) == 24
 
@@ -36,7 +36,7 @@ async def test_unit_attentions_are_collected(live, nexus):
     await nexus.log_out()
 
 
-async def test_endless_unit_attentions(breaker, nexus):
+async def test_endless_unit_attentions_fail_the_check(breaker, nexus):
     error = ScsiError(SenseKey.UNIT_ATTENTION, Asc.MODE_PARAMETERS_CHANGED)
     again = Result(Status.CHECK_CONDITION, sense=encode_sense(error, descriptor=False))
     breaker.instead(0x00, lambda task: again)
@@ -47,22 +47,22 @@ async def test_endless_unit_attentions(breaker, nexus):
 
 async def test_commands_are_repeated_while_the_target_is_busy(breaker, nexus, monkeypatch):
     monkeypatch.setattr(nodes, "_BUSY_PAUSE_S", 0)
-    asked = []
+    attempts = []
 
     def busy(task):
-        asked.append(task)
-        return Result(Status.BUSY) if len(asked) < 4 else None
+        attempts.append(task)
+        return Result(Status.BUSY) if len(attempts) < 4 else None
 
     breaker.instead(0x25, busy)
     await nexus.take_attentions()
     assert (await nexus.send(requests.READ_CAPACITY_10)).good
-    assert len(asked) == 4
+    assert len(attempts) == 4
     breaker.instead(0x25, lambda task: Result(Status.BUSY))
     assert (await nexus.send(requests.READ_CAPACITY_10)).status == Status.BUSY
     await nexus.log_out()
 
 
-async def test_a_nexus_comes_back(nexus):
+async def test_reconnect_restores_the_same_nexus(nexus):
     await nexus.take_attentions()
     nexus.drop()
     assert not nexus.connected
@@ -75,7 +75,7 @@ async def test_a_nexus_comes_back(nexus):
     nexus.drop()
 
 
-async def test_only_good_is_good(breaker, nexus):
+async def test_status_other_than_good_fails_the_check(breaker, nexus):
     assert (await nexus.capacity()).block_size == 512
     breaker.answer(0x9E, lambda *_: Result(Status.RESERVATION_CONFLICT))
     with pytest.raises(Failed, match=r"READ CAPACITY.* by node 1: RESERVATION CONF") as caught:
@@ -84,14 +84,14 @@ async def test_only_good_is_good(breaker, nexus):
     await nexus.log_out()
 
 
-async def test_a_disk_that_is_not_ready(breaker, nexus):
+async def test_failed_test_unit_ready_fails_the_check(breaker, nexus):
     breaker.answer(0x00, lambda *_: Result(Status.RESERVATION_CONFLICT))
     with pytest.raises(Failed, match="TEST UNIT READY by node 1: RESERVATION CONFLICT"):
         await nexus.take_attentions()
     await nexus.log_out()
 
 
-async def test_a_portal_where_nobody_is(live):
+async def test_closed_port_raises_connection_lost(live):
     nexus = Nexus("node 1", Portal("127.0.0.1", 1), TARGET, Initiator(NAME), 20.0)
     with pytest.raises(ConnectionLost):
         await nexus.connect()

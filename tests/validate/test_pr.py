@@ -20,7 +20,7 @@ async def nexus(live):
     await made.log_out()
 
 
-async def test_other_keys_than_expected(nexus):
+async def test_unexpected_keys_fail_the_check(nexus):
     await pr.register(nexus)
     with pytest.raises(Failed, match="READ KEYS by node 1: 0000000000000011h") as caught:
         await pr.expect_keys(nexus, KEY, KEY)
@@ -31,19 +31,19 @@ async def test_other_keys_than_expected(nexus):
     ("expected", "seen"),
     [(OTHER, "key 0000000000000011h, type 5"), (None, "key 0000000000000011h, type 5")],
 )
-async def test_another_holder_than_expected(nexus, expected, seen):
+async def test_unexpected_holder_fails_the_check(nexus, expected, seen):
     await pr.hold(nexus)
     with pytest.raises(Failed, match=f"READ RESERVATION by node 1: {seen}"):
         await pr.expect_holder(nexus, expected)
 
 
-async def test_no_holder_where_one_is_expected(nexus):
+async def test_missing_reservation_fails_the_check(nexus):
     with pytest.raises(Failed, match="READ RESERVATION by node 1: no reservation") as caught:
         await pr.expect_holder(nexus, KEY)
     assert caught.value.expected == "key 0000000000000011h, type 5"
 
 
-async def test_good_instead_of_a_refusal(nexus):
+async def test_good_instead_of_a_conflict_fails_the_check(nexus):
     await pr.register(nexus)
     with pytest.raises(Failed, match="RESERVE by node 1: GOOD") as caught:
         await pr.refused(nexus, "RESERVE", nexus.reservations.reserve(KEY, pr.WE_RO))
@@ -51,13 +51,13 @@ async def test_good_instead_of_a_refusal(nexus):
     await pr.refused(nexus, "RESERVE", nexus.reservations.reserve(OTHER, pr.WE_RO))
 
 
-async def test_a_refusal_for_another_reason(nexus, breaker):
+async def test_other_status_instead_of_a_conflict_fails_the_check(nexus, breaker):
     breaker.answer(0x5F, lambda *_: Result(0x22))
     with pytest.raises(Failed, match="RESERVE by node 1: status 22h"):
         await pr.refused(nexus, "RESERVE", nexus.reservations.reserve(KEY, pr.WE_RO))
 
 
-async def test_an_answer_without_sense(nexus, breaker):
+async def test_short_response_fails_the_check(nexus, breaker):
     breaker.answer(0x5E, lambda *_: Result(data=b"\1"))
     with pytest.raises(Failed, match=r"READ KEYS by node 1: READ KEYS: short response \(1 bytes\)"):
         await pr.read_keys(nexus)

@@ -11,9 +11,9 @@ from pyiscsi_target.validate.report import TargetFacts
 REQUIRED = next(check for check in CHECKS if check.importance is Importance.REQUIRED)
 RECOMMENDED = next(check for check in CHECKS if check.importance is Importance.RECOMMENDED)
 
-PASSED = CheckResult(REQUIRED, Verdict.PASS, "well")
-FAILED = CheckResult(REQUIRED, Verdict.FAIL, "not well", "well")
-WARNED = CheckResult(RECOMMENDED, Verdict.WARN, "so so", "well")
+PASSED = CheckResult(REQUIRED, Verdict.PASS, "correct")
+FAILED = CheckResult(REQUIRED, Verdict.FAIL, "wrong", "correct")
+WARNED = CheckResult(RECOMMENDED, Verdict.WARN, "unusual", "correct")
 NOT_OFFERED = CheckResult(REQUIRED, Verdict.SKIP, "not offered")
 PREVENTED = CheckResult(REQUIRED, Verdict.SKIP, "in use", prevented=True)
 PREVENTED_EXTRA = CheckResult(RECOMMENDED, Verdict.SKIP, "in use", prevented=True)
@@ -57,17 +57,17 @@ def report(*results, interrupted=False):
     ],
     ids=["ready", "one failed", "two failed", "unproven"],
 )
-def test_conclusion_and_headline(results, conclusion, headline):
-    whole = report(*results)
-    assert whole.conclusion is conclusion
-    assert whole.headline == headline
+def test_results_determine_the_conclusion_and_the_headline(results, conclusion, headline):
+    summary = report(*results)
+    assert summary.conclusion is conclusion
+    assert summary.headline == headline
 
 
 def test_an_interrupted_validation_is_unproven():
-    whole = report(PASSED, interrupted=True)
-    assert whole.conclusion is Conclusion.UNPROVEN
-    assert whole.headline.startswith("UNPROVEN: the validation was interrupted")
-    assert replace(whole, results=[FAILED]).conclusion is Conclusion.NOT_READY
+    summary = report(PASSED, interrupted=True)
+    assert summary.conclusion is Conclusion.UNPROVEN
+    assert summary.headline.startswith("UNPROVEN: the validation was interrupted")
+    assert replace(summary, results=[FAILED]).conclusion is Conclusion.NOT_READY
 
 
 def test_every_verdict_is_counted():

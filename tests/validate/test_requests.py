@@ -18,5 +18,5 @@ INVALID_FIELD = bytes.fromhex("7000050000000000000000002400")
         (Result(Status.GOOD), False),
     ],
 )
-def test_what_an_illegal_request_is(result, illegal):
+def test_illegal_request_needs_check_condition_and_its_sense_key(result, illegal):
     assert is_illegal_request(result) is illegal

@@ -1,4 +1,4 @@
-"""Whole validations of good, hostile and busy targets, and how they end."""
+"""Complete validations of correct, hostile and busy targets, including the clean-up."""
 
 import asyncio
 import random
@@ -47,7 +47,7 @@ def not_passed(report):
 PR_AREAS = ("Registrations", "Reservations")
 
 
-def broke(report):
+def internal_errors(report):
     return [r.seen for r in report.results if "internal error in the check" in r.seen]
 
 
@@ -58,7 +58,7 @@ NO_ODX = {"odx": (Verdict.SKIP, "ODX is not supported (page 8Fh is for EXTENDED 
 
 
 async def test_this_server_is_ready(live, tmp_path):
-    """All checks pass, also those that write, and the disk is unchanged afterwards."""
+    """All checks pass, including those that write, and the disk is unchanged afterwards."""
     image = tmp_path / "disk.img"
     before = random.Random(1).randbytes(image.stat().st_size)
     image.write_bytes(before)
@@ -73,7 +73,7 @@ async def test_this_server_is_ready(live, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 8])
-async def test_few_and_many_nodes(live, count):
+async def test_validation_passes_with_two_and_with_eight_nodes(live, count):
     """Without writes, only checks that write are skipped."""
     report = await validate(options_for(live, initiator_names=node_names(count)))
     missing = not_passed(report)
@@ -86,7 +86,7 @@ async def test_few_and_many_nodes(live, count):
 
 
 @pytest.mark.slow
-async def test_one_portal_and_one_disk_of_4096_byte_blocks(tmp_path):
+async def test_validation_passes_with_one_portal_and_4096_byte_blocks(tmp_path):
     disk = {"path": "ram:", "size": "8 MiB", "block_size": 4096}
     async with serving(config_of(tmp_path, disks={"disk": disk}), tmp_path) as live:
         report = await validate(options_for(live, allow_writes=True))
@@ -95,7 +95,7 @@ async def test_one_portal_and_one_disk_of_4096_byte_blocks(tmp_path):
 
 
 @pytest.mark.slow
-async def test_one_name_for_all_nodes(live):
+async def test_validation_passes_with_one_name_for_all_nodes(live):
     """The nodes can share one name, because their ISIDs differ."""
     names = node_names(3, ("iqn.2026-11.lab.example:only",))
     checks = [check for check in CHECKS if check.area in ("Discovery and login", "Reservations")]
@@ -103,7 +103,7 @@ async def test_one_name_for_all_nodes(live):
     assert report.conclusion is Conclusion.READY
 
 
-async def test_facts_about_the_target(live):
+async def test_report_describes_the_target(live):
     report = await run(live, "inquiry", lun=1)
     target = report.target
     assert (target.name, target.lun, target.disks) == (TARGET, 1, (0, 1))
@@ -134,10 +134,10 @@ async def test_write_protection_fails_one_check(tmp_path):
     assert report.conclusion is Conclusion.NOT_READY
 
 
-# A target that refuses every login
+# A target that rejects every login
 
 
-async def test_a_target_that_does_not_exist_ends_at_the_login(live):
+async def test_unknown_target_stops_the_validation_at_the_login(live):
     options = options_for(live)
     url = replace(options.url, target="iqn.2026-11.lab.example:nowhere")
     seen: list[str] = []
@@ -177,29 +177,28 @@ async def test_a_disk_in_use_is_not_touched(live):
     assert report.results[-1].verdict is Verdict.PASS
 
 
-async def test_others_register_during_a_validation(live, breaker):
-    """A failed check does not count then, and the registration of the others stays."""
-    stranger = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
+async def test_foreign_registration_skips_the_remaining_checks_and_is_kept(live, breaker):
+    other_nexus = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
 
-    def one_more(state, requester, request, right):
-        registrations = {**right.state.registrations, stranger: 0xF00D}
-        return replace(right, state=replace(right.state, registrations=registrations))
+    def one_more(state, requester, request, correct):
+        registrations = {**correct.state.registrations, other_nexus: 0xF00D}
+        return replace(correct, state=replace(correct.state, registrations=registrations))
 
     breaker.reservations(one_more, ServiceAction.RESERVE)
     report = await run(live, "register-all", "reserve", "one-owner", "clear")
     register_all, reserve, *rest = report.results[1:-1]
     assert register_all.verdict is Verdict.PASS
-    assert (reserve.verdict, reserve.prevented) == (Verdict.PASS, False), "READ KEYS is not asked"
+    assert (reserve.verdict, reserve.prevented) == (Verdict.PASS, False), "it sends no READ KEYS"
     assert {(r.verdict, r.prevented) for r in rest} == {(Verdict.SKIP, True)}
-    assert stranger in live.app._units["disk"].reservations.registrations
+    assert other_nexus in live.app._units["disk"].reservations.registrations
 
 
 async def test_a_failure_does_not_count_if_others_registered(live, breaker):
-    stranger = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
+    other_nexus = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
 
-    def one_more(state, requester, request, right):
-        registrations = {**right.state.registrations, stranger: 0xF00D}
-        return replace(right, state=replace(right.state, registrations=registrations))
+    def one_more(state, requester, request, correct):
+        registrations = {**correct.state.registrations, other_nexus: 0xF00D}
+        return replace(correct, state=replace(correct.state, registrations=registrations))
 
     breaker.reservations(one_more, ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY)
     report = await run(live, "register", "clear")
@@ -217,23 +216,23 @@ async def hostile(fake):
     return await validate(Options(TargetUrl(fake.portal, TARGET_NAME), **fields))
 
 
-def assert_first_fails(report):
-    """The first check reports the fault, and no later check hangs."""
+def assert_not_ready(report):
+    """Check that the target fails the validation and that every check has a result."""
     assert report.conclusion is Conclusion.NOT_READY
-    assert not broke(report)
+    assert not internal_errors(report)
     assert len(report.results) == len(CHECKS)
 
 
-async def test_nobody_listens():
+async def test_closed_port_raises_connection_lost():
     with pytest.raises(ConnectionLost, match="Connection refused"):
         await validate(Options(TargetUrl(Portal("127.0.0.1", 1), TARGET_NAME)))
 
 
-async def test_a_target_that_never_answers():
+async def test_silent_target_fails_the_validation():
     async with fake_target() as fake:
         fake.silent = True
         report = await hostile(fake)
-    assert_first_fails(report)
+    assert_not_ready(report)
     discovery, login, stay = report.results[:3]
     assert "login timed out after 0.2 s" in discovery.seen
     assert login.verdict is Verdict.FAIL
@@ -241,24 +240,24 @@ async def test_a_target_that_never_answers():
     assert "node 1 (iqn.2026-11.org.pyiscsi-target:validate-node-1) could not" in stay.seen
 
 
-async def test_a_target_that_sends_garbage():
+async def test_target_that_sends_garbage_fails_the_validation():
     async with fake_target() as fake:
         fake.script = lambda data: random.Random(len(data)).randbytes(200)
         report = await hostile(fake)
-    assert_first_fails(report)
+    assert_not_ready(report)
     assert "protocol error" in report.results[0].seen
 
 
-async def test_a_target_that_hangs_up():
+async def test_target_that_closes_the_connection_fails_the_validation():
     async with fake_target() as fake:
         fake.script = lambda data: None
         report = await hostile(fake)
-    assert_first_fails(report)
+    assert_not_ready(report)
 
 
 @pytest.mark.slow
-async def test_a_target_that_hangs_after_login(live, breaker):
-    """The target accepts every command and answers none. A few checks of each kind are enough."""
+async def test_target_that_hangs_after_login_fails_the_validation(live, breaker):
+    """The target responds to no command. A sample of the checks is enough."""
     release = asyncio.Event()
 
     async def never(task):
@@ -269,37 +268,37 @@ async def test_a_target_that_hangs_after_login(live, breaker):
     report = await validate(options_for(live, timeout_s=0.2), checks=CHECKS[::5])
     release.set()
     assert report.conclusion is Conclusion.NOT_READY
-    assert not broke(report)
+    assert not internal_errors(report)
     late = [r.seen for r in report.results if "no response to a command to LUN" in r.seen]
     assert late
 
 
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("seed", range(6))
-async def test_a_target_that_answers_anything(live, breaker, seed):
+async def test_random_responses_cause_no_internal_error(live, breaker, seed):
     """Random data, statuses and sense data lead to verdicts, never to exceptions."""
-    chance = random.Random(seed)
+    generator = random.Random(seed)
     real = TargetDevice.execute
 
     def execute(device, task):
-        if chance.random() < 0.5:
+        if generator.random() < 0.5:
             return real(device, task)
-        status = chance.choice([*Status, 0x77, Status.GOOD, Status.GOOD])
+        status = generator.choice([*Status, 0x77, Status.GOOD, Status.GOOD])
         if status in (Status.BUSY, Status.TASK_SET_FULL):
             status = Status.GOOD
-        data = chance.randbytes(chance.choice((0, 1, 4, 8, 36, 255, 1000)))
-        sense = chance.randbytes(18) if chance.random() < 0.5 else b"\x70\0\x05" + bytes(15)
+        data = generator.randbytes(generator.choice((0, 1, 4, 8, 36, 255, 1000)))
+        sense = generator.randbytes(18) if generator.random() < 0.5 else b"\x70\0\x05" + bytes(15)
         return Result(status, data, sense if status == Status.CHECK_CONDITION else b"")
 
     breaker.patch.setattr(TargetDevice, "execute", execute)
     checks = [check for check in CHECKS if check.area != "Data"]
     report = await validate(options_for(live, timeout_s=1.0), checks=checks)
-    assert not broke(report)
+    assert not internal_errors(report)
     assert report.conclusion is Conclusion.NOT_READY
 
 
-async def test_a_target_that_disappears_during_a_validation(live):
-    def gone(check, result):
+async def test_target_that_disappears_fails_one_check_and_skips_the_rest(live):
+    def disconnect(check, result):
         if check.id == "register":
             live.app._portals.close()
             for connection in list(live.app.connections.open):
@@ -308,14 +307,14 @@ async def test_a_target_that_disappears_during_a_validation(live):
     report = await validate(
         options_for(live, timeout_s=1.0),
         checks=checks_of("inquiry", "register", "reserve"),
-        on_progress=gone,
+        on_progress=disconnect,
     )
     await live.until(lambda: not live.app.connections.open)
     register, reserve = (r for r in report.results if r.check.area in PR_AREAS)
     assert register.verdict is Verdict.FAIL
     assert (reserve.verdict, reserve.prevented) == (Verdict.SKIP, True)
     assert "no connection" in reserve.seen
-    assert not broke(report)
+    assert not internal_errors(report)
 
 
 # One check
@@ -332,29 +331,31 @@ def check_that(run, **fields):
 
     importance = fields.pop("importance", Importance.REQUIRED)
     assert isinstance(importance, Importance)
-    return Check("x", "Device", "A title", "a proof", "a clause", importance, function, fix="mend")
+    return Check(
+        "x", "Device", "A title", "a proof", "a clause", importance, function, fix="repair"
+    )
 
 
-async def judge_one(live, check, **more):
-    report = await validate(options_for(live, **more), checks=[check])
+async def judge_one(live, check, **options_override):
+    report = await validate(options_for(live, **options_override), checks=[check])
     return report.results[0]
 
 
-async def test_outcomes_and_verdicts(live):
-    """Text of the target cannot control a terminal."""
+async def test_outcome_and_importance_determine_the_verdict(live):
+    """Control characters from the target are escaped."""
     required, recommended = Importance.REQUIRED, Importance.RECOMMENDED
-    for outcome, importance, verdict, told in (
-        (Failed("three", "four"), required, Verdict.FAIL, ("three", "four", "mend")),
-        (Failed("three", "four", warns=True), required, Verdict.WARN, ("three", "four", "mend")),
+    for outcome, importance, verdict, texts in (
+        (Failed("three", "four"), required, Verdict.FAIL, ("three", "four", "repair")),
+        (Failed("three", "four", warns=True), required, Verdict.WARN, ("three", "four", "repair")),
         (Failed("3", "4", fix="count"), recommended, Verdict.WARN, ("3", "4", "count")),
-        (Failed("3", "4"), Importance.INFORMATIONAL, Verdict.WARN, ("3", "4", "mend")),
-        (Failed("\x1b[2J\n", "\x07"), required, Verdict.FAIL, (r"\x1b[2J\n", r"\x07", "mend")),
+        (Failed("3", "4"), Importance.INFORMATIONAL, Verdict.WARN, ("3", "4", "repair")),
+        (Failed("\x1b[2J\n", "\x07"), required, Verdict.FAIL, (r"\x1b[2J\n", r"\x07", "repair")),
         (Passed("fast", {"p50_s": 0.1}), required, Verdict.PASS, ("fast", "", "")),
         (Skipped("not here"), required, Verdict.SKIP, ("not here", "", "")),
     ):
         check = check_that(lambda cluster, outcome=outcome: outcome, importance=importance)
         result = await judge_one(live, check)
-        assert (result.verdict, result.seen, result.expected, result.fix) == (verdict, *told)
+        assert (result.verdict, result.seen, result.expected, result.fix) == (verdict, *texts)
         assert dict(result.figures) == getattr(outcome, "figures", {})
         assert not result.prevented
 
@@ -376,7 +377,7 @@ async def test_an_exception_in_a_check_is_reported(live, caplog):
 
 
 async def interrupt(live, check_id, *, times=1):
-    """Cancel before a check runs. With `times` above 1, cancel the clean-up, too."""
+    """Cancel before a check runs. With `times` above 1, also cancel the clean-up."""
 
     def on_progress(check, result):
         task = asyncio.current_task()
@@ -416,8 +417,8 @@ async def test_an_interrupted_write_is_undone(live, tmp_path, monkeypatch):
     image.write_bytes(before)
     real = Cluster.write_scratch
 
-    async def write_and_stop(cluster, *arguments, **more):
-        await real(cluster, *arguments, **more)
+    async def write_and_stop(cluster, *arguments, **options_override):
+        await real(cluster, *arguments, **options_override)
         task = asyncio.current_task()
         if not cluster.login_error and task is not None and task is running:
             assert image.read_bytes() != before
@@ -434,7 +435,7 @@ async def test_an_interrupted_write_is_undone(live, tmp_path, monkeypatch):
 
 
 async def test_a_failed_clean_up_is_reported(live, breaker):
-    """The target refuses all logins, so a registration is left. The report says so."""
+    """The target denies all logins, so a registration remains."""
 
     def on_progress(check, result):
         if check.id == "loss" and result is None:
@@ -449,7 +450,7 @@ async def test_a_failed_clean_up_is_reported(live, breaker):
     assert "run validate again with the same initiator names" in clean_up.fix
 
 
-async def test_the_clean_up_tries_once(live, monkeypatch):
+async def test_clean_up_does_not_retry_a_failed_restore(live, monkeypatch):
     """The clean-up has a time limit, so there is no second attempt."""
     attempts = []
 
@@ -473,7 +474,7 @@ async def test_the_clean_up_tries_once(live, monkeypatch):
 # Reaching the portal
 
 
-async def test_somebody_listens():
+async def test_reach_succeeds_only_if_the_portal_listens():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         await _reach(Portal("127.0.0.1", port), 5)
@@ -483,7 +484,7 @@ async def test_somebody_listens():
         await _reach(Portal("nobody.invalid", 1), 5)
 
 
-async def test_a_portal_that_does_not_answer(monkeypatch):
+async def test_reach_reports_a_timeout(monkeypatch):
     async def never(host, port):
         raise TimeoutError
 

@@ -37,7 +37,7 @@ from tests.support.protocol.designators import (
         (descriptor(T10, ASCII, b"LAB"), "type 1 is not a world wide name"),
     ],
 )
-def test_what_a_world_wide_name_is(raw, flaw):
+def test_invalid_world_wide_names_report_their_flaw(raw, flaw):
     (parsed,) = parse_designators(raw)
     assert parsed.flaw.startswith(flaw)
     assert bool(parsed.flaw) == bool(flaw)
@@ -52,6 +52,6 @@ def test_designators_are_parsed():
 
 
 @pytest.mark.parametrize("raw", [b"\x01", GOOD_NAA[:-1], GOOD_NAA + b"\x01\x03\x00"])
-def test_a_page_that_ends_within_a_descriptor(raw):
+def test_truncated_descriptor_fails_the_check(raw):
     with pytest.raises(Failed, match="overruns the page"):
         parse_designators(raw)

@@ -11,7 +11,7 @@ from pyiscsi_target.validate.wording import (
 
 
 @pytest.mark.parametrize(
-    ("said", "shown"),
+    ("received", "shown"),
     [
         ("disk 1", "disk 1"),
         ("\x1b[2Jdisk\r\n\x00", r"\x1b[2Jdisk\r\n\x00"),
@@ -20,8 +20,8 @@ from pyiscsi_target.validate.wording import (
         ("x" * 300, "x" * 200 + "..."),
     ],
 )
-def test_control_characters_are_replaced(said, shown):
-    assert printable(said) == shown
+def test_control_characters_are_replaced(received, shown):
+    assert printable(received) == shown
 
 
 def test_unit_attentions_have_names():

@@ -1,6 +1,6 @@
-"""Run commands of the program one after the other, because Windows takes long to start a process.
+"""Run CLI commands in one process, because processes start slowly on Windows.
 
-Reads the arguments of each as a line of JSON, and answers with its exit status and output.
+Reads each command's arguments as a line of JSON, and prints its exit status and output.
 """
 
 import json

@@ -1,6 +1,7 @@
 """Press Ctrl-C in the console of a server: `python -m tests.windows.ctrl_c CONFIG`.
 
-The console is a new one, because all of its programs notice. Ends with the status of the server.
+It uses a new console, because every program in a console gets the event. Exits with the server's
+status.
 """
 
 import ctypes
@@ -19,6 +20,6 @@ if __name__ == "__main__":
         for line in server.stderr:
             print(line, end="", flush=True)
             if "event=ready" in line:
-                kernel.SetConsoleCtrlHandler(None, True)  # this program goes on
+                kernel.SetConsoleCtrlHandler(None, True)  # so that this program keeps running
                 kernel.GenerateConsoleCtrlEvent(0, 0)
     sys.exit(server.returncode)

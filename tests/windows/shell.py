@@ -16,7 +16,7 @@ def commands(windows):
         env={**os.environ, **windows.environment},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,  # under Wine, Python starts with pipes only
+        stderr=subprocess.STDOUT,  # under Wine, Python starts only with pipes
         encoding="utf-8",
     ) as process:
         assert process.stdin is not None

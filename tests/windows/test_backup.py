@@ -19,7 +19,7 @@ async def write(portal, offset):
         await session.write(0, offset // 512, DATA)
 
 
-def test_back_up_prune_and_restore(windows, run, tmp_path):
+def test_backups_can_be_taken_pruned_and_restored(windows, run, tmp_path):
     def at(name):
         return windows.path(tmp_path / name)
 

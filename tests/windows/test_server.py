@@ -39,8 +39,8 @@ def serving(windows, config):
         yield process, Portal(host, int(port))
 
 
-def test_disks_outlive_all_that_happens_to_their_server(windows, run, tmp_path):
-    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # like the program's
+def test_disks_survive_management_commands_and_a_kill(windows, run, tmp_path):
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # as the program does
         runner.run(_use_disks(windows, run, tmp_path))
 
 
@@ -57,14 +57,14 @@ async def _use_disks(windows, run, tmp_path):
     disks = [at("child.vhdx"), f"{at('raw.img')}=8MiB", f"{at('old.vhd')}=8MiB"]
     options = [word for disk in disks for word in ("--disk", disk)]
     run("init", config, *options, "--allow", "*", "--portal", "127.0.0.1:0", "--chap")
-    if os.name != "nt":  # which shows permissions in another way
+    if os.name != "nt":  # Windows represents permissions differently
         assert not (folder / "lab.secrets").stat().st_mode & 0o007
     text = (folder / "lab.toml").read_text(encoding="utf-8")
     text = text.replace("[server]", "[server]\nweb = false").replace("\nchap =", "\n# chap =")
     text = text.replace("\nmutual_chap =", "\n# mutual_chap =")
     (folder / "lab.toml").write_text(text, encoding="utf-8")
     run("check", config)
-    run("check", r"Q:\away\lab.toml", status=2)  # a drive that is not there
+    run("check", r"Q:\away\lab.toml", status=2)  # a drive that does not exist
 
     with serving(windows, config) as (server, portal):
         url = f"iscsi://{portal.host}:{portal.port}/{TARGET}"
@@ -113,7 +113,7 @@ def test_ctrl_c_stops_the_server(windows, tmp_path):
 
 
 def test_readers_share_an_image_across_processes(windows, tmp_path):
-    """Tests of this project that run inside of Windows' Python."""
+    """Runs this project's lock tests in Windows' Python."""
     done = run_inside(
         windows,
         *("-m", "pytest", "--noconftest", "-p", "no:cacheprovider"),

@@ -71,7 +71,7 @@ def finished(pair):
 
 class TestLogin:
     @CHUNKS
-    def test_both_ends_agree(self, chunk_length):
+    def test_both_sides_negotiate_the_same_parameters(self, chunk_length):
         pair = Pair(settings(), chunk_length=chunk_length)
         (event,) = pair.log_in()
         assert isinstance(event, LoginFinished)
@@ -87,7 +87,7 @@ class TestLogin:
 
     @pytest.mark.parametrize("algorithm", ["5", "6", "7", "8"])
     @pytest.mark.parametrize("mutual", [False, True])
-    def test_chap(self, algorithm, mutual):
+    def test_chap_login_succeeds(self, algorithm, mutual):
         policy = Policy(credentials=MUTUAL)
         wanted = Credentials("host", SECRET, algorithms=(algorithm,))
         if mutual:
@@ -98,19 +98,19 @@ class TestLogin:
     @pytest.mark.parametrize(
         "wrong", [Credentials("host", OTHER_SECRET), Credentials("nobody", SECRET)]
     )
-    def test_wrong_credentials_are_refused(self, wrong):
+    def test_wrong_credentials_are_rejected(self, wrong):
         pair = Pair(settings(credentials=wrong), Target(Policy(credentials=ONE_WAY)))
         assert pair.log_in() == [LoginFailed(LoginStatus.AUTHENTICATION_FAILURE, None)]
         assert pair.initiator.closed
 
-    def test_a_target_with_a_wrong_secret_is_refused(self):
+    def test_target_with_a_wrong_secret_is_rejected(self):
         impostor = Credentials("host", SECRET, "disk", b"not the mutual secret")
         pair = Pair(settings(credentials=MUTUAL), Target(Policy(credentials=impostor)))
         (event,) = pair.log_in()
         assert isinstance(event, TargetFailed)
         assert "did not authenticate itself" in str(event.error)
 
-    def test_a_required_digest_that_is_refused_ends_the_login(self):
+    def test_login_fails_if_the_target_rejects_a_required_digest(self):
         target = Target(Policy(Limits(header_digest="None")))
         pair = Pair(settings(limits=Limits(header_digest="CRC32C")), target)
         (event,) = pair.log_in()
@@ -150,7 +150,7 @@ class TestCommands:
         assert event.sense[2] == 5
 
     @pytest.mark.parametrize(("expected", "residual"), [(4096, -2048), (512, 1536), (2048, 0)])
-    def test_residuals_of_reads(self, expected, residual):
+    def test_reads_report_underflow_and_overflow(self, expected, residual):
         pair = logged_in(Pair(settings()))
         pair.initiator.command(0, read_10(0, 4), read_length=expected)
         event = finished(pair)
@@ -183,19 +183,19 @@ class TestCommands:
 
 class TestOtherRequests:
     @CHUNKS
-    def test_ping(self, chunk_length):
+    def test_ping_is_echoed(self, chunk_length):
         pair = logged_in(Pair(settings(), chunk_length=chunk_length))
         itt = pair.initiator.nop_out(b"hello")
         assert pair.run() == [PingReturned(itt, b"hello")]
 
-    def test_the_targets_ping_is_answered(self):
+    def test_ping_from_the_target_gets_a_response(self):
         pair = logged_in(Pair(settings()))
         assert pair.target.connection.ping()
         assert pair.run() == []
         assert pair.target.connection.ping(), "the first one was answered"
 
     @CHUNKS
-    def test_discovery_over_several_responses(self, chunk_length):
+    def test_discovery_response_can_span_several_pdus(self, chunk_length):
         targets = {f"iqn.2026-11.lab.example:{n:04}": [f"10.0.0.{n}:3260,1"] for n in range(40)}
         limits = Limits(max_recv_data_segment_length=512)
         pair = Pair(
@@ -209,7 +209,7 @@ class TestOtherRequests:
             expected += [("TargetName", name), ("TargetAddress", address)]
         assert event == TextFinished(itt, expected)
 
-    def test_task_management(self):
+    def test_abort_task_removes_the_command_from_the_target(self):
         target = Target()
         target.held = True
         pair = logged_in(Pair(settings(), target))
@@ -248,7 +248,7 @@ class TestOtherRequests:
         assert isinstance(event, TextFinished)
         assert len(event.pairs) == 4000
 
-    def test_logout(self):
+    def test_logout_closes_the_connection(self):
         pair = logged_in(Pair(settings()))
         itt = pair.initiator.logout()
         (event,) = pair.run()
@@ -256,17 +256,17 @@ class TestOtherRequests:
         assert (event.itt, event.response) == (itt, 0)
         assert pair.initiator.closed
 
-    def test_a_logout_request_of_the_target_is_an_event(self):
+    def test_logout_request_from_the_target_is_an_event(self):
         pair = logged_in(Pair(settings()))
         pair.target.connection.request_logout(5)
         assert pair.run() == [AsyncMessageReceived(1, 0, (0, 0, 5), b"")]
 
 
-class TestAnswerToAbortedCommand:
-    """A target must not answer an aborted command, but some do."""
+class TestResponseToAbortedCommand:
+    """A target must not respond to an aborted command, but some do."""
 
-    def late(self, pair, pdu):
-        """Return the event of a late answer, or else of the ping that follows it."""
+    def send_late_response(self, pair, pdu):
+        """Return the event for a late response, or else for the ping that follows it."""
         engine = pair.initiator
         pdu.itt = engine.command(0, read_10(0, 1), read_length=512)
         engine.forget(pdu.itt)
@@ -289,12 +289,12 @@ class TestAnswerToAbortedCommand:
     @pytest.mark.parametrize("strict", [True, False])
     def test_is_ignored_unless_strict(self, pdu, strict):
         pair = logged_in(Pair(settings(limits=Limits("None", "None"), strict=strict)))
-        event = self.late(pair, replace(pdu))
+        event = self.send_late_response(pair, replace(pdu))
         assert isinstance(event, TargetFailed if strict else PingReturned)
 
 
-class TestABrokenTarget:
-    def test_a_wrong_stat_sn(self):
+class TestBrokenTarget:
+    def test_wrong_stat_sn_fails_the_connection(self):
         pair = logged_in(Pair(settings(limits=Limits("None", "None"))))
         itt = pair.initiator.command(0, TEST_UNIT_READY)
         stat_sn = pair.initiator.writer.exp_stat_sn + 1
@@ -302,14 +302,14 @@ class TestABrokenTarget:
         assert isinstance(event, TargetFailed)
         assert "StatSN" in str(event.error)
 
-    def test_a_reject_without_a_header(self):
+    def test_reject_without_a_complete_header_fails_the_connection(self):
         pair = logged_in(Pair(settings(limits=Limits("None", "None"))))
         stat_sn = pair.initiator.writer.exp_stat_sn
         (event,) = feed(pair.initiator, frame(Reject(stat_sn=stat_sn), bytes(47)))
         assert isinstance(event, TargetFailed)
         assert "Reject" in str(event.error)
 
-    def test_sense_data_without_a_whole_length_is_ignored(self):
+    def test_truncated_sense_length_is_ignored(self):
         pair = logged_in(Pair(settings(limits=Limits("None", "None"))))
         itt = pair.initiator.command(0, TEST_UNIT_READY)
         response = ScsiResponse(itt=itt, status=2, stat_sn=pair.initiator.writer.exp_stat_sn)
@@ -317,7 +317,7 @@ class TestABrokenTarget:
         assert isinstance(event, CommandFinished)
         assert (event.status, event.sense) == (2, b"")
 
-    def test_an_answer_to_no_command(self):
+    def test_response_to_an_unknown_command_fails_the_connection(self):
         pair = logged_in(Pair(settings(limits=Limits("None", "None"))))
         stat_sn = pair.initiator.writer.exp_stat_sn
         (event,) = feed(pair.initiator, frame(ScsiResponse(itt=77, stat_sn=stat_sn)))

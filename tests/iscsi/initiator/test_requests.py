@@ -15,9 +15,9 @@ PING = Opcode.NOP_OUT | IMMEDIATE
 
 
 def sent(writer):
-    whole = b"".join(writer.outgoing)
+    stream = b"".join(writer.outgoing)
     writer.outgoing.clear()
-    return whole
+    return stream
 
 
 def numbers(stat_sn, exp_cmd_sn, max_cmd_sn):
@@ -54,8 +54,8 @@ def test_a_waiting_request_can_be_withdrawn():
     for itt in (1, 2):  # the first one is already sent
         writer.withdraw(itt)
     writer.acknowledge(numbers(0, 2, 9))
-    whole = sent(writer)
-    numbered = [ScsiCommand.unpack(whole, at) for at in (0, 48)]
+    stream = sent(writer)
+    numbered = [ScsiCommand.unpack(stream, at) for at in (0, 48)]
     assert [(pdu.itt, pdu.cmd_sn) for pdu in numbered] == [(1, 1), (3, 2)]
 
 
@@ -90,18 +90,18 @@ def test_digests_cover_additional_headers_and_padding():
     writer = RequestWriter(1, Parameters(header_digest=True, data_digest=True))
     writer.digests = True
     writer.queue(NopOut(), b"odd", b"\0\1\1\0")
-    whole = sent(writer)
-    assert whole[52:56] == digest(whole[:52])
-    assert whole[56:60] == b"odd\0"
-    assert whole[60:] == digest(b"odd\0")
+    stream = sent(writer)
+    assert stream[52:56] == digest(stream[:52])
+    assert stream[56:60] == b"odd\0"
+    assert stream[60:] == digest(b"odd\0")
 
 
 def test_data_out_is_split_into_segments():
     writer = RequestWriter(1, Parameters(max_send_data_segment_length=512))
     writer.send_data(7, memoryview(bytes(2000)), 512, 1800, lun=1 << 48, ttt=9)
-    whole, at, pieces = sent(writer), 0, []
-    while at < len(whole):
-        pdu = DataOut.unpack(whole, at)
+    stream, at, pieces = sent(writer), 0, []
+    while at < len(stream):
+        pdu = DataOut.unpack(stream, at)
         pieces.append((pdu.data_sn, pdu.buffer_offset, pdu.lengths, pdu.flags, pdu.lun, pdu.ttt))
         at += 48 + (pdu.lengths + 3 & ~3)
     assert pieces == [

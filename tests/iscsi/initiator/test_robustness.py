@@ -67,7 +67,7 @@ DATA = st.sampled_from(
 
 @st.composite
 def pdus(draw):
-    """A PDU of a target with correct lengths and random fields."""
+    """Generate a target PDU with correct lengths and random fields."""
     kind: Any = BY_OPCODE[draw(st.sampled_from(TARGET_OPCODES))]
     named = FIELDS.keys() & set(kind.__match_args__)
     fields = {name: draw(FIELDS[name]) for name in sorted(named)}
@@ -100,7 +100,7 @@ def prepared(phase):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("phase", ["login", "chap", "full feature"])
 @given(st.lists(pdus(), min_size=1, max_size=8))
-def test_random_pdus(phase, sent):
+def test_random_pdus_at_worst_close_the_connection(phase, sent):
     engine = prepared(phase)
     for pdu in sent:
         failed = [e for e in feed(engine, pdu) if isinstance(e, TargetFailed)]
@@ -110,5 +110,5 @@ def test_random_pdus(phase, sent):
 
 @pytest.mark.parametrize("phase", ["login", "full feature"])
 @given(st.binary(min_size=1, max_size=200))
-def test_random_bytes(phase, sent):
+def test_random_bytes_raise_no_exception(phase, sent):
     feed(prepared(phase), sent)

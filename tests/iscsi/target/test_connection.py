@@ -1,4 +1,4 @@
-"""The target's engine: its events, ends of a connection, and sessions that arrive in pieces."""
+"""The target's engine: events, closing a connection, and fragmented input."""
 
 import pytest
 from hypothesis import given
@@ -83,13 +83,13 @@ def pattern(length, seed=0):
 
 
 class TestEvents:
-    def test_session_requested(self):
+    def test_successful_login_emits_session_requested(self):
         peer = logged_in()
         (event,) = peer.target.events
         assert isinstance(event, SessionRequested)
         assert event.login_result is peer.target.connection.login_result
 
-    def test_login_failed(self):
+    def test_unknown_target_emits_login_failed(self):
         peer = EnginePeer()
         peer.login(names("iqn.unknown"))
         (event,) = peer.target.events
@@ -97,14 +97,14 @@ class TestEvents:
         assert event.error.status == LoginStatus.NOT_FOUND
         assert event.initiator_name == names()[0][1]
 
-    def test_session_refused(self):
+    def test_session_error_fails_the_login(self):
         peer = EnginePeer()
         peer.target.session_error = ProtocolError("full", status=LoginStatus.OUT_OF_RESOURCES)
         response, _ = peer.login(names())
         assert response.status == LoginStatus.OUT_OF_RESOURCES
         assert isinstance(peer.target.events[-1], LoginFailed)
 
-    def test_a_command(self):
+    def test_scsi_command_emits_a_command_event(self):
         peer = logged_in()
         pdu = read_command(5, read_10(1, 1), 512, lun=0x0002000000000000)
         pdu.flags |= 2
@@ -126,7 +126,7 @@ class TestEvents:
         assert event is requested.command
         assert b"".join(requested.command.data) == pattern(512)
 
-    def test_connection_failed(self):
+    def test_protocol_error_emits_connection_failed(self):
         peer = logged_in()
         peer.request(NopOut(itt=RESERVED_TAG))
         event = peer.target.events[-1]
@@ -134,16 +134,16 @@ class TestEvents:
         assert peer.closed
 
 
-def outlived(peer, data):
-    """Send `data` after the end of the connection. Return the answers."""
+def feed_after_close(peer, data):
+    """Send `data` on a closed connection, and return the responses."""
     peer.target.closed = False
     count = len(peer.target.events)
-    answers = peer.target.feed(data)
+    responses = peer.target.feed(data)
     assert peer.target.events[count:] == []
-    return answers
+    return responses
 
 
-AFTER_THE_END = {
+AFTER_CLOSE = {
     "login": frame(LoginRequest(flags=FINISH, isid=ISID), encode_pairs(names())),
     "ping": frame(immediate(NopOut(itt=3))),
     "read": frame(immediate(read_command(3, read_10(0, 1), 512))),
@@ -152,13 +152,13 @@ AFTER_THE_END = {
 
 
 class TestEnd:
-    @pytest.mark.parametrize("after", AFTER_THE_END.values(), ids=AFTER_THE_END.keys())
-    @pytest.mark.parametrize("how", ["refused", "logout", "error", "oversize", "stranger"])
-    def test_nothing_is_read_after_the_end(self, how, after):
+    @pytest.mark.parametrize("after", AFTER_CLOSE.values(), ids=AFTER_CLOSE.keys())
+    @pytest.mark.parametrize("how", ["login rejected", "logout", "error", "oversize", "no login"])
+    def test_input_after_close_is_ignored(self, how, after):
         peer = EnginePeer()
-        if how == "refused":
+        if how == "login rejected":
             peer.login(names("iqn.unknown"))
-        elif how == "stranger":
+        elif how == "no login":
             peer.send(NopOut(itt=1))
         else:
             peer.log_in()
@@ -169,10 +169,10 @@ class TestEnd:
         elif how == "oversize":
             peer.send_bytes(NopOut(lengths=0xFFFFFF).pack())
         assert peer.closed
-        assert outlived(peer, after) == b""
-        assert outlived(peer, after * 3) == b""
+        assert feed_after_close(peer, after) == b""
+        assert feed_after_close(peer, after * 3) == b""
 
-    def test_waiting_requests_are_not_answered_after_the_logout(self):
+    def test_waiting_requests_get_no_response_after_the_logout(self):
         peer = logged_in()
         assert peer.send(NopOut(itt=2, cmd_sn=2)) == []
         ((response, _),) = peer.send(LogoutRequest(flags=FINAL, itt=1, cmd_sn=1))
@@ -180,10 +180,10 @@ class TestEnd:
 
 
 class TestSinglePdus:
-    """Single PDUs and their answers."""
+    """Single PDUs and their responses."""
 
     @pytest.mark.parametrize("data", [b"", pattern(512)])
-    def test_a_bidirectional_command_is_refused(self, data):
+    def test_bidirectional_command_is_rejected(self, data):
         peer = logged_in()
         pdu = write_command(1, b"\x53", 512)
         pdu.flags |= 0x40
@@ -220,23 +220,23 @@ class TestSinglePdus:
         assert credentials.secret.hex() not in shown
 
 
-class DeliveredPeer(EnginePeer):
-    """A peer whose bytes arrive in pieces, cut at `edges`."""
+class FragmentingPeer(EnginePeer):
+    """A peer whose bytes arrive in fragments, split at `edges`."""
 
     def __init__(self, edges, target=None):
         super().__init__(target)
         self.edges = edges
 
     def send_bytes(self, data):
-        answers = b""
+        responses = b""
         cuts = sorted({edge % (len(data) or 1) for edge in self.edges} - {0})
         for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True):
-            answers += self.target.feed(data[start:end])
-        return decode_stream(answers, **self.digests)
+            responses += self.target.feed(data[start:end])
+        return decode_stream(responses, **self.digests)
 
 
 def sent_together(peer, *sent):
-    """Number PDUs and send them together. Return the answers."""
+    """Number the PDUs, send them together, and return the responses."""
     stream = b""
     for pdu, data in sent:
         if hasattr(pdu, "cmd_sn"):
@@ -247,11 +247,11 @@ def sent_together(peer, *sent):
 
 
 def session(peer, keys):
-    """Run a session with all kinds of requests. Return the answers without their numbers."""
-    said: list[Answer] = []
+    """Run a session with every kind of request. Return the responses without sequence numbers."""
+    received: list[Answer] = []
     data = pattern(6144)
-    said.append((peer.log_in(*SMALL, *keys), b""))
-    answers = sent_together(
+    received.append((peer.log_in(*SMALL, *keys), b""))
+    responses = sent_together(
         peer,
         (write_command(1, write_10(4, 12), 6144, final=False), data[:512]),
         (data_out(1, 512), data[512:1024]),
@@ -261,20 +261,20 @@ def session(peer, keys):
         (ScsiCommand(itt=5, cdb=TEST_UNIT_READY.ljust(16, b"\0")), b""),
         (read_command(6, b"\xee", 0), b""),
     )
-    said += answers
-    waiting = [pdu for pdu, _ in answers if isinstance(pdu, ReadyToTransfer)]
+    received += responses
+    waiting = [pdu for pdu, _ in responses if isinstance(pdu, ReadyToTransfer)]
     while waiting:
         r2t = waiting.pop(0)
         end = r2t.buffer_offset + r2t.desired_length
         start, middle = r2t.buffer_offset, r2t.buffer_offset + r2t.desired_length // 2
-        answers = sent_together(
+        responses = sent_together(
             peer,
             (data_out(1, start, 0, r2t.ttt, final=False), data[start:middle]),
             (data_out(1, middle, 1, r2t.ttt), data[middle:end]),
         )
-        said += answers
-        waiting += [pdu for pdu, _ in answers if isinstance(pdu, ReadyToTransfer)]
-    said += sent_together(
+        received += responses
+        waiting += [pdu for pdu, _ in responses if isinstance(pdu, ReadyToTransfer)]
+    received += sent_together(
         peer,
         (read_command(7, read_10(4, 12), 6144), b""),
         (TextRequest(itt=8), encode_pairs([("SendTargets", "")])),
@@ -282,9 +282,9 @@ def session(peer, keys):
         (SnackRequest(), b""),
         (LogoutRequest(flags=FINAL, itt=10), b""),
     )
-    for pdu, _ in said:
+    for pdu, _ in received:
         pdu.stat_sn = pdu.exp_cmd_sn = pdu.max_cmd_sn = 0
-    return sorted(said, key=lambda each: (each[0].itt, each[0].opcode, _order(each[0])))
+    return sorted(received, key=lambda each: (each[0].itt, each[0].opcode, _order(each[0])))
 
 
 def _order(pdu):
@@ -294,25 +294,25 @@ def _order(pdu):
 class TestDelivery:
     @pytest.mark.parametrize("keys", [[], DIGESTS])
     @pytest.mark.parametrize("step", [1, 3, 47, 48, 49, 500])
-    def test_a_session_in_small_pieces(self, keys, step):
-        whole, cut = EnginePeer(), DeliveredPeer([*range(0, 20000, step)])
+    def test_small_fragments_give_the_same_responses(self, keys, step):
+        whole, cut = EnginePeer(), FragmentingPeer([*range(0, 20000, step)])
         assert session(cut, keys) == session(whole, keys)
         assert cut.target.disk.content == whole.target.disk.content
         assert cut.closed
         assert len(cut.target.connection._framer.memory) == 0
 
     @given(st.lists(st.integers(0, 20000), max_size=12), st.booleans())
-    def test_a_session_cut_anywhere(self, edges, digests):
+    def test_arbitrary_fragments_give_the_same_responses(self, edges, digests):
         keys = DIGESTS if digests else []
-        whole, cut = EnginePeer(), DeliveredPeer(edges)
+        whole, cut = EnginePeer(), FragmentingPeer(edges)
         assert session(cut, keys) == session(whole, keys)
         assert cut.target.disk.content == whole.target.disk.content
 
-    def test_the_session_transfers_its_data(self):
+    def test_reference_session_writes_its_data_and_gets_every_response_type(self):
         peer = EnginePeer()
-        said = session(peer, [])
+        received = session(peer, [])
         assert peer.target.disk.content[4 * 512 : 16 * 512] == pattern(6144)
-        assert {pdu.opcode for pdu, _ in said} == {
+        assert {pdu.opcode for pdu, _ in received} == {
             Opcode.LOGIN_RESPONSE,
             Opcode.SCSI_RESPONSE,
             Opcode.DATA_IN,
@@ -329,10 +329,10 @@ class TestDelivery:
         peer = logged_in()
         first = frame(read_command(1, read_10(0, 1), 512, cmd_sn=1))
         second = frame(write_command(2, write_10(0, 1), 512, cmd_sn=2), pattern(512))
-        answers = peer.send_bytes(first + second[:length])
-        assert [pdu.itt for pdu, _ in answers] == [1]
-        answers = peer.send_bytes(second[length:])
-        assert [pdu.itt for pdu, _ in answers] == [2]
+        responses = peer.send_bytes(first + second[:length])
+        assert [pdu.itt for pdu, _ in responses] == [1]
+        responses = peer.send_bytes(second[length:])
+        assert [pdu.itt for pdu, _ in responses] == [2]
         assert peer.target.disk.content[:512] == pattern(512)
 
 
@@ -348,8 +348,8 @@ class TestTwoInitiators:
         return peers
 
     @pytest.mark.parametrize("step", [1, 48, 300])
-    def test_their_pdus_can_be_interleaved(self, step):
-        """Both have unfinished PDUs, and share their buffers."""
+    def test_interleaved_pdus_stay_separate(self, step):
+        """Both connections have incomplete PDUs and share a buffer pool."""
         peers = self.both()
         blocks = 8
         streams = []
@@ -357,18 +357,18 @@ class TestTwoInitiators:
             data = pattern(blocks * BLOCK_LENGTH, number)
             write = write_command(1, write_10(number * blocks, blocks), len(data), cmd_sn=1)
             streams.append(frame(write, data))
-        said = [b"", b""]
+        received = [b"", b""]
         for start in range(0, len(streams[0]), step):
             for number, peer in enumerate(peers):
-                said[number] += peer.target.feed(streams[number][start : start + step])
-        for number, answers in enumerate(said):
-            ((response, _),) = decode_stream(answers)
+                received[number] += peer.target.feed(streams[number][start : start + step])
+        for number, responses in enumerate(received):
+            ((response, _),) = decode_stream(responses)
             assert (response.status, response.itt) == (0, 1)
             start = number * blocks * BLOCK_LENGTH
             content = peers[0].target.disk.content[start : start + blocks * BLOCK_LENGTH]
             assert content == pattern(blocks * BLOCK_LENGTH, number)
 
-    def test_an_error_of_one_does_not_affect_the_other(self):
+    def test_error_on_one_connection_does_not_affect_the_other(self):
         one, other = self.both()
         one.send_bytes(frame(write_command(1, write_10(0, 8), 4096), pattern(4096))[:2000])
         one.send_bytes(bytes(5000))
@@ -378,7 +378,7 @@ class TestTwoInitiators:
 
 class TestHeldCommands:
     def test_the_data_of_a_deferred_write_is_kept(self):
-        """The receive buffer is used again while the write is deferred."""
+        """The receive buffer is reused while the write is deferred."""
         peer = logged_in()
         peer.target.held = True
         peer.send_bytes(
@@ -388,13 +388,13 @@ class TestHeldCommands:
         peer.send(NopOut(itt=5, cmd_sn=1), bytes(4096))
         assert peer.target.disk.content[:512] == pattern(512)
 
-    def test_answers_can_have_any_order(self):
+    def test_commands_can_complete_in_any_order(self):
         peer = logged_in()
         peer.target.held = True
         for itt in (1, 2, 3):
             assert peer.request(read_command(itt, read_10(itt, 1), 512)) == []
         held = {command.itt: command for command in peer.target.commands}
-        answers = [decode_stream(peer.target.answer(held[itt]))[0][0] for itt in (3, 1, 2)]
-        assert [answer.itt for answer in answers] == [3, 1, 2]
-        stat_sns = [answer.stat_sn for answer in answers]
+        responses = [decode_stream(peer.target.answer(held[itt]))[0][0] for itt in (3, 1, 2)]
+        assert [answer.itt for answer in responses] == [3, 1, 2]
+        stat_sns = [answer.stat_sn for answer in responses]
         assert stat_sns == [*range(stat_sns[0], stat_sns[0] + 3)]

@@ -107,10 +107,10 @@ def test_all_data_of_a_write_arrives_once_and_in_order(shape):
     if unsolicited_end > shape.immediate:
         sequences.append((NO_TTT, shape.immediate, unsolicited_end))
     covered = shape.immediate
-    asked = 0
+    r2t_count = 0
     while not transfer_of(write).complete:
         solicited = next_sequences(queue, options)
-        asked += len(solicited)
+        r2t_count += len(solicited)
         sequences += solicited
         assert 0 < len(sequences) <= shape.outstanding
         ttt, start, end = sequences.pop(0)
@@ -119,7 +119,7 @@ def test_all_data_of_a_write_arrives_once_and_in_order(shape):
         send(queue, write, (ttt, start, end), shape.segment)
         covered = end
     assert covered == max(shape.wanted, unsolicited_end)
-    assert transfer_of(write).next_r2t_sn == asked
+    assert transfer_of(write).next_r2t_sn == r2t_count
     assert next_sequences(queue, options) == []
 
 
@@ -135,7 +135,9 @@ class TestTransfer:
             (0, 0, None, False),  # what the CDB takes is not known yet
         ],
     )
-    def test_complete(self, immediate, unsolicited_end, wanted, complete):
+    def test_transfer_is_complete_once_all_data_and_sequences_have_ended(
+        self, immediate, unsolicited_end, wanted, complete
+    ):
         transfer = Transfer(immediate, unsolicited_end)
         transfer.wanted = wanted
         assert transfer.complete is complete
@@ -147,7 +149,7 @@ class TestTransfer:
         assert transfer_of(write).next_sequence(parameters(), 1) == (1024, 3 * KIB)
 
     def test_unsolicited_data_may_end_early(self):
-        """An R2T asks for the rest (section 11.7.1)."""
+        """An R2T requests the rest (section 11.7.1)."""
         write = command(1, 4 * KIB, 0, 2 * KIB)
         transfer_of(write).receive(NO_TTT, FINAL, 0, 512)
         assert transfer_of(write).next_sequence(parameters(), 1) == (512, 4 * KIB - 512)
@@ -158,7 +160,7 @@ class TestTransfer:
         transfer_of(write).receive(NO_TTT, FINAL, 768, 0)
         assert transfer_of(write).next_sequence(parameters(), 1) == (768, 256)
 
-    # An R2T with TTT 5 has asked for 1024 bytes. These PDUs must not come first.
+    # An R2T with TTT 5 has requested 1024 bytes. None of these is a valid first PDU.
     @pytest.mark.parametrize(
         ("ttt", "flags", "offset", "length", "message"),
         [
@@ -171,7 +173,7 @@ class TestTransfer:
             (5, 0, 0, 1024, "no F bit"),
         ],
     )
-    def test_invalid_data_out(self, ttt, flags, offset, length, message):
+    def test_invalid_data_out_is_a_protocol_error(self, ttt, flags, offset, length, message):
         write = command(1, 2 * KIB)
         transfer_of(write).next_sequence(parameters(KIB), 5)
         with pytest.raises(ProtocolError, match=message):
@@ -213,7 +215,7 @@ class TestTransfer:
 
 
 class TestQueue:
-    def test_first_come_first_served(self):
+    def test_r2ts_are_sent_in_arrival_order(self):
         queue = TransferQueue()
         for itt in (1, 2, 3):
             queue.add(command(itt, KIB))
@@ -249,7 +251,7 @@ class TestQueue:
         (more,) = queue.due(options)
         assert more.itt == 2
 
-    def test_an_ended_transfer_makes_room(self):
+    def test_removed_transfer_lets_the_next_one_start(self):
         queue, options = TransferQueue(), parameters(SOLICITED_LENGTH_MAX)
         ended, waiting = (command(itt, SOLICITED_LENGTH_MAX) for itt in (1, 2))
         queue.add(ended)
@@ -258,7 +260,7 @@ class TestQueue:
         queue.remove(ended)
         assert [r2t.itt for r2t in queue.due(options)] == [2]
 
-    def test_an_ended_command_gets_no_r2t(self):
+    def test_removed_command_gets_no_r2t(self):
         queue = TransferQueue()
         ended, other = command(1, KIB), command(2, KIB)
         queue.add(ended)
@@ -285,7 +287,7 @@ class TestQueue:
         (INVALID_FIELD_IN_COMMAND_IU, 0x05, (0x0E, 0x03)),
     ],
 )
-def test_sense_data_of_the_transport(sense, key, code):
+def test_transport_errors_have_the_specified_sense_data(sense, key, code):
     """Section 11.4.7.2, in the fixed format of SPC-5 clause 4.4.3."""
     assert len(sense) == 18
     assert sense[0] == 0x70

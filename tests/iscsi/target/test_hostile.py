@@ -1,4 +1,4 @@
-"""Hostile input for the target's engine: no exceptions, only valid answers, limited memory."""
+"""Hostile input to the target's engine: no exceptions, valid responses, bounded memory."""
 
 from typing import Any
 
@@ -41,19 +41,19 @@ CDBS = [bytes(16), read_10(0, 1), read_10(0, 100), write_10(0, 1), write_10(0, 3
 
 
 class WatchedPeer(EnginePeer):
-    """A peer that checks each answer."""
+    """A peer that validates each response."""
 
     def __init__(self):
         super().__init__(Target(Policy(queue_depth=DEPTH)))
 
     def send_bytes(self, data):
         was_closed = self.closed
-        answers = super().send_bytes(data)
-        assert not (was_closed and answers)
-        for pdu, _ in answers:
+        responses = super().send_bytes(data)
+        assert not (was_closed and responses)
+        for pdu, _ in responses:
             self._check(pdu)
         self._check_bounds()
-        return answers
+        return responses
 
     def _check(self, pdu):
         if pdu.opcode in NUMBERED:
@@ -93,7 +93,7 @@ def prepared(phase):
 
 @PHASES
 @given(data=st.binary(max_size=400), chunk=st.integers(1, 400))
-def test_garbage(phase, data, chunk):
+def test_random_bytes_get_only_well_formed_responses(phase, data, chunk):
     peer = prepared(phase)
     decode_stream(peer.target.feed(data, chunk))
     if phase == "nothing" and len(data) >= 48 and data[0] & 0x3F != Opcode.LOGIN_REQUEST:
@@ -102,7 +102,7 @@ def test_garbage(phase, data, chunk):
 
 @PHASES
 @given(sent=st.lists(st.tuples(any_pdu(), st.binary(max_size=40)), max_size=8))
-def test_any_sequence_of_pdus_is_answered_in_form(phase, sent):
+def test_random_pdus_get_only_well_formed_responses(phase, sent):
     """RFC 7143 11.2: Reserved fields are sent as zero and ignored on receipt."""
     peer = prepared(phase)
     for pdu, data in sent:
@@ -142,8 +142,8 @@ def plausible_pdus(draw):
     held=st.booleans(),
     digests=st.booleans(),
 )
-def test_plausible_sessions(rounds, held, digests):
-    """Several PDUs arrive per round, and some commands are answered later."""
+def test_random_sessions_keep_valid_numbering_and_bounded_memory(rounds, held, digests):
+    """Several PDUs arrive per round, and some commands complete later."""
     peer = WatchedPeer()
     peer.log_in(*[(name, "CRC32C") for name in ("HeaderDigest", "DataDigest") if digests])
     peer.target.held = held
@@ -162,14 +162,14 @@ class TestBounds:
         """The command window does not limit them (section 4.2.2.1), so they are rejected."""
         peer = EnginePeer()
         peer.log_in(("InitialR2T", "Yes"))
-        refused = []
+        rejected = []
         for itt in range(2000):
             write = write_command(itt, write_10(0, 2), 2 * BLOCK_LENGTH, cmd_sn=1)
-            refused += [
+            rejected += [
                 pdu for pdu, _ in peer.send(immediate(write), bytes(512)) if isinstance(pdu, Reject)
             ]
-        assert refused
-        assert {pdu.reason for pdu in refused} == {RejectReason.IMMEDIATE_COMMAND_REJECT}
+        assert rejected
+        assert {pdu.reason for pdu in rejected} == {RejectReason.IMMEDIATE_COMMAND_REJECT}
 
     def test_only_commands_inside_the_window_wait(self):
         peer = WatchedPeer()
@@ -178,11 +178,11 @@ class TestBounds:
             write = write_command(cmd_sn, write_10(0, 1), BLOCK_LENGTH, cmd_sn=cmd_sn)
             assert peer.send(write, bytes(BLOCK_LENGTH)) == []
         first = write_command(1, write_10(0, 1), BLOCK_LENGTH, cmd_sn=1)
-        answers = peer.send(first, bytes(BLOCK_LENGTH))
-        assert [pdu.itt for pdu, _ in answers] == [*range(1, DEPTH + 1)]
-        assert all(isinstance(pdu, ScsiResponse) for pdu, _ in answers)
+        responses = peer.send(first, bytes(BLOCK_LENGTH))
+        assert [pdu.itt for pdu, _ in responses] == [*range(1, DEPTH + 1)]
+        assert all(isinstance(pdu, ScsiResponse) for pdu, _ in responses)
 
-    def test_an_endless_stream_of_small_pdus_leaves_nothing_behind(self):
+    def test_stream_of_small_pdus_retains_no_buffer(self):
         peer = WatchedPeer()
         peer.log_in()
         ping = frame(immediate(NopOut(itt=RESERVED_TAG, cmd_sn=1)))

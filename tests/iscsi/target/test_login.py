@@ -1,4 +1,4 @@
-"""The login, the target's side: stages, long requests and answers, authentication, errors."""
+"""The target's side of the login: stages, continuation, authentication and errors."""
 
 from dataclasses import fields
 
@@ -46,13 +46,13 @@ def move(current, following):
 
 TO_OPERATIONAL = move(SECURITY, OPERATIONAL)
 TO_FULL_FEATURE = move(OPERATIONAL, FULL_FEATURE)
-AT_ONCE = move(SECURITY, FULL_FEATURE)
+SECURITY_TO_FULL_FEATURE = move(SECURITY, FULL_FEATURE)
 UNKNOWN: Pairs = [(f"X-key-{number}", "v") for number in range(60)]
 SMALL = ("MaxRecvDataSegmentLength", "512")
 LEGAL_MOVES = {(SECURITY, OPERATIONAL), (SECURITY, FULL_FEATURE), (OPERATIONAL, FULL_FEATURE)}
 
 
-class Subject:
+class LoginDriver:
     """A login, with requests that differ only in flags and keys."""
 
     def __init__(self, **policy):
@@ -63,7 +63,7 @@ class Subject:
         request = LoginRequest(**{"flags": flags, "isid": ISID, "itt": 1, "cid": 1, **header})
         return self.login.receive(request, text)
 
-    def refused(self, flags, pairs=b"", **header):
+    def failure_status(self, flags, pairs=b"", **header):
         with pytest.raises(ProtocolError) as caught:
             self.send(flags, pairs, **header)
         assert self.login.login_result is None
@@ -71,11 +71,11 @@ class Subject:
 
     def chap(self, **changes):
         """Do both CHAP steps. The second request has the T bit."""
-        asked = dict(decode_pairs(self.send(stay(SECURITY), [("CHAP_A", "7")]).data))
-        challenge = parse_binary(asked["CHAP_C"])
-        proof = chap_response("7", int(asked["CHAP_I"]), SECRET, challenge)
+        challenge_keys = dict(decode_pairs(self.send(stay(SECURITY), [("CHAP_A", "7")]).data))
+        challenge = parse_binary(challenge_keys["CHAP_C"])
+        proof = chap_response("7", int(challenge_keys["CHAP_I"]), SECRET, challenge)
         keys = {"CHAP_N": "host", "CHAP_R": format_binary(proof), **changes}
-        return self.send(AT_ONCE, [*keys.items()])
+        return self.send(SECURITY_TO_FULL_FEATURE, [*keys.items()])
 
 
 def keys_of(reply):
@@ -86,23 +86,23 @@ class TestStages:
     @pytest.mark.parametrize(
         "path",
         [
-            [AT_ONCE],
+            [SECURITY_TO_FULL_FEATURE],
             [TO_FULL_FEATURE],
             [TO_OPERATIONAL, TO_FULL_FEATURE],
-            [stay(SECURITY), AT_ONCE],
+            [stay(SECURITY), SECURITY_TO_FULL_FEATURE],
             [stay(OPERATIONAL), stay(OPERATIONAL), TO_FULL_FEATURE],
             [stay(SECURITY), TO_OPERATIONAL, stay(OPERATIONAL), TO_FULL_FEATURE],
         ],
     )
-    def test_every_order_of_stages(self, path):
-        subject = Subject()
+    def test_every_legal_stage_sequence_is_accepted(self, path):
+        driver = LoginDriver()
         pairs = names()
         for flags in path:
-            reply = subject.send(flags, pairs)
+            reply = driver.send(flags, pairs)
             assert reply.flags == flags
             pairs = []
         assert reply.agreed
-        assert subject.login.stage is FULL_FEATURE
+        assert driver.login.stage is FULL_FEATURE
 
     @pytest.mark.parametrize(
         ("current", "following"),
@@ -113,8 +113,8 @@ class TestStages:
             if (current, following) not in LEGAL_MOVES
         ],
     )
-    def test_every_other_order_is_refused(self, current, following):
-        status = Subject().refused(move(current, following), names())
+    def test_illegal_stage_transition_is_rejected(self, current, following):
+        status = LoginDriver().failure_status(move(current, following), names())
         assert status == LoginStatus.INITIATOR_ERROR
 
     @pytest.mark.parametrize(
@@ -124,26 +124,26 @@ class TestStages:
             (stay(SECURITY), TO_FULL_FEATURE),
             (stay(OPERATIONAL), stay(SECURITY)),
             (TO_OPERATIONAL, stay(SECURITY)),
-            (TO_OPERATIONAL, AT_ONCE),
+            (TO_OPERATIONAL, SECURITY_TO_FULL_FEATURE),
             (TO_OPERATIONAL, stay(FULL_FEATURE)),
             (TO_OPERATIONAL, stay(RESERVED_STAGE)),
         ],
     )
     def test_csg_must_be_the_current_stage(self, first, second):
-        subject = Subject()
-        subject.send(first, names())
-        assert subject.refused(second) == LoginStatus.INITIATOR_ERROR
+        driver = LoginDriver()
+        driver.send(first, names())
+        assert driver.failure_status(second) == LoginStatus.INITIATOR_ERROR
 
     def test_nsg_is_ignored_without_the_t_bit(self):
-        reply = Subject().send(stay(OPERATIONAL) | RESERVED_STAGE, names())
+        reply = LoginDriver().send(stay(OPERATIONAL) | RESERVED_STAGE, names())
         assert reply.flags == stay(OPERATIONAL)
 
 
 class TestIdentity:
-    def test_the_agreement_has_all_that_a_session_needs(self):
-        subject = Subject()
-        subject.send(TO_FULL_FEATURE, names(), tsih=5, cid=6)
-        login_result = subject.login.login_result
+    def test_login_result_identifies_the_session(self):
+        driver = LoginDriver()
+        driver.send(TO_FULL_FEATURE, names(), tsih=5, cid=6)
+        login_result = driver.login.login_result
         assert login_result is not None
         assert (login_result.isid, login_result.tsih, login_result.cid) == (ISID, 5, 6)
         assert login_result.initiator_name == INITIATOR_NAME
@@ -152,7 +152,7 @@ class TestIdentity:
         assert login_result.initiator_port_name == f"{INITIATOR_NAME},i,0x{ISID.hex()}"
 
 
-class TestRefusals:
+class TestRejections:
     """Each reason has its status of section 11.13.5."""
 
     @pytest.mark.parametrize(
@@ -179,129 +179,131 @@ class TestRefusals:
             (b"InitiatorName=\xff\0", LoginStatus.INITIATOR_ERROR),
         ],
     )
-    @pytest.mark.parametrize("flags", [AT_ONCE, TO_FULL_FEATURE])
-    def test_an_invalid_first_request(self, flags, pairs, status):
-        assert Subject().refused(flags, pairs) == status
+    @pytest.mark.parametrize("flags", [SECURITY_TO_FULL_FEATURE, TO_FULL_FEATURE])
+    def test_invalid_first_request_is_rejected_with_its_status(self, flags, pairs, status):
+        assert LoginDriver().failure_status(flags, pairs) == status
 
     @pytest.mark.parametrize(
         "status", [status for status in LoginStatus if status is not LoginStatus.SUCCESS]
     )
-    def test_a_refusal_of_the_policy(self, status):
-        subject = Subject(refusals={INITIATOR_NAME: status})
-        assert subject.refused(TO_FULL_FEATURE, names()) == status
+    def test_policy_rejection_sets_the_login_status(self, status):
+        driver = LoginDriver(refusals={INITIATOR_NAME: status})
+        assert driver.failure_status(TO_FULL_FEATURE, names()) == status
 
-    def test_a_refused_initiator_has_a_name(self):
-        subject = Subject(refusals={INITIATOR_NAME: LoginStatus.AUTHORIZATION_FAILURE})
-        subject.refused(TO_FULL_FEATURE, names())
-        assert subject.login.initiator_name == INITIATOR_NAME
-        assert subject.login.target_name == TARGET_NAME
+    def test_names_of_a_rejected_login_are_recorded(self):
+        driver = LoginDriver(refusals={INITIATOR_NAME: LoginStatus.AUTHORIZATION_FAILURE})
+        driver.failure_status(TO_FULL_FEATURE, names())
+        assert driver.login.initiator_name == INITIATOR_NAME
+        assert driver.login.target_name == TARGET_NAME
 
     @pytest.mark.parametrize("flags", [stay(OPERATIONAL), TO_FULL_FEATURE])
     def test_names_cannot_change_after_the_first_request(self, flags):
-        subject = Subject()
-        subject.send(stay(OPERATIONAL), names())
+        driver = LoginDriver()
+        driver.send(stay(OPERATIONAL), names())
         other = [("TargetName", "iqn.2026-11.lab.example:other")]
-        assert subject.refused(flags, other) == LoginStatus.INITIATOR_ERROR
+        assert driver.failure_status(flags, other) == LoginStatus.INITIATOR_ERROR
 
     def test_the_session_type_must_be_in_the_first_request(self):
-        subject = Subject()
-        subject.send(stay(OPERATIONAL), [names()[0], names()[2]])
+        driver = LoginDriver()
+        driver.send(stay(OPERATIONAL), [names()[0], names()[2]])
         late = [("SessionType", "Discovery")]
-        assert subject.refused(stay(OPERATIONAL), late) == LoginStatus.INITIATOR_ERROR
+        assert driver.failure_status(stay(OPERATIONAL), late) == LoginStatus.INITIATOR_ERROR
 
 
 class TestContinuation:
     @given(cuts=st.lists(st.integers(0, 200), max_size=6))
-    def test_a_long_request_is_answered_at_its_end(self, cuts):
+    def test_continued_request_is_processed_after_its_last_part(self, cuts):
         text = encode_pairs([*names(), ("MaxBurstLength", "4096")])
-        subject = Subject()
+        driver = LoginDriver()
         start = 0
         for cut in sorted(cuts):
-            reply = subject.send(CONTINUE | stay(OPERATIONAL), text[start:cut])
+            reply = driver.send(CONTINUE | stay(OPERATIONAL), text[start:cut])
             assert (reply.flags, reply.data, reply.agreed) == (stay(OPERATIONAL), b"", False)
             start = max(start, min(cut, len(text)))
-        reply = subject.send(TO_FULL_FEATURE, text[start:])
+        reply = driver.send(TO_FULL_FEATURE, text[start:])
         assert reply.agreed
         assert keys_of(reply)["MaxBurstLength"] == "4096"
 
     def test_a_request_has_a_maximum_length(self):
-        subject = Subject()
+        driver = LoginDriver()
         for _ in range(TEXT_TOTAL_LENGTH // LOGIN_SEGMENT_LENGTH):
-            subject.send(CONTINUE | stay(OPERATIONAL), b"a" * LOGIN_SEGMENT_LENGTH)
-        status = subject.refused(CONTINUE | stay(OPERATIONAL), b"a")
+            driver.send(CONTINUE | stay(OPERATIONAL), b"a" * LOGIN_SEGMENT_LENGTH)
+        status = driver.failure_status(CONTINUE | stay(OPERATIONAL), b"a")
         assert status == LoginStatus.INITIATOR_ERROR
 
     @pytest.mark.parametrize("flags", [stay(OPERATIONAL), TO_FULL_FEATURE])
-    def test_a_long_answer_takes_several_responses(self, flags):
-        subject = Subject()
-        reply = subject.send(flags, [*names(), SMALL, *UNKNOWN])
+    def test_long_response_spans_several_pdus(self, flags):
+        driver = LoginDriver()
+        reply = driver.send(flags, [*names(), SMALL, *UNKNOWN])
         text = b""
         while reply.flags & CONTINUE:
             assert reply.flags == CONTINUE | stay(OPERATIONAL)
             assert len(reply.data) == 512
             assert not reply.agreed
             text += reply.data
-            reply = subject.send(flags)
+            reply = driver.send(flags)
         assert reply.flags == flags
         answers = dict(decode_pairs(text + reply.data))
         assert answers.keys() >= {name for name, _ in UNKNOWN}
 
     def test_the_stage_changes_only_if_the_last_request_has_the_t_bit(self):
-        """The T bit is set only in answer to the T bit (section 11.13.6)."""
-        subject = Subject()
-        reply = subject.send(TO_FULL_FEATURE, [*names(), SMALL, *UNKNOWN])
+        """The T bit is set only in response to the T bit (section 11.13.6)."""
+        driver = LoginDriver()
+        reply = driver.send(TO_FULL_FEATURE, [*names(), SMALL, *UNKNOWN])
         while reply.flags & CONTINUE:
-            reply = subject.send(stay(OPERATIONAL))
+            reply = driver.send(stay(OPERATIONAL))
         assert (reply.flags, reply.agreed) == (stay(OPERATIONAL), False)
-        assert subject.send(TO_FULL_FEATURE).agreed
+        assert driver.send(TO_FULL_FEATURE).agreed
 
-    def test_keys_during_a_long_answer_are_refused(self):
-        subject = Subject()
-        subject.send(stay(OPERATIONAL), [*names(), SMALL, *UNKNOWN])
-        assert subject.refused(stay(OPERATIONAL), b"A=b\0") == LoginStatus.INITIATOR_ERROR
+    def test_keys_during_a_long_response_are_rejected(self):
+        driver = LoginDriver()
+        driver.send(stay(OPERATIONAL), [*names(), SMALL, *UNKNOWN])
+        assert driver.failure_status(stay(OPERATIONAL), b"A=b\0") == LoginStatus.INITIATOR_ERROR
 
 
 class TestAnnouncements:
     def test_keys_are_declared_once(self):
-        subject = Subject(alias="a disk")
-        subject.send(stay(OPERATIONAL), names())
-        assert keys_of(subject.send(TO_FULL_FEATURE)) == {}
+        driver = LoginDriver(alias="a disk")
+        driver.send(stay(OPERATIONAL), names())
+        assert keys_of(driver.send(TO_FULL_FEATURE)) == {}
 
     def test_our_segment_length_is_declared_in_the_operational_stage(self):
-        subject = Subject(limits=Limits(max_recv_data_segment_length=65536))
-        assert "MaxRecvDataSegmentLength" not in keys_of(subject.send(TO_OPERATIONAL, names()))
-        reply = subject.send(TO_FULL_FEATURE)
+        driver = LoginDriver(limits=Limits(max_recv_data_segment_length=65536))
+        assert "MaxRecvDataSegmentLength" not in keys_of(driver.send(TO_OPERATIONAL, names()))
+        reply = driver.send(TO_FULL_FEATURE)
         assert keys_of(reply)["MaxRecvDataSegmentLength"] == "65536"
-        assert subject.login.login_result is not None
-        assert subject.login.login_result.parameters.max_recv_data_segment_length == 65536
+        assert driver.login.login_result is not None
+        assert driver.login.login_result.parameters.max_recv_data_segment_length == 65536
 
     def test_without_a_declaration_the_default_length_applies(self):
-        subject = Subject(limits=Limits(max_recv_data_segment_length=65536))
-        assert "MaxRecvDataSegmentLength" not in keys_of(subject.send(AT_ONCE, names()))
-        assert subject.login.login_result is not None
-        assert subject.login.login_result.parameters.max_recv_data_segment_length == 8192
+        driver = LoginDriver(limits=Limits(max_recv_data_segment_length=65536))
+        assert "MaxRecvDataSegmentLength" not in keys_of(
+            driver.send(SECURITY_TO_FULL_FEATURE, names())
+        )
+        assert driver.login.login_result is not None
+        assert driver.login.login_result.parameters.max_recv_data_segment_length == 8192
 
 
 class TestDiscovery:
-    def test_it_needs_no_target_and_gets_no_portal_group_tag(self):
-        subject = Subject(alias="a disk")
-        reply = subject.send(TO_FULL_FEATURE, DISCOVERY_NAMES)
+    def test_discovery_needs_no_target_and_gets_no_portal_group_tag(self):
+        driver = LoginDriver(alias="a disk")
+        reply = driver.send(TO_FULL_FEATURE, DISCOVERY_NAMES)
         assert reply.agreed
         assert keys_of(reply).keys() == {"MaxRecvDataSegmentLength"}
-        assert subject.login.login_result is not None
-        assert subject.login.login_result.discovery
+        assert driver.login.login_result is not None
+        assert driver.login.login_result.discovery
 
     def test_a_target_name_is_ignored(self):
-        subject = Subject()
-        assert subject.send(TO_FULL_FEATURE, [*DISCOVERY_NAMES, names()[2]]).agreed
-        assert subject.login.login_result is not None
-        assert subject.login.login_result.options.name is None
+        driver = LoginDriver()
+        assert driver.send(TO_FULL_FEATURE, [*DISCOVERY_NAMES, names()[2]]).agreed
+        assert driver.login.login_result is not None
+        assert driver.login.login_result.options.name is None
 
-    def test_it_has_its_own_credentials(self):
-        subject = Subject(discovery_credentials=CREDENTIALS)
-        status = subject.refused(TO_FULL_FEATURE, DISCOVERY_NAMES)
+    def test_discovery_has_separate_credentials(self):
+        driver = LoginDriver(discovery_credentials=CREDENTIALS)
+        status = driver.failure_status(TO_FULL_FEATURE, DISCOVERY_NAMES)
         assert status == LoginStatus.AUTHENTICATION_FAILURE
-        assert Subject(credentials=CREDENTIALS).send(TO_FULL_FEATURE, DISCOVERY_NAMES).agreed
+        assert LoginDriver(credentials=CREDENTIALS).send(TO_FULL_FEATURE, DISCOVERY_NAMES).agreed
 
 
 class TestAuthentication:
@@ -309,28 +311,30 @@ class TestAuthentication:
 
     @staticmethod
     def secured():
-        subject = Subject(credentials=CREDENTIALS)
-        reply = subject.send(TO_OPERATIONAL, [*names(), TestAuthentication.METHOD])
+        driver = LoginDriver(credentials=CREDENTIALS)
+        reply = driver.send(TO_OPERATIONAL, [*names(), TestAuthentication.METHOD])
         assert reply.flags == stay(SECURITY), "no move before the initiator is known"
         assert keys_of(reply)["AuthMethod"] == "CHAP"
-        return subject
+        return driver
 
-    def test_method_and_algorithm_in_one_request(self):
-        subject = Subject(credentials=CREDENTIALS)
-        reply = subject.send(stay(SECURITY), [*names(), self.METHOD, ("CHAP_A", "5")])
+    def test_method_and_algorithm_can_be_in_one_request(self):
+        driver = LoginDriver(credentials=CREDENTIALS)
+        reply = driver.send(stay(SECURITY), [*names(), self.METHOD, ("CHAP_A", "5")])
         assert keys_of(reply).keys() >= {"AuthMethod", "CHAP_A", "CHAP_I", "CHAP_C"}
 
-    @pytest.mark.parametrize("flags", [TO_FULL_FEATURE, stay(OPERATIONAL), TO_OPERATIONAL, AT_ONCE])
-    def test_it_cannot_be_skipped(self, flags):
-        status = Subject(credentials=CREDENTIALS).refused(flags, names())
+    @pytest.mark.parametrize(
+        "flags", [TO_FULL_FEATURE, stay(OPERATIONAL), TO_OPERATIONAL, SECURITY_TO_FULL_FEATURE]
+    )
+    def test_authentication_cannot_be_skipped(self, flags):
+        status = LoginDriver(credentials=CREDENTIALS).failure_status(flags, names())
         assert status == LoginStatus.AUTHENTICATION_FAILURE
 
-    @pytest.mark.parametrize("flags", [TO_OPERATIONAL, AT_ONCE])
+    @pytest.mark.parametrize("flags", [TO_OPERATIONAL, SECURITY_TO_FULL_FEATURE])
     def test_the_stage_cannot_change_during_chap(self, flags):
-        subject = self.secured()
-        assert subject.send(flags).flags == stay(SECURITY)
-        subject.send(stay(SECURITY), [("CHAP_A", "7")])
-        assert subject.send(flags).flags == stay(SECURITY)
+        driver = self.secured()
+        assert driver.send(flags).flags == stay(SECURITY)
+        driver.send(stay(SECURITY), [("CHAP_A", "7")])
+        assert driver.send(flags).flags == stay(SECURITY)
 
     @pytest.mark.parametrize(
         "keys",
@@ -345,23 +349,25 @@ class TestAuthentication:
             [("AuthMethod", "CHAP"), ("CHAP_A", "7," * 200)],
         ],
     )
-    def test_invalid_authentication_keys(self, keys):
-        subject = Subject(credentials=CREDENTIALS)
-        status = subject.refused(stay(SECURITY), [*names(), *keys])
+    def test_invalid_authentication_keys_are_rejected(self, keys):
+        driver = LoginDriver(credentials=CREDENTIALS)
+        status = driver.failure_status(stay(SECURITY), [*names(), *keys])
         assert status == LoginStatus.AUTHENTICATION_FAILURE
 
     @pytest.mark.parametrize("keys", [[("AuthMethod", "CHAP")], [("AuthMethod", "None")]])
     def test_the_method_is_chosen_once(self, keys):
-        assert self.secured().refused(stay(SECURITY), keys) == LoginStatus.INITIATOR_ERROR
+        assert self.secured().failure_status(stay(SECURITY), keys) == LoginStatus.INITIATOR_ERROR
 
-    def test_a_target_without_credentials_refuses_chap_only(self):
-        status = Subject().refused(AT_ONCE, [*names(), ("AuthMethod", "CHAP")])
+    def test_target_without_credentials_rejects_a_chap_only_offer(self):
+        status = LoginDriver().failure_status(
+            SECURITY_TO_FULL_FEATURE, [*names(), ("AuthMethod", "CHAP")]
+        )
         assert status == LoginStatus.AUTHENTICATION_FAILURE
 
     def test_no_secret_is_in_the_representation(self):
-        subject = self.secured()
-        subject.chap()
-        for shown in (subject.login, subject.login.login_result):
+        driver = self.secured()
+        driver.chap()
+        for shown in (driver.login, driver.login.login_result):
             for text in (repr(shown), str(shown)):
                 assert SECRET.decode() not in text
                 assert SECRET.hex() not in text
@@ -394,13 +400,13 @@ class TestAuthentication:
     ),
     secured=st.booleans(),
 )
-def test_any_requests_are_answered_or_refused(requests, secured):
+def test_random_requests_get_a_response_or_a_protocol_error(requests, secured):
     """No random request can skip the authentication or raise another exception."""
-    subject = Subject(credentials=CREDENTIALS if secured else None)
+    driver = LoginDriver(credentials=CREDENTIALS if secured else None)
     statuses: list[LoginStatus] = []
     for flags, text in requests:
         try:
-            reply = subject.send(flags, text)
+            reply = driver.send(flags, text)
         except ProtocolError as error:
             statuses.append(error.status)
             break
@@ -413,7 +419,7 @@ def test_any_requests_are_answered_or_refused(requests, secured):
 
 def test_two_logins_share_no_state():
     """Mutable defaults would be shared."""
-    first, second = Subject().login, Subject().login
+    first, second = LoginDriver().login, LoginDriver().login
     for item in fields(first):
         value = getattr(first, item.name)
         if isinstance(value, list | dict | set):

@@ -1,4 +1,4 @@
-"""The responses of a login: their numbers, the TSIH, and refusals."""
+"""Login Responses: sequence numbers, the TSIH, and rejections."""
 
 import pytest
 
@@ -15,7 +15,7 @@ FIRST_STAT_SN = 0xFFFFFFFF
 WRAP = 1 << 32
 
 
-class Subject:
+class LoginDriver:
     def __init__(self, **policy):
         self.writer = ResponseWriter(0)
         self.phase = LoginPhase(Policy(**policy), Randomness(), self.writer)
@@ -42,8 +42,8 @@ NAMES = encode_pairs(names())
 
 
 def test_each_request_gets_one_numbered_response():
-    subject = Subject()
-    responses = [response_of(subject.send(STAY, data)) for data in (NAMES, b"", b"")]
+    driver = LoginDriver()
+    responses = [response_of(driver.send(STAY, data)) for data in (NAMES, b"", b"")]
     assert [each.stat_sn for each in responses] == [FIRST_STAT_SN, 0, 1]
     for response in responses:
         assert (response.isid, response.itt, response.tsih) == (ISID, 4, 0)
@@ -52,52 +52,52 @@ def test_each_request_gets_one_numbered_response():
 
 
 def test_the_last_response_waits_for_accept():
-    subject = Subject(queue_depth=9)
-    assert subject.send(FINISH, NAMES) == []
-    assert subject.login_result is not None
-    assert subject.phase.accept(77) is subject.login_result
-    response = response_of(subject.sent())
+    driver = LoginDriver(queue_depth=9)
+    assert driver.send(FINISH, NAMES) == []
+    assert driver.login_result is not None
+    assert driver.phase.accept(77) is driver.login_result
+    response = response_of(driver.sent())
     assert (response.flags, response.tsih, response.status) == (FINISH, 77, 0)
     assert (response.exp_cmd_sn, response.max_cmd_sn) == (50, 58)
 
 
 @pytest.mark.parametrize("cmd_sn", [0, WRAP - 1, WRAP - 4])
 def test_the_window_wraps(cmd_sn):
-    subject = Subject(queue_depth=8)
-    subject.phase.receive(LoginRequest(flags=FINISH, cmd_sn=cmd_sn), NAMES)
-    subject.phase.accept(1)
-    response = response_of(subject.sent())
+    driver = LoginDriver(queue_depth=8)
+    driver.phase.receive(LoginRequest(flags=FINISH, cmd_sn=cmd_sn), NAMES)
+    driver.phase.accept(1)
+    response = response_of(driver.sent())
     assert (response.exp_cmd_sn, response.max_cmd_sn) == (cmd_sn, (cmd_sn + 7) % WRAP)
 
 
 @pytest.mark.parametrize("status", [LoginStatus.OUT_OF_RESOURCES, LoginStatus(0x020A)])
-def test_a_refusal_answers_the_last_request(status):
-    subject = Subject()
-    subject.send(FINISH, NAMES, tsih=3)
-    subject.phase.refuse(ProtocolError("refused by the test", status=status))
-    response = response_of(subject.sent())
+def test_rejection_responds_to_the_last_request(status):
+    driver = LoginDriver()
+    driver.send(FINISH, NAMES, tsih=3)
+    driver.phase.refuse(ProtocolError("rejected by the test", status=status))
+    response = response_of(driver.sent())
     assert (response.status, response.flags, response.tsih) == (status, 0x04, 3)
     assert (response.isid, response.itt) == (ISID, 4)
 
 
 def test_there_is_no_response_without_a_request():
-    subject = Subject()
-    assert not subject.phase.begun
-    subject.phase.refuse(ProtocolError("refused by the test"))
-    assert subject.sent() == []
+    driver = LoginDriver()
+    assert not driver.phase.begun
+    driver.phase.refuse(ProtocolError("rejected by the test"))
+    assert driver.sent() == []
 
 
 def test_the_number_of_requests_is_limited():
-    subject = Subject()
-    subject.send(STAY, NAMES)
+    driver = LoginDriver()
+    driver.send(STAY, NAMES)
     for _ in range(LOGIN_REQUESTS_MAX - 1):
-        subject.send(STAY)
+        driver.send(STAY)
     with pytest.raises(ProtocolError, match="more than 64"):
-        subject.send(STAY)
+        driver.send(STAY)
 
 
-def test_a_request_after_the_last_one_is_refused():
-    subject = Subject()
-    subject.send(FINISH, NAMES)
+def test_request_after_the_final_one_is_rejected():
+    driver = LoginDriver()
+    driver.send(FINISH, NAMES)
     with pytest.raises(ProtocolError):
-        subject.send(FINISH)
+        driver.send(FINISH)

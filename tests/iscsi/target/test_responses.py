@@ -24,7 +24,7 @@ def command(flags, expected_length):
     return Command(7, 0x0001000000000000, bytes(16), flags, expected_length, 1)
 
 
-class Subject:
+class WriterDriver:
     """A writer, and its decoded output."""
 
     def __init__(self, segment=8192, burst=262144, stat_sn=FIRST_STAT_SN, **digests):
@@ -58,15 +58,15 @@ class TestDataIn:
     def test_data_in_is_split_at_segments_and_bursts(
         self, length, expected, segment, burst, collapse
     ):
-        subject, data = Subject(segment, burst), pattern(length)
+        driver, data = WriterDriver(segment, burst), pattern(length)
         status = GOOD if collapse else CHECK_CONDITION
-        answers = subject.respond(command(READ, expected), status, data=data)
+        sent_pdus = driver.respond(command(READ, expected), status, data=data)
         if not collapse:
-            assert isinstance(answers.pop()[0], ScsiResponse)
+            assert isinstance(sent_pdus.pop()[0], ScsiResponse)
         moved = min(length, expected)
-        assert b"".join(piece for _, piece in answers) == data[:moved]
+        assert b"".join(piece for _, piece in sent_pdus) == data[:moved]
         offset = in_burst = 0
-        for data_sn, (pdu, piece) in enumerate(answers):
+        for data_sn, (pdu, piece) in enumerate(sent_pdus):
             assert isinstance(pdu, DataIn)
             assert (pdu.data_sn, pdu.buffer_offset) == (data_sn, offset)
             assert 0 < len(piece) <= segment
@@ -79,42 +79,43 @@ class TestDataIn:
             if ends_burst:
                 in_burst = 0
 
-    def test_a_long_answer_has_the_same_bytes_as_if_made_at_once(self, monkeypatch):
-        """It keeps its place between other answers, and its numbers."""
+    def test_batched_response_has_the_same_bytes_as_an_unbatched_one(self, monkeypatch):
+        """It keeps its position among other responses, and its sequence numbers."""
         streams = []
-        for at_once in (4, 1 << 20):
-            monkeypatch.setattr(responses, "PDUS_PER_BATCH", at_once)
-            subject, data = Subject(512, 1024, header_digest=True, data_digest=True), pattern(7000)
-            writer = subject.writer
+        for batch_size in (4, 1 << 20):
+            monkeypatch.setattr(responses, "PDUS_PER_BATCH", batch_size)
+            driver = WriterDriver(512, 1024, header_digest=True, data_digest=True)
+            data = pattern(7000)
+            writer = driver.writer
             for length in (512, 7000, 512, 6000, 512):
                 writer.respond(command(READ, length), GOOD, data=data[:length])
             writer.respond(command(NO_DATA, 0), GOOD)
-            assert len(writer.outgoing) < 10 or at_once > 4
+            assert len(writer.outgoing) < 10 or batch_size > 4
             streams.append(take_all(writer))
             assert writer.unsent_length() == 0
             writer.respond(command(NO_DATA, 0), GOOD)
-            assert writer.outgoing, "the next answer goes out at once"
+            assert writer.outgoing, "the next response is sent immediately"
         assert streams[0] == streams[1]
 
     def test_a_short_read_needs_one_header_and_no_copy(self):
-        subject, data = Subject(), bytearray(4096)
-        subject.writer.respond(command(READ, 4096), GOOD, data)
-        header, sent = subject.writer.outgoing
+        driver, data = WriterDriver(), bytearray(4096)
+        driver.writer.respond(command(READ, 4096), GOOD, data)
+        header, sent = driver.writer.outgoing
         assert len(header) == 48
         assert sent is data
 
     @pytest.mark.parametrize("length", [0, 1, 2, 3, 4, 5])
-    def test_padding(self, length):
-        subject = Subject()
-        subject.writer.respond(command(READ, length), GOOD, pattern(length))
-        assert sum(map(len, subject.writer.outgoing)) % 4 == 0
-        answers = subject.sent()
-        assert b"".join(data for _, data in answers) == pattern(length)
+    def test_data_is_padded_to_four_bytes(self, length):
+        driver = WriterDriver()
+        driver.writer.respond(command(READ, length), GOOD, pattern(length))
+        assert sum(map(len, driver.writer.outgoing)) % 4 == 0
+        sent_pdus = driver.sent()
+        assert b"".join(data for _, data in sent_pdus) == pattern(length)
 
     @pytest.mark.parametrize("length", [10, 8192, 8193])
     def test_data_in_without_status_has_no_stat_sn(self, length):
-        subject = Subject()
-        *others, (last, _) = subject.respond(command(READ, length), data=pattern(length))
+        driver = WriterDriver()
+        *others, (last, _) = driver.respond(command(READ, length), data=pattern(length))
         for pdu, _ in others:
             assert (pdu.stat_sn, pdu.status, pdu.residual) == (0, 0, 0)
             assert not pdu.flags & (UNDERFLOW | OVERFLOW)
@@ -148,14 +149,16 @@ class TestResiduals:
 
     @CASES
     @pytest.mark.parametrize("status", [GOOD, CHECK_CONDITION])
-    def test_residual(self, flags, expected, result, residual_flag, residual, status):
-        *_, (last, _) = Subject().respond(command(flags, expected), status, **result)
+    def test_residual_reports_the_difference_from_the_expected_length(
+        self, flags, expected, result, residual_flag, residual, status
+    ):
+        *_, (last, _) = WriterDriver().respond(command(flags, expected), status, **result)
         assert last.flags & (OVERFLOW | UNDERFLOW) == residual_flag
         assert last.residual == residual
         assert last.status == status
 
-    def test_never_both_flags_nor_bidirectional_ones(self):
-        ((response, _),) = Subject().respond(command(WRITE, 5), data_out_length=9)
+    def test_overflow_sets_no_other_residual_flag(self):
+        ((response, _),) = WriterDriver().respond(command(WRITE, 5), data_out_length=9)
         assert response.flags == FINAL | OVERFLOW
         assert response.bidirectional_read_residual == 0
 
@@ -163,7 +166,7 @@ class TestResiduals:
 class TestResponse:
     @pytest.mark.parametrize("status", [0x02, 0x08, 0x18, 0x28, 0x40])
     def test_other_statuses_need_a_scsi_response(self, status):
-        ((response, data),) = Subject().respond(command(READ, 512), status)
+        ((response, data),) = WriterDriver().respond(command(READ, 512), status)
         assert isinstance(response, ScsiResponse)
         assert (response.status, response.response, data) == (status, 0, b"")
 
@@ -171,7 +174,7 @@ class TestResponse:
         write = command(WRITE, 512)
         write.transfer = Transfer(0, 0)
         write.transfer.next_r2t_sn = 3
-        ((response, _),) = Subject().respond(write)
+        ((response, _),) = WriterDriver().respond(write)
         assert response.exp_data_sn == 3
 
 
@@ -180,36 +183,36 @@ class TestNumbers:
     @pytest.mark.parametrize(
         "result", [{"data": bytes(512)}, {"data": bytes(100)}, {"status": CHECK_CONDITION}, {}]
     )
-    def test_an_answer_moves_max_cmd_sn_by_its_credit(self, credit, result):
-        subject, read = Subject(), command(READ, 512)
+    def test_response_advances_max_cmd_sn_by_its_credit(self, credit, result):
+        driver, read = WriterDriver(), command(READ, 512)
         read.credit = credit
-        before = subject.writer.window.max_cmd_sn
-        *_, (last, _) = subject.respond(read, **result)
+        before = driver.writer.window.max_cmd_sn
+        *_, (last, _) = driver.respond(read, **result)
         assert last.exp_cmd_sn == 2
-        assert last.max_cmd_sn == subject.writer.window.max_cmd_sn == before + credit
+        assert last.max_cmd_sn == driver.writer.window.max_cmd_sn == before + credit
 
     @pytest.mark.parametrize("length", [512, 8192 * 3])
     def test_stat_sn_wraps(self, length):
-        subject = Subject(stat_sn=WRAP - 1)
+        driver = WriterDriver(stat_sn=WRAP - 1)
         stat_sns = [
-            subject.respond(command(READ, length), data=bytes(length))[-1][0].stat_sn
+            driver.respond(command(READ, length), data=bytes(length))[-1][0].stat_sn
             for _ in range(2)
         ]
         assert stat_sns == [WRAP - 1, 0]
 
     def test_max_cmd_sn_wraps(self):
-        subject = Subject()
-        subject.writer.window = CommandWindow(WRAP - 1, 1)
-        ((data_in, _),) = subject.respond(command(READ, 4), data=bytes(4))
+        driver = WriterDriver()
+        driver.writer.window = CommandWindow(WRAP - 1, 1)
+        ((data_in, _),) = driver.respond(command(READ, 4), data=bytes(4))
         assert (data_in.exp_cmd_sn, data_in.max_cmd_sn) == (WRAP - 1, 0)
 
-    def test_queue_numbers_every_other_pdu(self):
-        subject = Subject()
-        subject.writer.queue(NopIn(itt=3, stat_sn=subject.writer.next_stat_sn()), b"ping!")
-        ((nop_in, data),) = subject.sent()
+    def test_queued_pdu_gets_the_current_sequence_numbers(self):
+        driver = WriterDriver()
+        driver.writer.queue(NopIn(itt=3, stat_sn=driver.writer.next_stat_sn()), b"ping!")
+        ((nop_in, data),) = driver.sent()
         assert (nop_in.stat_sn, nop_in.exp_cmd_sn, nop_in.max_cmd_sn) == (FIRST_STAT_SN, 2, 9)
         assert data == b"ping!"
-        assert subject.writer.stat_sn == FIRST_STAT_SN + 1
+        assert driver.writer.stat_sn == FIRST_STAT_SN + 1
 
 
 @pytest.mark.parametrize("header_digest", [False, True])
@@ -224,8 +227,8 @@ class TestNumbers:
         {},
     ],
 )
-def test_digests(header_digest, data_digest, result):
+def test_digests_are_valid_and_leave_the_content_unchanged(header_digest, data_digest, result):
     """`decode_stream` checks every digest."""
-    plain = Subject(512).respond(command(READ, 1999), **result)
-    subject = Subject(512, header_digest=header_digest, data_digest=data_digest)
-    assert subject.respond(command(READ, 1999), **result) == plain
+    plain = WriterDriver(512).respond(command(READ, 1999), **result)
+    driver = WriterDriver(512, header_digest=header_digest, data_digest=data_digest)
+    assert driver.respond(command(READ, 1999), **result) == plain

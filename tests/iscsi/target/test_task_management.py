@@ -42,8 +42,8 @@ def abort(peer, tag, ref_cmd_sn, itt=99):
     return peer.request(immediate(request))
 
 
-def result_of(answers):
-    ((result, _),) = answers
+def result_of(responses):
+    ((result, _),) = responses
     assert isinstance(result, TaskManagementResult)
     return result
 
@@ -76,9 +76,9 @@ class TestWindow:
         peer.send(read(2, 2))
         peer.send(read(3, 3))
         abort(peer, tag=2, ref_cmd_sn=2)
-        answers = peer.send(read(1, 1))
-        assert [pdu.itt for pdu, _ in answers] == [1, 3]
-        assert width(answers[-1][0]) == DEPTH
+        responses = peer.send(read(1, 1))
+        assert [pdu.itt for pdu, _ in responses] == [1, 3]
+        assert width(responses[-1][0]) == DEPTH
 
     def test_an_aborted_command_moves_max_cmd_sn(self):
         peer = logged_in(held=True)
@@ -103,15 +103,15 @@ class TestWindow:
 
 
 class TestAbortInTransfer:
-    def begun(self):
-        """Begin a write of four blocks. An R2T has asked for two."""
+    def start_write(self):
+        """Start a write of four blocks, of which an R2T has requested two."""
         peer = logged_in(("MaxBurstLength", "1024"), ("InitialR2T", "Yes"))
         ((r2t, _),) = peer.request(write_command(1, write_10(0, 4), 4 * BLOCK_LENGTH))
         assert isinstance(r2t, ReadyToTransfer)
         return peer, r2t
 
-    def test_no_answer_and_no_more_r2ts(self):
-        peer, r2t = self.begun()
+    def test_aborted_write_gets_no_response_and_no_more_r2ts(self):
+        peer, r2t = self.start_write()
         result = result_of(abort(peer, tag=1, ref_cmd_sn=1))
         assert result.response == TaskManagementResponse.FUNCTION_COMPLETE
         assert width(result) == DEPTH
@@ -119,8 +119,8 @@ class TestAbortInTransfer:
         assert not peer.closed
         assert not any(peer.target.disk.content)
 
-    def test_its_data_is_freed(self):
-        peer, r2t = self.begun()
+    def test_aborted_write_frees_its_data(self):
+        peer, r2t = self.start_write()
         peer.send(data_out(1, 0, ttt=r2t.ttt, final=False), b"x" * 512)
         abort(peer, tag=1, ref_cmd_sn=1)
         connection = peer.target.connection
@@ -128,15 +128,15 @@ class TestAbortInTransfer:
         assert connection._transfers._outstanding == 0
         assert not connection._transfers._waiting
 
-    def test_its_tag_may_be_used_again(self):
-        peer, _ = self.begun()
+    def test_tag_of_an_aborted_write_can_be_reused(self):
+        peer, _ = self.start_write()
         abort(peer, tag=1, ref_cmd_sn=1)
         ((data_in, _),) = peer.request(read_command(1, read_10(0, 1), BLOCK_LENGTH))
         assert isinstance(data_in, DataIn)
 
 
 class TestTags:
-    def test_a_tag_in_use_is_rejected_and_the_first_task_goes_on(self):
+    def test_tag_in_use_is_rejected_and_the_first_task_continues(self):
         peer = logged_in(held=True)
         peer.request(read(1, 1))
         ((reject, _),) = peer.send(read(1, 2))

@@ -1,4 +1,4 @@
-"""Text requests after the login: SendTargets, negotiation, long requests and long answers."""
+"""Text requests after the login: SendTargets, negotiation and continuation."""
 
 import pytest
 
@@ -27,7 +27,7 @@ OTHER = [("TargetName", OTHER_TARGET), ("TargetAddress", "192.0.2.1:3260,2")]
 ALL = [("SendTargets", "All")]
 
 
-class Subject:
+class TextDriver:
     def __init__(self, target=None, segment=8192):
         self.writer = ResponseWriter(100)
         self.writer.limit_lengths(segment, 262144)
@@ -49,12 +49,12 @@ class Subject:
         return answer
 
     def answers(self, pairs, **fields):
-        """Return the answer to a request, if both fit into one PDU."""
+        """Return the keys of the response, which must fit into one PDU."""
         response, data = self.send(pairs, **fields)
         assert response.flags == FINAL
         return decode_pairs(data)
 
-    def refused(self, pairs=b"", **fields):
+    def reject_reason(self, pairs=b"", **fields):
         with pytest.raises(ProtocolError) as caught:
             self.send(pairs, **fields)
         return caught.value.reason
@@ -64,7 +64,7 @@ class TestSendTargets:
     """Appendix C."""
 
     @pytest.mark.parametrize(
-        ("own", "wish", "answers"),
+        ("own", "requested", "answers"),
         [
             (None, "All", [*OWN, *OTHER]),
             (None, TARGET_NAME, OWN),
@@ -77,12 +77,12 @@ class TestSendTargets:
             (TARGET_NAME, OTHER_TARGET, [("SendTargets", REJECT)]),
         ],
     )
-    def test_answers(self, own, wish, answers):
-        assert Subject(own).answers([("SendTargets", wish)]) == answers
+    def test_response_lists_the_targets_that_the_session_may_see(self, own, requested, answers):
+        assert TextDriver(own).answers([("SendTargets", requested)]) == answers
 
-    def test_it_can_be_sent_only_once_per_request(self):
-        """Otherwise a small request could get an answer of any size (section 6.2)."""
-        assert Subject().refused(ALL * 200) == RejectReason.PROTOCOL_ERROR
+    def test_send_targets_is_allowed_once_per_request(self):
+        """Otherwise, a small request could cause a response of any size (section 6.2)."""
+        assert TextDriver().reject_reason(ALL * 200) == RejectReason.PROTOCOL_ERROR
 
 
 class TestNegotiation:
@@ -98,13 +98,13 @@ class TestNegotiation:
             (("MaxRecvDataSegmentLength", "4096"), []),
         ],
     )
-    def test_keys_that_can_change(self, pair, answers):
-        assert Subject().answers([pair]) == answers
+    def test_only_full_feature_phase_keys_can_change(self, pair, answers):
+        assert TextDriver().answers([pair]) == answers
 
     def test_a_new_segment_length_takes_effect(self):
-        subject = Subject()
-        subject.answers([("MaxRecvDataSegmentLength", "512")])
-        assert subject.writer.max_segment_length == 512
+        driver = TextDriver()
+        driver.answers([("MaxRecvDataSegmentLength", "512")])
+        assert driver.writer.max_segment_length == 512
 
     @pytest.mark.parametrize(
         "pairs",
@@ -116,33 +116,33 @@ class TestNegotiation:
         ],
     )
     def test_invalid_requests_are_rejected(self, pairs):
-        assert Subject().refused(pairs) == RejectReason.PROTOCOL_ERROR
+        assert TextDriver().reject_reason(pairs) == RejectReason.PROTOCOL_ERROR
 
     def test_a_failed_negotiation_changes_nothing(self):
         """Section 7.11."""
-        subject = Subject()
-        subject.refused([("MaxRecvDataSegmentLength", "512"), ("InitiatorAlias", REJECT)])
-        subject.answers([])
-        assert subject.parameters.max_send_data_segment_length == 8192
-        assert subject.writer.max_segment_length == 8192
+        driver = TextDriver()
+        driver.reject_reason([("MaxRecvDataSegmentLength", "512"), ("InitiatorAlias", REJECT)])
+        driver.answers([])
+        assert driver.parameters.max_send_data_segment_length == 8192
+        assert driver.writer.max_segment_length == 8192
 
     def test_results_take_effect_at_the_end_of_the_exchange(self):
-        subject = Subject(segment=100)
-        response, _ = subject.send([("MaxRecvDataSegmentLength", "512"), *ALL], 0)
+        driver = TextDriver(segment=100)
+        response, _ = driver.send([("MaxRecvDataSegmentLength", "512"), *ALL], 0)
         while response.flags & CONTINUE:
-            assert subject.writer.max_segment_length == 100
-            response, _ = subject.send(b"", 0, response.ttt)
-        assert subject.writer.max_segment_length == 100
-        subject.send(b"", FINAL, response.ttt)
-        assert subject.writer.max_segment_length == 512
+            assert driver.writer.max_segment_length == 100
+            response, _ = driver.send(b"", 0, response.ttt)
+        assert driver.writer.max_segment_length == 100
+        driver.send(b"", FINAL, response.ttt)
+        assert driver.writer.max_segment_length == 512
 
     @pytest.mark.parametrize("itt", [5, 9])
     def test_an_exchange_that_is_replaced_changes_nothing(self, itt):
         """Section 7.12."""
-        subject = Subject()
-        subject.send([("MaxRecvDataSegmentLength", "512")], 0)
-        assert subject.answers([], itt=itt) == []
-        assert subject.writer.max_segment_length == 8192
+        driver = TextDriver()
+        driver.send([("MaxRecvDataSegmentLength", "512")], 0)
+        assert driver.answers([], itt=itt) == []
+        assert driver.writer.max_segment_length == 8192
 
     @pytest.mark.parametrize(
         ("text", "flags"),
@@ -150,68 +150,71 @@ class TestNegotiation:
         ids=["no key", "a key twice", "F and C"],
     )
     def test_a_request_that_is_rejected_ends_its_exchange(self, text, flags):
-        subject = Subject()
-        response, _ = subject.send([("MaxRecvDataSegmentLength", "512")], 0)
-        subject.refused(text, flags=flags, ttt=response.ttt)
-        assert subject.refused(b"", ttt=response.ttt) == RejectReason.INVALID_PDU_FIELD
-        assert subject.answers([]) == []
-        assert subject.writer.max_segment_length == 8192
+        driver = TextDriver()
+        response, _ = driver.send([("MaxRecvDataSegmentLength", "512")], 0)
+        driver.reject_reason(text, flags=flags, ttt=response.ttt)
+        assert driver.reject_reason(b"", ttt=response.ttt) == RejectReason.INVALID_PDU_FIELD
+        assert driver.answers([]) == []
+        assert driver.writer.max_segment_length == 8192
 
     def test_a_rejected_exchange_leaves_no_state(self):
-        subject = Subject()
-        subject.refused(b"junk\0")
-        assert subject.answers(ALL) == [*OWN, *OTHER]
+        driver = TextDriver()
+        driver.reject_reason(b"junk\0")
+        assert driver.answers(ALL) == [*OWN, *OTHER]
 
 
 class TestLongRequest:
     def test_the_f_bit_and_the_c_bit_exclude_each_other(self):
-        assert Subject().refused(ALL, flags=FINAL | CONTINUE) == RejectReason.INVALID_PDU_FIELD
+        assert (
+            TextDriver().reject_reason(ALL, flags=FINAL | CONTINUE)
+            == RejectReason.INVALID_PDU_FIELD
+        )
 
     @pytest.mark.parametrize("change", [{"ttt": 99}, {"itt": 6}])
     def test_a_continuation_needs_the_right_tags(self, change):
-        subject = Subject()
-        response, _ = subject.send(b"Send", CONTINUE)
+        driver = TextDriver()
+        response, _ = driver.send(b"Send", CONTINUE)
         fields = {"ttt": response.ttt, **change}
-        assert subject.refused(b"Targets=All\0", **fields) == RejectReason.INVALID_PDU_FIELD
+        assert driver.reject_reason(b"Targets=All\0", **fields) == RejectReason.INVALID_PDU_FIELD
 
-    def test_a_continuation_after_the_end(self):
-        subject = Subject()
-        response, _ = subject.send(ALL, 0)
-        subject.send(b"", FINAL, response.ttt)
-        assert subject.refused(b"", ttt=response.ttt) == RejectReason.INVALID_PDU_FIELD
+    def test_continuation_of_a_finished_exchange_is_rejected(self):
+        driver = TextDriver()
+        response, _ = driver.send(ALL, 0)
+        driver.send(b"", FINAL, response.ttt)
+        assert driver.reject_reason(b"", ttt=response.ttt) == RejectReason.INVALID_PDU_FIELD
 
     def test_a_request_has_a_maximum_length(self):
-        subject = Subject()
-        response, _ = subject.send(b"a" * 8192, CONTINUE)
+        driver = TextDriver()
+        response, _ = driver.send(b"a" * 8192, CONTINUE)
         for _ in range(TEXT_TOTAL_LENGTH // 8192 - 1):
-            subject.send(b"a" * 8192, CONTINUE, response.ttt)
-        refused = subject.refused(b"a", flags=CONTINUE, ttt=response.ttt)
-        assert refused == RejectReason.PROTOCOL_ERROR
+            driver.send(b"a" * 8192, CONTINUE, response.ttt)
+        reject_reason = driver.reject_reason(b"a", flags=CONTINUE, ttt=response.ttt)
+        assert reject_reason == RejectReason.PROTOCOL_ERROR
 
 
-class TestLongAnswer:
+class TestLongResponse:
     @pytest.mark.parametrize("segment", [1, 7, 50, 100])
-    def test_it_takes_several_responses(self, segment):
-        subject = Subject(segment=segment)
-        response, data = subject.send(ALL)
+    def test_long_response_spans_several_pdus(self, segment):
+        driver = TextDriver(segment=segment)
+        response, data = driver.send(ALL)
         text = data
         stat_sns = [response.stat_sn]
         while response.flags & CONTINUE:
             assert not response.flags & FINAL
             assert len(data) == segment
-            response, data = subject.send(b"", FINAL, response.ttt)
+            response, data = driver.send(b"", FINAL, response.ttt)
             stat_sns.append(response.stat_sn)
             text += data
         assert decode_pairs(text) == [*OWN, *OTHER]
         assert stat_sns == [*range(100, 100 + len(stat_sns))]
 
-    def test_a_new_request_forgets_the_rest(self):
-        subject = Subject(segment=50)
-        subject.send(ALL)
-        assert subject.send([], itt=9)[1] == b""
+    def test_new_request_discards_the_rest_of_the_response(self):
+        driver = TextDriver(segment=50)
+        driver.send(ALL)
+        assert driver.send([], itt=9)[1] == b""
 
-    def test_keys_during_a_long_answer_are_refused(self):
+    def test_keys_during_a_long_response_are_rejected(self):
         """The next request must be empty, as in a login (section 6.2)."""
-        subject = Subject(segment=50)
-        response, _ = subject.send(ALL)
-        assert subject.refused([("InitiatorAlias", "x")], ttt=response.ttt)
+        driver = TextDriver(segment=50)
+        response, _ = driver.send(ALL)
+        assert driver.reject_reason([("InitiatorAlias", "x")], ttt=response.ttt)

@@ -1,4 +1,4 @@
-"""The disks of Debian's machines, which a play sets up as its page says.
+"""The disks of Debian guests, which a scenario sets up as the manual describes.
 
 Debian is downloaded once, and again when it has newer packages.
 """
@@ -20,29 +20,29 @@ _PACKAGES = (
 _UNREAD = ("doc", "locale", "man")
 
 
-def make_disks(folder, play, packages, *words, **secrets):
-    """Make the kernel and the root file system of the machines in a folder.
+def make_disks(folder, scenario, packages, *words, **secrets):
+    """Create the kernel and the root file system of the guests in a directory.
 
-    `play`: the folder with the script that sets Debian up. It gets the `words` and the `secrets`.
+    `scenario` is the directory with the setup script, which gets `words` and `secrets`.
     """
-    debian = _debian(play.name, sorted({*_PACKAGES, *packages}))
-    # Root may mount and change owners. So may others, in a name space of their own.
-    alone = ["unshare", "--mount"]
+    debian = _debian(scenario.name, sorted({*_PACKAGES, *packages}))
+    # Root may mount and change owners. Other users may do so in a user namespace.
+    unshare = ["unshare", "--mount"]
     if os.geteuid() != 0:
-        alone += ["--map-root-user", "--map-auto"]
-    command = [*alone, "bash", BOOT / "prepare", debian, folder, play / "setup", *words]
+        unshare += ["--map-root-user", "--map-auto"]
+    command = [*unshare, "bash", BOOT / "prepare", debian, folder, scenario / "setup", *words]
     subprocess.run(command, env=os.environ | secrets, check=True)
 
 
-def _debian(play, packages):
+def _debian(scenario, packages):
     known = run_tool(["apt-cache", "policy", *packages]).stdout
     candidates = " ".join(re.findall(r"Candidate: .*", known))
     version = hashlib.sha256(f"{packages}{_UNREAD}{candidates}".encode()).hexdigest()[:16]
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyiscsi-target"
-    archive = cache / f"{play}-{version}.tar"
+    archive = cache / f"{scenario}-{version}.tar"
     if not archive.exists():
         cache.mkdir(parents=True, exist_ok=True)
-        for old in cache.glob(f"{play}-*.tar"):
+        for old in cache.glob(f"{scenario}-*.tar"):
             old.unlink()
         building = archive.with_suffix(".new.tar")
         subprocess.run(

@@ -35,7 +35,8 @@ def switch(folder, port, *network, cards=1):
     control = ["-qmp", f"unix:{folder / 'switch'},server=on,wait=off"]
     machine = [tool(QEMU), "-machine", "none", "-nodefaults", "-display", "none"]
     with child([*machine, *control, *networks], merge=True) as process:
-        process.wait_for_line("hub 0 with no nics")  # a warning, after all networks are there
+        # A warning that follows the setup of all networks.
+        process.wait_for_line("hub 0 with no nics")
         yield _forwarded_port(folder / "switch")
 
 
@@ -57,9 +58,9 @@ def _forwarded_port(control):
 
 @contextlib.contextmanager
 def node(disks, folder, name, accelerator, *more, cards=1):
-    """Run a node during the block. What it writes to its first disk is forgotten.
+    """Run a node during the block, discarding writes to its first disk.
 
-    `more`: options of QEMU.
+    `more` has additional QEMU options.
     """
     commands_path, number = folder / f"{name}.commands", name.removeprefix("node")
     machine = [

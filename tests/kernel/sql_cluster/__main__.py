@@ -1,6 +1,6 @@
-"""`make demo-cluster`: a node of a PostgreSQL cluster loses its power, and no commit is lost.
+"""`make demo-cluster`: a node of a PostgreSQL cluster loses power, and no commit is lost.
 
-The cluster is that of examples/sql-cluster, in two machines in QEMU. Fails if a commit is missing.
+The cluster from examples/sql-cluster runs in two QEMU guests. Fails if a commit is missing.
 """
 
 import contextlib
@@ -25,17 +25,17 @@ from tests.support.servers.server import ROOT, portals_of, serve_command
 from tests.support.system.process import child
 
 EXAMPLE = ROOT / "examples" / "sql-cluster"
-CHAP_SECRET = "0123456789abcdef"  # of a target that only the play reaches
+CHAP_SECRET = "0123456789abcdef"  # of a target that only the demo can reach
 
 PACKAGES = (
     *("corosync", "crmsh", "fence-agents", "open-iscsi", "pacemaker", "postgresql", "psmisc"),
     *("sbd", "sg3-utils"),
 )
-COMMITS = 25  # before the power is pulled, and again after it
+COMMITS = 25  # before the power-off, and again after it
 START_TIMEOUT_S = 1200  # emulated, on a busy machine
 QUORUM = "/dev/disk/by-path/ip-192.0.2.10:3260-iscsi-iqn.2026-11.lab.example:sql-lun-0"
 
-# Leads from the address of the target in the example to this host
+# Forwards the example's target address to the server
 _CABLE = """#!/bin/sh
 read -r portal < "$0.portal" && exec socat -b 65536 - "TCP:$portal" 2>/dev/null
 """
@@ -93,12 +93,12 @@ def wait_for(client, commits):
         time.sleep(0.5)
 
 
-def play(folder, picture):
-    """Return whether all commits are there."""
+def run_demo(folder, picture):
+    """Run the demo, and return whether all commits survived."""
     disks, served = folder / "nodes", folder / "target"
     disks.mkdir()
     served.mkdir()
-    picture.say("Debian is set up as examples/sql-cluster says")
+    picture.say("Debian is set up as described in examples/sql-cluster")
     secrets = {"CHAP_SECRET": CHAP_SECRET, "SQL_PASSWORD": SQL_PASSWORD}
     make_disks(disks, Path(__file__).parent, PACKAGES, EXAMPLE, **secrets)
     (served / "disks").mkdir()
@@ -133,7 +133,7 @@ def play(folder, picture):
         guests[primary].console.kill()
         picture.power[primary] = False
         known = client.acknowledged
-        picture.say(f"The power of {primary} is pulled after {known} commits")
+        picture.say(f"{primary} is powered off after {known} commits")
         wait_for(client, known + COMMITS)
         picture.say(
             f"The other node has the database; the client waited {client.longest_gap_s:.0f} s"
@@ -155,5 +155,5 @@ if __name__ == "__main__":
         tempfile.TemporaryDirectory(prefix="sql-cluster-") as temporary,
         Picture(Console(), NODES) as shown,
     ):
-        sys.exit(0 if play(Path(temporary), shown) else 1)
+        sys.exit(0 if run_demo(Path(temporary), shown) else 1)
     sys.exit(130)  # interrupted

@@ -1,4 +1,4 @@
-"""A client of the database, which commits one number after the other, and repeats what failed."""
+"""A database client that commits consecutive numbers, and retries after failures."""
 
 import os
 import subprocess
@@ -22,13 +22,13 @@ class Client:
     _ended: threading.Event = field(default_factory=threading.Event)
 
     def run(self):
-        """Commit until somebody calls `stop`."""
+        """Commit until `stop` is called."""
         while not self._ended.is_set() and self._ask(_TABLE) is None:
             self._ended.wait(1)
         self._last = time.monotonic()
         while not self._ended.is_set():
             number = self.acknowledged + 1
-            # A commit whose answer was lost may be there already.
+            # A commit whose response was lost may already be in the table.
             if self._ask(f"INSERT INTO commits VALUES ({number}) ON CONFLICT DO NOTHING") is None:
                 self._ended.wait(1)
                 continue
@@ -51,7 +51,7 @@ class Client:
         return set(range(1, self.acknowledged + 1)) - set(map(int, found.split()))
 
     def _ask(self, statement):
-        """Return the answer of the database, or None if there is none."""
+        """Return the database's output, or None if the statement fails or times out."""
         where = ["-h", "127.0.0.1", "-p", str(self.port), "-U", "postgres"]
         command = [tool("psql"), "-qAtX", "-v", "ON_ERROR_STOP=1", *where, "-c", statement]
         try:

@@ -1,6 +1,6 @@
-"""The play in a terminal: what has happened, and below it the nodes, the disk and the client.
+"""The demo in a terminal: the events, and below them the nodes, the disk and the client.
 
-Without a terminal, only what has happened is printed.
+Without a terminal, only the events are printed.
 """
 
 import time
@@ -15,7 +15,7 @@ _HOLDS = "holds the reservation"
 
 
 class Picture:
-    """`power` says which nodes have power, `holder` returns the node that has the data disk."""
+    """`power` maps each node to its power state. `holder` returns the data disk's owner."""
 
     def __init__(self, console, nodes):
         self.power = dict.fromkeys(nodes, False)
@@ -35,7 +35,7 @@ class Picture:
             self._live.stop()
 
     def say(self, event):
-        """Print what has happened, with the time since the beginning."""
+        """Print an event with the elapsed time."""
         self._console.print(
             f"{self._time()}  {event}", highlight=False, markup=False, soft_wrap=True
         )

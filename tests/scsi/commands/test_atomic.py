@@ -1,4 +1,4 @@
-"""COMPARE AND WRITE and ORWRITE, alone and against what overlaps them."""
+"""COMPARE AND WRITE and ORWRITE, including their atomicity against overlapping commands."""
 
 import struct
 
@@ -58,7 +58,7 @@ BUILD = {"compare": compare_and_write, "or": orwrite}
 # COMPARE AND WRITE
 
 
-def test_compare_and_write():
+def test_compare_and_write_writes_when_the_data_matches():
     lu = make_disk()
     old, new = b"\1" * 2 * BLOCK, b"\2" * 2 * BLOCK
     store_of(lu).content[3 * BLOCK : 5 * BLOCK] = old
@@ -70,7 +70,7 @@ def test_compare_and_write():
 
 
 @pytest.mark.parametrize("offset", [0, 511, 512, 1023])
-def test_miscompare_tells_the_first_byte_that_differs(offset):
+def test_miscompare_reports_the_offset_of_the_first_difference(offset):
     lu = make_disk()
     before = bytes(store_of(lu).content)
     expected = bytearray(2 * BLOCK)
@@ -93,7 +93,7 @@ def test_compare_and_write_needs_exactly_both_halves(blocks):
     assert result.status == Status.GOOD
 
 
-def test_maximum_compare_and_write_length(monkeypatch):
+def test_compare_and_write_above_the_maximum_length_is_rejected(monkeypatch):
     monkeypatch.setattr(limits, "MAXIMUM_COMPARE_AND_WRITE_LENGTH", 2)
     lu = make_disk()
     result = run(lu, NEXUS, compare_and_write(0, 3), [bytes(6 * BLOCK)])
@@ -101,13 +101,13 @@ def test_maximum_compare_and_write_length(monkeypatch):
     assert run(lu, NEXUS, compare_and_write(0, 2), [bytes(4 * BLOCK)]).status == Status.GOOD
 
 
-def test_compare_and_write_of_nothing():
+def test_compare_and_write_of_zero_blocks_succeeds():
     result = run(make_disk(), NEXUS, compare_and_write(0, 0))
     assert result.status == Status.GOOD
     assert result.data_out_length == 0
 
 
-def test_compare_and_write_failures_tell_which_half_failed():
+def test_compare_and_write_reports_whether_the_read_or_the_write_failed():
     lu, store = make_disk_and_store()
     store.failing = {"read"}
     assert sense_of(run(lu, NEXUS, compare_and_write(0, 1), [bytes(2 * BLOCK)])) == READ_ERROR
@@ -119,7 +119,7 @@ def test_compare_and_write_failures_tell_which_half_failed():
 # ORWRITE
 
 
-def test_orwrite():
+def test_orwrite_combines_the_data_with_the_existing_blocks():
     lu = make_disk()
     store_of(lu).content[: 2 * BLOCK] = b"\xa5" * BLOCK + b"\x01" * BLOCK
     result = run(lu, NEXUS, orwrite(0, 2), [b"\x5a" * BLOCK, b"\x03" * BLOCK])
@@ -128,15 +128,15 @@ def test_orwrite():
     assert store_of(lu).content[: 3 * BLOCK] == b"\xff" * BLOCK + b"\x03" * BLOCK + bytes(BLOCK)
 
 
-def test_orwrite_refuses_data_that_ends_inside_a_block():
+def test_orwrite_rejects_a_partial_block():
     lu = make_disk()
     result = run(lu, NEXUS, orwrite(0, 2), [b"\1" * (BLOCK + 1)])
     assert sense_of(result) == WRONG_LENGTH
     assert not any(store_of(lu).content)
 
 
-def test_no_disk_promises_atomic_writes():
-    """After a loss of power, a file may have half of a write. Linux would trust the promise."""
+def test_write_atomic_is_not_supported():
+    """A power failure can tear a write to a file, and Linux would rely on the guarantee."""
     for physical, thin in ((512, True), (4096, False)):
         lu = make_disk(DiskSettings(physical_block_size=physical, thin=thin))
         result = run(lu, NEXUS, "9c 00 0000000000000000 0000 0001", [b"\7" * BLOCK])
@@ -148,11 +148,11 @@ def test_no_disk_promises_atomic_writes():
         assert limits_of_disk[4 + 40 : 4 + 60] == bytes(20)
 
 
-# What both share
+# Both commands
 
 
 @pytest.mark.parametrize("name", BUILD)
-def test_range_and_flags(name):
+def test_out_of_range_lba_and_wrprotect_are_rejected(name):
     lu = make_disk()
     build = BUILD[name]
     for lba, blocks in ((BLOCKS, 1), (BLOCKS - 1, 2), (BLOCKS + 1, 0), ((1 << 64) - 1, 1)):
@@ -188,7 +188,7 @@ async def test_compare_and_write_waits_for_an_overlapping_write_in_flight():
     assert store.content[: 5 * BLOCK] == b"\1" * 3 * BLOCK + b"\2" * BLOCK + bytes(BLOCK)
 
 
-async def test_two_that_want_the_same_lock_do_not_both_get_it():
+async def test_only_one_of_two_competing_compare_and_writes_succeeds():
     lu, store = make_slow_disk()
     lock = [
         start(execute(lu, task_for(nexus, compare_and_write(7, 1), [bytes(BLOCK) + mark * BLOCK])))
@@ -204,16 +204,16 @@ async def test_two_that_want_the_same_lock_do_not_both_get_it():
 
 @pytest.mark.parametrize("cdb", [read_16(2, 1), write_16(0, 3)], ids=["read", "write"])
 @pytest.mark.parametrize("name", BUILD)
-async def test_later_overlapping_commands_wait_for_it(name, cdb):
+async def test_overlapping_commands_wait_for_an_exclusive_command(name, cdb):
     lu, store = make_slow_disk()
     data = [bytes(2 * BLOCK), b"\3" * 2 * BLOCK] if name == "compare" else [b"\3" * 2 * BLOCK]
     exclusive = start(execute(lu, task_for(NEXUS, BUILD[name](1, 2), data)))
     await settle()
-    begun = list(store.log)
+    started = list(store.log)
     later = start(execute(lu, task_for(OTHER, cdb, [b"\4" * 3 * BLOCK])))
     elsewhere = start(execute(lu, task_for(OTHER, read_16(3, 1))))
     await settle()
-    assert store.log == [*begun, ("read", 3 * BLOCK, BLOCK)]
+    assert store.log == [*started, ("read", 3 * BLOCK, BLOCK)]
     store.gate.set()
     assert (await exclusive).status == Status.GOOD
     result = await later
@@ -225,7 +225,7 @@ async def test_later_overlapping_commands_wait_for_it(name, cdb):
         assert store.content[: 4 * BLOCK] == b"\4" * 3 * BLOCK + bytes(BLOCK)
 
 
-async def test_even_a_command_that_could_finish_at_once_waits_for_it():
+async def test_cached_read_waits_for_an_overlapping_exclusive_command():
     lu, store = make_slow_disk()
     store.slow = {"write"}
     exclusive = start(execute(lu, task_for(NEXUS, orwrite(0, 2), [b"\3" * 2 * BLOCK])))
@@ -239,7 +239,7 @@ async def test_even_a_command_that_could_finish_at_once_waits_for_it():
     assert bytes((await overlapping).data or b"") == b"\3" * BLOCK
 
 
-async def test_ordinary_commands_run_side_by_side():
+async def test_overlapping_ordinary_writes_run_concurrently():
     lu, store = make_slow_disk()
     pending = [
         start(execute(lu, task_for(nexus, write_16(0, 2), [bytes(2 * BLOCK)])))
@@ -251,7 +251,7 @@ async def test_ordinary_commands_run_side_by_side():
     assert [(await result).status for result in pending] == [Status.GOOD, Status.GOOD]
 
 
-async def test_an_exclusive_command_aborted_while_it_waits_does_nothing():
+async def test_exclusive_command_aborted_while_waiting_never_writes():
     lu, store = make_slow_disk()
     writing = start(execute(lu, task_for(NEXUS, write_16(0, 1), [b"\1" * BLOCK])))
     await settle()

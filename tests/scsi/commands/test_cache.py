@@ -22,7 +22,7 @@ SYNCHRONIZE = {10: "35", 16: "91"}
 
 @pytest.mark.parametrize("flags", ["00", "02"], ids=["", "immediate"])
 @pytest.mark.parametrize("size", [10, 16])
-def test_prefetch_passes_the_range_on(size, flags):
+def test_prefetch_forwards_the_range_to_the_store(size, flags):
     lu, store = make_disk_and_store()
     nexus = make_nexus()
     result = run(lu, nexus, PREFETCH[size] + flags + extent(size, 8, 4))
@@ -43,7 +43,7 @@ def test_synchronize_cache_flushes(size, flags):
 
 @pytest.mark.parametrize("size", [10, 16])
 @pytest.mark.parametrize("opcodes", [PREFETCH, SYNCHRONIZE], ids=["prefetch", "synchronize"])
-def test_beyond_the_end(opcodes, size):
+def test_range_beyond_the_capacity_is_rejected(opcodes, size):
     lu, store = make_disk_and_store()
     for lba, blocks in ((BLOCKS, 1), (BLOCKS - 1, 2), (BLOCKS + 1, 0)):
         result = run(lu, make_nexus(), opcodes[size] + "00" + extent(size, lba, blocks))

@@ -23,7 +23,7 @@ def read_capacity_16(allocation_length):
         ((1 << 41) + 512, 512, "ffffffff 00000200"),
     ],
 )
-def test_ten(size_bytes, block_size, expected):
+def test_read_capacity_10_returns_the_last_lba_and_block_size(size_bytes, block_size, expected):
     lu = make_disk(DiskSettings(block_size=block_size), size_bytes=size_bytes)
     assert data_of(run(lu, make_nexus(), READ_CAPACITY_10)) == bytes.fromhex(expected)
 
@@ -37,7 +37,7 @@ def test_ten(size_bytes, block_size, expected):
         (DiskSettings(block_size=4096, physical_block_size=4096), "00 00 c0 00"),
     ],
 )
-def test_sixteen(settings, tail):
+def test_read_capacity_16_returns_geometry_and_provisioning(settings, tail):
     lu = make_disk(settings, size_bytes=1 << 42)
     last_lba = (1 << 42) // settings.block_size - 1
     expected = last_lba.to_bytes(8, "big") + settings.block_size.to_bytes(4, "big")
@@ -47,6 +47,6 @@ def test_sixteen(settings, tail):
         assert data_of(run(lu, make_nexus(), read_capacity_16(length))) == expected[:length]
 
 
-def test_obsolete_lba_of_ten_is_refused():
+def test_read_capacity_10_rejects_the_obsolete_lba_field():
     result = run(make_disk(), make_nexus(), "25 00 00000001")
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)

@@ -1,4 +1,4 @@
-"""Copies between disks: each piece follows the rules of a read and of a write."""
+"""Copies between disks: each chunk follows the rules for a read and for a write."""
 
 import asyncio
 
@@ -34,31 +34,31 @@ from tests.support.storage.logical_unit import (
 )
 
 PIECE, PIECES = 16, 4
-BLOCKS = PIECE * PIECES  # of one copy
+BLOCKS = PIECE * PIECES  # per copy
 DATA = b"".join(bytes([number]) * 512 for number in range(1, BLOCKS + 1))
 HOST, OTHER = make_nexus(), make_nexus("iqn.2026-11.lab.example:node2")
 FAILED = SenseKey.COPY_ABORTED, Asc.THIRD_PARTY_DEVICE_FAILURE
 PREEMPT, KEYS = "5F 04 05 0000 00000018", [(2).to_bytes(8) + (1).to_bytes(8) + bytes(8)]
 
-made: list[LogicalUnit] = []
+created_disks: list[LogicalUnit] = []
 
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch):
-    """Also looks whether anything is left on the disks of the test."""
+    """Use small chunks, and check afterwards that no task, queue slot or lock has leaked."""
     monkeypatch.setattr(copying, "PIECE_BYTES", PIECE * 512)
-    made.clear()
+    created_disks.clear()
     yield
-    for lu in made:
+    for lu in created_disks:
         tasks = lu.tasks
         left = tasks.unfinished, tasks.slow_path, tasks.slots.taken, tasks.copied_pieces.taken
         assert not any((*left, lu.ranges.exclusive_count))
 
 
 def make_disks(source=NOTHING, destination=NOTHING, settings=None):
-    """A disk with DATA and an empty one. Both hosts see both."""
+    """Return a disk that contains DATA and an empty disk, both mapped to both hosts."""
     disks = [make_named_disk(1, None, source), make_named_disk(2, settings, destination)]
-    made.extend(disks)
+    created_disks.extend(disks)
     store_of(disks[0]).content[: len(DATA)] = DATA
     for nexus in (HOST, OTHER):
         nexus.luns = dict(enumerate(disks))
@@ -75,8 +75,8 @@ async def finish(lu, task):
     return outcome if isinstance(outcome, Result) else await asyncio.wait_for(outcome, 10)
 
 
-def slow(lu, operation):
-    """Let the reads or writes of a disk wait for the event."""
+def stall(lu, operation):
+    """Stall the disk's reads or writes until the returned event is set."""
     store_of(lu).slow = {operation}
     store_of(lu).gate.clear()
     return store_of(lu).gate
@@ -89,29 +89,31 @@ def content(lu, first=0):
 REGISTERED = {HOST.key: 1, OTHER.key: 2}
 EXCLUSIVE = State(REGISTERED, Reservation(ReservationType.EXCLUSIVE_ACCESS, OTHER.key))
 WRITE_EXCLUSIVE = State(REGISTERED, Reservation(ReservationType.WRITE_EXCLUSIVE, OTHER.key))
-MINE = State(REGISTERED, Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, HOST.key))
+HELD_BY_HOST = State(
+    REGISTERED, Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, HOST.key)
+)
 
 
 @pytest.mark.parametrize("addressed", [0, 1])
 @pytest.mark.parametrize("reservations", [(EXCLUSIVE, NOTHING), (NOTHING, WRITE_EXCLUSIVE)])
-async def test_a_reservation_on_either_disk(addressed, reservations):
+async def test_reservation_on_either_disk_fails_the_copy(addressed, reservations):
     disks = make_disks(*reservations)
     result = await finish(disks[addressed], copy(disks))
     if reservations[addressed] is NOTHING:
         assert sense_of(result) == FAILED
-        assert result.sense[8:12] == bytes(4)  # the number of the segment
+        assert result.sense[8:12] == bytes(4)  # segment number
     else:
         assert result.status == Status.RESERVATION_CONFLICT
     assert not any(content(disks[1]))
 
 
-async def test_who_may_not_write_the_source_may_copy_from_it():
+async def test_write_exclusive_reservation_on_the_source_allows_the_copy():
     disks = make_disks(WRITE_EXCLUSIVE)
     assert (await finish(disks[1], copy(disks))).status == Status.GOOD
     assert content(disks[1]) == DATA
 
 
-async def test_a_write_protected_destination():
+async def test_copy_to_a_write_protected_disk_fails():
     disks = make_disks(settings=DiskSettings(read_only=True))
     assert sense_of(await finish(disks[0], copy(disks))) == FAILED
     expected = SenseKey.DATA_PROTECT, Asc.WRITE_PROTECTED
@@ -119,9 +121,9 @@ async def test_a_write_protected_destination():
 
 
 @pytest.mark.parametrize("addressed", [0, 1])
-async def test_a_preempt_answers_after_the_last_write(addressed):
-    disks = make_disks(destination=MINE)
-    gate = slow(disks[1], "write")
+async def test_preempt_completes_after_the_last_write_of_the_copy(addressed):
+    disks = make_disks(destination=HELD_BY_HOST)
+    gate = stall(disks[1], "write")
     copying = start(execute(disks[addressed], copy(disks)))
     await settle()
     disks[1].attentions.pending.clear()
@@ -136,11 +138,11 @@ async def test_a_preempt_answers_after_the_last_write(addressed):
 
 
 @pytest.mark.parametrize("operation", ["read", "write"])
-async def test_a_reload_that_holds_both_disks(operation):
-    """It waits for one piece, and the copy goes on afterwards."""
+async def test_quiescing_both_disks_pauses_the_copy(operation):
+    """Quiescing waits for the current chunk, and the copy resumes afterwards."""
     disks = make_disks()
     slowed = disks[operation == "write"]
-    gate = slow(slowed, operation)
+    gate = stall(slowed, operation)
     copying = start(execute(disks[1], copy(disks)))
     await settle()
     asyncio.get_running_loop().call_soon(gate.set)
@@ -154,9 +156,9 @@ async def test_a_reload_that_holds_both_disks(operation):
 
 
 @pytest.mark.parametrize("operation", ["read", "extents"])
-async def test_a_disk_that_hangs_does_not_hold_up_the_other(operation):
+async def test_stalled_source_does_not_block_quiescing_the_destination(operation):
     disks = make_disks()
-    gate = slow(disks[0], operation)
+    gate = stall(disks[0], operation)
     copying = start(execute(disks[1], copy(disks)))
     await settle()
     async with disks[1].tasks.quiesce():
@@ -166,10 +168,10 @@ async def test_a_disk_that_hangs_does_not_hold_up_the_other(operation):
 
 
 @pytest.mark.parametrize("replaced", [0, 1])
-async def test_a_snapshot_that_is_restored_ends_the_copy(replaced):
+async def test_restoring_a_snapshot_fails_the_copy(replaced):
     """Neither disk may become a mixture of the old and the new content."""
     disks = make_disks()
-    gate = slow(disks[1 - replaced], "write" if replaced == 0 else "read")
+    gate = stall(disks[1 - replaced], "write" if replaced == 0 else "read")
     copying = start(execute(disks[1], copy(disks)))
     await settle()
     async with disks[replaced].tasks.quiesce():
@@ -181,27 +183,27 @@ async def test_a_snapshot_that_is_restored_ends_the_copy(replaced):
 
 @pytest.mark.parametrize("operation", ["read", "write"])
 @pytest.mark.parametrize("addressed", [0, 1])
-async def test_an_abort_in_the_middle(operation, addressed):
-    """Others wait for the write that cannot be stopped. No other one follows."""
+async def test_aborted_copy_starts_no_further_write(operation, addressed):
+    """An overlapping write waits for the write that is already running."""
     disks = make_disks()
-    gate = slow(disks[operation == "write"], operation)
+    gate = stall(disks[operation == "write"], operation)
     target = TargetDevice("t", disks)
     copying = start(execute(disks[addressed], copy(disks)))
     await settle()
     target.manage(TaskManagementFunction.ABORT_TASK, HOST, addressed << 48, tag=7)
     write = task_for(OTHER, write_16(0, 1), [b"o" * 512])
-    mine = asyncio.create_task(finish(disks[1], write))
+    overlapping = asyncio.create_task(finish(disks[1], write))
     await settle()
-    assert mine.done() is (operation == "read")
+    assert overlapping.done() is (operation == "read")
     gate.set()
-    await asyncio.gather(mine, copying)
+    await asyncio.gather(overlapping, copying)
     assert store_of(disks[1]).asked("write")[operation == "write" :] == [(0, 512)]
     assert content(disks[1])[:512] == b"o" * 512
 
 
-async def test_a_reset_of_the_other_disk_ends_the_copy_with_an_error():
+async def test_reset_of_the_other_disk_fails_the_copy():
     disks = make_disks()
-    gate = slow(disks[0], "read")
+    gate = stall(disks[0], "read")
     copying = start(execute(disks[0], copy(disks)))
     await settle()
     reset = TaskManagementFunction.LOGICAL_UNIT_RESET
@@ -211,9 +213,9 @@ async def test_a_reset_of_the_other_disk_ends_the_copy_with_an_error():
     assert not store_of(disks[1]).asked("write")
 
 
-async def test_a_disk_that_is_taken_from_the_host():
+async def test_unmapping_the_destination_from_the_host_fails_the_copy():
     disks = make_disks()
-    gate = slow(disks[0], "read")
+    gate = stall(disks[0], "read")
     copying = start(execute(disks[0], copy(disks)))
     await settle()
     disks[1].revoke(HOST)
@@ -224,20 +226,19 @@ async def test_a_disk_that_is_taken_from_the_host():
 
 @pytest.mark.parametrize("to", [0, 1, PIECE, 2 * PIECE + 3])
 @pytest.mark.parametrize("backwards", [False, True])
-async def test_ranges_that_overlap(to, backwards):
+async def test_overlapping_ranges_are_copied_correctly(to, backwards):
     disk, _ = make_disks()
     first = 100
-    there = first - to if backwards else first + to
-    store_of(disk).content[first * 512 :][: len(DATA)] = DATA
+    destination_lba = first - to if backwards else first + to
     store_of(disk).content[first * 512 : first * 512 + len(DATA)] = DATA
-    assert (await finish(disk, copy([disk, disk], first, there))).status == Status.GOOD
-    assert content(disk, there) == DATA
+    assert (await finish(disk, copy([disk, disk], first, destination_lba))).status == Status.GOOD
+    assert content(disk, destination_lba) == DATA
 
 
-async def test_opposite_copies_and_exclusive_commands():
-    """Each waits for blocks of a disk, and none for another disk meanwhile."""
+async def test_opposite_copies_and_exclusive_commands_do_not_deadlock():
+    """No command waits for a range lock on one disk while it holds one on another."""
     disks = make_disks()
-    gates = [slow(disk, "read") for disk in disks]
+    gates = [stall(disk, "read") for disk in disks]
     compare = "89 00 0000000000000000 000000 01"
     running = []
     for _ in range(12):
@@ -252,10 +253,10 @@ async def test_opposite_copies_and_exclusive_commands():
 
 
 @pytest.mark.parametrize("attribute", [TaskAttribute.ORDERED, TaskAttribute.HEAD_OF_QUEUE])
-async def test_ordered_tasks(attribute):
-    """An ordered copy, and ordered tasks that wait for one, do not hold up its pieces."""
+async def test_ordered_tasks_do_not_deadlock_with_a_copy(attribute):
+    """The chunks of a copy wait neither for the copy itself nor for tasks queued behind it."""
     disks = make_disks()
-    gate = slow(disks[0], "read")
+    gate = stall(disks[0], "read")
     running = [
         start(execute(disks[0], copy(disks))),
         start(execute(disks[1], copy(disks, attribute=attribute))),
@@ -281,8 +282,8 @@ async def test_without_a_write_cache_a_copy_is_durable(write_cache):
         (Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED, Status.CHECK_CONDITION),
     ],
 )
-async def test_unit_attentions_of_the_other_disk_stay(attention, status):
-    """The host must hear that it may be another disk before anything is copied."""
+async def test_unit_attention_on_the_other_disk_stays_pending(attention, status):
+    """The host must learn that the medium may have changed before anything is copied."""
     disks = make_disks()
     disks[0].attach(HOST, attention)
     assert (await finish(disks[1], copy(disks))).status == status
@@ -290,8 +291,7 @@ async def test_unit_attentions_of_the_other_disk_stay(attention, status):
 
 
 @pytest.mark.parametrize("failing", [0, 1])
-async def test_errors_of_a_disk(failing):
-    """They are counted where they happen."""
+async def test_io_errors_are_counted_on_the_disk_that_failed(failing):
     disks = make_disks()
     store_of(disks[failing]).failing = {"read", "write"}
     assert sense_of(await finish(disks[1 - failing], copy(disks))) == FAILED
@@ -300,7 +300,7 @@ async def test_errors_of_a_disk(failing):
     assert (statistics.read_errors, statistics.write_errors) == ((2, 0), (0, 2))[failing]
 
 
-async def test_faults_on_purpose_and_limits_see_the_pieces():
+async def test_injected_faults_and_rate_limits_apply_to_each_chunk():
     disks = make_disks()
     fault = Fault(frozenset({(0x8A, 0)}), error=StorageFault.MEDIUM, lbas=range(PIECE, PIECE + 1))
     disks[1].faults.add(fault)
@@ -314,9 +314,9 @@ async def test_faults_on_purpose_and_limits_see_the_pieces():
     disks[1].rate_limits.change(None, None, of_initiators=False)
 
 
-async def test_a_late_write_does_not_overwrite_the_copy():
+async def test_stale_write_does_not_overwrite_the_copy():
     disks = make_disks()
-    gate = slow(disks[1], "write")
+    gate = stall(disks[1], "write")
     late = task_for(OTHER, write_16(PIECE, 1), [b"l" * 512])
     writing = start(execute(disks[1], late))
     await settle()

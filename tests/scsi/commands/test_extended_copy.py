@@ -1,4 +1,4 @@
-"""EXTENDED COPY and RECEIVE COPY RESULTS: the parameter list, and who may copy what."""
+"""EXTENDED COPY and RECEIVE COPY RESULTS: parameter list parsing and access control."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def nexus():
     return nexus
 
 
-def names(nexus):
+def cscd_descriptors(nexus):
     return [named(lu.identity.naa) for lu in nexus.luns.values()]
 
 
@@ -36,13 +36,13 @@ def copy(nexus, data, lun=1):
     return run(nexus.luns[lun], nexus, extended_copy(data), [data])
 
 
-def refusal(nexus, data):
+def rejection(nexus, data):
     with pytest.raises(ScsiError) as caught:
         parse_list(nexus, data)
     return caught.value.sense_key, caught.value.asc
 
 
-# What QEMU 7.2 sends for 4096 blocks at LBA 1800h, but for the names of the disks
+# What QEMU 7.2 sends for 4096 blocks at LBA 1800h, with placeholders for the NAA identifiers
 RECORDED = (
     "01 10 0040 00000000 0000001C 00000000"
     "E4 00 0000 01 03 00 08 {} 000000000000000000000000 00 000200"
@@ -52,11 +52,10 @@ RECORDED = (
 
 
 @pytest.mark.parametrize("lun", [0, 1])
-def test_a_recorded_copy(nexus, lun):
+def test_copy_recorded_from_qemu_succeeds(nexus, lun):
     """It may be sent to the source or to the destination."""
     source, destination = nexus.luns.values()
     data = bytes(range(256)) * (0x40 * BLOCK // 256)
-    store_of(source).content[0x600 * BLOCK :][: len(data)] = data
     start = 0x600 * BLOCK
     store_of(source).content[start : start + len(data)] = data
     sent = bytes.fromhex(RECORDED.format(*(lu.identity.naa.hex() for lu in nexus.luns.values())))
@@ -66,26 +65,26 @@ def test_a_recorded_copy(nexus, lun):
     assert destination.statistics.copied_bytes == len(data)
 
 
-def test_a_cut_list_is_refused_and_a_longer_one_is_not(nexus):
-    whole = copy_list(names(nexus), [segment(0, 8, 4), segment(8, 0, 4)])
-    for length in range(1, len(whole)):
+def test_truncated_list_is_rejected_and_trailing_bytes_are_ignored(nexus):
+    complete = copy_list(cscd_descriptors(nexus), [segment(0, 8, 4), segment(8, 0, 4)])
+    for length in range(1, len(complete)):
         expected = SenseKey.ILLEGAL_REQUEST, Asc.PARAMETER_LIST_LENGTH_ERROR
-        assert refusal(nexus, whole[:length]) == expected
-    assert parse_list(nexus, whole) == parse_list(nexus, whole + b"more")
-    assert [(one.from_bytes, one.to_bytes) for one in parse_list(nexus, whole)] == [
+        assert rejection(nexus, complete[:length]) == expected
+    assert parse_list(nexus, complete) == parse_list(nexus, complete + b"more")
+    assert [(one.from_bytes, one.to_bytes) for one in parse_list(nexus, complete)] == [
         (0, 8 * BLOCK),
         (8 * BLOCK, 0),
     ]
     assert copy(nexus, b"").status == Status.GOOD
 
 
-def test_a_list_above_the_limit_is_refused_before_its_data_comes(nexus):
+def test_oversized_list_is_rejected_before_its_data_arrives(nexus):
     cdb = extended_copy(bytes(1025))
     assert sense_of(run(nexus.luns[0], nexus, cdb))[1] is Asc.PARAMETER_LIST_LENGTH_ERROR
 
 
-def test_what_is_not_supported(nexus):
-    cscds = names(nexus)
+def test_unsupported_descriptors_and_inline_data_are_rejected(nexus):
+    cscds = cscd_descriptors(nexus)
     one = segment(0, 0, 1)
     for data, asc in {
         copy_list([b"\xe0" + cscds[0][1:]], [one]): Asc.UNSUPPORTED_TARGET_DESCRIPTOR_TYPE_CODE,
@@ -94,11 +93,11 @@ def test_what_is_not_supported(nexus):
         copy_list(cscds, [one] * 17): Asc.TOO_MANY_SEGMENT_DESCRIPTORS,
         HEADER.pack(1, 0, 0, 0, 4) + b"data": Asc.INLINE_DATA_LENGTH_EXCEEDED,
     }.items():
-        assert refusal(nexus, data) == (SenseKey.ILLEGAL_REQUEST, asc)
+        assert rejection(nexus, data) == (SenseKey.ILLEGAL_REQUEST, asc)
 
 
-def test_ranges_that_cannot_be_copied(nexus):
-    """The host then copies by itself."""
+def test_invalid_range_aborts_the_copy(nexus):
+    """The host then falls back to reading and writing."""
     size = nexus.luns[1].block_count
     nexus.luns[2] = disk(3, DiskSettings(block_size=4096))
     unreachable, inexact = Asc.COPY_TARGET_DEVICE_NOT_REACHABLE, Asc.INEXACT_SEGMENT
@@ -108,20 +107,23 @@ def test_ranges_that_cannot_be_copied(nexus):
         segment(0, 0, 1, destination=3): unreachable,
         segment(0, 0, 9, destination=2): inexact,
     }.items():
-        assert refusal(nexus, copy_list(names(nexus), [one])) == (SenseKey.COPY_ABORTED, asc)
+        assert rejection(nexus, copy_list(cscd_descriptors(nexus), [one])) == (
+            SenseKey.COPY_ABORTED,
+            asc,
+        )
 
 
-def test_lengths_count_blocks_of_either_disk_or_bytes(nexus):
+def test_segment_length_counts_source_blocks_destination_blocks_or_bytes(nexus):
     nexus.luns[1] = disk(2, DiskSettings(block_size=4096))
     in_bytes = SEGMENT.pack(BYTES, 0, 28, 0, 1, 8192, 7, 1) + OFFSETS.pack(512, 0)
     segments = [segment(0, 1, 8), segment(0, 1, 8, flags=2), in_bytes]
-    ranges = parse_list(nexus, copy_list(names(nexus), segments))
+    ranges = parse_list(nexus, copy_list(cscd_descriptors(nexus), segments))
     assert [one.length_bytes for one in ranges] == [4096, 32768, 8192]
     assert (ranges[2].from_bytes, ranges[2].to_bytes) == (4096, 4096)
 
 
-def test_disks_of_other_sessions_cannot_be_named(nexus):
-    """Neither can those without copy offload, those with the name of another, and null devices."""
+def test_unmapped_disk_is_not_reachable(nexus):
+    """Nor are disks without copy offload, disks with a duplicate WWN, and null devices."""
     unseen, without = disk(3), disk(4, DiskSettings(copy_offload=False))
     nexus.luns |= {3: without, 4: disk(5), 5: disk(5)}
     null = bytearray(named(nexus.luns[1].identity.naa))
@@ -132,16 +134,19 @@ def test_disks_of_other_sessions_cannot_be_named(nexus):
     for other in [*map(named, others), bytes(null), nameless]:
         data = copy_list([own, other], [segment(0, 0, 1)])
         expected = SenseKey.COPY_ABORTED, Asc.COPY_TARGET_DEVICE_NOT_REACHABLE
-        assert refusal(nexus, data) == expected
+        assert rejection(nexus, data) == expected
 
 
-def test_status_and_limits(nexus):
+def test_receive_copy_results_reports_status_and_operating_parameters(nexus):
     """SPC-4 6.21 and 6.23: The status is that of the last copy with the list identifier."""
     lu = nexus.luns[0]
     ask = "84 00 07 00000000000000 00000100"
     assert sense_of(run(lu, nexus, ask)) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
     segments = [segment(0, 0, 2), segment(2, 2, 1)]
-    assert copy(nexus, copy_list(names(nexus), segments, identifier=7)).status == Status.GOOD
+    assert (
+        copy(nexus, copy_list(cscd_descriptors(nexus), segments, identifier=7)).status
+        == Status.GOOD
+    )
     assert data_of(run(lu, nexus, ask)).hex() == "000000080100020000000600"
     limits = data_of(run(lu, nexus, "84 03 0000000000000000 00000100"))
     assert int.from_bytes(limits[:4], "big") == len(limits) - 4
@@ -149,8 +154,8 @@ def test_status_and_limits(nexus):
     assert limits[43:] == bytes.fromhex("03 02 0A E4")
 
 
-def test_without_copy_offload_a_disk_is_as_before():
-    """No 3PC, no page 8Fh, no commands."""
+def test_disabled_copy_offload_is_not_advertised():
+    """The 3PC bit, VPD page 8Fh and the commands are all absent."""
     for offered in (True, False):
         lu, nexus = disk(1, DiskSettings(copy_offload=offered)), make_nexus()
         assert bool(data_of(run(lu, nexus, "12 00 00 0060 00"))[5] & 0x08) is offered

@@ -32,7 +32,7 @@ def content_of(data, page, subpage=0):
 
 
 def parameters_of(content):
-    """Code to control byte and value."""
+    """Map each parameter code to its control byte and value."""
     found = {}
     while content:
         end = 4 + content[3]
@@ -43,7 +43,7 @@ def parameters_of(content):
 
 
 @pytest.mark.parametrize("thin", [False, True])
-def test_lists_of_pages_and_subpages(thin):
+def test_supported_pages_and_subpages_are_listed_and_readable(thin):
     lu = make_disk(DiskSettings(thin=thin))
     pages = content_of(data_of(log_sense(lu, 0)), 0)
     assert pages.hex() == ("000203050c0d2f" if thin else "000203050d2f")
@@ -53,13 +53,13 @@ def test_lists_of_pages_and_subpages(thin):
         assert content_of(data_of(log_sense(lu, code, subpage)), code, subpage)
 
 
-def test_the_subpages_of_one_page():
+def test_subpage_ff_lists_the_subpages_of_one_page():
     data = data_of(log_sense(make_disk(), 0x0D, 0xFF))
     assert content_of(data, 0x0D, 0xFF).hex() == "0d000dff"
 
 
 @pytest.mark.parametrize(("page", "operation"), [(0x02, "write"), (0x03, "read"), (0x05, "verify")])
-def test_error_counters(page, operation):
+def test_error_counter_pages_report_bytes_and_errors(page, operation):
     lu = make_disk()
     setattr(lu.statistics, f"{operation}_bytes", 3 << 40)
     setattr(lu.statistics, f"{operation}_errors", 7)
@@ -67,7 +67,7 @@ def test_error_counters(page, operation):
     assert parameters == {5: (0, (3 << 40).to_bytes(8)), 6: (0, (7).to_bytes(8))}
 
 
-def test_what_was_read_and_written_is_counted():
+def test_read_and_written_bytes_are_counted():
     lu, nexus = make_disk(), make_nexus()
     run(lu, nexus, "2A 00 00 00 00 00 00 00 02 00", [bytes(1024)])
     run(lu, nexus, "28 00 00 00 00 00 00 00 03 00")
@@ -84,7 +84,7 @@ def test_what_was_read_and_written_is_counted():
         (DEFAULT_CUMULATIVE, bytes(8)),
     ],
 )
-def test_thresholds_and_defaults_of_counters(control, value):
+def test_counter_thresholds_are_maximal_and_defaults_are_zero(control, value):
     lu = make_disk()
     lu.statistics.read_bytes = lu.statistics.read_errors = 5
     content = content_of(data_of(log_sense(lu, 0x03, control=control)), 0x03)
@@ -92,7 +92,7 @@ def test_thresholds_and_defaults_of_counters(control, value):
 
 
 @pytest.mark.parametrize("page", [0x0C, 0x0D, 0x2F])
-def test_pages_of_lists_have_no_thresholds(page):
+def test_list_parameters_have_no_thresholds(page):
     lu = make_disk()
     for control in (THRESHOLD, DEFAULT_THRESHOLD):
         assert field_of(log_sense(lu, page, control=control)) == (2, 7, True)
@@ -100,7 +100,7 @@ def test_pages_of_lists_have_no_thresholds(page):
     assert default == data_of(log_sense(lu, page))
 
 
-def test_temperature_and_exceptions_report_that_nothing_is_known():
+def test_temperature_and_informational_exceptions_report_no_data():
     lu = make_disk()
     assert parameters_of(content_of(data_of(log_sense(lu, 0x0D)), 0x0D)) == {
         0: (3, b"\0\xff"),
@@ -110,7 +110,7 @@ def test_temperature_and_exceptions_report_that_nothing_is_known():
     assert exceptions == {0: (3, b"\0\0\xff\0")}
 
 
-def test_used_resources_are_what_the_store_holds_rounded_up():
+def test_used_resources_are_the_allocated_bytes_rounded_up():
     lu = make_disk(size_bytes=16 * MIB)
     store_of(lu).provisioning = [
         Extent(0, 3 * MIB, Provisioning.MAPPED),
@@ -122,7 +122,7 @@ def test_used_resources_are_what_the_store_holds_rounded_up():
     assert parameters == {2: (3, (4).to_bytes(4) + b"\x01\0\0\0")}
 
 
-def test_available_resources_are_what_the_medium_has_left(monkeypatch):
+def test_available_resources_are_the_free_space_rounded_down(monkeypatch):
     lu = make_disk(size_bytes=16 * MIB)
 
     async def available_bytes():
@@ -133,7 +133,7 @@ def test_available_resources_are_what_the_medium_has_left(monkeypatch):
     assert parameters[1] == (3, (6).to_bytes(4) + b"\x02\0\0\0")
 
 
-def test_used_resources_of_more_extents_than_are_asked_for_at_once():
+def test_used_resources_cover_more_extents_than_one_query_returns():
     lu = make_disk(size_bytes=6000 * 4096)
     store_of(lu).provisioning = [
         Extent(index * 4096, 4096, (Provisioning.MAPPED, Provisioning.DEALLOCATED)[index % 2])
@@ -143,13 +143,13 @@ def test_used_resources_of_more_extents_than_are_asked_for_at_once():
     assert int.from_bytes(parameters[2][1][:4]) == -(-3000 * 4096 // MIB)
 
 
-def test_a_failing_store_is_an_error_not_a_figure():
+def test_failed_extent_query_is_a_medium_error():
     lu = make_disk()
     store_of(lu).failing = {"extents"}
     assert sense_of(log_sense(lu, 0x0C))[0] is SenseKey.MEDIUM_ERROR
 
 
-def test_the_parameter_pointer_skips_and_must_point_at_something():
+def test_parameter_pointer_skips_parameters_and_is_range_checked():
     lu = make_disk()
     content = content_of(data_of(log_sense(lu, 0x02, pointer=6)), 0x02)
     assert list(parameters_of(content)) == [6]
@@ -162,7 +162,7 @@ def test_the_parameter_pointer_skips_and_must_point_at_something():
     ("page", "subpage", "byte", "bit"),
     [(0x3F, 0, 2, 5), (0x01, 0xFF, 2, 5), (0x0D, 0x01, 3, 7), (0x00, 0x01, 3, 7)],
 )
-def test_pages_that_do_not_exist(page, subpage, byte, bit):
+def test_unknown_log_page_is_rejected(page, subpage, byte, bit):
     result = log_sense(make_disk(), page, subpage)
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
     assert field_of(result) == (byte, bit, True)
@@ -174,7 +174,7 @@ def test_a_thick_disk_has_no_provisioning_page():
 
 @pytest.mark.parametrize("page", [0x00, 0x02, 0x0C])
 @pytest.mark.parametrize("length", [0, 3, 4, 9])
-def test_truncation_leaves_the_page_length_alone(page, length):
+def test_truncation_preserves_the_page_length(page, length):
     lu = make_disk()
     whole = data_of(log_sense(lu, page))
     assert data_of(log_sense(lu, page, length=length)) == whole[:length]

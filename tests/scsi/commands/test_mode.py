@@ -76,7 +76,7 @@ def select_10(lu, nexus, parameters, *, flags=0x10):
     ],
 )
 @pytest.mark.parametrize("page_control", [0, 2])
-def test_current_and_default_values(page, subpage, expected, page_control):
+def test_mode_sense_returns_current_and_default_values(page, subpage, expected, page_control):
     lu, nexus, length = make_disk(), make_nexus(), len(expected) // 2
     page |= page_control << 6
     short = data_of(run(lu, nexus, sense_6(page, subpage)))
@@ -85,7 +85,7 @@ def test_current_and_default_values(page, subpage, expected, page_control):
     assert long.hex() == f"{length + 6:04x}001000000000" + expected
 
 
-def test_changeable_values_have_ones_where_mode_select_may_change():
+def test_changeable_values_mask_the_bits_that_mode_select_accepts():
     lu, nexus = make_disk(), make_nexus()
     assert data_of(run(lu, nexus, sense_6(0x48)))[4:].hex() == "081204" + "00" * 17
     assert data_of(run(lu, nexus, sense_6(0x4A)))[4:].hex() == "0a0a04000840" + "00" * 6
@@ -93,7 +93,7 @@ def test_changeable_values_have_ones_where_mode_select_may_change():
 
 
 @pytest.mark.parametrize("cdb", [sense_6(0xCA), sense_10(0xFF)])
-def test_there_are_no_saved_values(cdb):
+def test_saved_values_are_not_supported(cdb):
     result = run(make_disk(), make_nexus(), cdb)
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.SAVING_PARAMETERS_NOT_SUPPORTED)
 
@@ -107,7 +107,7 @@ def test_there_are_no_saved_values(cdb):
         (0x3F, 0x01, (3, 7, True)),
     ],
 )
-def test_pages_that_do_not_exist(page, subpage, field):
+def test_unknown_mode_page_is_rejected(page, subpage, field):
     lu, nexus = make_disk(), make_nexus()
     for cdb in (sense_6(page, subpage), sense_10(page, subpage)):
         result = run(lu, nexus, cdb)
@@ -115,7 +115,7 @@ def test_pages_that_do_not_exist(page, subpage, field):
         assert field_of(result) == field
 
 
-def test_block_descriptors():
+def test_mode_sense_returns_short_and_long_block_descriptors():
     lu, nexus = make_disk(), make_nexus()
     short = data_of(run(lu, nexus, sense_6(0x0A, dbd=False)))
     assert short[:12] == bytes.fromhex("17 00 10 08" + DESCRIPTOR)
@@ -133,7 +133,7 @@ def test_a_capacity_beyond_32_bits_fits_the_long_descriptor_only():
 
 
 @pytest.mark.parametrize("allocation_length", [0, 3, 4, 5, 30, 192])
-def test_truncation_leaves_the_data_length_alone(allocation_length):
+def test_truncation_preserves_the_mode_data_length(allocation_length):
     lu, nexus = make_disk(), make_nexus()
     for sense in (sense_6, sense_10):
         whole = data_of(run(lu, nexus, sense(0x3F)))
@@ -154,7 +154,7 @@ def test_a_read_only_disk_is_write_protected(read_only, capabilities):
 # --- MODE SELECT ---
 
 
-def test_swp_shows_in_page_and_device_specific_parameter_and_can_be_cleared():
+def test_swp_is_reported_in_the_page_and_the_header_and_can_be_cleared():
     lu, nexus = make_disk(), make_nexus()
     assert select_6(lu, nexus, "00000000" + CONTROL_WITH_SWP).status == Status.GOOD
     data = data_of(run(lu, nexus, sense_6(0x0A)))
@@ -164,14 +164,14 @@ def test_swp_shows_in_page_and_device_specific_parameter_and_can_be_cleared():
     assert not lu.mode.software_write_protect
 
 
-def test_d_sense_chooses_the_format_of_sense_data():
+def test_d_sense_selects_the_sense_data_format():
     lu, nexus = make_disk(), make_nexus()
     assert run(lu, nexus, sense_6(0x00)).sense[0] == 0x70
     assert select_6(lu, nexus, "00000000" + CONTROL_WITH_D_SENSE).status == Status.GOOD
     assert run(lu, nexus, sense_6(0x00)).sense[0] == 0x72
 
 
-def test_only_the_other_nexuses_hear_of_a_change_and_only_of_a_change():
+def test_only_an_actual_change_notifies_the_other_nexuses():
     lu, mine, other = make_disk(), make_nexus(), make_nexus("iqn.2026-11.lab.example:node2")
     lu.attentions.attach(mine)
     lu.attentions.attach(other)
@@ -192,7 +192,7 @@ def test_turning_the_cache_off_flushes_it_first():
     assert (lu.mode.write_cache_enabled, store_of(lu).flushes) == (True, 1)
 
 
-def test_a_cache_that_cannot_be_flushed_fails_the_command_and_stays_off():
+def test_failed_flush_fails_mode_select_and_leaves_the_cache_disabled():
     lu = make_disk()
     store_of(lu).failing = {"flush"}
     result = select_6(lu, make_nexus(), "00000000" + CACHING_WITHOUT_WCE)
@@ -204,20 +204,20 @@ def test_a_cache_that_cannot_be_flushed_fails_the_command_and_stays_off():
     "descriptor",
     [DESCRIPTOR, "00000000 00 000200", "ffffffff 00 000200"],
 )
-def test_block_descriptors_that_change_nothing(descriptor):
+def test_block_descriptor_that_changes_nothing_is_accepted(descriptor):
     lu, nexus = make_disk(), make_nexus()
     assert select_6(lu, nexus, "00000008" + descriptor + CONTROL).status == Status.GOOD
     header = "00 00 00 00 00 00 00 08"
     assert select_10(lu, nexus, header + descriptor + CONTROL).status == Status.GOOD
 
 
-def test_a_long_block_descriptor_that_changes_nothing():
+def test_long_block_descriptor_that_changes_nothing_is_accepted():
     parameters = "00 00 00 00 01 00 00 10" + LONG_DESCRIPTOR + CONTROL
     assert select_10(make_disk(), make_nexus(), parameters).status == Status.GOOD
 
 
 @pytest.mark.parametrize("parameters", ["", "00000000", "00000008" + DESCRIPTOR])
-def test_lists_without_pages_are_no_error(parameters):
+def test_parameter_list_without_pages_is_accepted(parameters):
     result = select_6(make_disk(), make_nexus(), parameters)
     assert (result.status, result.data_out_length) == (
         Status.GOOD,
@@ -232,7 +232,7 @@ def test_the_write_protect_bit_of_the_header_is_ignored():
 @pytest.mark.parametrize(
     ("flags", "bit"), [(0x11, 0), (0x01, 0), (0x00, 4), (0x12, 1)], ids=["SP", "SP", "PF", "RTD"]
 )
-def test_what_the_cdb_may_not_ask_for(flags, bit):
+def test_mode_select_rejects_unsupported_cdb_flags(flags, bit):
     result = select_6(make_disk(), make_nexus(), "00000000" + CONTROL, flags=flags)
     assert sense_of(result) == INVALID_CDB
     assert field_of(result) == (1, bit, True)
@@ -256,13 +256,13 @@ def test_what_the_cdb_may_not_ask_for(flags, bit):
         ("00000008" + DESCRIPTOR + CONTROL + "010a80" + "00" * 9, 26, 7),
     ],
 )
-def test_field_pointers_into_the_parameter_list(parameters, byte, bit):
+def test_invalid_parameter_is_rejected_with_a_field_pointer(parameters, byte, bit):
     result = select_6(make_disk(), make_nexus(), parameters)
     assert sense_of(result) == INVALID_LIST
     assert field_of(result) == (byte, bit, False)
 
 
-def test_field_pointers_into_the_long_header():
+def test_invalid_long_header_is_rejected_with_a_field_pointer():
     lu, nexus = make_disk(), make_nexus()
     medium_type = select_10(lu, nexus, "00 00 80 00 00 00 00 00")
     assert field_of(medium_type) == (2, 7, False)
@@ -279,7 +279,7 @@ def test_field_pointers_into_the_long_header():
     [1, 3, 5, 11, 13, 14, 23],
     ids=["header", "header", "descriptor", "descriptor", "page header", "page", "page"],
 )
-def test_truncated_lists(cut):
+def test_truncated_parameter_list_changes_nothing(cut):
     lu = make_disk()
     whole = bytes.fromhex("00000008" + DESCRIPTOR + CONTROL_WITH_SWP)
     result = select_6(lu, make_nexus(), whole[:cut].hex())
@@ -287,20 +287,20 @@ def test_truncated_lists(cut):
     assert lu.mode.current == lu.mode.defaults
 
 
-def test_a_list_shorter_than_the_cdb_says_is_refused():
+def test_parameter_list_shorter_than_the_cdb_length_is_rejected():
     parameters = bytes.fromhex("00000000" + CONTROL_WITH_SWP)
     result = run(make_disk(), make_nexus(), bytes((0x15, 0x10, 0, 0, 17, 0)), [parameters])
     assert sense_of(result) == LENGTH_ERROR
 
 
-def test_nothing_changes_unless_all_pages_are_right():
+def test_one_invalid_page_prevents_all_changes():
     lu = make_disk()
     parameters = "00000000" + CONTROL_WITH_SWP + "0812" + "01" + "00" * 17
     assert sense_of(select_6(lu, make_nexus(), parameters)) == INVALID_LIST
     assert lu.mode.current == lu.mode.defaults
 
 
-def test_what_mode_sense_gave_can_be_sent_back():
+def test_mode_select_accepts_the_output_of_mode_sense():
     lu, nexus = make_disk(), make_nexus()
     short = data_of(run(lu, nexus, sense_6(0x3F, dbd=False)))
     assert select_6(lu, nexus, short.hex()).status == Status.GOOD
@@ -321,7 +321,7 @@ NEARLY_PAGES = st.lists(st.one_of(PAGE, st.binary(max_size=24)), max_size=4).map
     long=st.booleans(),
 )
 @example(header=bytes(4), pages=bytes.fromhex(CONTROL), flip=2000, long=False)
-def test_whatever_arrives_is_taken_whole_or_refused_whole(header, pages, flip, long):
+def test_arbitrary_parameter_list_is_applied_or_rejected_atomically(header, pages, flip, long):
     lu, nexus = make_disk(), make_nexus()
     parameters = bytearray(header + pages)[:255]
     if flip < 8 * len(parameters):
@@ -334,7 +334,7 @@ def test_whatever_arrives_is_taken_whole_or_refused_whole(header, pages, flip, l
     assert lu.mode.current == lu.mode.defaults
 
 
-def test_every_page_of_the_table_can_be_read_by_itself():
+def test_every_mode_page_can_be_read_individually():
     lu, nexus = make_disk(), make_nexus()
     for code, subpage in PAGES_BY_KEY:
         assert data_of(run(lu, nexus, sense_6(code, subpage)))[4] & 0x3F == code

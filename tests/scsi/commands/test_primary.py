@@ -27,7 +27,7 @@ def start_stop(lu, nexus, options, *, modifier=0):
     return run(lu, nexus, bytes((0x1B, 0, 0, modifier, options, 0)))
 
 
-def test_a_unit_that_runs_is_ready_and_has_nothing_to_report():
+def test_ready_unit_reports_no_sense():
     lu, nexus = make_disk(), make_nexus()
     assert run(lu, nexus, TEST_UNIT_READY).status == Status.GOOD
     assert data_of(run(lu, nexus, REQUEST_SENSE)).hex() == "700000000000000a" + "00" * 10
@@ -42,7 +42,7 @@ def test_request_sense_truncates(allocation_length):
     assert data_of(run(lu, nexus, cdb)) == whole[:allocation_length]
 
 
-def test_request_sense_tells_pending_attentions_one_by_one():
+def test_request_sense_reports_unit_attentions_one_at_a_time():
     lu, nexus = make_disk(), make_nexus()
     lu.attach(nexus, Asc.POWER_ON_OCCURRED)
     lu.attentions.establish(nexus, Asc.MODE_PARAMETERS_CHANGED)
@@ -54,7 +54,7 @@ def test_request_sense_tells_pending_attentions_one_by_one():
     assert run(lu, nexus, TEST_UNIT_READY).status == Status.GOOD
 
 
-def test_request_sense_where_no_logical_unit_is():
+def test_request_sense_reports_an_absent_lun():
     task = Task(make_nexus(), 0, bytes.fromhex(REQUEST_SENSE).ljust(16, b"\0"))
     data = data_of(absent_request_sense(task))
     assert (data[2], data[12], data[13]) == (SenseKey.ILLEGAL_REQUEST, 0x25, 0x00)
@@ -70,13 +70,13 @@ def test_a_stop_flushes_and_the_unit_stays_ready():
     assert store_of(lu).flushes == 1
 
 
-def test_no_flush_is_obeyed():
+def test_stop_with_no_flush_does_not_flush():
     lu, nexus = make_disk(), make_nexus()
     assert start_stop(lu, nexus, 0x04).status == Status.GOOD
     assert store_of(lu).flushes == 0
 
 
-def test_a_stop_whose_flush_fails_says_so():
+def test_stop_reports_a_failed_flush():
     lu, nexus = make_disk(), make_nexus()
     store_of(lu).failing = {"flush"}
     assert sense_of(run(lu, nexus, STOP))[0] is SenseKey.MEDIUM_ERROR
@@ -86,11 +86,11 @@ def test_a_stop_whose_flush_fails_says_so():
     ("power_condition", "modifiers", "flushes"),
     [(0x1, 1, 0), (0x2, 3, 0), (0x3, 2, 1), (0x7, 1, 0), (0xA, 3, 0), (0xB, 2, 1)],
 )
-def test_power_conditions(power_condition, modifiers, flushes):
+def test_power_conditions_accept_only_their_defined_modifiers(power_condition, modifiers, flushes):
     nexus = make_nexus()
     for modifier in range(16):
         lu = make_disk()
-        # LOEJ and START mean nothing beside a power condition.
+        # LOEJ and START are ignored when a power condition is set.
         result = start_stop(lu, nexus, power_condition << 4 | 0x02, modifier=modifier)
         if modifier < modifiers:
             assert result.status == Status.GOOD
@@ -99,14 +99,14 @@ def test_power_conditions(power_condition, modifiers, flushes):
             assert field_of(result) == (3, 3, True)
 
 
-def test_standby_obeys_no_flush():
+def test_standby_with_no_flush_does_not_flush():
     lu = make_disk()
     assert start_stop(lu, make_nexus(), 0x34).status == Status.GOOD
     assert store_of(lu).flushes == 0
 
 
 @pytest.mark.parametrize("power_condition", [0x4, 0x5, 0x6, 0x8, 0x9, 0xC, 0xD, 0xE, 0xF])
-def test_reserved_power_conditions(power_condition):
+def test_reserved_power_conditions_are_rejected(power_condition):
     result = start_stop(make_disk(), make_nexus(), power_condition << 4)
     assert sense_of(result) == INVALID_CDB
     assert field_of(result) == (4, 7, True)
@@ -131,7 +131,7 @@ def removable():
 
 
 @pytest.mark.parametrize(("no_flush", "flushes"), [(0x00, 1), (0x04, 0)])
-def test_an_ejected_medium_is_flushed_and_gone_until_it_is_loaded(removable, no_flush, flushes):
+def test_ejected_medium_is_flushed_and_absent_until_loaded(removable, no_flush, flushes):
     lu, nexus = removable, make_nexus()
     for _ in range(2):
         assert start_stop(lu, nexus, EJECT | no_flush).status == Status.GOOD
@@ -153,13 +153,13 @@ def test_a_stopped_medium_can_be_ejected(removable):
     assert sense_of(run(removable, nexus, TEST_UNIT_READY)) == NO_MEDIUM
 
 
-def test_a_medium_that_cannot_be_flushed_stays(removable):
+def test_medium_is_not_ejected_if_the_flush_fails(removable):
     store_of(removable).failing = {"flush"}
     assert sense_of(start_stop(removable, make_nexus(), EJECT))[0] is SenseKey.MEDIUM_ERROR
     assert not removable.ejected
 
 
-def test_the_others_learn_of_a_loaded_medium(removable):
+def test_loading_a_medium_notifies_the_other_nexuses(removable):
     lu, mine, other = removable, make_nexus(), make_nexus("iqn.2026-11.lab.example:node2")
     lu.attentions.attach(mine)
     lu.attentions.attach(other)
@@ -171,7 +171,7 @@ def test_the_others_learn_of_a_loaded_medium(removable):
     assert lu.attentions.take(mine) is None
 
 
-def test_one_nexus_that_prevents_removal_is_enough(removable):
+def test_any_nexus_can_prevent_medium_removal(removable):
     lu, one, other = removable, make_nexus(), make_nexus("iqn.2026-11.lab.example:node2")
     prevented = (SenseKey.ILLEGAL_REQUEST, Asc.MEDIUM_REMOVAL_PREVENTED)
     for nexus in (one, other):
@@ -185,7 +185,7 @@ def test_one_nexus_that_prevents_removal_is_enough(removable):
 
 
 @pytest.mark.parametrize("prevent", [2, 3])
-def test_obsolete_prevent_values(prevent):
+def test_obsolete_prevent_values_are_rejected(prevent):
     lu = make_disk()
     result = run(lu, make_nexus(), bytes((0x1E, 0, 0, 0, prevent, 0)))
     assert field_of(result) == (4, 1, True)

@@ -40,7 +40,7 @@ def unmap_cdb(length, flags=0):
     return f"42 {flags:02x} 00000000 00 {length:04x} 00"
 
 
-def test_unmap():
+def test_unmap_deallocates_the_listed_ranges():
     lu, store = make_disk_and_store()
     store.content[:] = b"\xff" * len(store.content)
     data = unmap_list((2, 3), (8, 0), (2047, 1))
@@ -51,7 +51,7 @@ def test_unmap():
     assert store.flushes == 0
 
 
-def test_unmap_anchors():
+def test_unmap_with_anchor_anchors_the_listed_ranges():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     store.content[:] = b"\xff" * len(store.content)
     data = unmap_list((2, 3), (8, 0), (2047, 1))
@@ -61,7 +61,7 @@ def test_unmap_anchors():
     assert store.content[2 * BLOCK : 5 * BLOCK] == bytes(3 * BLOCK)
 
 
-def test_what_is_anchored_can_be_aborted_in_parts():
+def test_large_anchor_is_split_into_abortable_chunks():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     store.size_bytes = 5 << 26
     lu.block_count = store.size_bytes // BLOCK
@@ -70,7 +70,7 @@ def test_what_is_anchored_can_be_aborted_in_parts():
     assert store.asked("anchor") == [(0, 1 << 27), (1 << 27, 1 << 27), (1 << 28, 1 << 26)]
 
 
-def test_anchor_is_reserved_where_the_medium_cannot():
+def test_anchor_is_rejected_if_the_store_does_not_support_it():
     lu, store = make_disk_and_store()
     data = unmap_list((2, 3))
     result = run(lu, NEXUS, unmap_cdb(len(data), ANCHOR), [data])
@@ -79,7 +79,7 @@ def test_anchor_is_reserved_where_the_medium_cannot():
     assert store.asked("deallocate") == store.asked("anchor") == []
 
 
-def test_no_space_to_anchor():
+def test_anchor_without_space_reports_space_allocation_failed():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     store.failing, store.fault = {"anchor"}, StorageFault.OUT_OF_SPACE
     data = unmap_list((0, 1))
@@ -123,7 +123,7 @@ def test_a_bad_list_unmaps_nothing(data, sense):
     assert store.asked("deallocate") == []
 
 
-def test_a_list_of_which_less_arrived_than_announced_is_refused():
+def test_parameter_list_shorter_than_the_cdb_length_is_rejected():
     lu, store = make_disk_and_store()
     data = unmap_list((0, 1), (4, 1))
     assert sense_of(run(lu, NEXUS, unmap_cdb(len(data)), [data[:30]])) == LIST_LENGTH
@@ -137,7 +137,7 @@ def test_an_incomplete_last_descriptor_is_ignored():
     assert store.asked("deallocate") == [(3 * BLOCK, BLOCK)]
 
 
-def test_as_many_descriptors_as_announced():
+def test_maximum_descriptor_count_is_accepted():
     lu, store = make_disk_and_store()
     most = limits.MAXIMUM_UNMAP_BLOCK_DESCRIPTOR_COUNT
     data = unmap_list(*[(n, 1) for n in range(most)])
@@ -145,7 +145,7 @@ def test_as_many_descriptors_as_announced():
     assert len(store.asked("deallocate")) == most
 
 
-def test_more_blocks_than_announced():
+def test_unmap_above_the_maximum_lba_count_is_rejected():
     lu = make_disk(size_bytes=1 << 42)
     data = unmap_list((0, limits.MAXIMUM_UNMAP_LBA_COUNT), (0, 1))
     result = run(lu, NEXUS, unmap_cdb(len(data)), [data])
@@ -153,7 +153,7 @@ def test_more_blocks_than_announced():
     assert field_of(result) == (32, 7, False)
 
 
-def test_unmap_failure():
+def test_unmap_without_space_reports_space_allocation_failed():
     lu, store = make_disk_and_store()
     store.failing, store.fault = {"deallocate"}, StorageFault.OUT_OF_SPACE
     data = unmap_list((0, 1))
@@ -193,7 +193,7 @@ def mapped(*pieces):
     return extents
 
 
-def test_get_lba_status():
+def test_get_lba_status_returns_the_extents_that_fit():
     lu = make_disk()
     store_of(lu).provisioning = mapped(
         (GRANULE, MAPPED), (2 * GRANULE, DEALLOCATED), (29 * GRANULE, MAPPED)
@@ -205,7 +205,7 @@ def test_get_lba_status():
     assert descriptors(data_of(run(lu, NEXUS, status_cdb(64, 24)))) == everything[1:2]
 
 
-def test_a_granule_is_anchored_only_as_a_whole():
+def test_only_fully_anchored_granules_are_reported_as_anchored():
     lu = make_disk(capabilities=ANCHORING)
     store_of(lu).provisioning = mapped(
         (4096, DEALLOCATED), (2 * GRANULE, ANCHORED), (30 * GRANULE - 4096, MAPPED)
@@ -261,7 +261,7 @@ def test_a_short_allocation_length_truncates():
     assert data_of(run(make_disk(), NEXUS, status_cdb(0, 0))) == b""
 
 
-def test_the_last_block_is_the_last_that_has_a_status():
+def test_lba_beyond_the_last_block_is_rejected():
     lu = make_disk()
     data = data_of(run(lu, NEXUS, status_cdb(BLOCKS - 1, 24)))
     assert descriptors(data) == [(BLOCKS - 1, 1, 0)]
@@ -269,7 +269,7 @@ def test_the_last_block_is_the_last_that_has_a_status():
         assert sense_of(run(lu, NEXUS, status_cdb(lba, 24))) == OUT_OF_RANGE
 
 
-def test_an_extent_too_long_for_its_count_ends_the_list():
+def test_extent_that_overflows_the_block_count_ends_the_list():
     lu = make_disk(size_bytes=1 << 42)
     store_of(lu).provisioning = mapped((1 << 41, DEALLOCATED), (1 << 41, MAPPED))
     data = data_of(run(lu, NEXUS, status_cdb(0, 1024)))
@@ -277,7 +277,7 @@ def test_an_extent_too_long_for_its_count_ends_the_list():
     assert descriptors(data_of(run(lu, NEXUS, status_cdb(9, 24)))) == [(9, (1 << 32) - 9, 1)]
 
 
-def test_all_is_mapped_without_provisioning_management():
+def test_thick_disk_reports_all_blocks_as_mapped():
     lu = make_disk(DiskSettings(thin=False))
     store_of(lu).provisioning = mapped((4096, MAPPED), ((1 << 20) - 4096, DEALLOCATED))
     assert descriptors(data_of(run(lu, NEXUS, status_cdb(9, 1024)))) == [(9, BLOCKS - 9, 0)]

@@ -61,7 +61,7 @@ def nexus():
 
 
 @pytest.mark.parametrize("size", [6, 10, 12, 16])
-def test_read(lu, nexus, size):
+def test_read_returns_the_requested_blocks(lu, nexus, size):
     data = data_of(run(lu, nexus, build(READ, size, 7, 3)))
     assert data == store_of(lu).content[7 * BLOCK : 10 * BLOCK]
     assert lu.statistics.read_commands == 1
@@ -69,7 +69,7 @@ def test_read(lu, nexus, size):
 
 
 @pytest.mark.parametrize("taken", [0, 1, BLOCK, BLOCK + 1])
-async def test_no_more_is_read_than_the_initiator_takes(lu, nexus, taken):
+async def test_read_is_limited_to_the_expected_data_transfer_length(lu, nexus, taken):
     task = Task(nexus, 0, build(READ, 16, 7, 100), data_in_limit=taken)
     outcome = execute(lu, task)
     assert not isinstance(outcome, Result)
@@ -81,7 +81,7 @@ async def test_no_more_is_read_than_the_initiator_takes(lu, nexus, taken):
 
 
 @pytest.mark.parametrize("size", [6, 10, 12, 16])
-def test_write(lu, nexus, size):
+def test_write_changes_only_the_requested_blocks(lu, nexus, size):
     before = bytes(store_of(lu).content)
     data = bytes(range(256)) * 4
     result = run(lu, nexus, build(WRITE, size, 7, 2), [data[:100], memoryview(data)[100:]])
@@ -106,7 +106,7 @@ def test_six_byte_lba_has_21_bits(nexus):
 
 @pytest.mark.parametrize("size", [10, 12, 16])
 @pytest.mark.parametrize("opcodes", [READ, WRITE], ids=["read", "write"])
-def test_zero_blocks_are_fine_up_to_the_end(lu, nexus, opcodes, size):
+def test_zero_length_transfer_is_valid_up_to_the_capacity(lu, nexus, opcodes, size):
     for lba in (0, lu.block_count):
         result = run(lu, nexus, build(opcodes, size, lba, 0))
         assert result.status == Status.GOOD
@@ -116,7 +116,7 @@ def test_zero_blocks_are_fine_up_to_the_end(lu, nexus, opcodes, size):
 
 @pytest.mark.parametrize("size", [6, 10, 12, 16])
 @pytest.mark.parametrize("opcodes", [READ, WRITE], ids=["read", "write"])
-def test_beyond_the_end(lu, nexus, opcodes, size):
+def test_transfer_beyond_the_capacity_is_rejected(lu, nexus, opcodes, size):
     before = bytes(store_of(lu).content)
     for lba, blocks in ((lu.block_count - 1, 2), (lu.block_count, 1), ((1 << 21) - 1, 1)):
         data = [bytes(blocks * BLOCK)] if opcodes is WRITE else []
@@ -125,12 +125,12 @@ def test_beyond_the_end(lu, nexus, opcodes, size):
     assert lu.statistics.read_commands == lu.statistics.write_commands == 0
 
 
-def test_the_last_lba_of_16_bytes_does_not_wrap(lu, nexus):
+def test_largest_64_bit_lba_does_not_wrap(lu, nexus):
     assert sense_of(run(lu, nexus, build(READ, 16, (1 << 64) - 1, 2))) == OUT_OF_RANGE
 
 
 @pytest.mark.parametrize("block_size", [512, 4096])
-def test_maximum_transfer_length(nexus, block_size):
+def test_transfer_above_the_maximum_length_is_rejected(nexus, block_size):
     lu = make_disk(DiskSettings(block_size=block_size), size_bytes=32 << 20)
     most = limits.MAXIMUM_TRANSFER_LENGTH_BYTES // block_size
     assert len(data_of(run(lu, nexus, build(READ, 10, 0, most)))) == 16 << 20
@@ -143,14 +143,14 @@ def test_maximum_transfer_length(nexus, block_size):
 
 @pytest.mark.parametrize("size", [10, 12, 16])
 @pytest.mark.parametrize("opcodes", [READ, WRITE], ids=["read", "write"])
-def test_protection_information_is_refused(lu, nexus, opcodes, size):
+def test_protection_information_is_rejected(lu, nexus, opcodes, size):
     for protect in range(1, 8):
         result = run(lu, nexus, build(opcodes, size, 0, 1, protect << 5), [bytes(BLOCK)])
         assert sense_of(result) == INVALID_FIELD
         assert field_of(result) == (1, 4 + protect.bit_length(), True)
 
 
-# Data-out that is not what the CDB asks for (RFC 7143 section 11.4.5)
+# Data-Out that does not match the transfer length (RFC 7143 section 11.4.5)
 
 
 @pytest.mark.parametrize(
@@ -172,7 +172,7 @@ def test_the_blocks_that_arrived_are_written(lu, nexus, arrived, written):
 
 @pytest.mark.parametrize("size", [6, 10, 12, 16])
 @pytest.mark.parametrize("arrived", [1, 200, 511, 513, 1535])
-def test_data_that_ends_inside_a_block_is_refused(lu, nexus, arrived, size):
+def test_partial_block_is_rejected(lu, nexus, arrived, size):
     before = bytes(store_of(lu).content)
     result = run(lu, nexus, build(WRITE, size, 4, 3), [b"\xee" * arrived])
     assert sense_of(result) == WRONG_LENGTH
@@ -209,7 +209,7 @@ def test_fua_read_flushes_first(lu, nexus):
     assert data == store_of(lu).content[5 * BLOCK : 6 * BLOCK]
 
 
-# Stores that cannot answer at once, or at all
+# Stores that block or fail
 
 
 async def test_a_read_that_would_block_does_not_use_the_transports_buffer():
@@ -226,12 +226,12 @@ async def test_a_read_that_would_block_does_not_use_the_transports_buffer():
     assert bytes(lent[:4]) == bytes(4)
 
 
-async def test_a_write_that_would_block_takes_the_data_as_it_is_then():
+async def test_blocking_write_uses_the_transports_copy_of_the_data():
     lu, store = make_slow_disk()
     receive_buffer = bytearray(b"a" * BLOCK)
     task = task_for(make_nexus(), "2a 00 00000000 00 0001 00", [memoryview(receive_buffer)])
     pending = start(execute(lu, task))
-    task.data_out = [bytes(receive_buffer)]  # what the transport does before it goes on
+    task.data_out = [bytes(receive_buffer)]  # as the transport does before it reuses its buffer
     receive_buffer[:] = b"b" * BLOCK
     store.gate.set()
     assert (await pending).status == Status.GOOD
@@ -271,7 +271,7 @@ GONE = (SenseKey.NOT_READY, Asc.LOGICAL_UNIT_NOT_READY_MANUAL_INTERVENTION_REQUI
         ),
     ],
 )
-def test_storage_faults(nexus, fault, on_read, on_write, now):
+def test_storage_faults_map_to_sense_codes(nexus, fault, on_read, on_write, now):
     lu, store = make_disk_and_store()
     store.slow = () if now else {"read", "write"}
     store.failing, store.fault = {"read", "write"}, fault
@@ -295,7 +295,7 @@ def assert_information_is_lba_9_of_a_medium_error(result):
     assert int.from_bytes(result.sense[3:7], "big") == (9 if valid else 0)
 
 
-def test_an_error_somewhere_unknown_has_no_information(nexus):
+def test_error_at_an_unknown_offset_has_no_information_field(nexus):
     lu, store = make_disk_and_store()
     store.failing = {"read"}
     assert run(lu, nexus, build(READ, 10, 8, 2)).sense[0] == 0x70
@@ -309,6 +309,6 @@ def test_a_flush_that_fails_in_a_fua_read_is_a_write_fault(nexus):
 
 
 @pytest.mark.parametrize("size", [6, 10, 12, 16])
-def test_data_out_length(lu, nexus, size):
+def test_data_out_length_follows_the_transfer_length(lu, nexus, size):
     cdb = build(WRITE, size, 0, 5).ljust(16, b"\0")
     assert data_out_length(lu, Task(nexus, 0, cdb)) == 5 * BLOCK

@@ -31,7 +31,7 @@ def luns_of(data):
         (0x12, []),
     ],
 )
-def test_select_report(select_report, expected):
+def test_select_report_chooses_the_listed_luns(select_report, expected):
     nexus, lu = make_nexus(), make_disk()
     nexus.luns |= {256: lu, 0: lu, 255: lu}
     data = data_of(run(lu, nexus, bytes((0xA0, 0, select_report, 0, 0, 0, 0, 0, 1, 0))))
@@ -39,7 +39,7 @@ def test_select_report(select_report, expected):
 
 
 @pytest.mark.parametrize("select_report", [0x03, 0x0F, 0x13, 0xFF])
-def test_reserved_select_report_values_are_refused(select_report):
+def test_reserved_select_report_values_are_rejected(select_report):
     cdb = bytes((0xA0, 0, select_report, 0, 0, 0, 0, 0, 1, 0))
     result = run(make_disk(), make_nexus(), cdb)
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
@@ -47,7 +47,7 @@ def test_reserved_select_report_values_are_refused(select_report):
 
 
 @pytest.mark.parametrize("allocation_length", [0, 7, 8, 16, 19])
-def test_truncation_leaves_the_list_length_alone(allocation_length):
+def test_truncation_preserves_the_lun_list_length(allocation_length):
     nexus, lu = make_nexus(), make_disk()
     nexus.luns |= dict.fromkeys(range(5), lu)
     data = data_of(run(lu, nexus, bytes((0xA0, *bytes(8), allocation_length))))
@@ -56,12 +56,12 @@ def test_truncation_leaves_the_list_length_alone(allocation_length):
     assert whole[:4] == (40).to_bytes(4, "big")
 
 
-def test_it_works_where_no_logical_unit_is():
+def test_report_luns_works_on_an_absent_lun():
     task = Task(make_nexus(), 0, bytes((0xA0, *bytes(8), 16)).ljust(16, b"\0"))
     assert data_of(report_luns(None, task)) == bytes(8)
 
 
-def test_it_clears_the_attention_that_asks_for_it_and_no_other():
+def test_report_luns_clears_only_the_luns_changed_unit_attention():
     nexus, other, units = make_nexus(), make_nexus("iqn.2026-11.lab.example:node2"), []
     for number in (0, 7):
         lu = nexus.luns[number] = other.luns[number] = make_disk()
@@ -80,5 +80,5 @@ def test_it_clears_the_attention_that_asks_for_it_and_no_other():
 @pytest.mark.parametrize(
     ("number", "lun"), [(0, 0), (255, 0x00FF << 48), (256, 0x4100 << 48), (16383, 0x7FFF << 48)]
 )
-def test_addressing_methods(number, lun):
+def test_luns_above_255_use_flat_space_addressing(number, lun):
     assert encode_lun(number) == lun

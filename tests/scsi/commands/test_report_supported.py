@@ -16,7 +16,7 @@ from tests.support.storage.logical_unit import (
 RCTD = 0x80
 
 
-def ask(lu, options, opcode=0, action=0, *, length=0xFFFF):
+def report_opcodes(lu, options, opcode=0, action=0, *, length=0xFFFF):
     cdb = bytes((0xA3, 0x0C, options, opcode)) + action.to_bytes(2) + length.to_bytes(4)
     return run(lu, make_nexus(), cdb + bytes(2))
 
@@ -27,9 +27,9 @@ def descriptors(data, size):
     return [data[offset : offset + size] for offset in range(4, len(data), size)]
 
 
-def test_all_commands_are_the_rows_of_the_table():
+def test_all_commands_report_matches_the_command_table():
     lu = make_disk()
-    found = descriptors(data_of(ask(lu, 0)), 8)
+    found = descriptors(data_of(report_opcodes(lu, 0)), 8)
     assert len(found) == len(commands_of(lu))
     for descriptor, row in zip(found, commands_of(lu).values(), strict=True):
         assert descriptor[0] == row.opcode
@@ -38,9 +38,9 @@ def test_all_commands_are_the_rows_of_the_table():
         assert int.from_bytes(descriptor[6:8]) == len(row.usage)
 
 
-def test_all_commands_with_their_timeouts():
+def test_rctd_adds_a_timeout_to_every_command():
     lu = make_disk()
-    found = descriptors(data_of(ask(lu, RCTD)), 20)
+    found = descriptors(data_of(report_opcodes(lu, RCTD)), 20)
     for descriptor, row in zip(found, commands_of(lu).values(), strict=True):
         assert descriptor[5] & 0x02
         assert descriptor[8:16].hex() == "000a000000000000"
@@ -48,25 +48,25 @@ def test_all_commands_with_their_timeouts():
 
 
 def options_for(row):
-    """The option that suits the command, and the one that does not."""
+    """Return the valid and the invalid reporting option for the command."""
     return (1, 2) if row.service_action is None else (2, 1)
 
 
-def test_each_command_alone_shows_its_usage_map():
+def test_one_command_report_returns_the_usage_map():
     lu = make_disk()
     for row in commands_of(lu).values():
         right, wrong = options_for(row)
         expected = bytes((0, 3)) + len(row.usage).to_bytes(2) + row.usage
         action = row.service_action or 0
         for option in (right, 3):
-            assert data_of(ask(lu, option, row.opcode, action)) == expected
-            timed = data_of(ask(lu, option | RCTD, row.opcode, action))
+            assert data_of(report_opcodes(lu, option, row.opcode, action)) == expected
+            timed = data_of(report_opcodes(lu, option | RCTD, row.opcode, action))
             assert timed[:2] == bytes((0, 0x83))
             assert timed[4:-12] == row.usage
             assert int.from_bytes(timed[-4:]) == row.timeout_s
-        refused = ask(lu, wrong, row.opcode, action)
-        assert sense_of(refused) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
-        assert field_of(refused) == (2, 2, True)
+        rejected = report_opcodes(lu, wrong, row.opcode, action)
+        assert sense_of(rejected) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
+        assert field_of(rejected) == (2, 2, True)
 
 
 @pytest.mark.parametrize(
@@ -81,13 +81,13 @@ def test_each_command_alone_shows_its_usage_map():
         (1 | RCTD, 0xFF, 0),
     ],
 )
-def test_what_is_not_supported_says_so(options, opcode, action):
-    assert data_of(ask(make_disk(), options, opcode, action)) == bytes((0, 1, 0, 0))
+def test_unknown_command_is_reported_as_unsupported(options, opcode, action):
+    assert data_of(report_opcodes(make_disk(), options, opcode, action)) == bytes((0, 1, 0, 0))
 
 
 def test_a_thick_disk_does_not_support_unmap():
-    assert data_of(ask(make_disk(DiskSettings(thin=True)), 1, 0x42))[1] == 3
-    assert data_of(ask(make_disk(DiskSettings(thin=False)), 1, 0x42))[1] == 1
+    assert data_of(report_opcodes(make_disk(DiskSettings(thin=True)), 1, 0x42))[1] == 3
+    assert data_of(report_opcodes(make_disk(DiskSettings(thin=False)), 1, 0x42))[1] == 1
 
 
 @pytest.mark.parametrize(
@@ -99,23 +99,23 @@ def test_a_thick_disk_does_not_support_unmap():
     ],
     ids=["anchors", "thin", "thick"],
 )
-def test_bits_that_a_disk_does_not_evaluate(thin, anchors, flags):
+def test_usage_map_omits_bits_that_the_disk_ignores(thin, anchors, flags):
     capabilities = Capabilities(deallocate_granularity_bytes=4096, anchors=anchors)
     lu = make_disk(DiskSettings(thin=thin), capabilities=capabilities)
     for opcode, expected in flags.items():
-        assert data_of(ask(lu, 1, opcode))[5] == expected
+        assert data_of(report_opcodes(lu, 1, opcode))[5] == expected
 
 
 @pytest.mark.parametrize("options", [4, 5, 6, 7])
-def test_reserved_reporting_options(options):
-    result = ask(make_disk(), options)
+def test_reserved_reporting_options_are_rejected(options):
+    result = report_opcodes(make_disk(), options)
     assert field_of(result) == (2, 2, True)
 
 
 @pytest.mark.parametrize("length", [0, 3, 4, 10])
-def test_truncation_leaves_the_length_field_alone(length):
+def test_truncation_preserves_the_length_field(length):
     lu = make_disk()
-    assert data_of(ask(lu, 0, length=length)) == data_of(ask(lu, 0))[:length]
+    assert data_of(report_opcodes(lu, 0, length=length)) == data_of(report_opcodes(lu, 0))[:length]
 
 
 @pytest.mark.parametrize(
@@ -126,5 +126,5 @@ def test_truncation_leaves_the_length_field_alone(length):
         ("A3 0D 80 00 00 00 00 00 00 04 00 00", "d807000c"),
     ],
 )
-def test_task_management_functions(cdb, expected):
+def test_supported_task_management_functions_are_reported(cdb, expected):
     assert data_of(run(make_disk(), make_nexus(), cdb)).hex() == expected

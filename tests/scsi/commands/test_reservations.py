@@ -71,7 +71,7 @@ def keys(key, action_key=0, flags=0):
     return key.to_bytes(8) + action_key.to_bytes(8) + bytes((0, 0, 0, 0, flags, 0, 0, 0))
 
 
-def ask(lu, nexus, action, parameters, kind=0):
+def reserve_out(lu, nexus, action, parameters, kind=0):
     return run(lu, nexus, out_cdb(action, kind, len(parameters)), [parameters])
 
 
@@ -83,7 +83,7 @@ def listing(port_names):
 # PERSISTENT RESERVE IN
 
 
-def test_read_keys():
+def test_read_keys_lists_the_key_of_every_registration():
     lu = disk(State({**ALL_KEYS, TWO_PATH_2.key: KEY_2}, generation=7))
     expected = bytes.fromhex("00000007 00000020") + b"".join(
         key.to_bytes(8) for key in (KEY_1, KEY_2, KEY_3, KEY_2)
@@ -92,7 +92,7 @@ def test_read_keys():
     assert data_of(run(disk(), TWO, in_cdb(0))) == bytes(8)
 
 
-def test_read_reservation():
+def test_read_reservation_reports_the_holders_key_and_the_type():
     assert data_of(run(disk(State(ALL_KEYS, generation=7)), TWO, in_cdb(1))).hex() == (
         "0000000700000000"
     )
@@ -105,13 +105,13 @@ def test_read_reservation():
 
 
 @pytest.mark.parametrize("aptpl", [False, True])
-def test_report_capabilities(aptpl):
+def test_report_capabilities_shows_whether_aptpl_is_active(aptpl):
     data = data_of(run(disk(State(aptpl=aptpl)), ONE, in_cdb(2)))
     assert data.hex() == "00089d" + ("b1" if aptpl else "b0") + "ea010000"
 
 
 @pytest.mark.parametrize("kind", [WE_RO, WE_AR])
-def test_read_full_status(kind):
+def test_read_full_status_describes_every_registration(kind):
     state = State({ONE.key: KEY_1, TWO_PATH_2.key: KEY_2}, held(kind).reservation, 7)
     data = data_of(run(disk(state), THREE, in_cdb(3)))
     holds = kind.to_bytes(1)
@@ -124,42 +124,42 @@ def test_read_full_status(kind):
 
 
 @pytest.mark.parametrize("action", range(4))
-def test_answers_are_cut_to_the_allocation_length(action):
+def test_responses_are_truncated_to_the_allocation_length(action):
     lu = disk(held())
-    whole = data_of(run(lu, ONE, in_cdb(action)))
-    for length in (0, 1, 7, 8, 9, len(whole) - 1, len(whole), len(whole) + 1):
-        assert data_of(run(lu, ONE, in_cdb(action, length))) == whole[:length]
+    complete = data_of(run(lu, ONE, in_cdb(action)))
+    for length in (0, 1, 7, 8, 9, len(complete) - 1, len(complete), len(complete) + 1):
+        assert data_of(run(lu, ONE, in_cdb(action, length))) == complete[:length]
 
 
 # PERSISTENT RESERVE OUT
 
 
-def test_the_life_of_a_reservation():
+def test_register_reserve_preempt_release_and_clear_update_the_state():
     lu = disk()
-    assert ask(lu, ONE, REGISTER, keys(0, KEY_1, APTPL)).status == Status.GOOD
-    assert ask(lu, TWO, IGNORE, keys(0, KEY_2)).status == Status.GOOD
-    assert ask(lu, ONE, RESERVE, keys(KEY_1), WE_RO).status == Status.GOOD
+    assert reserve_out(lu, ONE, REGISTER, keys(0, KEY_1, APTPL)).status == Status.GOOD
+    assert reserve_out(lu, TWO, IGNORE, keys(0, KEY_2)).status == Status.GOOD
+    assert reserve_out(lu, ONE, RESERVE, keys(KEY_1), WE_RO).status == Status.GOOD
     assert lu.reservations == State(
         {ONE.key: KEY_1, TWO.key: KEY_2}, Reservation(WE_RO, ONE.key), 2, aptpl=False
     )
-    assert ask(lu, TWO, PREEMPT, keys(KEY_2, KEY_1), WE_RO).status == Status.GOOD
+    assert reserve_out(lu, TWO, PREEMPT, keys(KEY_2, KEY_1), WE_RO).status == Status.GOOD
     assert lu.reservations.is_holder(TWO.key)
-    assert ask(lu, ONE, RELEASE, keys(KEY_1), WE_RO).status == Status.RESERVATION_CONFLICT
-    assert ask(lu, TWO, RELEASE, keys(KEY_2), WE_RO).status == Status.GOOD
-    assert ask(lu, TWO, CLEAR, keys(KEY_2)).status == Status.GOOD
+    assert reserve_out(lu, ONE, RELEASE, keys(KEY_1), WE_RO).status == Status.RESERVATION_CONFLICT
+    assert reserve_out(lu, TWO, RELEASE, keys(KEY_2), WE_RO).status == Status.GOOD
+    assert reserve_out(lu, TWO, CLEAR, keys(KEY_2)).status == Status.GOOD
     assert lu.reservations == State(generation=4)
 
 
-def test_each_change_is_logged_with_its_author(caplog):
+def test_each_change_is_logged_with_its_initiator(caplog):
     caplog.set_level(logging.INFO)
     lu, a, b = disk(), ONE.initiator_name, TWO.initiator_name
-    ask(lu, ONE, REGISTER, keys(0, KEY_1))
-    ask(lu, TWO, IGNORE, keys(0, KEY_2))
+    reserve_out(lu, ONE, REGISTER, keys(0, KEY_1))
+    reserve_out(lu, TWO, IGNORE, keys(0, KEY_2))
     for _ in range(2):  # the second one changes nothing
-        ask(lu, ONE, RESERVE, keys(KEY_1), WE_RO)
-    ask(lu, TWO, PREEMPT, keys(KEY_2, KEY_1), WE_RO)
-    ask(lu, TWO, RELEASE, keys(KEY_2), WE_RO)
-    ask(lu, TWO, REGISTER, keys(KEY_2))
+        reserve_out(lu, ONE, RESERVE, keys(KEY_1), WE_RO)
+    reserve_out(lu, TWO, PREEMPT, keys(KEY_2, KEY_1), WE_RO)
+    reserve_out(lu, TWO, RELEASE, keys(KEY_2), WE_RO)
+    reserve_out(lu, TWO, REGISTER, keys(KEY_2))
     fields = [record.__dict__["event_fields"] for record in caplog.records]
     assert [(it["action"], it["by"], it["removed"], it["holder"]) for it in fields] == [
         ("register", a, None, None),
@@ -171,31 +171,31 @@ def test_each_change_is_logged_with_its_author(caplog):
     ]
 
 
-def test_all_target_ports():
+def test_all_tg_pt_registers_on_every_target_port():
     lu = disk()
-    ask(lu, TWO, REGISTER, keys(0, KEY_2, ALL_TG_PT))
+    reserve_out(lu, TWO, REGISTER, keys(0, KEY_2, ALL_TG_PT))
     assert lu.reservations.registrations == {TWO.key: KEY_2, TWO_PATH_2.key: KEY_2}
 
 
-def test_specified_initiator_ports():
+def test_spec_i_pt_registers_the_listed_initiator_ports():
     lu = disk()
     ports = listing([TWO.initiator_port_name, THREE.initiator_port_name, TWO.initiator_port_name])
-    assert ask(lu, ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT) + ports).status == Status.GOOD
+    assert reserve_out(lu, ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT) + ports).status == Status.GOOD
     assert lu.reservations.registrations == dict.fromkeys(ALL_KEYS, KEY_1)
 
 
 @pytest.mark.parametrize("known_by", ["session", "registration"])
-def test_an_initiator_device_means_its_known_ports(known_by):
+def test_device_transport_id_registers_the_known_ports_of_the_initiator(known_by):
     lu = disk(State({(TWO.key[0], 3): KEY_2}) if known_by == "registration" else NOTHING)
     if known_by == "session":
         lu.attentions.attach(TWO)
     name = NAMES[1].encode().ljust(40, b"\0")
     device = b"\x05\0" + len(name).to_bytes(2) + name
     listed = len(device).to_bytes(4) + device
-    result = ask(lu, ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT | ALL_TG_PT) + listed)
+    result = reserve_out(lu, ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT | ALL_TG_PT) + listed)
     assert result.status == Status.GOOD
     assert {TWO.key, TWO_PATH_2.key} < set(lu.reservations.registrations)
-    result = ask(disk(), ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT) + listed)
+    result = reserve_out(disk(), ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT) + listed)
     assert sense_of(result) == INVALID_PARAMETER
     assert field_of(result) == (32, 7, False)
 
@@ -205,10 +205,10 @@ def move(port, name, flags=0, key=KEY_1, action_key=0x77):
     return head + listing([name])
 
 
-def test_register_and_move():
+def test_register_and_move_transfers_the_reservation():
     lu = disk(held())
     parameters = move(2, THREE.initiator_port_name, flags=0x03)
-    assert ask(lu, ONE, MOVE, parameters).status == Status.GOOD
+    assert reserve_out(lu, ONE, MOVE, parameters).status == Status.GOOD
     destination = (THREE.initiator_port_name, 2)
     assert lu.reservations == State(
         {TWO.key: KEY_2, THREE.key: KEY_3, destination: 0x77},
@@ -220,7 +220,7 @@ def test_register_and_move():
 
 @pytest.mark.parametrize("length", [0, 8, 23, 25, 1 << 15, 0xFFFF_FFFF])
 @pytest.mark.parametrize("action", [RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, IGNORE])
-def test_wrong_list_lengths(action, length):
+def test_parameter_list_length_other_than_24_is_rejected(action, length):
     lu = disk(held())
     cdb = out_cdb(action, WE_RO, length)
     assert sense_of(run(lu, ONE, cdb, [bytes(32)])) == LENGTH_ERROR
@@ -229,7 +229,7 @@ def test_wrong_list_lengths(action, length):
 
 @pytest.mark.parametrize("action", [REGISTER, MOVE])
 @pytest.mark.parametrize("length", [0, 23, (32 << 10) + 1])
-def test_wrong_list_lengths_of_what_may_be_longer(action, length):
+def test_variable_parameter_list_length_is_range_checked(action, length):
     assert sense_of(run(disk(), ONE, out_cdb(action, 0, length), [bytes(length)])) == LENGTH_ERROR
 
 
@@ -248,66 +248,66 @@ PORTS = listing([TWO.initiator_port_name])
         (MOVE, move(1, TWO.initiator_port_name) + bytes(4)),
     ],
 )
-def test_lists_whose_lengths_contradict(action, parameters):
+def test_inconsistent_lengths_in_the_parameter_list_are_rejected(action, parameters):
     lu = disk(held())
-    assert sense_of(ask(lu, ONE, action, parameters)) == LENGTH_ERROR
+    assert sense_of(reserve_out(lu, ONE, action, parameters)) == LENGTH_ERROR
     assert lu.reservations == held()
 
 
-def test_less_data_than_announced():
+def test_parameter_list_shorter_than_the_cdb_length_is_rejected():
     result = run(disk(), ONE, out_cdb(REGISTER), [keys(0, KEY_1)[:20]])
     assert sense_of(result) == LENGTH_ERROR
 
 
-def test_transport_ids_that_are_cut():
-    whole = transport_ids.encode(TWO.initiator_port_name)
-    for rest in (whole[:2], whole[:-4]):
-        ids = whole + rest
+def test_truncated_transport_id_is_rejected():
+    complete = transport_ids.encode(TWO.initiator_port_name)
+    for rest in (complete[:2], complete[:-4]):
+        ids = complete + rest
         listed = len(ids).to_bytes(4) + ids
-        result = ask(disk(), ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT) + listed)
+        result = reserve_out(disk(), ONE, REGISTER, keys(0, KEY_1, SPEC_I_PT) + listed)
         assert sense_of(result) == INVALID_PARAMETER
 
 
-def test_two_destinations():
+def test_move_to_two_destinations_is_rejected():
     parameters = move(1, TWO.initiator_port_name)[:20]
     parameters += listing([TWO.initiator_port_name, THREE.initiator_port_name])
-    result = ask(disk(held()), ONE, MOVE, parameters)
+    result = reserve_out(disk(held()), ONE, MOVE, parameters)
     assert (sense_of(result), field_of(result)) == (INVALID_PARAMETER, (20, 7, False))
 
 
-def test_a_device_of_two_ports_is_no_destination():
+def test_move_to_an_initiator_with_two_ports_is_rejected():
     other = Nexus(NAMES[1], f"{NAMES[1]},i,0x400001370001", "t", 1, {})
     lu = disk(held(), TWO, other)
     name = NAMES[1].encode().ljust(40, b"\0")
     device = b"\x05\0" + len(name).to_bytes(2) + name
     parameters = move(1, TWO.initiator_port_name)[:20] + len(device).to_bytes(4) + device
-    result = ask(lu, ONE, MOVE, parameters)
+    result = reserve_out(lu, ONE, MOVE, parameters)
     assert (sense_of(result), field_of(result)) == (INVALID_PARAMETER, (24, 7, False))
 
 
 @pytest.mark.parametrize("action", [RESERVE, RELEASE, CLEAR, PREEMPT, IGNORE])
 def test_only_register_may_specify_initiator_ports(action):
-    result = ask(disk(held()), ONE, action, keys(KEY_1, KEY_2, SPEC_I_PT), WE_RO)
+    result = reserve_out(disk(held()), ONE, action, keys(KEY_1, KEY_2, SPEC_I_PT), WE_RO)
     assert (sense_of(result), field_of(result)) == (INVALID_PARAMETER, (20, 3, False))
 
 
-def test_a_scope_that_does_not_exist():
-    result = ask(disk(State(ALL_KEYS)), ONE, RESERVE, keys(KEY_1), 0x15)
+def test_unknown_scope_is_rejected():
+    result = reserve_out(disk(State(ALL_KEYS)), ONE, RESERVE, keys(KEY_1), 0x15)
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
     assert field_of(result) == (2, 7, True)
 
 
-def test_the_length_of_the_data_out_is_known_before_it_comes():
+def test_data_out_length_is_the_parameter_list_length():
     lu = disk()
     assert data_out_length(lu, task_for(ONE, out_cdb(REGISTER, 0, 24))) == 24
     assert data_out_length(lu, task_for(ONE, out_cdb(REGISTER, 0, 200))) == 200
 
 
-# What a change does, and in which order
+# The effects of a change, and their order
 
 
 class Store:
-    """Waits at the gate, then fails if told to. Sees what was current meanwhile."""
+    """A reservation store that records each state, waits for `gate`, and fails if `failing`."""
 
     def __init__(self, failing=False):
         self.gate = asyncio.Event()
@@ -325,7 +325,7 @@ def preempt(nexus=TWO, attribute=TaskAttribute.SIMPLE):
     return task_for(nexus, out_cdb(PREEMPT_AND_ABORT, WE_RO), [keys(KEY_2, KEY_1)], attribute)
 
 
-async def test_nothing_is_seen_before_it_is_saved():
+async def test_change_takes_effect_only_after_it_is_saved():
     store = Store()
     lu = disk(held(), ONE, TWO, THREE, store=store)
     pending = start(execute(lu, preempt()))
@@ -341,7 +341,7 @@ async def test_nothing_is_seen_before_it_is_saved():
     assert lu.attentions.pending == {ONE: [Asc.REGISTRATIONS_PREEMPTED]}
 
 
-async def test_a_change_that_cannot_be_saved_did_not_happen(caplog):
+async def test_change_that_cannot_be_saved_has_no_effect(caplog):
     store = Store(failing=True)
     store.gate.set()
     lu = disk(held(), ONE, TWO, THREE, store=store)
@@ -355,7 +355,7 @@ async def test_a_change_that_cannot_be_saved_did_not_happen(caplog):
     assert (await start(execute(lu, preempt()))).status == Status.GOOD
 
 
-async def test_changes_follow_one_another():
+async def test_concurrent_changes_are_serialized():
     store = Store()
     lu = disk(store=store)
     register = [
@@ -370,7 +370,7 @@ async def test_changes_follow_one_another():
     assert store.saved[-1][1] == lu.reservations
 
 
-async def test_what_changes_nothing_is_not_saved():
+async def test_request_that_changes_nothing_is_not_saved():
     store = Store()
     lu = disk(held(), store=store)
     task = task_for(ONE, out_cdb(RESERVE, WE_RO), [keys(KEY_1)])
@@ -379,7 +379,7 @@ async def test_what_changes_nothing_is_not_saved():
 
 
 @pytest.mark.parametrize(
-    ("action", "parameters", "told"),
+    ("action", "parameters", "attentions"),
     [
         (CLEAR, keys(KEY_1), dict.fromkeys((TWO, THREE), Asc.RESERVATIONS_PREEMPTED)),
         (RELEASE, keys(KEY_1), dict.fromkeys((TWO, THREE), Asc.RESERVATIONS_RELEASED)),
@@ -387,16 +387,16 @@ async def test_what_changes_nothing_is_not_saved():
         (PREEMPT, keys(KEY_1, KEY_2), {TWO: Asc.REGISTRATIONS_PREEMPTED}),
     ],
 )
-def test_unit_attentions(action, parameters, told):
-    stranger = make_nexus("iqn.2026-11.lab.example:stranger")
-    lu = disk(held(), ONE, TWO, THREE, stranger)
-    assert ask(lu, ONE, action, parameters, WE_RO).status == Status.GOOD
-    assert lu.attentions.pending == {nexus: [asc] for nexus, asc in told.items()}
-    for nexus, asc in told.items():
+def test_affected_registrants_get_a_unit_attention(action, parameters, attentions):
+    unregistered = make_nexus("iqn.2026-11.lab.example:stranger")
+    lu = disk(held(), ONE, TWO, THREE, unregistered)
+    assert reserve_out(lu, ONE, action, parameters, WE_RO).status == Status.GOOD
+    assert lu.attentions.pending == {nexus: [asc] for nexus, asc in attentions.items()}
+    for nexus, asc in attentions.items():
         assert sense_of(run(lu, nexus, TEST_UNIT_READY)) == (SenseKey.UNIT_ATTENTION, asc)
 
 
-async def test_preempt_and_abort_answers_when_the_tasks_have_ended():
+async def test_preempt_and_abort_completes_after_the_aborted_tasks_end():
     lu, medium = make_slow_disk(held())
     for nexus in (ONE, TWO, THREE):
         lu.attentions.attach(nexus)
@@ -420,8 +420,8 @@ async def test_preempt_and_abort_answers_when_the_tasks_have_ended():
     assert not lu.tasks.unfinished
 
 
-async def test_a_purge_is_saved_and_aborts_the_tasks():
-    """If the initiator is still connected, a purge fences it. Others wait for its last write."""
+async def test_purge_removes_the_registration_and_aborts_its_tasks():
+    """A purge fences a connected initiator, and overlapping commands wait for its last write."""
     lu, medium = make_slow_disk(held())
     for nexus in (ONE, TWO):
         lu.attentions.attach(nexus)
@@ -442,7 +442,7 @@ async def test_a_purge_is_saved_and_aborts_the_tasks():
     assert await lu.purge_registrations(NAMES[0]) == 0
 
 
-async def test_a_purge_that_cannot_be_saved():
+async def test_purge_that_cannot_be_saved_has_no_effect():
     store = Store(failing=True)
     store.gate.set()
     lu = disk(held(), ONE, store=store)
@@ -452,7 +452,7 @@ async def test_a_purge_that_cannot_be_saved():
     assert not lu.attentions.pending
 
 
-def test_lost_information_keeps_everybody_out_until_it_is_replaced():
+def test_lost_reservation_blocks_commands_until_it_is_replaced():
     """SPC-4 clause 5.13.5.3.2: only the commands of clause 5.13.5.2 are allowed."""
     lu = disk(State(lost=True))
     lost = (SenseKey.DATA_PROTECT, Asc.PERSISTENT_RESERVATION_INFORMATION_LOST)
@@ -469,7 +469,7 @@ def test_lost_information_keeps_everybody_out_until_it_is_replaced():
         "REPORT LUNS",
         "REQUEST SENSE",
     }
-    assert ask(lu, ONE, REPLACE, keys(0, KEY_1, APTPL), WE_RO).status == Status.GOOD
+    assert reserve_out(lu, ONE, REPLACE, keys(0, KEY_1, APTPL), WE_RO).status == Status.GOOD
     assert lu.reservations == State({ONE.key: KEY_1}, Reservation(WE_RO, ONE.key), 0, True)
     assert run(lu, TWO, TEST_UNIT_READY).status == Status.GOOD
     assert run(lu, TWO, WRITE, [bytes(512)]).status == Status.RESERVATION_CONFLICT
@@ -479,7 +479,7 @@ def plain_preempt(attribute=TaskAttribute.SIMPLE):
     return task_for(TWO, out_cdb(PREEMPT, WE_RO), [keys(KEY_2, KEY_1)], attribute)
 
 
-async def test_plain_preempt_lets_what_has_begun_end_first():
+async def test_preempt_waits_for_running_writes_of_the_preempted_nexus():
     """SPC-5 5.14.11.4: After GOOD for a PREEMPT, no write of a preempted nexus reaches the disk."""
     lu, medium = make_slow_disk(held())
     task = task_for(ONE, WRITE, [bytes(512)])
@@ -497,7 +497,7 @@ async def test_plain_preempt_lets_what_has_begun_end_first():
     assert (await reading).status == Status.GOOD
 
 
-async def test_plain_preempt_does_not_wait_for_those_who_may_go_on():
+async def test_preempt_does_not_wait_for_commands_that_stay_allowed():
     lu, medium = make_slow_disk(held())
     working = [start(execute(lu, task_for(nexus, WRITE, [bytes(512)]))) for nexus in (TWO, THREE)]
     reading = start(execute(lu, task_for(ONE, "28 00 00000000 00 0001")))
@@ -507,8 +507,8 @@ async def test_plain_preempt_does_not_wait_for_those_who_may_go_on():
     await asyncio.gather(*working, reading)
 
 
-async def test_plain_preempt_does_not_wait_for_what_has_not_begun():
-    """Neither for a write whose data is in transfer, nor for one that waits for its turn."""
+async def test_preempt_does_not_wait_for_writes_that_have_not_started():
+    """This covers a write that is still receiving data and one that is queued."""
     lu, medium = make_slow_disk(held())
     transferring = task_for(ONE, WRITE)
     lu.tasks.enter(transferring, executing=False)
@@ -520,7 +520,7 @@ async def test_plain_preempt_does_not_wait_for_what_has_not_begun():
     await settle()
     behind = task_for(ONE, WRITE, [bytes(512)])
     waiting.append(start(execute(lu, behind)))
-    store.gate.set()  # while that one has not even taken its first step
+    store.gate.set()  # before that write has started
     assert (await pending).status == Status.GOOD
     lu.tasks.finish(transferring)
     for write in waiting:
@@ -528,7 +528,7 @@ async def test_plain_preempt_does_not_wait_for_what_has_not_begun():
     assert not medium.log
 
 
-async def test_a_reserve_lets_the_writes_of_strangers_end_first():
+async def test_reserve_waits_for_running_writes_of_unregistered_nexuses():
     lu, medium = make_slow_disk(State({TWO.key: KEY_2}))
     writing = start(execute(lu, task_for(ONE, WRITE, [bytes(512)])))
     await settle()
@@ -541,7 +541,7 @@ async def test_a_reserve_lets_the_writes_of_strangers_end_first():
     assert writing.done()
 
 
-async def test_an_aborted_request_that_waits_is_not_carried_out():
+async def test_queued_request_that_is_aborted_is_not_executed():
     store = Store()
     lu = disk(held(), store=store)
     first = start(execute(lu, preempt()))
@@ -555,7 +555,7 @@ async def test_an_aborted_request_that_waits_is_not_carried_out():
     assert lu.reservations.is_holder(TWO.key)
 
 
-async def test_a_reserve_never_comes_between():
+async def test_reserve_6_gets_busy_while_a_registration_is_being_saved():
     store = Store()
     lu = disk(store=store)
     pending = start(execute(lu, task_for(ONE, out_cdb(REGISTER), [keys(0, KEY_1)])))
@@ -567,7 +567,7 @@ async def test_a_reserve_never_comes_between():
     assert (await pending).status == Status.GOOD
 
 
-async def test_a_reserve_that_came_before_wins():
+async def test_earlier_reserve_6_makes_a_pending_registration_conflict():
     lu = disk()
     pending = execute(lu, task_for(ONE, out_cdb(REGISTER), [keys(0, KEY_1)]))
     run_now = execute(lu, task_for(TWO, "16"))
@@ -577,7 +577,7 @@ async def test_a_reserve_that_came_before_wins():
     assert lu.reservations == NOTHING
 
 
-def test_registrations_outlive_their_sessions_and_resets():
+def test_registrations_survive_session_loss_and_reset():
     lu = disk(held(), ONE, TWO)
     lu.detach(ONE)
     lu.reset(Asc.BUS_DEVICE_RESET_FUNCTION_OCCURRED)

@@ -17,7 +17,7 @@ PERSISTENT = ["5e 00 00 00 00 00 00 00ff", "5e 02 00 00 00 00 00 00ff", "5f 01 0
 
 
 @pytest.mark.parametrize("size", [6, 10])
-def test_reserve_and_release(size):
+def test_reserve_excludes_other_nexuses_until_its_holder_releases_it(size):
     lu = make_disk()
     assert run(lu, ONE, RESERVE[size]).status == Status.GOOD
     assert run(lu, ONE, RESERVE[size]).status == Status.GOOD
@@ -29,7 +29,7 @@ def test_reserve_and_release(size):
     assert lu.reserved_by is TWO
 
 
-# What another nexus may do beside RESERVE (SPC-2), and beside the persistent reservations WRITE
+# What another nexus may do under RESERVE (SPC-2), and under the persistent reservations WRITE
 # EXCLUSIVE and EXCLUSIVE ACCESS (SPC-5 table 71, SBC-4 table 15)
 ACCESS = (
     ("TEST UNIT READY", "00", False, True, True),
@@ -61,7 +61,7 @@ ACCESS = (
 )
 
 
-def test_what_another_nexus_may_do():
+def test_reserve_allows_other_nexuses_only_the_listed_commands():
     more = (("RELEASE(6)", "17", True), ("RESERVE(10)", "56", False))
     for name, cdb, passes in (*(row[:3] for row in ACCESS), *more):
         lu = make_disk()
@@ -71,7 +71,7 @@ def test_what_another_nexus_may_do():
         assert cdb in PERSISTENT or run(lu, ONE, cdb).status == Status.GOOD, name
 
 
-def test_the_reservation_goes_with_its_nexus():
+def test_reserve_is_released_when_its_nexus_detaches():
     lu = make_disk()
     run(lu, ONE, "16")
     lu.detach(TWO)
@@ -80,25 +80,25 @@ def test_the_reservation_goes_with_its_nexus():
     assert len(data_of(run(lu, TWO, "28 00 00000000 00 0001"))) == 512
 
 
-# Beside persistent reservations (SPC-2 clause 5.5.1, SPC-5 clause 5.14.3)
+# Interaction with persistent reservations (SPC-2 clause 5.5.1, SPC-5 clause 5.14.3)
 
 
 @pytest.mark.parametrize("cdb", PERSISTENT)
-def test_persistent_reservations_conflict_with_a_reserve_of_anybody(cdb):
+def test_persistent_reserve_commands_conflict_with_any_reserve(cdb):
     lu = make_disk()
     run(lu, ONE, "16")
     for nexus in (ONE, TWO):
         assert run(lu, nexus, cdb, [bytes(24)]).status == Status.RESERVATION_CONFLICT
         task = task_for(nexus, cdb)
-        refusal = data_out_length(lu, task)
-        assert isinstance(refusal, Result)
-        assert refusal.status == Status.RESERVATION_CONFLICT
+        rejection = data_out_length(lu, task)
+        assert isinstance(rejection, Result)
+        assert rejection.status == Status.RESERVATION_CONFLICT
     run(lu, ONE, "17")
     assert run(lu, TWO, PERSISTENT[0]).status == Status.GOOD
 
 
 @pytest.mark.parametrize("cdb", COMPATIBLE)
-def test_a_registration_alone_makes_them_conflict(cdb):
+def test_reserve_and_release_conflict_with_a_registration(cdb):
     lu = make_disk(reservations=State({ONE.key: 1}))
     for nexus in (ONE, TWO):
         assert run(lu, nexus, cdb).status == Status.RESERVATION_CONFLICT
@@ -107,18 +107,18 @@ def test_a_registration_alone_makes_them_conflict(cdb):
 
 @pytest.mark.parametrize("kind", ReservationType)
 @pytest.mark.parametrize("cdb", COMPATIBLE)
-def test_those_with_full_access_are_told_good_and_nothing_changes(cdb, kind):
+def test_reserve_and_release_are_no_ops_for_nexuses_with_full_access(cdb, kind):
     holder = None if kind in (7, 8) else ONE.key
     state = State({ONE.key: 1, TWO.key: 2}, Reservation(kind, holder))
     lu = make_disk(reservations=state)
-    answers = [run(lu, nexus, cdb).status for nexus in (ONE, TWO, THREE)]
+    statuses = [run(lu, nexus, cdb).status for nexus in (ONE, TWO, THREE)]
     registrant = Status.GOOD if kind >= 5 else Status.RESERVATION_CONFLICT
-    assert answers == [Status.GOOD, registrant, Status.RESERVATION_CONFLICT]
+    assert statuses == [Status.GOOD, registrant, Status.RESERVATION_CONFLICT]
     assert lu.reserved_by is None
     assert lu.reservations == state
 
 
-def test_what_a_persistent_reservation_lets_through():
+def test_persistent_reservation_allows_only_the_listed_commands():
     for (name, cdb, _, write_exclusive, exclusive_access), kind in product(ACCESS, ReservationType):
         passes = exclusive_access if "EXCLUSIVE_ACCESS" in kind.name else write_exclusive
         holder = None if kind in (7, 8) else ONE.key

@@ -26,7 +26,7 @@ def test_rows_are_unique_and_sorted():
     assert len({row.name for row in COMMANDS}) == len(COMMANDS)
 
 
-def test_usage_maps_and_flags():
+def test_usage_maps_and_flags_are_consistent():
     for row in COMMANDS:
         assert row.usage[0] == row.opcode, row.name
         assert len(row.usage) == row.length == CDB_LENGTH_BY_GROUP[row.opcode >> 5], row.name
@@ -39,7 +39,7 @@ def test_usage_maps_and_flags():
 
 
 @pytest.mark.parametrize("row", COMMANDS, ids=lambda row: row.name)
-def test_reserved_bits_are_refused_with_their_place(row):
+def test_reserved_bits_are_rejected_with_a_field_pointer(row):
     lu = make_disk(capabilities=ANCHORING)
     base = bytearray(row.length)
     base[0] = row.opcode
@@ -80,7 +80,7 @@ def test_the_lun_in_byte_1_is_ignored_where_its_bits_are_reserved():
             assert (result.data, result.sense) == (plain.data, plain.sense), row.name
 
 
-def test_the_first_of_several_reserved_bits_is_pointed_at():
+def test_field_pointer_shows_the_first_reserved_bit_that_is_set():
     result = run(make_disk(), make_nexus(), "28 60 00000000 c0 0001 04")
     assert field_of(result) == (1, 6, True)
 
@@ -102,14 +102,14 @@ def test_service_actions_without_a_row_are_invalid_fields(opcode):
         assert field_of(result) == (1, 4, True)
 
 
-def test_rows_of_provisioning_management_are_for_thin_disks():
+def test_only_thin_disks_support_unmap():
     thin = {row.name for row in commands_of(make_disk()).values()}
     thick = {row.name for row in commands_of(make_disk(DiskSettings(thin=False))).values()}
     assert thin - thick == {"UNMAP"}
     assert thick <= thin
 
 
-def test_rows_of_a_disk_refuse_what_it_does_not_evaluate():
+def test_bits_that_the_disk_does_not_support_are_forbidden():
     for thin, anchors in ((True, True), (True, False), (False, False)):
         capabilities = Capabilities(deallocate_granularity_bytes=4096, anchors=anchors)
         lu = make_disk(DiskSettings(thin=thin), capabilities=capabilities)

@@ -48,7 +48,7 @@ def information(result):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_medium_only_asks_for_no_data(size):
+def test_verify_without_bytchk_reads_the_medium_and_takes_no_data(size):
     lu, store = make_disk_and_store()
     for sent in ([], [b"\xff" * BLOCK]):
         result = run(lu, NEXUS, build(VERIFY, size, 3, 2, 0x10), sent)
@@ -60,7 +60,7 @@ def test_medium_only_asks_for_no_data(size):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_compare_all(size):
+def test_verify_compares_every_block_with_the_data(size):
     lu = make_disk()
     store_of(lu).content[: 4 * BLOCK] = bytes(range(256)) * 8
     data = bytes(range(256)) * 4
@@ -77,7 +77,7 @@ def test_compare_all(size):
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_compare_one_block_with_all(size):
+def test_verify_compares_every_block_with_a_single_block(size):
     lu = make_disk()
     store_of(lu).content[5 * BLOCK : 9 * BLOCK] = b"\x5a" * 4 * BLOCK
     command = build(VERIFY, size, 5, 4, bytchk(3))
@@ -105,7 +105,7 @@ def test_long_ranges_are_compared_to_their_end(mode):
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("opcodes", [VERIFY, WRITE_AND_VERIFY], ids=["verify", "write"])
-def test_refusals(opcodes, size):
+def test_invalid_range_and_flags_are_rejected(opcodes, size):
     lu = make_disk()
     for mode in (0, 1):
         for lba, blocks in ((BLOCKS, 1), (BLOCKS - 1, 2), (BLOCKS + 1, 0)):
@@ -122,7 +122,7 @@ def test_refusals(opcodes, size):
 
 
 @pytest.mark.parametrize("mode", [1, 3])
-def test_verify_does_not_compare_with_data_that_did_not_arrive(mode):
+def test_verify_rejects_incomplete_data(mode):
     lu = make_disk()
     result = run(lu, NEXUS, build(VERIFY, 10, 0, 2, bytchk(mode)), [bytes(BLOCK - 1)])
     assert sense_of(result) == WRONG_LENGTH
@@ -130,7 +130,7 @@ def test_verify_does_not_compare_with_data_that_did_not_arrive(mode):
 
 @pytest.mark.parametrize("mode", [0, 1])
 @pytest.mark.parametrize("size", SIZES)
-def test_write_and_verify(size, mode):
+def test_write_and_verify_writes_durably_and_reads_back(size, mode):
     lu, store = make_disk_and_store()
     data = bytes(range(256)) * 4
     command = build(WRITE_AND_VERIFY, size, 6, 2, bytchk(mode))
@@ -144,7 +144,7 @@ def test_write_and_verify(size, mode):
     assert sense_of(result) == (SenseKey.MEDIUM_ERROR, Asc.UNRECOVERED_READ_ERROR)
 
 
-def test_write_and_verify_sees_what_the_medium_made_of_it():
+def test_write_and_verify_detects_a_corrupted_write():
     lu, store = make_disk_and_store()
 
     async def bad_write(offset_bytes, data, *, durable=False):
@@ -157,12 +157,12 @@ def test_write_and_verify_sees_what_the_medium_made_of_it():
     assert information(result) == 7
 
 
-def test_write_and_verify_writes_the_whole_blocks_that_arrived():
+def test_write_and_verify_writes_only_complete_blocks():
     lu, store = make_disk_and_store()
     command = build(WRITE_AND_VERIFY, 16, 0, 3, bytchk(1))
-    refused = run(lu, NEXUS, command, [b"\2" * (BLOCK + 9)])
-    assert sense_of(refused) == WRONG_LENGTH
-    assert refused.data_out_length == 3 * BLOCK
+    rejected = run(lu, NEXUS, command, [b"\2" * (BLOCK + 9)])
+    assert sense_of(rejected) == WRONG_LENGTH
+    assert rejected.data_out_length == 3 * BLOCK
     assert not any(store.content)
     result = run(lu, NEXUS, command, [b"\1" * BLOCK])
     assert result.status == Status.GOOD
@@ -172,7 +172,7 @@ def test_write_and_verify_writes_the_whole_blocks_that_arrived():
 
 
 @pytest.mark.parametrize("position", [0, 1, 511, 512, 700, 1022, 1023])
-def test_first_difference(position):
+def test_first_difference_returns_the_lowest_differing_offset(position):
     data = bytes(1024)
     other = bytearray(data)
     other[position:] = b"\1" * (1024 - position)

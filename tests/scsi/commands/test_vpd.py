@@ -12,7 +12,7 @@ from tests.support.storage.logical_unit import SEED, data_of, make_disk, make_ne
 
 
 def read_page(lu, page_code, nexus=None):
-    """A page's content, its header checked."""
+    """Read a VPD page, check its header, and return its content."""
     data = data_of(run(lu, nexus or make_nexus(), bytes((0x12, 1, page_code, 0xFF, 0xFF))))
     assert data[:2] == bytes((0x00, page_code))
     assert len(data) == 4 + int.from_bytes(data[2:4], "big")
@@ -45,12 +45,12 @@ def test_the_list_of_pages_is_ascending_and_every_page_can_be_read():
         assert read_page(lu, page_code)
 
 
-def test_serial_number():
+def test_serial_number_page_reports_the_seed():
     assert read_page(make_disk(), 0x80) == f"{SEED:016X}".encode()
 
 
-def test_the_name_of_another_target_is_the_only_binary_one():
-    """udev would prefer an EUI-64, and change the names of the disk."""
+def test_configured_naa_is_the_only_binary_designator():
+    """udev would prefer an EUI-64, which would change the disk's device links."""
     lu, naa = make_disk(), bytes.fromhex("6001405f2a3b4c5d6e7f8091a2b3c4d5")
     lu.identity = Identity.from_seed(SEED, naa=naa)
     found = [one for one in designations(read_page(lu, 0x83)) if one.association == 0]
@@ -59,7 +59,7 @@ def test_the_name_of_another_target_is_the_only_binary_one():
     assert found[-1].designator.rstrip(b"\0") == b"naa." + naa.hex().upper().encode()
 
 
-def test_device_identification_names_unit_port_and_device():
+def test_device_identification_has_unit_port_and_device_designators():
     found = list(designations(read_page(make_disk(), 0x83, make_nexus(port=3))))
     assert [(item.association, item.type, item.code_set) for item in found] == [
         (0, 3, 1),
@@ -85,7 +85,7 @@ def test_device_identification_names_unit_port_and_device():
         assert len(name) % 4 == 0
 
 
-def test_the_names_of_the_unit_are_the_same_on_every_path():
+def test_logical_unit_designators_are_the_same_on_every_path():
     lu = make_disk()
     paths = [
         [item for item in designations(read_page(lu, 0x83, nexus)) if item.association == 0]
@@ -96,13 +96,13 @@ def test_the_names_of_the_unit_are_the_same_on_every_path():
 
 
 @pytest.mark.parametrize("length", range(9))
-def test_scsi_name_strings_end_in_a_null_and_fill_words(length):
+def test_scsi_name_strings_are_null_terminated_and_padded(length):
     encoded = vpd.scsi_name_string("x" * length)
     assert encoded == b"x" * length + b"\0" * (4 - length % 4)
 
 
 @pytest.mark.parametrize("write_cache", [False, True])
-def test_extended_inquiry_tells_of_attributes_and_cache(write_cache):
+def test_extended_inquiry_reports_task_attributes_and_write_cache(write_cache):
     content = read_page(make_disk(DiskSettings(write_cache=write_cache)), 0x86)
     assert len(content) == 0x3C
     assert content[:3] == bytes((0x00, 0x07, int(write_cache)))
@@ -138,24 +138,24 @@ def test_block_limits_are_those_that_the_handlers_enforce(block_size):
     ],
     ids=["configured", "store without holes"],
 )
-def test_a_thick_disk_claims_nothing_of_unmap(lu):
+def test_thick_disk_reports_no_unmap_support(lu):
     assert read_page(lu, 0xB0)[16:32] == bytes(16)
     assert read_page(lu, 0xB2) == bytes(4)
 
 
 @pytest.mark.parametrize(("block_size", "exponent"), [(512, 11), (4096, 8)])
-def test_a_thin_disk_claims_all_ways_to_unmap_and_reads_zeroes(block_size, exponent):
+def test_thin_disk_reports_all_unmap_methods_and_lbprz(block_size, exponent):
     lu = make_disk(DiskSettings(block_size, 4096, thin=True))
     assert read_page(lu, 0xB2) == bytes((exponent, 0b1110_0100, 0x02, 0))
     assert block_size << exponent == limits.THRESHOLD_SET_BYTES
 
 
-def test_a_medium_that_keeps_space_anchors():
+def test_only_a_thin_disk_on_an_anchoring_store_reports_anc_sup():
     capabilities = Capabilities(deallocate_granularity_bytes=4096, anchors=True)
     assert read_page(make_disk(capabilities=capabilities), 0xB2)[1] == 0b1110_0110
     thick = make_disk(DiskSettings(thin=False), capabilities=capabilities)
     assert read_page(thick, 0xB2) == bytes(4)
 
 
-def test_block_device_characteristics_have_the_length_that_windows_wants():
+def test_block_device_characteristics_have_the_length_that_windows_requires():
     assert read_page(make_disk(), 0xB1) == b"\0\x01" + bytes(0x3A)

@@ -43,7 +43,7 @@ def build(size, lba, blocks, flags=0):
 
 @pytest.mark.parametrize("size", [10, 16])
 @pytest.mark.parametrize("flags", [0, UNMAP])
-def test_a_pattern_is_written_even_where_unmapping_is_asked_for(size, flags):
+def test_pattern_is_written_even_if_unmap_is_set(size, flags):
     lu, store = make_disk_and_store()
     result = run(lu, NEXUS, build(size, 5, 3, flags), [PATTERN[:9], PATTERN[9:]])
     assert result.status == Status.GOOD
@@ -64,7 +64,7 @@ def test_a_pattern_is_written_even_where_unmapping_is_asked_for(size, flags):
         (16, UNMAP | NDOB, [], True),
     ],
 )
-def test_zeroes(size, flags, data, deallocates):
+def test_zeroes_are_deallocated_only_if_unmap_is_set(size, flags, data, deallocates):
     lu, store = make_disk_and_store()
     store.content[:] = b"\xff" * len(store.content)
     assert run(lu, NEXUS, build(size, 2, 4, flags), data).status == Status.GOOD
@@ -76,14 +76,14 @@ def test_zeroes(size, flags, data, deallocates):
 
 
 @pytest.mark.parametrize("data", [[bytes(BLOCK)], [PATTERN]], ids=["zeroes", "pattern"])
-def test_it_is_durable_without_a_write_cache(data):
+def test_write_same_is_durable_without_a_write_cache(data):
     lu, store = make_disk_and_store(DiskSettings(write_cache=False))
     run(lu, NEXUS, build(10, 0, 2), data)
     assert store.flushes == 1
 
 
 @pytest.mark.parametrize("size", [10, 16])
-def test_limits(size):
+def test_range_beyond_the_capacity_is_rejected(size):
     lu = make_disk()
     for lba, blocks in ((BLOCKS, 1), (BLOCKS - 1, 2), (BLOCKS, 0), (0xFFFF_FFFF, 0)):
         assert sense_of(run(lu, NEXUS, build(size, lba, blocks), [PATTERN])) == OUT_OF_RANGE
@@ -92,7 +92,7 @@ def test_limits(size):
 
 @pytest.mark.parametrize("size", [10, 16])
 @pytest.mark.parametrize("lba", [0, 5, BLOCKS - 1])
-def test_zero_blocks_reach_to_the_end_of_the_medium(size, lba):
+def test_zero_block_count_writes_to_the_end_of_the_medium(size, lba):
     lu = make_disk()
     result = run(lu, NEXUS, build(size, lba, 0), [PATTERN])
     assert result.status == Status.GOOD
@@ -113,7 +113,7 @@ def test_zero_blocks_without_data_clear_the_medium(flags):
 
 
 @pytest.mark.parametrize("size", [10, 16])
-def test_the_end_of_the_medium_may_be_too_far(size):
+def test_zero_block_count_is_subject_to_the_maximum_length(size):
     most = limits.MAXIMUM_WRITE_SAME_LENGTH_BYTES // BLOCK
     lu = make_disk(size_bytes=(most + 1) * BLOCK)
     result = run(lu, NEXUS, build(size, 0, 0), [PATTERN])
@@ -122,7 +122,7 @@ def test_the_end_of_the_medium_may_be_too_far(size):
     assert run(lu, NEXUS, build(size, 1, 0), [bytes(BLOCK)]).status == Status.GOOD
 
 
-def test_maximum_write_same_length():
+def test_write_same_above_the_maximum_length_is_rejected():
     lu = make_disk(size_bytes=1 << 30)
     most = limits.MAXIMUM_WRITE_SAME_LENGTH_BYTES // BLOCK
     result = run(lu, NEXUS, build(16, 0, most + 1, NDOB))
@@ -140,7 +140,7 @@ def test_a_long_pattern_is_written_to_its_end():
 
 @pytest.mark.parametrize("size", [10, 16])
 @pytest.mark.parametrize("length", [0, BLOCK // 2, BLOCK - 1, BLOCK + 1, 2 * BLOCK])
-def test_data_of_another_length_is_refused(size, length):
+def test_data_that_is_not_exactly_one_block_is_rejected(size, length):
     lu = make_disk()
     result = run(lu, NEXUS, build(size, 0, 1, UNMAP), [b"\1" * length])
     assert sense_of(result) == WRONG_LENGTH
@@ -159,14 +159,14 @@ def test_data_of_another_length_is_refused(size, length):
     ],
     ids=["NDOB(10)", "ANCHOR(10)", "ANCHOR(16)", "WRPROTECT(10)", "WRPROTECT(16)", "PBDATA"],
 )
-def test_flags_that_are_refused(size, flags, bit):
+def test_unsupported_flags_are_rejected(size, flags, bit):
     result = run(make_disk(), NEXUS, build(size, 0, 1, flags), [PATTERN])
     assert sense_of(result) == INVALID_FIELD
     assert field_of(result) == (1, bit, True)
 
 
 @pytest.mark.parametrize("size", [10, 16])
-def test_anchor_lets_zeroes_keep_their_space(size):
+def test_anchor_keeps_zeroed_blocks_allocated(size):
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     store.content[:] = b"\xff" * len(store.content)
     result = run(lu, NEXUS, build(size, 8, 3, ANCHOR | UNMAP), [bytes(BLOCK)])
@@ -178,13 +178,13 @@ def test_anchor_lets_zeroes_keep_their_space(size):
     )
 
 
-def test_anchor_without_data():
+def test_anchor_with_ndob_anchors_to_the_end_of_the_medium():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     assert run(lu, NEXUS, build(16, 8, 0, NDOB | ANCHOR | UNMAP)).status == Status.GOOD
     assert store.asked("anchor") == [(8 * BLOCK, len(store.content) - 8 * BLOCK)]
 
 
-def test_other_data_is_written_with_anchor_too():
+def test_pattern_is_written_even_if_anchor_is_set():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     run(lu, NEXUS, build(16, 8, 2, ANCHOR | UNMAP), [PATTERN])
     assert store.asked("anchor") == []
@@ -201,14 +201,14 @@ def test_anchor_needs_unmap(size):
 
 
 @pytest.mark.parametrize("size", [10, 16])
-def test_no_space_to_anchor(size):
+def test_anchor_without_space_reports_space_allocation_failed(size):
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     store.failing, store.fault = {"anchor"}, StorageFault.OUT_OF_SPACE
     result = run(lu, NEXUS, build(size, 0, 1, ANCHOR | UNMAP), [bytes(BLOCK)])
     assert sense_of(result) == (SenseKey.DATA_PROTECT, Asc.SPACE_ALLOCATION_FAILED_WRITE_PROTECT)
 
 
-def test_a_thick_disk_on_a_medium_that_anchors_does_not():
+def test_thick_disk_rejects_anchor():
     lu = make_disk(DiskSettings(thin=False), capabilities=ANCHORING)
     result = run(lu, NEXUS, build(16, 0, 1, ANCHOR | UNMAP), [bytes(BLOCK)])
     assert sense_of(result) == INVALID_FIELD
@@ -223,7 +223,7 @@ def test_unmap_needs_provisioning_management():
     assert run(lu, NEXUS, build(16, 0, 1), [bytes(BLOCK)]).status == Status.GOOD
 
 
-async def test_an_aborted_one_stops_between_two_pieces():
+async def test_aborted_write_same_stops_after_the_current_chunk():
     lu, store = make_slow_disk()
     step = limits.OPTIMAL_TRANSFER_LENGTH_BYTES
     await lu.resize(4 * step)

@@ -1,4 +1,4 @@
-"""Which changes of a reservation are failovers, and what the log and the status say of them."""
+"""Which reservation changes count as failovers, and how the log and the status report them."""
 
 import asyncio
 import logging
@@ -61,7 +61,7 @@ class Disk:
         self._change(change(self.state, nexus, request).state, host)
 
     def current(self):
-        return told(self.watch.current(self.state, self.connected))
+        return describe(self.watch.current(self.state, self.connected))
 
     def purge(self, host):
         self._change(purge(self.state, host).state, "operator")
@@ -73,18 +73,18 @@ class Disk:
 
     @property
     def past(self):
-        return [told(failover) for failover in self.watch.past]
+        return [describe(failover) for failover in self.watch.past]
 
 
-def told(failover):
-    """For example "a>b 3.0: last_write a, preempted b, first_write b"."""
+def describe(failover):
+    """Format a failover, for example "a>b 3.0: last_write a, preempted b, first_write b"."""
     if failover is None:
         return ""
     steps = ", ".join(f"{step.type} {step.initiator}" for step in failover.steps)
     return f"{failover.old}>{failover.new} {failover.gap_s}: {steps}"
 
 
-def test_a_dead_owner_is_preempted():
+def test_preempting_a_disconnected_owner_is_a_failover():
     disk = Disk("a", hosts="ab")
     disk.write("a", "a")
     assert not disk.current()
@@ -99,7 +99,7 @@ def test_a_dead_owner_is_preempted():
     assert not disk.current()
 
 
-def test_an_owner_that_comes_back_keeps_the_disk():
+def test_owner_that_reconnects_cancels_the_pending_failover():
     disk = Disk("a")
     disk.write("a")
     disk.disconnect("a")
@@ -121,7 +121,7 @@ def test_the_node_that_fences_need_not_be_the_new_owner():
     assert disk.past == ["a>b 2.0: last_write a, preempted c, first_write b"]
 
 
-def test_an_owner_hands_the_disk_over():
+def test_release_and_reserve_by_another_host_is_a_failover():
     disk = Disk("a")
     disk.write("a")
     disk.reserve_out("a", ServiceAction.RELEASE)
@@ -133,8 +133,8 @@ def test_an_owner_hands_the_disk_over():
 @pytest.mark.parametrize(
     ("holder", "type"), [("c", REGISTRANTS_ONLY), (None, ALL_REGISTRANTS)], ids=["one", "all"]
 )
-def test_only_a_registration_is_removed(holder, type):
-    """The disk goes to the node that writes, which need not be the one that has fenced."""
+def test_preempting_a_writer_that_is_not_the_holder_is_a_failover(holder, type):
+    """The new owner is the node that writes, which need not be the one that fenced."""
     disk = Disk(holder, type)
     disk.write("a")
     disk.reserve_out("c", ServiceAction.PREEMPT, "a")
@@ -142,7 +142,7 @@ def test_only_a_registration_is_removed(holder, type):
     assert disk.past == ["a>b 2.0: last_write a, preempted c, first_write b"]
 
 
-def test_the_operator_removes_a_dead_owner():
+def test_purging_the_owner_starts_a_failover():
     disk = Disk("a")
     disk.write("a")
     disk.purge("a")
@@ -151,22 +151,22 @@ def test_the_operator_removes_a_dead_owner():
     assert disk.past == ["a>b 3.0: last_write a, preempted operator, reserved b, first_write b"]
 
 
-def test_what_is_no_failover():
+def test_changes_that_do_not_move_the_writer_are_not_failovers():
     disk = Disk("a")
     disk.reserve_out("b", ServiceAction.PREEMPT, "a")  # a has never written
     disk.write("b")
-    disk.reserve_out("b", ServiceAction.PREEMPT, "c")  # a mere registrant
+    disk.reserve_out("b", ServiceAction.PREEMPT, "c")  # only a registrant
     disk.reserve_out("b", ServiceAction.RELEASE)
-    disk.reserve_out("b", ServiceAction.RESERVE)  # it has the disk back
+    disk.reserve_out("b", ServiceAction.RESERVE)  # b holds the disk again
     disk.disconnect("b")
     disk.write("a", "b")
     disk.reserve_out("b", ServiceAction.RELEASE)
-    disk.write("b", "a")  # the reservation ended before, and b went on
+    disk.write("b", "a")  # b kept writing after the release
     assert disk.past == []
 
 
-def test_hosts_that_write_by_turns_cause_one_at_most():
-    """So a cluster file system does not flood the log."""
+def test_alternating_writers_cause_at_most_one_failover():
+    """Otherwise, a cluster file system would flood the log."""
     disk = Disk("a")
     disk.write(*"abc" * 10)
     disk.reserve_out("a", ServiceAction.PREEMPT, "c")
@@ -174,7 +174,7 @@ def test_hosts_that_write_by_turns_cause_one_at_most():
     assert disk.past == ["c>a 2.0: last_write c, preempted a, first_write a"]
 
 
-def test_hosts_that_quarrel_cannot_fill_the_memory():
+def test_number_of_recorded_steps_is_bounded():
     disk = Disk("a")
     disk.write("a")
     disk.reserve_out("a", ServiceAction.RELEASE)
@@ -186,7 +186,7 @@ def test_hosts_that_quarrel_cannot_fill_the_memory():
     assert len(failover.steps) == STEPS_MAX + 2
 
 
-def test_a_disk_logs_it_once(caplog):
+def test_failover_is_logged_once(caplog):
     caplog.set_level(logging.INFO)
     lu = make_disk()
     a, b = (make_nexus(name) for name in "ab")
@@ -205,9 +205,9 @@ def test_a_disk_logs_it_once(caplog):
     for writer in (a, a):
         assert run(lu, writer, WRITE, [bytes(512)]).status == Status.GOOD
     lu.detach(a)
-    (begun,) = lu.failovers()
-    assert [step.type for step in begun.steps] == ["last_write", "disconnected"]
-    lu.attach(a, Asc.POWER_ON_OCCURRED)  # it was away only for a moment
+    (in_progress,) = lu.failovers()
+    assert [step.type for step in in_progress.steps] == ["last_write", "disconnected"]
+    lu.attach(a, Asc.POWER_ON_OCCURRED)  # a reconnects
     assert not lu.failovers()
     reserve_out(b, ServiceAction.PREEMPT, 2, 1)
     for _ in range(2):

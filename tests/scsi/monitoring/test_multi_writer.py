@@ -18,7 +18,7 @@ ALL_REGISTRANTS = ReservationType.WRITE_EXCLUSIVE_ALL_REGISTRANTS
 
 
 class Hosts:
-    """Hosts on one disk, by name; `warned` are the pairs that the log names."""
+    """Named hosts on one disk. `warned` lists the pairs in the logged warnings."""
 
     def __init__(self, lu, caplog):
         self.lu = lu
@@ -56,7 +56,7 @@ def hosts(caplog):
     return hosts
 
 
-def test_a_pair_is_named_once(hosts):
+def test_each_pair_of_writers_is_logged_once(hosts):
     hosts.write("a", "a")
     assert not hosts.warned
     hosts.write("b", "a", "b", "a")
@@ -70,7 +70,7 @@ def test_a_pair_is_named_once(hosts):
     assert hosts.lu.writing_hosts.pairs == {frozenset(pair) for pair in ("ab", "ac", "bc")}
 
 
-def test_hosts_write_together_until_only_one_is_left(hosts):
+def test_hosts_are_listed_as_concurrent_writers_until_one_logs_out(hosts):
     writers = hosts.lu.writing_hosts
     hosts.write("a")
     assert not writers.together
@@ -80,7 +80,7 @@ def test_hosts_write_together_until_only_one_is_left(hosts):
     assert not writers.together
 
 
-def test_several_paths_of_one_host_are_no_fault(hosts):
+def test_several_paths_of_one_host_cause_no_warning(hosts):
     hosts.log_in("a", port=2)
     for port in (1, 2, 1, 2):
         hosts.write("a", port=port)
@@ -90,13 +90,13 @@ def test_several_paths_of_one_host_are_no_fault(hosts):
     assert hosts.warned == [("a", "b")]
 
 
-def test_paths_of_one_host_share_its_name():
-    """So the hot path tells hosts apart by identity."""
+def test_paths_of_one_host_share_one_name_object():
+    """This lets the fast path compare hosts by identity."""
     one, two = (make_nexus("".join(["iqn.", "host"]), port=port) for port in (1, 2))
     assert one.initiator_name is two.initiator_name
 
 
-def test_a_disk_that_moves_to_another_host_is_no_fault(hosts):
+def test_disk_that_moves_between_hosts_causes_no_warning(hosts):
     for name in ("a", "b", "a"):
         hosts.write(name)
         hosts.log_out(name)
@@ -104,7 +104,7 @@ def test_a_disk_that_moves_to_another_host_is_no_fault(hosts):
     assert not hosts.warned
 
 
-def test_a_host_that_comes_back_and_goes_on_writing(hosts):
+def test_host_that_reconnects_and_writes_again_causes_a_warning(hosts):
     """Its session was lost, and another host took the disk."""
     hosts.write("a")
     hosts.log_out("a")
@@ -115,13 +115,13 @@ def test_a_host_that_comes_back_and_goes_on_writing(hosts):
     assert hosts.warned == [("b", "a")]
 
 
-def test_writes_of_nothing_do_not_count(hosts):
+def test_zero_length_writes_do_not_count(hosts):
     hosts.write("a")
     hosts.command("b", WRITE_NOTHING)
     assert not hosts.warned
 
 
-def test_a_persistent_reservation_says_who_writes(caplog):
+def test_writers_under_a_persistent_reservation_cause_no_warning(caplog):
     names = "a", "b"
     registered = {make_nexus(name).key: 1 for name in names}
     state = State(registered, Reservation(ALL_REGISTRANTS, None), 1)
@@ -132,7 +132,7 @@ def test_a_persistent_reservation_says_who_writes(caplog):
     assert not hosts.warned
 
 
-def test_registrations_alone_keep_nobody_apart(caplog):
+def test_registrations_without_a_reservation_still_cause_a_warning(caplog):
     state = State({make_nexus("a").key: 1}, None, 1)
     hosts = Hosts(make_disk(reservations=state), caplog)
     for name in ("a", "b"):
@@ -141,7 +141,7 @@ def test_registrations_alone_keep_nobody_apart(caplog):
     assert hosts.warned == [("a", "b")]
 
 
-def test_a_reserve_hands_the_disk_over(hosts):
+def test_handover_with_reserve_causes_no_warning(hosts):
     hosts.write("a")
     hosts.command("b", "16")
     hosts.write("b")
@@ -152,7 +152,7 @@ def test_a_reserve_hands_the_disk_over(hosts):
     assert hosts.warned == [("a", "b")]
 
 
-def test_a_disk_for_several_writers_until_the_config_changes(caplog):
+def test_multi_writer_suppresses_the_warning_until_it_is_disabled(caplog):
     lu = make_disk(DiskSettings(multi_writer=True))
     hosts = Hosts(lu, caplog)
     for name in ("a", "b"):
@@ -160,11 +160,11 @@ def test_a_disk_for_several_writers_until_the_config_changes(caplog):
     hosts.write("a", "b", "a", "b")
     assert not hosts.warned
     lu.take_store(lu.store, DiskSettings())
-    hosts.write("a", "b")  # no host was told of a change, or its write would fail
+    hosts.write("a", "b")  # a unit attention would fail these writes
     assert hosts.warned == [("a", "b")]
 
 
-def test_the_pairs_are_bounded(hosts, monkeypatch):
+def test_number_of_recorded_pairs_is_bounded(hosts, monkeypatch):
     monkeypatch.setattr(unreserved_writers, "PAIRS_MAX", 2)
     hosts.write("a", "b", "c", "a")
     assert len(hosts.warned) == len(hosts.lu.writing_hosts.pairs) == 2

@@ -1,4 +1,4 @@
-"""Hosts that share a slow disk, which works on eight commands at a time."""
+"""Hosts that share a slow disk with eight queue slots."""
 
 import asyncio
 
@@ -22,29 +22,29 @@ PREEMPT = "5f 04 05 0000 00000018"
 
 
 class SlowStore(MemoryStore):
-    """Its writes end one by one, when the test says so."""
+    """A store whose writes complete one at a time, when the test calls `end`."""
 
     free_slots = 0
 
     def __init__(self):
         super().__init__(1 << 20)
         self.slow = {"write"}
-        self.under_way: list[asyncio.Event] = []
+        self.in_flight: list[asyncio.Event] = []
 
     async def write(self, offset_bytes, data, *, durable=False):
         self.log.append(("write", offset_bytes // BLOCK, len(data)))
-        self.under_way.append(ends := asyncio.Event())
+        self.in_flight.append(ends := asyncio.Event())
         await ends.wait()
         self._put(offset_bytes, data)
 
     async def end(self, count):
         for _ in range(count):
-            self.under_way.pop(0).set()
+            self.in_flight.pop(0).set()
             await settle()
 
     @property
     def written(self):
-        """The LBAs of all writes that have begun."""
+        """The LBAs of all writes that have started."""
         return [lba for lba, _ in self.asked("write")]
 
 
@@ -54,8 +54,8 @@ def slow_disk(reservations=None):
     return lu, store
 
 
-def write(lu, nexus, lba, **more):
-    task = task_for(nexus, write_16(lba, 1), [b"%03d_" % lba * 128], **more)
+def write(lu, nexus, lba, **options):
+    task = task_for(nexus, write_16(lba, 1), [b"%03d_" % lba * 128], **options)
     return task, start(execute(lu, task))
 
 
@@ -67,7 +67,7 @@ async def test_a_host_does_not_wait_behind_the_queue_of_another():
     _, single = write(lu, QUIET, 100)
     await settle()
     await store.end(2)
-    assert 100 in store.written, "it is the turn of the other host after one command at most"
+    assert 100 in store.written, "the other host waits for at most one command"
     await store.end(MANY - 1)
     assert single.done()
     assert all(running.done() for _, running in queue)
@@ -84,8 +84,8 @@ async def test_reads_from_the_cache_do_not_wait():
     await asyncio.gather(*(running for _, running in queue))
 
 
-async def test_a_preempt_waits_only_for_what_the_disk_works_on():
-    """Writes that wait for a place have not begun, and are refused."""
+async def test_preempt_waits_only_for_writes_in_flight():
+    """Writes that wait for a queue slot have not started, and get a reservation conflict."""
     registrants = State(
         {BUSY.key: 1, QUIET.key: 2},
         Reservation(ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY, BUSY.key),
@@ -107,7 +107,7 @@ async def test_a_preempt_waits_only_for_what_the_disk_works_on():
     assert len(store.written) == THREADS_PER_STORE
 
 
-async def test_what_is_aborted_before_it_has_a_place_is_gone_at_once():
+async def test_task_aborted_before_it_gets_a_slot_ends_immediately():
     lu, store = slow_disk()
     queue = [write(lu, BUSY, lba) for lba in range(MANY)]
     await settle()
@@ -120,7 +120,7 @@ async def test_what_is_aborted_before_it_has_a_place_is_gone_at_once():
     assert not lu.slow_path
 
 
-async def test_a_disk_that_shrinks_meanwhile():
+async def test_queued_write_beyond_a_reduced_capacity_fails():
     lu, store = slow_disk()
     last = lu.block_count - 1
     queue = [write(lu, BUSY, lba) for lba in (*range(THREADS_PER_STORE), last)]
@@ -135,13 +135,12 @@ async def test_a_disk_that_shrinks_meanwhile():
 
 
 @pytest.mark.parametrize("idle", [0, 8])
-async def test_commands_that_need_no_thread(idle):
-    """A fast disk works on many of them, and still not on any number."""
+async def test_asynchronous_io_raises_the_queue_depth_up_to_a_limit(idle):
     lu, store = slow_disk()
     store.free_slots = idle
     queue = [write(lu, BUSY, lba) for lba in range(200)]
     await settle()
     assert len(store.written) == (128 if idle else 8)
-    while store.under_way:
+    while store.in_flight:
         await store.end(1)
     await asyncio.gather(*(running for _, running in queue))

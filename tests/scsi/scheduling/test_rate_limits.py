@@ -64,8 +64,8 @@ def disk(monkeypatch):
 
 
 @pytest.mark.parametrize("limits", [(50, None), (None, 50 * BLOCK), (50, 99 * BLOCK), (99, 25600)])
-async def test_the_rate_is_right(disk, limits):
-    """Commands for 20 ms may be ahead. A pause does not allow more later."""
+async def test_commands_complete_at_the_configured_rate(disk, limits):
+    """A burst of 20 ms is allowed, and idle time earns no further credit."""
     disk.limit(*limits)
     await disk.after(5)
     for _ in range(110):
@@ -75,15 +75,15 @@ async def test_the_rate_is_right(disk, limits):
     assert not disk.lu.tasks.unfinished
 
 
-async def test_a_command_larger_than_the_limit(disk):
-    """It begins at once, and the next one waits for as long as the limit needs for both."""
+async def test_command_larger_than_the_limit_delays_the_next_one(disk):
+    """It starts immediately, and the next command waits until the limit has covered it."""
     disk.limit(None, 100 * BLOCK)
     disk.send(ONE, write_16(0, 200), bytes(200 * BLOCK))
     disk.send(ONE, READ)
     assert [await disk.after(seconds) for seconds in (0, 1.9, 0.1)] == [1, 1, 2]
 
 
-async def test_initiators_take_turns(disk):
+async def test_initiators_are_served_round_robin(disk):
     disk.limit(50)
     many = [disk.send(ONE, READ) for _ in range(8)]
     single = disk.send(TWO, READ)
@@ -91,17 +91,17 @@ async def test_initiators_take_turns(disk):
     assert disk.ended == [*many[:3], single, *many[3:]]
 
 
-async def test_which_commands_count(disk):
-    """A cluster can take over a disk whose limit is used up."""
+async def test_only_commands_that_access_the_medium_are_throttled(disk):
+    """A cluster must be able to take over a disk that has reached its limit."""
     disk.limit(1)
     for cdb, length in ((READ, 0), (READ, 0), (WRITE, BLOCK), (UNMAP, 8), (SAME, BLOCK)):
         disk.send(ONE, cdb, bytes(length))
-    at_once = [disk.send(TWO, cdb) for cdb in (TEST_UNIT_READY, RESERVATIONS)]
-    assert disk.ended == [0, *at_once]
+    immediate = [disk.send(TWO, cdb) for cdb in (TEST_UNIT_READY, RESERVATIONS)]
+    assert disk.ended == [0, *immediate]
     assert await disk.after(4) == 7
 
 
-async def test_an_aborted_write_does_not_happen_and_does_not_count(disk):
+async def test_aborted_write_is_neither_executed_nor_charged(disk):
     disk.limit(1)
     disk.send(ONE, READ)
     written, read = disk.send(ONE, WRITE, b"w" * BLOCK), disk.send(ONE, READ)
@@ -115,7 +115,7 @@ async def test_an_aborted_write_does_not_happen_and_does_not_count(disk):
 
 
 async def test_an_ordered_command_comes_after_older_ones(disk):
-    """Also if it is the turn of its initiator before."""
+    """This holds even if the round robin reaches its initiator first."""
     disk.limit(50)
     for _ in range(5):
         disk.send(ONE, WRITE, b"w" * BLOCK)
@@ -126,16 +126,16 @@ async def test_an_ordered_command_comes_after_older_ones(disk):
     assert disk.running[-2].result().data == b"w" * BLOCK
 
 
-@pytest.mark.parametrize("whose", ["disk", "initiator"])
-async def test_a_takeover_and_a_reload_while_a_write_waits(tmp_path, whose):
-    """The limit of an initiator is one for all its sessions. None of them ends."""
+@pytest.mark.parametrize("scope", ["disk", "initiator"])
+async def test_throttled_write_is_fenced_by_a_preempt_and_survives_a_reload(tmp_path, scope):
+    """An initiator's limit is shared by all its sessions, and no session is closed."""
     limit: dict[str, Any] = {"max_throughput": "1 B/s"}
     image: dict[str, Any] = {"path": "disk.img", "size": 1 << 20}
     rule: dict[str, Any] = {"name": "*"}
     config = config_of(
         tmp_path,
-        disks={"disk": {**image, **(limit if whose == "disk" else {})}},
-        targets={TARGET: {"initiators": [{**rule, **(limit if whose == "initiator" else {})}]}},
+        disks={"disk": {**image, **(limit if scope == "disk" else {})}},
+        targets={TARGET: {"initiators": [{**rule, **(limit if scope == "initiator" else {})}]}},
     )
     async with serving(config, tmp_path) as live:
         one, two = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
@@ -156,13 +156,13 @@ async def test_a_takeover_and_a_reload_while_a_write_waits(tmp_path, whose):
         assert not unit.slow_path
 
 
-@pytest.mark.parametrize("whose", ["disk", "initiator"])
-async def test_writes_do_not_wait_after_their_disk_was_taken_away(tmp_path, whose):
-    """Another host may have the disk by then, so they fail."""
+@pytest.mark.parametrize("scope", ["disk", "initiator"])
+async def test_throttled_writes_fail_when_their_disk_is_unmapped(tmp_path, scope):
+    """Another host may own the disk by the time they would run."""
     limit: dict[str, Any] = {"max_throughput": "1 B/s"}
     disks: dict[str, Any] = {name: {"path": f"{name}.img", "size": 1 << 20} for name in "ab"}
     rule: dict[str, Any] = {"name": "*"}
-    (rule if whose == "initiator" else disks["b"]).update(limit)
+    (rule if scope == "initiator" else disks["b"]).update(limit)
     config = config_of(tmp_path, disks=disks, targets={TARGET: {"initiators": [rule]}})
     async with serving(config, tmp_path) as live:
         peer = await live.log_in()
@@ -175,7 +175,7 @@ async def test_writes_do_not_wait_after_their_disk_was_taken_away(tmp_path, whos
         await live.until(lambda: len(unit.tasks.unfinished) == 2)
         targets = {TARGET: {"initiators": [rule], "luns": {0: "a"}}}
         config_of(tmp_path, disks=disks, targets=targets)
-        answer = await asyncio.to_thread(ask, tmp_path / "state", "reload", force=True)
-        assert (answer["applied"], answer["errors"]) == (True, [])
+        response = await asyncio.to_thread(ask, tmp_path / "state", "reload", force=True)
+        assert (response["applied"], response["errors"]) == (True, [])
         assert not unit.tasks.unfinished
         assert [(await peer.finish(tag)).asc for tag, _ in writes[1:]] == [(0x27, 0x00)] * 2

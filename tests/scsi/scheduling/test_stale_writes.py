@@ -1,6 +1,6 @@
-"""Writes that a new reservation forbids, while the disk still works on them.
+"""Running writes that a new reservation forbids.
 
-Whoever can see the reservation must not see them change the disk any more.
+A host that can see the reservation must never see such a write change the disk.
 """
 
 import pytest
@@ -29,21 +29,21 @@ def write(nexus, content):
     return command(nexus, write_16(0, 1), [content * 512])
 
 
-async def end_in_wrong_order(lu, store):
-    """The new owner writes, then the old write ends. Returns what the disk has."""
-    mine = start(execute(lu, write(NEW, b"n")))
+async def write_over_stale_write(lu, store):
+    """Let the new owner write before the stale write ends, and return the disk's first byte."""
+    new_write = start(execute(lu, write(NEW, b"n")))
     read = start(execute(lu, command(NEW, read_16(0, 1))))
     await settle()
-    assert len(store.asked("write")) == 1, "it has overtaken the old write"
+    assert len(store.asked("write")) == 1, "the new write overtook the stale write"
     assert not store.asked("read")
     store.gate.set()
-    assert (await mine).status == (await read).status == Status.GOOD
+    assert (await new_write).status == (await read).status == Status.GOOD
     return bytes(store.content[:1])
 
 
 @pytest.mark.parametrize("cdb", [PREEMPT, PREEMPT_AND_ABORT])
-async def test_a_preempt_that_is_aborted_while_it_waits(cdb):
-    """The new owner has lost its patience, or its session. It finds that it holds the disk."""
+async def test_aborted_preempt_still_orders_new_writes_after_stale_ones(cdb):
+    """The new owner timed out or lost its session, and then finds that it holds the disk."""
     lu, store = make_slow_disk(REGISTRANTS)
     old = start(execute(lu, write(OLD, b"o")))
     await settle()
@@ -54,52 +54,51 @@ async def test_a_preempt_that_is_aborted_while_it_waits(cdb):
     lu.abort([preempt])
     await preempting
     assert lu.reservations.registrations == {NEW.key: 2}
-    assert await end_in_wrong_order(lu, store) == b"n"
+    assert await write_over_stale_write(lu, store) == b"n"
     await old
     assert not lu.slow_path
 
 
-async def test_a_reserve():
+async def test_reserve_6_orders_new_writes_after_stale_ones():
     lu, store = make_slow_disk()
     old = start(execute(lu, write(OLD, b"o")))
     await settle()
     lu.attentions.pending.clear()
     execute(lu, command(NEW, RESERVE_6))
     assert lu.reserved_by is NEW
-    assert await end_in_wrong_order(lu, store) == b"n"
+    assert await write_over_stale_write(lu, store) == b"n"
     assert (await old).status == Status.GOOD
     assert not lu.slow_path
 
 
-async def test_writes_that_turn_out_to_have_no_place():
-    """They arrive together with the PREEMPT, have not begun, and do not wait for each other."""
+async def test_writes_without_a_queue_slot_conflict_after_a_preempt():
+    """They arrive with the PREEMPT, have not started, and must not wait for each other."""
     lu, store = make_slow_disk(REGISTRANTS)
     working = [start(execute(lu, write(OLD, b"o"))) for _ in range(SLOTS_MAX)]
     await settle()
     preempting = start(execute(lu, command(NEW, PREEMPT, KEYS)))
-    refused = [start(execute(lu, write(OLD, b"x"))) for _ in range(2)]
+    rejected = [start(execute(lu, write(OLD, b"x"))) for _ in range(2)]
     await settle()
     store.gate.set()
     assert (await preempting).status == Status.GOOD
-    assert [(await one).status for one in refused] == [Status.RESERVATION_CONFLICT] * 2
+    assert [(await one).status for one in rejected] == [Status.RESERVATION_CONFLICT] * 2
     assert {(await one).status for one in working} == {Status.GOOD}
     assert not lu.slow_path
 
 
-async def test_many_commands_behind_a_write_that_hangs(monkeypatch):
-    """The work for each of them does not grow with their number."""
+async def test_commands_behind_a_stalled_write_take_linear_time(monkeypatch):
     lu, store = make_slow_disk()
-    late = write(OLD, b"o")
-    working = start(execute(lu, late))
+    stale = write(OLD, b"o")
+    working = start(execute(lu, stale))
     await settle()
-    lu.abort([late])
-    looks, is_blocked = [], TaskSet.is_blocked
+    lu.abort([stale])
+    checks, is_blocked = [], TaskSet.is_blocked
 
-    def look(tasks, task):
-        looks.append(task)
+    def count_check(tasks, task):
+        checks.append(task)
         return is_blocked(tasks, task)
 
-    monkeypatch.setattr(TaskSet, "is_blocked", look)
+    monkeypatch.setattr(TaskSet, "is_blocked", count_check)
     tasks = [command(NEW, read_16(0, 1)) for _ in range(100)]
     reads = []
     for task in tasks:
@@ -112,11 +111,11 @@ async def test_many_commands_behind_a_write_that_hangs(monkeypatch):
     await working
     assert {(await read).status for read in reads} == {Status.GOOD}
     assert len(store.asked("read")) == 50
-    assert len(looks) < 5 * len(tasks)
+    assert len(checks) < 5 * len(tasks)
 
 
 async def test_a_preempt_does_not_wait_for_the_rest_of_long_commands():
-    """They work part by part, and wait for each other. Windows sends many UNMAP at a time."""
+    """They run in chunks and wait for each other. Windows sends many UNMAPs at a time."""
     lu, store = make_slow_disk(REGISTRANTS)
     verify = start(execute(lu, command(NEW, "2f 00 00000000 00 0001 00")))
     write_same = "41 00 00000010 00 0001 00"
@@ -131,8 +130,8 @@ async def test_a_preempt_does_not_wait_for_the_rest_of_long_commands():
     assert lu.tasks.oldest_s() is None
 
 
-async def test_an_initiator_that_may_have_given_up_its_path():
-    """What the disk works on may still land: others wait for it. Nothing else begins."""
+async def test_nexus_in_doubt_starts_no_new_writes():
+    """Its running writes may still complete, so overlapping commands wait for them."""
     lu, store = make_slow_disk()
     device = TargetDevice("iqn.2026-11.lab.example:disks", [lu])
     for nexus in (OLD, NEW):
@@ -144,17 +143,17 @@ async def test_an_initiator_that_may_have_given_up_its_path():
     long = [start(execute(lu, command(OLD, write_same, [b"x" * 512]))) for _ in range(2)]
     await settle()
     device.set_in_doubt(OLD, True)
-    refused = execute(lu, write(OLD, b"x"))
-    assert isinstance(refused, Result)
-    assert refused.status == Status.BUSY
+    rejected = execute(lu, write(OLD, b"x"))
+    assert isinstance(rejected, Result)
+    assert rejected.status == Status.BUSY
     assert device.data_out_length(write(OLD, b"x")).status == Status.BUSY
-    mine = start(execute(lu, write(NEW, b"n")))
+    new_write = start(execute(lu, write(NEW, b"n")))
     await settle()
-    begun = len(store.asked("write"))
+    started = len(store.asked("write"))
     store.gate.set()
-    assert (await old).status == (await mine).status == Status.GOOD
+    assert (await old).status == (await new_write).status == Status.GOOD
     assert store.asked("write")[-1] == (0, 512)
-    assert len(store.asked("write")) == begun + 1
+    assert len(store.asked("write")) == started + 1
     assert [(await one).status for one in long] == [Status.GOOD, Status.BUSY]
     device.set_in_doubt(OLD, False)
     assert (await start(execute(lu, write(OLD, b"a")))).status == Status.GOOD

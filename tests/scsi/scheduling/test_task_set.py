@@ -1,4 +1,4 @@
-"""The order of tasks by their attributes, and blocks that several tasks use."""
+"""Task ordering by attribute, and range locks."""
 
 import asyncio
 
@@ -40,7 +40,7 @@ def make_task(attribute=SIMPLE):
         (HEAD, HEAD, False),
     ],
 )
-def test_which_task_waits_for_an_older_one(older, younger, waits):
+def test_attributes_decide_whether_a_task_waits_for_an_older_one(older, younger, waits):
     tasks = TaskSet()
     first, second = make_task(older), make_task(younger)
     tasks.enter(first, executing=True)
@@ -61,7 +61,7 @@ def test_only_a_head_of_queue_task_goes_before_an_older_one():
     assert tasks.is_blocked(first)
 
 
-def test_a_task_keeps_the_place_it_had_when_its_transfer_began():
+def test_task_keeps_its_position_from_the_start_of_its_transfer():
     tasks = TaskSet()
     first, second = make_task(SIMPLE), make_task(ORDERED)
     tasks.enter(first, executing=False)
@@ -85,7 +85,7 @@ def test_an_ordered_task_requires_the_slow_path_until_it_ends():
     assert not tasks.unfinished
 
 
-async def test_turns_come_in_order():
+async def test_blocked_tasks_run_in_arrival_order():
     tasks = TaskSet()
     order: list[str] = []
 
@@ -107,7 +107,7 @@ async def test_turns_come_in_order():
     assert order == ["a", "b", "c", "d"]
 
 
-async def test_an_aborted_task_gets_no_turn():
+async def test_aborted_task_never_becomes_runnable():
     tasks = TaskSet()
     blocker, waiting = make_task(), make_task(ORDERED)
     tasks.enter(blocker, executing=True)
@@ -117,18 +117,18 @@ async def test_an_aborted_task_gets_no_turn():
     tasks.abort([waiting])
     with pytest.raises(TaskAborted):
         await pending
-    assert waiting in tasks.unfinished  # until whoever ran it says so
+    assert waiting in tasks.unfinished  # until its runner finishes it
 
 
-async def test_a_task_aborted_in_transfer_ends_at_once_and_is_told():
+async def test_task_aborted_in_transfer_ends_immediately_and_notifies_the_transport():
     tasks = TaskSet()
     transferring, running = make_task(), make_task()
-    told: list[str] = []
-    transferring.on_abort = lambda: told.append("transferring")
+    notified: list[str] = []
+    transferring.on_abort = lambda: notified.append("transferring")
     tasks.enter(transferring, executing=False)
     tasks.enter(running, executing=True)
     tasks.abort([transferring, running])
-    assert told == ["transferring"]
+    assert notified == ["transferring"]
     assert transferring.aborted
     assert running.aborted
     assert list(tasks.unfinished) == [running]
@@ -139,7 +139,7 @@ async def test_a_task_aborted_in_transfer_ends_at_once_and_is_told():
     await ended
 
 
-# Blocks
+# Range locks
 
 
 @pytest.mark.parametrize(
@@ -155,13 +155,13 @@ async def test_a_task_aborted_in_transfer_ends_at_once_and_is_told():
         ((0, 8, True), (8, 8, False), False),
     ],
 )
-async def test_conflicts_of_ranges(held, wanted, conflicts):
+async def test_overlapping_ranges_conflict_if_one_is_exclusive(held, wanted, conflicts):
     ranges = RangeLocks(SlowPath())
     async with ranges.hold(make_task(), held[0], held[1], exclusive=held[2]):
         assert ranges.conflicts(*wanted) is conflicts
 
 
-async def test_blocks_are_served_in_the_order_of_asking():
+async def test_overlapping_locks_are_granted_in_request_order():
     ranges = RangeLocks(SlowPath())
     order: list[str] = []
 
@@ -183,7 +183,7 @@ async def test_blocks_are_served_in_the_order_of_asking():
     assert not ranges.conflicts(0, 100, True)
 
 
-async def test_an_aborted_wait_leaves_nothing_behind():
+async def test_aborted_wait_leaks_no_lock():
     ranges = RangeLocks(SlowPath())
     task = make_task()
 

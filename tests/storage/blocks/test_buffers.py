@@ -1,4 +1,4 @@
-"""Zeroes and differences in buffers, at the edges of the parts that are compared, and slices."""
+"""Finding nonzero bytes and differences in buffers, including at chunk boundaries."""
 
 import pytest
 
@@ -16,7 +16,7 @@ LENGTH = 140001
 
 
 @pytest.mark.parametrize("at", EDGES)
-def test_one_byte_is_found(at):
+def test_single_nonzero_byte_is_found(at):
     data = bytearray(LENGTH)
     assert first_nonzero(memoryview(data)) is None
     assert all_zero((data, data))
@@ -27,20 +27,20 @@ def test_one_byte_is_found(at):
 
 
 @pytest.mark.parametrize("at", EDGES)
-def test_one_byte_differs(at):
+def test_single_differing_byte_is_found(at):
     left, right = bytearray(b"x" * LENGTH), bytearray(b"x" * LENGTH)
     assert same(memoryview(left), memoryview(right))
     right[at] = 0
     assert not same(memoryview(left), memoryview(right))
 
 
-def test_filling_with_zeroes():
+def test_fill_zeroes_clears_only_the_given_view():
     into = memoryview(bytearray(b"x" * 150_000))
     fill_zeroes(into[1:])
     assert bytes(into) == b"x" + bytes(149_999)
 
 
-def test_slices_of_several_buffers():
+def test_slices_can_span_several_buffers():
     data: list[Buffer] = [b"abc", bytearray(b"de"), memoryview(b"fgh")]
     for start in range(8):
         for length in range(1, 9 - start):

@@ -19,7 +19,7 @@ ABSENT = -1
 
 
 class Blocks(BlockImage):
-    """Block n lies at (n + 1) blocks when it is there; loading takes a while."""
+    """A minimal format: block n is stored at file block n + 1, and loading is asynchronous."""
 
     def __init__(self, count, parent=None, *, known=True, file_type=RecordingFile, sector=512):
         table = BlockTable(count, ABSENT if known else UNKNOWN)
@@ -29,7 +29,7 @@ class Blocks(BlockImage):
         self.recorded = file
         self.prepared: list[tuple[int, int, int]] = []
         self.discarded: list[int] = []
-        self.begun = 0
+        self.begin_count = 0
         self.is_durable = True
 
     def _pieces(self, block, start, end):
@@ -45,7 +45,7 @@ class Blocks(BlockImage):
         self.table[block] = ABSENT
 
     async def _begin_writing(self):
-        self.begun += 1
+        self.begin_count += 1
         self._writes_now = True
 
     async def _prepare(self, block, start, end, *, becomes_zero=False):
@@ -75,13 +75,13 @@ async def test_requests_are_split_at_blocks():
     data = bytes(range(256)) * 40
     await write(disk, BLOCK - 512, data[:1024], data[1024:])
     assert disk.prepared == [(0, BLOCK - 512, BLOCK), (1, 0, BLOCK), (2, 0, BLOCK), (3, 0, 1536)]
-    assert disk.begun == 1
+    assert disk.begin_count == 1
     assert await read(disk, 0, 4 * BLOCK) == bytes(BLOCK - 512) + data + bytes(2560)
     assert disk.write_now(0, [data[:BLOCK], data[BLOCK:]])  # one run in the file
     assert await read(disk, 0, len(data)) == data
 
 
-async def test_blocks_apart_are_not_written_at_once():
+async def test_write_to_noncontiguous_blocks_leaves_the_fast_path():
     disk = Blocks(4)
     await write(disk, 0, b"a" * 4 * BLOCK)
     disk.table[1], disk.table[2] = disk.table[2], disk.table[1]
@@ -92,7 +92,7 @@ async def test_blocks_apart_are_not_written_at_once():
     assert await read(disk, 2 * BLOCK - 1024, 2048) == b"a" * 512 + b"c" * 1024 + b"a" * 512
 
 
-async def test_blocks_are_loaded_first():
+async def test_unknown_blocks_are_loaded_before_a_read():
     disk = Blocks(2, known=False)
     into = memoryview(bytearray(b"x" * 1024))
     assert not disk.read_now(BLOCK - 512, into)
@@ -101,7 +101,7 @@ async def test_blocks_are_loaded_first():
     assert disk.read_now(BLOCK - 512, into)
 
 
-async def test_zeroes_are_not_written_where_there_are_zeroes():
+async def test_zeroes_are_not_written_to_absent_blocks():
     disk = Blocks(2)
     await write(disk, 0, bytes(BLOCK), bytes(512))
     await disk.deallocate(0, 2 * BLOCK)
@@ -122,14 +122,14 @@ async def test_a_smaller_parent_is_read_up_to_its_end():
     assert (await disk.extents(2 * BLOCK, BLOCK, 9))[0].state is MAPPED
 
 
-async def test_deallocation_of_whole_blocks_and_parts():
+async def test_deallocation_discards_whole_blocks_and_zeroes_partial_ones():
     disk = Blocks(4)
     await write(disk, 0, b"a" * 4 * BLOCK)
     await disk.deallocate(512, 2 * BLOCK)
     assert disk.discarded == [1]
     assert await read(disk, 0, 3 * BLOCK) == b"a" * 512 + bytes(2 * BLOCK) + b"a" * (BLOCK - 512)
     await disk.write_zeroes(2 * BLOCK, 2 * BLOCK)
-    assert disk.discarded == [1]  # what is there stays there
+    assert disk.discarded == [1]  # write_zeroes keeps the allocation
     assert await disk.extents(0, 4 * BLOCK, 1) == [Extent(0, BLOCK, MAPPED)]
 
 
@@ -158,7 +158,7 @@ async def test_space_is_not_freed_while_it_is_read():
 
 
 class AnchoringFile(RecordingFile):
-    """A file system with blocks of 1 KiB that has never written the second of each four."""
+    """A file system with 1 KiB blocks, of which the second of every four is unwritten."""
 
     anchors = True
 
@@ -178,7 +178,7 @@ def anchoring(count, parent=None, *, sector=512):
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 4, 5, 6, 9])
-async def test_a_block_has_the_state_of_its_place_in_the_file(limit):
+async def test_extents_of_a_block_follow_its_extents_in_the_file(limit):
     disk = anchoring(4)
     for block in (0, 2):
         await disk._prepare(block, 0, BLOCK)
@@ -211,7 +211,7 @@ async def test_anchoring_prepares_all_blocks_and_zeroes_them():
     disk = anchoring(4)
     await disk.write(BLOCK, [b"d" * BLOCK])
     await disk.anchor(512, 2 * BLOCK)
-    assert disk.begun == 1
+    assert disk.begin_count == 1
     assert [block for block, _, _ in disk.prepared] == [1, 0, 2]
     assert await read(disk, 0, 4 * BLOCK) == bytes(4 * BLOCK)
     assert disk.table[3] == ABSENT
@@ -233,14 +233,14 @@ async def test_a_durable_write_of_several_blocks_is_flushed_once():
     assert disk.recorded.durable[BLOCK + 512 : 2 * BLOCK + 512] == b"d" * BLOCK
 
 
-async def test_a_cancelled_preparation_ends_first():
+async def test_cancellation_waits_for_the_preparation_to_finish():
     disk = Blocks(2)
     task = asyncio.ensure_future(disk.write(0, [b"a" * 512]))
     await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert disk.begun == 1
+    assert disk.begin_count == 1
     done = []
 
     async def work():
@@ -265,11 +265,11 @@ async def test_a_read_only_disk_takes_no_writes():
             await attempt
 
 
-# Others have their turn, and what is known of many blocks at once is used
+# Large ranges
 
 
-async def turns_beside(work):
-    """How often another task runs meanwhile."""
+async def count_yields(work):
+    """Return how often another task runs while `work` is pending."""
     count, task = 0, asyncio.ensure_future(work)
     while not task.done():
         await asyncio.sleep(0)
@@ -278,17 +278,17 @@ async def turns_beside(work):
     return count
 
 
-async def test_a_large_range_does_not_hold_up_the_event_loop():
+async def test_large_range_does_not_block_the_event_loop():
     disk = Blocks(4096)
     for block in range(4096):
         disk.table[block] = (block + 1) * BLOCK
-    assert await turns_beside(disk.extents(0, disk.size_bytes, 64)) >= 16
-    assert await turns_beside(disk.deallocate(0, disk.size_bytes)) >= 16
+    assert await count_yields(disk.extents(0, disk.size_bytes, 64)) >= 16
+    assert await count_yields(disk.deallocate(0, disk.size_bytes)) >= 16
     assert sorted(disk.discarded) == list(range(4096))
 
 
 @pytest.mark.slow
-async def test_what_is_known_of_a_parent_is_asked_once():
+async def test_parent_extents_are_queried_once_for_a_large_range():
     class Known(Blocks):
         def _run_without_space(self, block):
             return self.table.filler_run(block)

@@ -1,4 +1,4 @@
-"""Every kind of image file keeps the same promises."""
+"""Every kind of image file behaves the same."""
 
 import os
 
@@ -24,7 +24,7 @@ def file(request, tmp_path):
     made.close_blocking()
 
 
-async def test_size(file):
+async def test_resizing_truncates_and_extends_with_zeroes(file):
     assert file.size_bytes == 8192
     await file.set_size(12288)
     assert file.read_blocking(4096, 8192) == b"a" * 4096 + bytes(4096)
@@ -36,7 +36,7 @@ async def test_size(file):
     file.flush_blocking()
 
 
-async def test_reads_end_at_the_end(file):
+async def test_read_beyond_the_end_is_a_short_read_error(file):
     into = memoryview(bytearray(1024))
     assert not file.read_now(7680, into)
     with pytest.raises(StorageError) as caught:
@@ -47,7 +47,7 @@ async def test_reads_end_at_the_end(file):
     assert caught.value.fault is StorageFault.SHORT
 
 
-async def test_writes_and_zeroes(file):
+async def test_writes_and_zeroing_change_only_their_ranges(file):
     file.write_blocking(0, b"b" * 512)
     await file.write(8192, [b"c" * 512, b"d" * 512])
     file.zero_blocking(1024, 512)
@@ -63,13 +63,13 @@ async def test_writes_and_zeroes(file):
     )
 
 
-async def test_zeroing_does_not_lengthen(file):
+async def test_zeroing_does_not_extend_the_file(file):
     await file.punch(4096, 1 << 20)
     assert file.size_bytes == 8192
     assert file.read_blocking(4096, 4096) == bytes(4096)
 
 
-async def test_a_closed_file_is_gone(file):
+async def test_closed_file_rejects_io(file):
     await file.close()
     for attempt in (
         lambda: file.read_blocking(0, 512),

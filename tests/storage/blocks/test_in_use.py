@@ -7,7 +7,7 @@ from tests.support.storage.recording_file import RecordingFile
 
 
 async def test_later_requests_are_not_waited_for():
-    """Else an UNMAP would never end on a block that others go on writing."""
+    """Otherwise, an UNMAP would never complete on a block that is written continuously."""
     in_use = BlocksInUse(RecordingFile().drain)
     first, later = in_use.using(0), in_use.using(0)
     first.__enter__()

@@ -38,7 +38,7 @@ async def test_no_parent_is_like_an_empty_one():
     assert await parent_is_zero(None, 0, 512)
 
 
-async def test_what_a_parent_anchors_is_zeroes_without_space():
+async def test_anchored_parent_extents_count_as_deallocated():
     parent = MemoryStore(4096)
     parent.provisioning = [
         Extent(0, 1024, Provisioning.ANCHORED),

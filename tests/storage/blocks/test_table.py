@@ -1,4 +1,4 @@
-"""Tables of blocks: small and in pages, growing and shrinking, against a list."""
+"""Block tables, small and paged, compared with a list."""
 
 import tracemalloc
 
@@ -17,7 +17,7 @@ _counts = st.sampled_from([1, 5, 8192, PAGE - 1, PAGE, PAGE + 1, 3 * PAGE])
     counts=st.lists(_counts, min_size=1, max_size=4),
     blocks=st.lists(st.tuples(st.integers(0, 3 * PAGE), st.integers(-9, 9)), max_size=6),
 )
-def test_against_a_list(filler, counts, blocks):
+def test_table_matches_a_list_through_writes_and_resizes(filler, counts, blocks):
     table, model = BlockTable(counts[0], filler), [filler] * counts[0]
     for count in counts:
         table.resize(count)
@@ -42,7 +42,7 @@ def test_an_empty_table_is_one_run():
 
 
 @pytest.mark.parametrize("blocks", [1 << 21, 1 << 26])
-def test_the_table_of_a_large_disk_takes_little(blocks):
+def test_table_of_a_large_disk_uses_little_memory(blocks):
     tracemalloc.start()
     table = BlockTable(blocks)
     table[blocks // 2] = 5

@@ -34,7 +34,7 @@ async def read(disk, start, length):
     return content
 
 
-async def test_it_holds_what_a_bytearray_does(disk):
+async def test_random_operations_match_a_bytearray(disk):
     model, choose = bytearray(SIZE), random.Random(7)
     for _ in range(150):
         start = choose.randrange(0, SIZE, 512)
@@ -62,17 +62,17 @@ async def test_it_holds_what_a_bytearray_does(disk):
     assert await read(disk, 0, SIZE) == model
 
 
-async def test_operations_overlap(disk):
+async def test_concurrent_operations_keep_their_data(disk):
     blocks = [bytes([number]) * 4096 for number in range(200)]
     await asyncio.gather(*(disk.write(4096 * i, [block]) for i, block in enumerate(blocks)))
     read_back = await asyncio.gather(*(read(disk, 4096 * i, 4096) for i in range(200)))
     assert read_back == blocks
 
 
-async def test_a_cancelled_write_ends_before_its_buffer_is_free(disk):
+async def test_cancelled_write_completes_before_its_buffer_is_released(disk):
     data = bytearray(b"x" * OBJECT)
     task = asyncio.create_task(disk.write(0, [data]))
-    await asyncio.sleep(0)  # now it has begun
+    await asyncio.sleep(0)  # let the write start
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -80,7 +80,7 @@ async def test_a_cancelled_write_ends_before_its_buffer_is_free(disk):
     assert await read(disk, 0, OBJECT) == b"x" * OBJECT
 
 
-async def test_it_tells_where_it_has_data(disk):
+async def test_extents_report_allocated_objects(disk):
     for start in (OBJECT, 2 * OBJECT, 6 * OBJECT + 4096):
         await disk.write(start, [bytes(range(256)) * 16])
     mapped, free = Provisioning.MAPPED, Provisioning.DEALLOCATED
@@ -95,7 +95,7 @@ async def test_it_tells_where_it_has_data(disk):
     assert first.length_bytes == 2 * OBJECT
 
 
-async def test_its_size_changes(disk):
+async def test_disk_grows_and_shrinks_only_over_empty_space(disk):
     await disk.resize(2 * SIZE)
     await disk.write(2 * SIZE - 512, [b"end!" * 128])
     with pytest.raises(StorageError, match="cannot shrink"):
@@ -105,10 +105,10 @@ async def test_its_size_changes(disk):
     assert disk.size_bytes == disk.measure() == SIZE
 
 
-async def test_reads_behind_the_end_of_an_image_that_was_cut_short_fail(disk, ceph):
+async def test_read_beyond_the_end_of_a_truncated_image_fails(disk, ceph):
     ceph.rbd("resize", "store", "--size", "16M", "--allow-shrink", "--no-progress")
     with pytest.raises(StorageError, match="ends at byte 16777216") as failed:
         await read(disk, 16 * MIB - 512, 1024)
     assert failed.value.fault is StorageFault.SHORT
-    await disk.resize(16 * MIB)  # somebody accepts that
+    await disk.resize(16 * MIB)  # the operator accepts the new size
     assert disk.size_bytes == 16 * MIB

@@ -11,7 +11,7 @@ import pytest
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.ceph import calls, library
 
-_AES256K = 2  # a type of keys
+_AES256K = 2  # a cephx key type
 
 
 def load(monkeypatch, *names):
@@ -20,14 +20,14 @@ def load(monkeypatch, *names):
     calls.libraries.__wrapped__()
 
 
-def test_without_ceph_a_message_names_the_package(monkeypatch):
+def test_missing_library_error_names_the_package(monkeypatch):
     missing = Mock(side_effect=OSError("librados.so.2: cannot open shared object file"))
     monkeypatch.setattr(ctypes, "CDLL", missing)
     with pytest.raises(StorageError, match="install the package librbd1"):
         calls.libraries.__wrapped__()
 
 
-def test_an_old_librbd_is_refused_and_a_usable_one_gets_a_warning(monkeypatch, caplog):
+def test_too_old_librbd_is_rejected_and_an_old_one_gets_a_warning(monkeypatch, caplog):
     needed = set(calls.CALLS)
     with pytest.raises(StorageError, match=r"too old; install 16\.2\.7 or newer"):
         load(monkeypatch, *needed - {"rados_blocklist_add"})
@@ -45,6 +45,6 @@ def test_a_key_of_a_new_type_needs_a_new_librbd(ceph, tmp_path):
     text = ceph.conf.read_text(encoding="utf-8")
     settings = f"auth_client_required = cephx\nkeyring = {keyring}"
     conf.write_text(text.replace("[mon]", f"{settings}\n[mon]"), encoding="utf-8")
-    with pytest.raises(StorageError, match="this librbd cannot read the key") as refused:
+    with pytest.raises(StorageError, match="this librbd cannot read the key") as raised:
         library.Cluster(conf, "iscsi")
-    assert key not in str(refused.value)
+    assert key not in str(raised.value)

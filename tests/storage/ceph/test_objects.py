@@ -1,4 +1,4 @@
-"""Objects that programs share, in a real Ceph cluster."""
+"""Shared RADOS objects, in a real Ceph cluster."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -18,7 +18,7 @@ _numbers = count()
 
 @pytest.fixture
 def connect(ceph):
-    """Each call returns the same object through a client of its own, after that one's address."""
+    """Return a function that opens the object with a new client, and returns address and object."""
     name = f"test-{next(_numbers)}"
     with ExitStack() as closing:
 
@@ -32,13 +32,13 @@ def connect(ceph):
         yield connect
 
 
-def test_a_missing_object_has_no_values_and_nobody_who_answers(connect):
+def test_missing_object_has_no_values_and_no_watchers(connect):
     _, missing = connect()
     assert missing.read("a", "b") == {}
     assert missing.notify(b"anybody?", 1) == []
 
 
-def test_a_value_changes_only_if_another_one_is_as_expected(connect):
+def test_change_applies_only_if_its_condition_holds(connect):
     (_, one), (_, two) = connect(), connect()
     assert one.change({"owner": b"one"}, only_if={"owner": b""})
     assert not two.change({"owner": b"two", "more": b"2"}, only_if={"owner": b""})
@@ -51,7 +51,7 @@ def test_a_value_changes_only_if_another_one_is_as_expected(connect):
     }
 
 
-def test_those_who_watch_an_object_answer(connect):
+def test_watchers_respond_to_a_notification(connect):
     (_, asking), (_, one), (_, two) = connect(), connect(), connect()
     watches = [
         shared.watch(lambda question, name=name: question + name, lambda error: None)
@@ -63,7 +63,7 @@ def test_those_who_watch_an_object_answer(connect):
     watches.pop().close()
 
 
-def test_a_fenced_client_hears_of_it_and_changes_nothing(connect):
+def test_fenced_client_is_notified_and_changes_nothing(connect):
     (address, victim), (_, other) = connect(), connect()
     errors: SimpleQueue[StorageError] = SimpleQueue()
     assert victim.change({"owner": b"victim"}, only_if={})

@@ -18,7 +18,7 @@ QUOTAS = b"""
 WITHOUT_MANAGER = b'{"stats":{"total_bytes":0,"total_avail_bytes":0},"pools":[]}'
 
 
-def test_all_disks_share_an_answer(monkeypatch):
+def test_pool_statistics_are_cached_for_all_disks(monkeypatch):
     ask, now = Mock(return_value=REPORT), Mock(return_value=100.0)
     monkeypatch.setattr(pool_space, "monotonic", now)
     space = PoolSpace(ask)
@@ -28,6 +28,6 @@ def test_all_disks_share_an_answer(monkeypatch):
     assert space.available_bytes(1) is None
 
 
-def test_quotas_count():
-    """Of bytes and of objects; writes also fail if a pool has more than its new quota."""
+def test_quotas_limit_the_available_space():
+    """This covers byte quotas, object quotas, and a pool that exceeds a new quota."""
     assert available_in(QUOTAS) == {1: 400, 2: 4 << 20, 3: 0, 4: 9_000_000}

@@ -1,4 +1,4 @@
-"""Devices that this machine does not have."""
+"""Fake block devices."""
 
 import pytest
 

@@ -22,7 +22,7 @@ from pyiscsi_target.storage.devices.identity import (
         ("md127", {"md__uuid": "6e9c5b1d-0f"}, "6e9c5b1d-0f"),
         ("rbd0", {"device__image_id": "10f4c8a1b2"}, "10f4c8a1b2"),
         ("loop7", {"loop__backing_file": "/srv/a b.img (deleted)"}, "/srv/a b.img"),
-        # These have nothing that lasts.
+        # These have no persistent identity.
         ("sdc", {"device__model": "Virtual disk"}, None),
         ("vdb", {"serial": ""}, None),
         ("md0", {"md__uuid": "00000000-0000-0000-0000-000000000000"}, None),
@@ -31,15 +31,15 @@ from pyiscsi_target.storage.devices.identity import (
         ("nbd0", {"pid": "17"}, None),
     ],
 )
-def test_what_tells_a_device_from_the_next_one(devices, name, attributes, identity):
-    """It is nothing that hosts write."""
+def test_identity_comes_from_a_persistent_sysfs_attribute(devices, name, attributes, identity):
+    """It never depends on data that hosts can write."""
     device = devices.add(name, **attributes)
     assert identity_of(device).primary == identity
     if identity is not None:
         assert device_with(identity_of(device)) == device
 
 
-def test_a_usb_stick_has_the_number_of_its_plug(devices):
+def test_usb_stick_is_identified_by_its_usb_serial_number(devices):
     stick = devices.add("sdd", device__model="Flash")
     plug = stick.folder.parents[1]
     (plug / "idProduct").write_text("5567\n")
@@ -47,7 +47,7 @@ def test_a_usb_stick_has_the_number_of_its_plug(devices):
     assert identity_of(stick).primary == "4C530001"
 
 
-def test_a_partition_is_a_place_on_its_disk(devices):
+def test_partition_is_identified_by_its_disk_and_start_sector(devices):
     """Its number changes when another one is deleted."""
     disk = devices.add("sda", device__wwid="naa.5")
     first, second = (
@@ -72,8 +72,8 @@ def test_a_partition_is_a_place_on_its_disk(devices):
         ("zd0", ["../zvol/tank/vm/data"], "zvol/tank/vm/data"),
     ],
 )
-def test_the_link_that_lasts(devices, name, links, best):
-    """Links that are made of what hosts write may lead to another device some day."""
+def test_most_persistent_link_is_chosen(devices, name, links, best):
+    """A link derived from data that hosts write may later point to another device."""
     device = devices.add(name)
     devices.link("disk/by-id/aaa-of-another", devices.add("sdz"))
     for link in links:

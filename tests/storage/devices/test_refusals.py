@@ -1,4 +1,4 @@
-"""What the operator is told if Linux does not let the server open a device."""
+"""The error messages when Linux does not let the server open a device."""
 
 import errno
 import shlex
@@ -16,8 +16,8 @@ Refused = Callable[[int, Device, str], str]
 
 
 @pytest.fixture
-def refused(monkeypatch):
-    """The message for an error of opening a device by a name."""
+def error_message(monkeypatch):
+    """Return a function that formats the error for opening a device by a name."""
 
     def message(code, device, name):
         monkeypatch.setattr(refusals, "device_at", {Path(name): device}.get)
@@ -34,35 +34,37 @@ def refused(monkeypatch):
         ("zvol/tank/vm-ä", "zvol/tank/vm-?"),
     ],
 )
-def test_the_rule_that_gives_one_device_to_the_user(devices, refused, link, pattern):
-    """A name can end neither the rule nor the command that writes it."""
+def test_permission_error_suggests_a_udev_rule_for_the_device(
+    devices, error_message, link, pattern
+):
+    """A device name cannot break out of the rule or the shell command."""
     device = devices.add("sdb")
     devices.link(link, device)
     rule = f'SUBSYSTEM=="block", SYMLINK=="{pattern}", OWNER="{user_name()}"'
     assert rule_for(device, user_name()) == rule
-    message = refused(errno.EACCES, device, "/dev/vg0/my data")
+    message = error_message(errno.EACCES, device, "/dev/vg0/my data")
     commands = shlex.split(message.partition("run as root: ")[2])
     assert commands[:4] == ["echo", rule, ">>", "/etc/udev/rules.d/99-pyiscsi-target.rules"]
     assert commands[-3:] == ["udevadm", "trigger", "--name-match=/dev/vg0/my data"]
 
 
-def test_without_udev_there_is_no_rule(devices, refused):
-    message = refused(errno.EACCES, devices.add("sdb"), "/dev/sdb")
+def test_without_udev_there_is_no_rule(devices, error_message):
+    message = error_message(errno.EACCES, devices.add("sdb"), "/dev/sdb")
     assert message.startswith("/dev/sdb: Refused")
     assert "udev" not in message
 
 
-def test_a_busy_device(devices, refused):
+def test_busy_device_error_lists_its_users(devices, error_message):
     disk, other = devices.add("sdb"), devices.add("sdc")
     devices.mount(disk, "/srv/a")
     devices.mount(disk, "/srv/b")
-    assert refused(errno.EBUSY, disk, "/dev/sdb") == (
+    assert error_message(errno.EBUSY, disk, "/dev/sdb") == (
         f"/dev/sdb: Refused: {disk.node} is mounted at /srv/a, and {disk.node} is mounted at"
         " /srv/b; run: umount /srv/a && umount /srv/b"
     )
-    assert "fuser -v /dev/sdc" in refused(errno.EBUSY, other, "/dev/sdc")
+    assert "fuser -v /dev/sdc" in error_message(errno.EBUSY, other, "/dev/sdc")
 
 
-def test_files_keep_their_reason():
+def test_errors_of_regular_files_get_no_advice():
     for code in (errno.EACCES, errno.EBUSY):
         assert str(open_error(OSError(code, "Refused"), "a.img")) == "a.img: Refused"

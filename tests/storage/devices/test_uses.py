@@ -1,4 +1,4 @@
-"""What uses a device on this machine, and how that ends."""
+"""What uses a device on the server, and the commands that release it."""
 
 import pytest
 
@@ -11,7 +11,7 @@ def commands(uses):
     return [use.command for use in uses if use.command]
 
 
-def test_a_mounted_partition(devices):
+def test_mounted_partition_uses_itself_and_its_disk(devices):
     disk = devices.add("sdb")
     first = devices.add("sdb1", disk, partition="1")
     second = devices.add("sdb2", disk, partition="2")
@@ -20,7 +20,7 @@ def test_a_mounted_partition(devices):
     assert uses_of(first) == []
 
 
-def test_a_partition_of_a_disk_that_is_in_use(devices):
+def test_partition_of_a_multipath_member_is_in_use(devices):
     disk = devices.add("sdb")
     part = devices.add("sdb1", disk, partition="1")
     devices.make_of(devices.add("dm-0", dm__uuid="mpath-36", dm__name="mpatha"), disk)
@@ -30,7 +30,7 @@ def test_a_partition_of_a_disk_that_is_in_use(devices):
     )
 
 
-def test_btrfs_and_swap(devices):
+def test_btrfs_mounts_and_swap_are_detected(devices):
     disk, other = devices.add("nvme0n1"), devices.add("vdb")
     devices.mount(disk, "/pool", number="0:47")
     devices.swap("/dev/vdb")
@@ -38,8 +38,8 @@ def test_btrfs_and_swap(devices):
     assert commands(uses_of(other)) == [f"swapoff {other.node}"]
 
 
-def test_volumes_that_a_host_has_made(devices, tmp_path):
-    """They end from the top: the file system, the volume, the array."""
+def test_stacked_volumes_are_released_from_the_top(devices, tmp_path):
+    """The order is: file system, volume group, array."""
     disk = devices.add("sdb")
     array = devices.add("md0", md__level="raid1")
     root = devices.add("dm-1", dm__uuid="LVM-a", dm__name="my--group-root")
@@ -62,14 +62,14 @@ def test_volumes_that_a_host_has_made(devices, tmp_path):
     ("uuid", "command"),
     [("CRYPT-LUKS2-17-safe", "cryptsetup close safe"), ("part1-x", "dmsetup remove safe")],
 )
-def test_other_devices_that_are_made_of_it(devices, uuid, command):
+def test_device_mapper_holders_get_a_removal_command(devices, uuid, command):
     disk = devices.add("sdb")
     devices.make_of(devices.add("dm-1", dm__uuid=uuid, dm__name="safe"), disk)
     assert commands(uses_of(disk)) == [command]
 
 
 @pytest.mark.parametrize("folder", ["/", "/boot/efi"])
-def test_nobody_is_told_to_end_the_running_system(devices, folder):
+def test_no_command_is_suggested_for_the_system_disk(devices, folder):
     disk = devices.add("sda")
     root, data = (
         devices.add(f"dm-{name}", dm__uuid="LVM-1", dm__name=f"debian-{name}") for name in "ab"

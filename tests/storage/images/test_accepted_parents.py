@@ -1,4 +1,4 @@
-"""Parents that do not fit what their child has recorded."""
+"""Parents that do not match what their child has recorded."""
 
 import os
 from dataclasses import replace
@@ -22,8 +22,8 @@ def chain(request, tmp_path):
     return parent, child
 
 
-def test_a_changed_parent_is_accepted_on_demand(chain):
-    """Set-VHD does so with -IgnoreIdMismatch."""
+def test_accept_parent_repairs_the_child_of_a_modified_parent(chain):
+    """This corresponds to Set-VHD -IgnoreIdMismatch."""
     _, child = chain
     command = f"pyiscsi-target disk repair --accept-parent {child}"
     assert command in refused("info", child)
@@ -34,7 +34,7 @@ def test_a_changed_parent_is_accepted_on_demand(chain):
     done("info", child)
 
 
-def test_another_parent_is_accepted_on_demand(chain):
+def test_accept_parent_repairs_the_child_of_a_replaced_parent(chain):
     parent, child = chain
     parent.unlink()
     done("create", parent, "--size", 8 * MIB)
@@ -55,8 +55,8 @@ def change(path, edit):
 @pytest.mark.parametrize(
     ("creator", "time_stamp"), [(b"win ", 0), (b"tap\0", 700_000_000), (b"vbox", 700_000_000)]
 )
-def test_a_child_by_another_program(tmp_path, caplog, creator, time_stamp):
-    """They record 0, or the time of the parent's file. The unique id decides."""
+def test_foreign_child_is_matched_to_its_parent_by_unique_id(tmp_path, caplog, creator, time_stamp):
+    """Other programs record a time stamp of 0, or the time of the parent's file."""
     parent, child = tmp_path / "golden.vhd", tmp_path / "child.vhd"
     done("create", parent, "--size", 8 * MIB)
     done("create", child, "--parent", parent)

@@ -1,4 +1,4 @@
-"""Children put into their parents, also when the power goes meanwhile."""
+"""Merging children into their parents, including power loss during the merge."""
 
 import random
 
@@ -30,14 +30,14 @@ def over(parent):
     return lambda paths: parent
 
 
-async def a_chain(parent):
-    """(parent, child of it, what the child holds)."""
+async def make_chain(parent):
+    """Return the parent's file, the child's file, and the child's content."""
     file = RecordingFile(parent)
-    above = open_vhd(file)
-    await write_bytes(above, 0, random.Random(1).randbytes(4 * BLOCK))
-    await above.close()
+    parent_disk = open_vhd(file)
+    await write_bytes(parent_disk, 0, random.Random(1).randbytes(4 * BLOCK))
+    await parent_disk.close()
     raw = file.killed()
-    child = RecordingFile(small_child(SIZE, BLOCK, above.footer))
+    child = RecordingFile(small_child(SIZE, BLOCK, parent_disk.footer))
     disk = open_blocks(child, open_parent(raw))
     await write_bytes(disk, 512, b"c" * 1024)
     await write_bytes(disk, 3 * BLOCK - 512, b"d" * 3 * BLOCK)
@@ -54,8 +54,8 @@ def empty(request):
     return contents(new_fixed(SIZE)) if is_fixed else small_dynamic(SIZE, BLOCK)
 
 
-async def test_the_parent_holds_what_the_child_did(empty):
-    parent, child, content = await a_chain(empty)
+async def test_merged_parent_has_the_childs_content(empty):
+    parent, child, content = await make_chain(empty)
     file = RecordingFile(parent)
     disk = open_blocks(RecordingFile(child), over(open_vhd(file)))
     await merge_into_parent(disk, forget)
@@ -65,9 +65,9 @@ async def test_the_parent_holds_what_the_child_did(empty):
         open_blocks(RecordingFile(child), open_parent(file.killed()))
 
 
-async def test_the_power_goes_meanwhile(empty):
-    """The child shows the same disk until the parent does."""
-    parent, child, content = await a_chain(empty)
+async def test_power_loss_during_a_merge_loses_no_data(empty):
+    """The child keeps its content until the parent has all of it."""
+    parent, child, content = await make_chain(empty)
     file = WatchedFile(parent)
     disk = open_blocks(RecordingFile(child), over(open_vhd(file)))
     await merge_into_parent(disk, forget)
@@ -84,14 +84,14 @@ async def test_the_power_goes_meanwhile(empty):
 
 
 @pytest.mark.parametrize("size", [SIZE + 512, SIZE + 9 * BLOCK, 2 * BLOCK + 512])
-async def test_the_power_goes_while_the_size_follows(empty, size):
-    """What the child shows is the same at all times: also when the parent is known as the child."""
+async def test_power_loss_during_a_merge_that_resizes_the_parent_loses_no_data(empty, size):
+    """The child's content never changes, even after the parent has taken its ID."""
     file = RecordingFile(empty)
-    above = open_vhd(file)
-    await write_bytes(above, 0, random.Random(1).randbytes(SIZE))
-    await above.close()
+    parent_disk = open_vhd(file)
+    await write_bytes(parent_disk, 0, random.Random(1).randbytes(SIZE))
+    await parent_disk.close()
     recorded = WatchedFile(file.killed())
-    child = RecordingFile(small_child(size, BLOCK, above.footer))
+    child = RecordingFile(small_child(size, BLOCK, parent_disk.footer))
     disk = open_blocks(child, open_parent(file.killed()))
     await write_bytes(disk, 512, b"c" * 1024)
     await write_bytes(disk, size - 1024, b"d" * 512)
@@ -109,14 +109,14 @@ async def test_the_power_goes_while_the_size_follows(empty, size):
     assert await read_all(merged) == content
     open_blocks(RecordingFile(small_child(size, BLOCK, disk.footer)), over(merged))
     again = open_blocks(RecordingFile(child.killed()), over(merged))
-    await write_bytes(again, 0, b"e" * 512)  # knows its parent by the new name from now on
+    await write_bytes(again, 0, b"e" * 512)  # records the parent's new ID
     await again.close()
     changed = again.file.killed()
     again = open_blocks(RecordingFile(changed), open_parent(recorded.killed()))
     assert await read_all(again) == b"e" * 512 + content[512:]
 
 
-async def test_a_disk_without_a_parent():
+async def test_disk_without_a_parent_cannot_be_merged():
     disk = open_blocks(RecordingFile(small_dynamic(SIZE, BLOCK)))
     with pytest.raises(StorageError, match="no parent"):
         await merge_into_parent(disk, forget)
@@ -125,12 +125,12 @@ async def test_a_disk_without_a_parent():
 # VHDX
 
 
-async def a_vhdx_chain(kind):
-    """As `a_chain`."""
+async def make_vhdx_chain(kind):
+    """Like `make_chain`, for VHDX."""
     file = vhdx_disks.new_file(6 * MIB, kind)
-    above = vhdx_disks.open_disk(file)
-    await write_bytes(above, 0, random.Random(1).randbytes(3 * MIB))
-    await above.close()
+    parent_disk = vhdx_disks.open_disk(file)
+    await write_bytes(parent_disk, 0, random.Random(1).randbytes(3 * MIB))
+    await parent_disk.close()
     raw = file.killed()
     child = vhdx_disks.new_file(6 * MIB, parent=vhdx_disks.reopened(raw))
     disk = vhdx_disks.open_disk(child, vhdx_disks.reopened(raw))
@@ -145,8 +145,8 @@ async def a_vhdx_chain(kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
-async def test_a_vhdx_is_merged_even_if_the_power_goes_meanwhile(kind):
-    parent, child, content = await a_vhdx_chain(kind)
+async def test_power_loss_during_a_vhdx_merge_loses_no_data(kind):
+    parent, child, content = await make_vhdx_chain(kind)
     file = WatchedFile(parent, share=0.5)
     disk = vhdx_disks.reopened(child, vhdx_disks.open_disk(file))
     await merge_into_parent(disk, forget)
@@ -167,8 +167,8 @@ async def test_a_vhdx_is_merged_even_if_the_power_goes_meanwhile(kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [6 * MIB + 512, 9 * MIB, 2 * MIB + 512])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
-async def test_the_power_goes_while_a_vhdx_follows_in_size(kind, size):
-    parent, _, _ = await a_vhdx_chain(kind)
+async def test_power_loss_during_a_vhdx_merge_with_a_resize_loses_no_data(kind, size):
+    parent, _, _ = await make_vhdx_chain(kind)
     file = vhdx_disks.new_file(size, parent=vhdx_disks.reopened(parent))
     disk = vhdx_disks.open_disk(file, vhdx_disks.reopened(parent))
     await write_bytes(disk, 512, b"c" * 1024)
@@ -184,7 +184,7 @@ async def test_the_power_goes_while_a_vhdx_follows_in_size(kind, size):
     merged = vhdx_disks.reopened(recorded.killed())
     assert merged.size_bytes == size
     assert merged.data_write_guid == disk.data_write_guid
-    await write_bytes(again, 0, b"e" * 512)  # knows its parent by the new name from now on
+    await write_bytes(again, 0, b"e" * 512)  # records the parent's new ID
     await again.close()
     changed = again.file.killed()
     again = vhdx_disks.reopened(changed, vhdx_disks.reopened(recorded.killed()))

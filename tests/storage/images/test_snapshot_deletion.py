@@ -1,4 +1,4 @@
-"""Snapshots deleted in every order, at any place of their chain, also by a process that dies."""
+"""Deleting snapshots in any order and at any position in the chain, including interrupted."""
 
 import asyncio
 import contextlib
@@ -37,18 +37,18 @@ NAMES = ("one", "two", "three")
 
 @dataclass
 class Disk:
-    """An image, and what it and its snapshots are to hold."""
+    """An image, and the expected content of the image and its snapshots."""
 
     image: Path
     content: bytearray
     snapshots: dict[str, bytes] = field(default_factory=dict)
 
     def moved(self, directory):
-        """The same in a copy of the directory."""
+        """Return the same disk in a copy of the directory."""
         return Disk(directory / self.image.name, bytearray(self.content), dict(self.snapshots))
 
     def resize(self, size_bytes):
-        """What goes is emptied first."""
+        """Resize the disk, deallocating the removed range first."""
 
         async def work():
             disk = open_image(self.image, read_only=False)
@@ -61,8 +61,8 @@ class Disk:
         del self.content[size_bytes:]
         self.content.extend(bytes(size_bytes - len(self.content)))
 
-    def scribble(self, seed):
-        """Writes and holes all over the disk, and one at its end."""
+    def write_randomly(self, seed):
+        """Write and deallocate at random offsets, and write at the end of the disk."""
         source = random.Random(seed)
 
         async def work():
@@ -88,15 +88,15 @@ class Disk:
         delete_snapshot(self.image, name)
         self.snapshots.pop(name, None)
 
-    def check(self, but=""):
-        """Image and snapshots hold what they must, `but` one."""
+    def check(self, skip=""):
+        """Check the content of the image and of all snapshots except `skip`."""
         assert content_of(self.image) == self.content
         for name, content in self.snapshots.items():
-            if name != but:
+            if name != skip:
                 assert content_of(snapshot_path(self.image, name)) == content, name
 
     def check_files(self):
-        """Nothing else is there, and all of it is sound."""
+        """Check that only the expected files exist, and that they are intact."""
         files = {self.image, *(snapshot_path(self.image, name) for name in self.snapshots)}
         assert set(self.image.parent.iterdir()) == files
         for path in files:
@@ -105,8 +105,8 @@ class Disk:
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    """No power is lost here (`test_merge` does that), so nothing waits for the medium."""
+def no_sync(monkeypatch):
+    """Disable syncs, because power loss is tested in `test_merge`."""
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, lambda descriptor: None)
 
@@ -128,16 +128,16 @@ def new_disk(directory, suffix, kind=ImageKind.DYNAMIC):
     create_image(image, NewImage(format_of(image), kind, SIZE, block_bytes))
     image.chmod(0o640)
     disk = Disk(image, bytearray(SIZE))
-    disk.scribble(0)
+    disk.write_randomly(0)
     return disk
 
 
 def chain(directory, suffix, kind, sizes):
-    """An image on three snapshots; before each of them, and at last, the disk gets a size."""
+    """Return an image with three snapshots, resized before each one and after the last."""
     disk = new_disk(directory, suffix, kind)
     for seed, (name, size_bytes) in enumerate(zip((*NAMES, ""), sizes, strict=True), 1):
         disk.resize(size_bytes)
-        disk.scribble(seed)
+        disk.write_randomly(seed)
         if name:
             disk.take(name)
     return disk
@@ -146,7 +146,7 @@ def chain(directory, suffix, kind, sizes):
 GROWING = (SIZE, SIZE + 512, 4 * MIB + 512, 5 * MIB)
 SHRINKING = (5 * MIB, 4 * MIB + 512, 2 * MIB + 512, MIB)
 MIXED = (5 * MIB, 2 * MIB + 512, SIZE, 4 * MIB + 64 * KIB)
-OTHERWISE = (2 * MIB, 5 * MIB, 2 * MIB + 512, 5 * MIB + 512)
+ALTERNATING = (2 * MIB, 5 * MIB, 2 * MIB + 512, 5 * MIB + 512)
 
 
 @pytest.mark.slow
@@ -154,13 +154,13 @@ OTHERWISE = (2 * MIB, 5 * MIB, 2 * MIB + 512, 5 * MIB + 512)
     ("kind", "sizes"),
     [
         (ImageKind.DYNAMIC, MIXED),
-        (ImageKind.DYNAMIC, OTHERWISE),
+        (ImageKind.DYNAMIC, ALTERNATING),
         (ImageKind.DYNAMIC, SHRINKING),
         (ImageKind.FIXED, MIXED),
     ],
 )
-def test_any_order(tmp_path, suffix, kind, sizes):
-    """The disk is written to, and changes its size, after each deletion."""
+def test_snapshots_can_be_deleted_in_any_order(tmp_path, suffix, kind, sizes):
+    """The disk is written to after each deletion, and resized at the end."""
     made = chain(tmp_path / "made", suffix, kind, sizes)
     made.check()
     times = {one.name: one.taken_s for one in list_snapshots(made.image)}
@@ -175,7 +175,7 @@ def test_any_order(tmp_path, suffix, kind, sizes):
             disk.check_files()
             left = {one.name: one.taken_s for one in list_snapshots(disk.image)}
             assert left == {name: times[name] for name in disk.snapshots}
-            disk.scribble(100 + seed)
+            disk.write_randomly(100 + seed)
         disk.resize(6 * MIB)
         disk.check()
         disk.check_files()
@@ -187,28 +187,29 @@ def test_any_order(tmp_path, suffix, kind, sizes):
 @pytest.mark.parametrize(
     ("kind", "name", "sizes"),
     [
-        (ImageKind.DYNAMIC, "one", OTHERWISE),  # the parent grows
+        (ImageKind.DYNAMIC, "one", ALTERNATING),  # the parent grows
         (ImageKind.DYNAMIC, "three", MIXED),  # the image is merged, and the parent grows
         (ImageKind.FIXED, "one", MIXED),  # the parent shrinks
     ],
 )
-def test_killed_at_any_change(tmp_path, suffix, kind, name, sizes):
-    """Everything but the snapshot is as it was; deleting it again leaves nothing behind."""
+def test_deletion_killed_at_any_point_loses_no_data_and_can_be_repeated(
+    tmp_path, suffix, kind, name, sizes
+):
     disk = chain(tmp_path / "disk", suffix, kind, sizes)
     with killed_states(disk.image.parent, tmp_path / "states") as states:
         delete_snapshot(disk.image, name)
     assert len(states) > 20
     for number, state in enumerate(states):
-        if number % 3 and number < len(states) - 12:  # many are alike in the midst of a merge
+        if number % 3 and number < len(states) - 12:  # many states during a merge are similar
             shutil.rmtree(state)
             continue
         left = disk.moved(state)
-        left.check(but=name)
+        left.check(skip=name)
         if number % 24 == 0 or number > len(states) - 8:
-            restore_is_refused(left, name)
-            if number % 2:  # the disk goes on meanwhile
-                left.scribble(number)
-                left.check(but=name)
+            assert_restore_is_rejected(left, name)
+            if number % 2:  # the disk stays in use
+                left.write_randomly(number)
+                left.check(skip=name)
             left.delete(name)
             left.check()
             left.check_files()
@@ -216,8 +217,8 @@ def test_killed_at_any_change(tmp_path, suffix, kind, name, sizes):
 
 
 @pytest.mark.slow
-def test_a_power_cut_that_takes_the_growth_of_files(tmp_path, suffix):
-    """The log of a VHDX knows of blocks that its file is too short for."""
+def test_power_cut_that_loses_file_growth_during_a_deletion_loses_no_data(tmp_path, suffix):
+    """The VHDX log then refers to blocks beyond the end of the file."""
     name = "three"
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
     with killed_states(disk.image.parent, tmp_path / "states", loses_growth=True) as states:
@@ -225,51 +226,51 @@ def test_a_power_cut_that_takes_the_growth_of_files(tmp_path, suffix):
     assert states
     for state in states:
         left = disk.moved(state)
-        left.check(but=name)
-        with contextlib.suppress(StorageError):  # it may be done
+        left.check(skip=name)
+        with contextlib.suppress(StorageError):  # it may already be deleted
             left.delete(name)
-        left.check(but=name)
+        left.check(skip=name)
         shutil.rmtree(state)
 
 
-def restore_is_refused(disk, name):
-    """Or the snapshot is whole, because nothing has begun yet, or gone."""
+def assert_restore_is_rejected(disk, name):
+    """Check that a snapshot whose deletion was interrupted cannot be restored."""
     if deletion_mark(snapshot_path(disk.image, name)).exists():
         with pytest.raises(StorageError, match=r"deletion was interrupted|no such snapshot"):
             restore_snapshot(disk.image, name)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("then", [("two",), ("three", "two")])
-def test_others_are_deleted_after_a_death(tmp_path, suffix, then):
-    """A deletion that was cut short need not be done again first."""
+@pytest.mark.parametrize("deleted_next", [("two",), ("three", "two")])
+def test_other_snapshots_can_be_deleted_after_an_interrupted_deletion(
+    tmp_path, suffix, deleted_next
+):
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, MIXED)
     with killed_states(disk.image.parent, tmp_path / "states") as states:
         delete_snapshot(disk.image, "one")
     for state in (*states[:-8:16], *states[-8:]):
         left = disk.moved(state)
-        for name in then:
+        for name in deleted_next:
             left.delete(name)
-            left.check(but="one")
-        left.scribble(7)
+            left.check(skip="one")
+        left.write_randomly(7)
         left.delete("one")
         left.check()
         left.check_files()
 
 
 @pytest.mark.slow
-def test_with_a_backing_chain_that_is_larger(tmp_path, suffix):
-    """What a snapshot below has behind the end of those above never comes to light."""
+def test_deletion_never_exposes_data_of_a_larger_ancestor(tmp_path, suffix):
     disk = new_disk(tmp_path / "disk", suffix)
     disk.resize(5 * MIB)
-    disk.scribble(1)
+    disk.write_randomly(1)
     disk.take("one")
     disk.resize(2 * MIB + 512)
-    disk.scribble(2)
+    disk.write_randomly(2)
     disk.take("two")
     disk.resize(5 * MIB - 512)
     disk.take("three")
-    disk.scribble(3)
+    disk.write_randomly(3)
     with killed_states(disk.image.parent, tmp_path / "states") as states:
         disk.delete("two")
     disk.check()
@@ -284,13 +285,13 @@ def test_with_a_backing_chain_that_is_larger(tmp_path, suffix):
     disk.check_files()
 
 
-# What other tools see
+# Interoperability
 
 
 @pytest.mark.slow
 @KINDS
-def test_other_tools_read_what_is_left(tmp_path, suffix, kind):
-    """libvhdi wants a child to be as large as its parent."""
+def test_qemu_and_libvhdi_read_the_chain_after_a_deletion(tmp_path, suffix, kind):
+    """libvhdi requires a child to be as large as its parent."""
     disk = chain(tmp_path / "disk", suffix, kind, (5 * MIB, 2 * MIB + 512, SIZE, SIZE))
     disk.delete("one")
     disk.delete("two")
@@ -308,19 +309,19 @@ def test_other_tools_read_what_is_left(tmp_path, suffix, kind):
     assert raw.read_bytes() == disk.content
 
 
-# What is refused
+# Rejected deletions
 
 
 @pytest.mark.slow
-def test_a_snapshot_of_many_children(tmp_path, suffix):
+def test_snapshot_with_several_children_cannot_be_deleted(tmp_path, suffix):
     disk = new_disk(tmp_path / "disk", suffix)
     for name in ("one", "two"):
         disk.take(name)
     restore_snapshot(disk.image, "one")
     message = rf"has several: data@two{suffix}, data{suffix}; first delete the other"
-    with pytest.raises(StorageError, match=message) as refused:
+    with pytest.raises(StorageError, match=message) as raised:
         disk.delete("one")
-    assert refused.value.fault is StorageFault.INVALID
+    assert raised.value.fault is StorageFault.INVALID
     disk.check()
     disk.check_files()
     disk.delete("two")
@@ -330,7 +331,7 @@ def test_a_snapshot_of_many_children(tmp_path, suffix):
 
 
 @pytest.mark.slow
-def test_a_snapshot_that_another_process_reads(tmp_path, suffix):
+def test_snapshot_in_use_cannot_be_deleted(tmp_path, suffix):
     """It can still be restored."""
     disk = new_disk(tmp_path / "disk", suffix)
     disk.take("one")
@@ -344,18 +345,18 @@ def test_a_snapshot_that_another_process_reads(tmp_path, suffix):
 
 
 @pytest.mark.slow
-def test_a_parent_that_cannot_grow(tmp_path, suffix, monkeypatch):
-    """Nothing has changed, unless an earlier deletion was cut short."""
+def test_deletion_changes_nothing_if_the_parent_cannot_grow(tmp_path, suffix, monkeypatch):
+    """The mark of an earlier interrupted deletion is kept."""
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
     mark = deletion_mark(snapshot_path(disk.image, "two"))
 
-    async def refuse(self, size_bytes):
+    async def no_space(self, size_bytes):
         raise StorageError(StorageFault.OUT_OF_SPACE, "no room")
 
     for is_marked in (False, True):
         with monkeypatch.context() as full:
             opened = open_image(disk.image, read_only=True)
-            full.setattr(type(opened), "resize", refuse)
+            full.setattr(type(opened), "resize", no_space)
             opened.close_blocking()
             with pytest.raises(StorageError, match="no room"):
                 disk.delete("two")
@@ -371,8 +372,8 @@ def test_a_parent_that_cannot_grow(tmp_path, suffix, monkeypatch):
 
 
 @pytest.mark.slow
-def test_too_much_to_merge_while_commands_wait(tmp_path, suffix):
-    """What counts is the child's own, be it the image or a snapshot."""
+def test_deletion_above_the_merge_limit_is_rejected(tmp_path, suffix):
+    """The limit applies to the data of the child, which may be the image or a snapshot."""
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
     for name in NAMES:
         with pytest.raises(StorageError, match="stop the server, then delete"):
@@ -382,12 +383,11 @@ def test_too_much_to_merge_while_commands_wait(tmp_path, suffix):
     delete_snapshot(disk.image, "one", merge_limit_bytes=16 * MIB)
 
 
-# Single steps
+# Individual steps
 
 
 @pytest.mark.slow
-def test_a_rename_that_fails(tmp_path, suffix, monkeypatch):
-    """All is merged, but the snapshot does not get the child's name: nothing is lost."""
+def test_failed_rename_after_the_merge_loses_no_data(tmp_path, suffix, monkeypatch):
     disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
 
     def fail(self, target):
@@ -399,10 +399,10 @@ def test_a_rename_that_fails(tmp_path, suffix, monkeypatch):
             with pytest.raises(StorageError, match="Input/output error"):
                 delete_snapshot(disk.image, name)
         assert snapshot_path(disk.image, name).stat().st_mode & 0o777 == 0o440
-        restore_is_refused(disk, name)
+        assert_restore_is_rejected(disk, name)
         del disk.snapshots[name]
         disk.check()
-    disk.scribble(9)
+    disk.write_randomly(9)
     disk.check()
     for name in ("two", "three"):
         disk.delete(name)
@@ -410,20 +410,20 @@ def test_a_rename_that_fails(tmp_path, suffix, monkeypatch):
     disk.check_files()
 
 
-def test_children_of_the_image_itself_fit(tmp_path, suffix):
-    """As those of a golden image do when its snapshot is deleted."""
+def test_children_of_the_image_stay_valid_after_a_deletion(tmp_path, suffix):
+    """This happens when a snapshot of a golden image is deleted."""
     disk = new_disk(tmp_path / "disk", suffix)
     disk.take("one")
-    disk.scribble(1)
+    disk.write_randomly(1)
     child = tmp_path / f"child{suffix}"
     create_child(child, disk.image)
     disk.delete("one")
     assert content_of(child) == disk.content
 
 
-@pytest.mark.skipif(not hasattr(os, "geteuid"), reason="no permissions as these")
+@pytest.mark.skipif(not hasattr(os, "geteuid"), reason="needs POSIX permissions")
 def test_a_snapshot_is_writable_while_it_is_merged(tmp_path, suffix, monkeypatch):
-    """As it must be for anybody but root; and the child need not be."""
+    """Users other than root need that. The child is opened read-only."""
     disk = new_disk(tmp_path / "disk", suffix)
     disk.take("one")
     disk.take("two")

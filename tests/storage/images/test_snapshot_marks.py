@@ -54,7 +54,7 @@ def test_snapshots_survive_chmod(tmp_path, suffix, bits, is_old):
     assert {path.stem for path in tmp_path.iterdir()} == {"data", "data@unrelated"}
 
 
-async def test_a_start_marks_the_snapshots_of_an_earlier_release(tmp_path):
+async def test_server_start_marks_the_snapshots_of_an_earlier_release(tmp_path):
     image = tmp_path / "data.img"
     for name in ("data", "data@home", "data@unrelated"):
         (tmp_path / f"{name}.img").write_bytes(bytes(1 << 20))

@@ -1,4 +1,4 @@
-"""VHDs lose their gaps and nothing else, also when the power goes meanwhile."""
+"""Compacting a VHD removes its gaps and keeps its data, even if the power fails."""
 
 import random
 from dataclasses import replace
@@ -23,7 +23,7 @@ SIZE = 40 * BLOCK + 512
 
 
 async def with_gaps(raw):
-    """A file with every block, in which every third is freed and one is zeroes; its content."""
+    """Return a file and its content, with every third block freed and one block zeroed."""
     file = RecordingFile(raw)
     disk = open_blocks(file)
     source = random.Random(1)
@@ -42,7 +42,7 @@ async def with_gaps(raw):
     return file.killed(), content
 
 
-async def test_the_file_becomes_as_short_as_its_blocks():
+async def test_compacting_shrinks_the_file_to_its_used_blocks():
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))
     disk = open_blocks(RecordingFile(raw))
     await disk.compact(forget)
@@ -58,7 +58,7 @@ async def test_the_file_becomes_as_short_as_its_blocks():
     assert len(again.file.killed()) == len(short)
 
 
-async def test_the_power_goes_meanwhile(monkeypatch):
+async def test_power_loss_during_compaction_loses_no_data(monkeypatch):
     monkeypatch.setattr("pyiscsi_target.storage.vhd.compact.MOVE_BATCH_BLOCKS", 3)
     assert MOVE_BATCH_BLOCKS > 3
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))
@@ -71,8 +71,8 @@ async def test_the_power_goes_meanwhile(monkeypatch):
         assert await read_all(open_blocks(RecordingFile(state))) == content
 
 
-async def test_the_power_goes_before_freed_blocks_are_free():
-    """Their places hold others' data only when nothing on the medium refers to them any more."""
+async def test_power_loss_while_zeroed_blocks_are_freed_loses_no_data():
+    """Their space is reused only after no durable table entry refers to it."""
     file = RecordingFile(small_dynamic(4 * BLOCK, BLOCK))
     disk = open_blocks(file)
     for block in range(4):
@@ -89,17 +89,17 @@ async def test_the_power_goes_before_freed_blocks_are_free():
         assert await read_all(open_blocks(RecordingFile(state))) == content
 
 
-async def test_a_child_keeps_its_bitmaps():
+async def test_compacting_a_child_keeps_its_content():
     parent = RecordingFile(small_dynamic(SIZE, BLOCK))
-    above = open_blocks(parent)
-    await write_bytes(above, 0, random.Random(2).randbytes(SIZE - 2 * BLOCK))
-    await above.close()
+    parent_disk = open_blocks(parent)
+    await write_bytes(parent_disk, 0, random.Random(2).randbytes(SIZE - 2 * BLOCK))
+    await parent_disk.close()
     find = open_parent(parent.killed())
-    file = RecordingFile(small_child(SIZE, BLOCK, above.footer))
+    file = RecordingFile(small_child(SIZE, BLOCK, parent_disk.footer))
     disk = open_blocks(file, find)
     for at in (5 * BLOCK, 40 * BLOCK, 2 * BLOCK + 512):
         await write_bytes(disk, at, b"c" * 512)
-    await disk.deallocate(40 * BLOCK, 512)  # over a hole of the parent: a gap in the middle
+    await disk.deallocate(40 * BLOCK, 512)  # the parent has a hole here, so this leaves a gap
     content = await read_all(disk)
     await disk.close()
     length = len(file.killed())
@@ -112,8 +112,7 @@ async def test_a_child_keeps_its_bitmaps():
 
 
 @pytest.mark.parametrize("shrinks", [True, False])
-async def test_a_disk_that_was_resized(shrinks):
-    """Its table was moved behind the blocks, and comes back to the front."""
+async def test_compacting_a_resized_disk_moves_its_table_to_the_front(shrinks):
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))
     disk = open_blocks(RecordingFile(raw))
     await disk.resize(100 * SIZE)
@@ -139,8 +138,8 @@ async def test_a_disk_that_was_resized(shrinks):
         assert await read_all(open_blocks(RecordingFile(state)), 0, SIZE) == content[:SIZE]
 
 
-async def test_a_map_of_full_blocks_is_dropped():
-    """XenServer and XCP-ng look for theirs if the version in the footer is above 0.1."""
+async def test_xenserver_batmap_is_invalidated_by_a_write_or_compaction():
+    """XenServer and XCP-ng look for it if the creator version is above 0.1."""
     raw = bytearray(small_dynamic(SIZE, BLOCK))
     footer = replace(
         parse_footer(bytes(raw[-512:])), creator_application=b"tap\0", creator_version=0x10003

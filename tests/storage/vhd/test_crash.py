@@ -1,8 +1,7 @@
-"""VHDs at work, after kill -9 and after a loss of power at any instant.
+"""VHD crash consistency after kill -9 and after a power loss at any point.
 
-A disk is written at random, and compared with a model of what it must hold. Every state is
-collected that its file may be left in. Each must open, and each sector hold what it held when it
-was last flushed or something written since.
+Random writes are compared with a model, and every possible crash state of the file is collected.
+Each state must open, and each sector must contain its last flushed data or data written since.
 """
 
 import asyncio
@@ -27,7 +26,7 @@ from tests.support.storage.vhd_files import (
 SECTOR = 512
 BLOCK = 16 * SECTOR
 BLOCKS = 7
-SIZE = BLOCKS * BLOCK - 3 * SECTOR  # the last block is cut
+SIZE = BLOCKS * BLOCK - 3 * SECTOR  # the last block is partial
 SECTORS = SIZE // SECTOR
 RANDOM_STATES = 4
 
@@ -36,14 +35,14 @@ FindParent = Callable[[ParentPaths], BackingStore] | None
 
 @dataclass
 class State:
-    """A file that a crash may leave, and for each sector what it may hold."""
+    """A possible file after a crash, and the allowed contents of each sector."""
 
     file: bytes
     allowed: list[set[bytes]]
 
 
 class Watched(RecordingFile):
-    """Tells before each flush what a crash may leave, for then it forgets."""
+    """Calls `before_flush` first, because a flush discards the earlier crash states."""
 
     before_flush: Callable[[], None] = staticmethod(lambda: None)
 
@@ -52,8 +51,8 @@ class Watched(RecordingFile):
         super().flush_blocking()
 
 
-class Rig:
-    """A disk, what it must hold, and what it may hold after a crash."""
+class Harness:
+    """A disk, its expected content, and its allowed content after a crash."""
 
     def __init__(self, raw, find_parent, start, seed):
         self.random = random.Random(seed)
@@ -66,12 +65,12 @@ class Rig:
 
     def adopt(self, raw):
         self.file = Watched(raw)
-        self.file.slow = self.random.random() < 0.3  # then nothing can be done at once
+        self.file.slow = self.random.random() < 0.3  # disables the fast path
         self.file.before_flush = self.collect
         self.disk = open_blocks(self.file, self.find_parent)
 
     def collect(self):
-        """Keep what a crash in this instant may leave."""
+        """Record the states that a crash could leave now."""
         seed = self.random.random()
         allowed = [set(sector) for sector in self.allowed]
         states = self.file.crash_states(RANDOM_STATES, hash(seed))
@@ -93,11 +92,11 @@ class Rig:
             f"{self.written:08}{sector:08}".encode() * 32 for sector in range(first, end)
         )
 
-    def _may_be(self, first, data):
+    def _allow(self, first, data):
         for index in range(len(data) // SECTOR):
             self.allowed[first + index].add(data[index * SECTOR : (index + 1) * SECTOR])
 
-    def _is(self, first, data, *, durable=False):
+    def _record(self, first, data, *, durable=False):
         for index in range(len(data) // SECTOR):
             sector = data[index * SECTOR : (index + 1) * SECTOR]
             self.current[first + index] = sector
@@ -107,27 +106,27 @@ class Rig:
     async def write(self, *, durable=False):
         first, end = self._range()
         data = self._data(first, end)
-        self._may_be(first, data)
+        self._allow(first, data)
         await write_bytes(self.disk, first * SECTOR, data, durable=durable)
-        self._is(first, data, durable=durable)
+        self._record(first, data, durable=durable)
 
     async def durable(self):
         await self.write(durable=True)
 
     async def many(self):
-        """Several at once, side by side."""
+        """Run several writes concurrently."""
         width = SECTORS // 5
         writes = []
         for first in range(0, SECTORS - width, width):
             first += self.random.randrange(width // 2)
             data = self._data(first, first + self.random.randint(1, width // 2))
-            self._may_be(first, data)
+            self._allow(first, data)
             writes.append((first, data))
         await asyncio.gather(
             *(write_bytes(self.disk, first * SECTOR, data) for first, data in writes)
         )
         for first, data in writes:
-            self._is(first, data)
+            self._record(first, data)
 
     async def zero(self):
         first, end = self._range()
@@ -135,17 +134,17 @@ class Rig:
             first = first // 16 * 16
             end = min(SECTORS, -(-end // 16) * 16)
         zeroes = bytes((end - first) * SECTOR)
-        self._may_be(first, zeroes)
+        self._allow(first, zeroes)
         call = self.random.choice((self.disk.deallocate, self.disk.write_zeroes))
         await call(first * SECTOR, len(zeroes))
-        self._is(first, zeroes)
+        self._record(first, zeroes)
 
     async def flush(self):
         await self.disk.flush()
         self.allowed = [{sector} for sector in self.current]
 
     async def check(self):
-        """The disk holds what it must now, and what has no space is zeroes."""
+        """Check the current content, and that deallocated extents read as zeroes."""
         expected = b"".join(self.current)
         assert await read_all(self.disk) == expected
         extents = await self.disk.extents(0, SIZE, SECTORS)
@@ -155,7 +154,7 @@ class Rig:
                 assert not any(expected[extent.offset_bytes : end_of(extent)])
 
     async def check_all(self):
-        """Every state opens and holds what it may; and goes on to work."""
+        """Check that every collected state opens and has allowed content."""
         for state in self.states:
             await check(state, self.find_parent)
         self.states.clear()
@@ -169,31 +168,31 @@ async def check(state, find_parent):
         assert found in allowed, f"sector {sector} holds {found[:16]!r}"
 
 
-async def run(rig):
+async def run(harness):
     for _ in range(4):
         for _ in range(8):
-            await rig.step()
-            await rig.check()
-        await rig.check_all()
-        rig.adopt(await survivor(rig))
+            await harness.step()
+            await harness.check()
+        await harness.check_all()
+        harness.adopt(await crash_or_close(harness))
 
 
-async def survivor(rig):
-    """Some end of the process or the power; the rig's expectations become those of what is left."""
-    if rig.random.random() < 0.3:
-        await rig.disk.close()
-        await rig.check_all()
-        raw = rig.file.killed()
+async def crash_or_close(harness):
+    """Close, kill or power off at random, reset the model to the result, and return the file."""
+    if harness.random.random() < 0.3:
+        await harness.disk.close()
+        await harness.check_all()
+        raw = harness.file.killed()
         assert len(raw) % SECTOR == 0
-    elif rig.random.random() < 0.5:
-        raw = rig.file.killed()
+    elif harness.random.random() < 0.5:
+        raw = harness.file.killed()
     else:
-        raw = rig.random.choice(list(rig.file.crash_states(RANDOM_STATES, 1)))
-        content = await read_all(open_blocks(RecordingFile(raw), rig.find_parent))
-        rig.current = [content[at : at + SECTOR] for at in range(0, SIZE, SECTOR)]
-    # What was written but not flushed may still get lost, yet this is what the medium holds now.
-    rig.allowed = [{sector} for sector in rig.current]
-    rig.states.clear()
+        raw = harness.random.choice(list(harness.file.crash_states(RANDOM_STATES, 1)))
+        content = await read_all(open_blocks(RecordingFile(raw), harness.find_parent))
+        harness.current = [content[at : at + SECTOR] for at in range(0, SIZE, SECTOR)]
+    # The surviving content is the new durable baseline.
+    harness.allowed = [{sector} for sector in harness.current]
+    harness.states.clear()
     return raw
 
 
@@ -207,8 +206,8 @@ def parent_content():
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
-async def test_a_dynamic_disk(seed):
-    await run(Rig(small_dynamic(SIZE, BLOCK), None, bytes(SIZE), seed))
+async def test_dynamic_disk_keeps_flushed_data_through_crashes(seed):
+    await run(Harness(small_dynamic(SIZE, BLOCK), None, bytes(SIZE), seed))
 
 
 async def make_parent(content):
@@ -222,29 +221,31 @@ async def make_parent(content):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
-async def test_a_differencing_disk(seed):
+async def test_differencing_disk_keeps_flushed_data_through_crashes(seed):
     content = parent_content()
     parent = await make_parent(content)
     footer = open_blocks(RecordingFile(parent, read_only=True)).footer
     child = small_child(SIZE, BLOCK, footer)
-    await run(Rig(child, open_parent(parent), content.ljust(SIZE, b"\0"), seed))
+    await run(Harness(child, open_parent(parent), content.ljust(SIZE, b"\0"), seed))
 
 
 @pytest.mark.slow
-async def test_a_crash_of_a_foreign_disk_whose_bitmaps_have_gaps():
-    """Stale bytes under clear bits must never show, not even while the block is completed."""
+async def test_sectors_with_clear_bitmap_bits_stay_zero_through_crashes():
+    """Stale bytes of a foreign disk must never appear, even while their block is filled in."""
     file = RecordingFile(small_dynamic(SIZE, BLOCK))
     disk = open_blocks(file)
     await write_bytes(disk, 0, b"\x11" * BLOCK)
     await disk.close()
     raw = bytearray(file.killed())
-    place = disk.table[0]
-    raw[place - SECTOR : place - SECTOR + 2] = b"\xf0\x00"  # only four sectors count
+    block_offset = disk.table[0]
+    raw[block_offset - SECTOR : block_offset - SECTOR + 2] = (
+        b"\xf0\x00"  # only four sectors are valid
+    )
     start = b"\x11" * (4 * SECTOR) + bytes(SIZE - 4 * SECTOR)
     for seed in range(3):
-        rig = Rig(bytes(raw), None, start, seed)
-        assert await read_all(rig.disk) == start
-        await run(rig)
+        harness = Harness(bytes(raw), None, start, seed)
+        assert await read_all(harness.disk) == start
+        await run(harness)
 
 
 class SlowBitmap(RecordingFile):
@@ -264,7 +265,7 @@ class SlowBitmap(RecordingFile):
         await super().write(offset_bytes, data, durable=durable)
 
 
-async def test_a_flush_in_the_midst_of_an_allocation_does_not_make_it_durable():
+async def test_fua_write_stays_durable_if_a_flush_overlaps_its_allocation():
     file = SlowBitmap(small_dynamic(4 * BLOCK, BLOCK))
     disk = open_blocks(file)
     await disk.write(0, (b"a" * BLOCK,))
@@ -272,7 +273,7 @@ async def test_a_flush_in_the_midst_of_an_allocation_does_not_make_it_durable():
     file.slow_at = disk._tables.space._ready[-1] - SECTOR
     writing = asyncio.ensure_future(disk.write(BLOCK, (b"F" * SECTOR,), durable=True))
     await file.waiting.wait()
-    await disk.flush()  # somebody else's
+    await disk.flush()  # from another command
     file.gate.set()
     await writing
     for content in file.crash_states(20):

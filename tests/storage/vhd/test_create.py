@@ -31,7 +31,7 @@ def test_qemu_sees_the_size(tmp_path, new, size_bytes):
     assert json.loads(done.stdout)["virtual-size"] == size_bytes
 
 
-def test_a_child_is_read_back(tmp_path):
+def test_new_child_records_its_parent(tmp_path):
     paths = ParentPaths((".\\p.vhd",), ("/somewhere/p.vhd",))
     footer = Footer(unique_id=uuid4().bytes, time_stamp=77)
     parent = ParentOfNew("p.vhd", footer, paths)
@@ -57,10 +57,10 @@ def test_a_child_is_read_back(tmp_path):
         (MIB, 512 * MIB),
     ],
 )
-def test_what_cannot_be_made(size_bytes, block_bytes):
+def test_invalid_size_or_block_size_is_rejected(size_bytes, block_bytes):
     with pytest.raises(StorageError):
         new_dynamic(size_bytes, block_bytes)
 
 
-def test_two_disks_have_two_identities():
+def test_new_disks_have_different_ids():
     assert new_fixed(MIB) != new_fixed(MIB)

@@ -1,4 +1,4 @@
-"""VHDs of every kind against QEMU and against libvhdi, their parents and their space."""
+"""VHDs of every kind: interoperability with QEMU and libvhdi, parents, space and footers."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ SIZE = 9 * MIB + 7 * 512
 
 
 def open_path(path, *, read_only=False, chain=None):
-    """The disk in the file, with its parents."""
+    """Open the disk in the file, with its parents."""
     chain = chain or Chain(path)
     flags = os.O_RDONLY if read_only else os.O_RDWR
     file = FileIo(os.open(path, flags), str(path), read_only=read_only)
@@ -59,8 +59,8 @@ def make_child(path, parent, size_bytes=None):
     return put(path, new_dynamic(size_bytes or footer.current_size, parent=record))
 
 
-async def scribble(path, seed, writes=30):
-    """Write here and there; say what the disk holds then."""
+async def write_randomly(path, seed, writes=30):
+    """Write at random offsets, and return the disk's content."""
     source = random.Random(seed)
     disk = open_path(path)
     for _ in range(writes):
@@ -102,7 +102,7 @@ async def test_disks_by_qemu_are_read_and_written(tmp_path, kind, force, size):
 @pytest.mark.parametrize("new", [new_fixed, new_dynamic], ids=["fixed", "dynamic"])
 async def test_our_disks_are_read_and_written_by_qemu(tmp_path, new):
     image, raw = put(tmp_path / "disk.vhd", new(SIZE)), tmp_path / "disk.raw"
-    expected = bytearray(await scribble(image, 1))
+    expected = bytearray(await write_randomly(image, 1))
     raw.write_bytes(expected)
     run_tool(["qemu-img", "compare", "-f", "vpc", "-F", "raw", image, raw])
     run_tool(["qemu-io", "-f", "vpc", "-c", "write -P 9 2500k 5M", image])
@@ -114,21 +114,21 @@ async def test_our_disks_are_read_and_written_by_qemu(tmp_path, new):
 
 async def test_blocks_of_another_size_are_read_by_qemu(tmp_path):
     image, raw = put(tmp_path / "d.vhd", new_dynamic(40 * MIB, 16 * MIB)), tmp_path / "disk.raw"
-    raw.write_bytes(await scribble(image, 2))
+    raw.write_bytes(await write_randomly(image, 2))
     run_tool(["qemu-img", "compare", "-f", "vpc", "-F", "raw", image, raw])
 
 
 # libvhdi
 
 
-async def test_libvhdi_reads_our_chains_alike(tmp_path):
+async def test_libvhdi_reads_the_same_data_from_our_chains(tmp_path):
     (tmp_path / "base").mkdir()
     grand = put(tmp_path / "base" / "grand.vhd", new_fixed(SIZE))
-    await scribble(grand, 1)
+    await write_randomly(grand, 1)
     parent = make_child(tmp_path / "parent.vhd", grand)
-    in_parent = await scribble(parent, 2, 5)
+    in_parent = await write_randomly(parent, 2, 5)
     child = make_child(tmp_path / "child.vhd", parent)
-    in_child = await scribble(child, 3, 5)
+    in_child = await write_randomly(child, 3, 5)
     assert read_disk(parent, grand).content == in_parent
     seen = read_disk(child, parent, grand)
     assert seen.content == in_child
@@ -139,7 +139,7 @@ async def test_libvhdi_reads_our_chains_alike(tmp_path):
     await disk.close()
 
 
-async def test_a_child_writes_only_what_it_must(tmp_path):
+async def test_child_allocates_only_the_written_part_of_a_block(tmp_path):
     parent = put(tmp_path / "p.vhd", new_fixed(64 * MIB))
     with parent.open("r+b") as file:
         file.write(b"\x55" * (8 * MIB))
@@ -154,11 +154,11 @@ async def test_a_child_writes_only_what_it_must(tmp_path):
 # Parents
 
 
-async def test_a_parent_that_has_changed_is_refused(tmp_path):
+async def test_modified_parent_is_rejected(tmp_path):
     parent = put(tmp_path / "p.vhd", new_dynamic(SIZE))
     os.utime(parent, (1e9, 1e9))
     child = make_child(tmp_path / "c.vhd", parent)
-    await scribble(parent, 1)
+    await write_randomly(parent, 1)
     os.utime(parent, (1e9, 1e9))
     with pytest.raises(StorageError, match=r"p\.vhd was modified after this child .*time stamp"):
         open_path(child)
@@ -171,7 +171,7 @@ async def test_a_parent_that_was_only_opened_has_not_changed(tmp_path):
     await open_path(child).close()
 
 
-async def test_the_time_of_the_file_counts_as_the_time_stamp(tmp_path):
+async def test_file_modification_time_is_accepted_as_the_parent_time_stamp(tmp_path):
     """Some tools record it in place of the footer's."""
     parent = put(tmp_path / "p.vhd", new_fixed(SIZE))
     footer = footer_of(parent)
@@ -182,7 +182,7 @@ async def test_the_time_of_the_file_counts_as_the_time_stamp(tmp_path):
         open_path(child)
     os.utime(parent, (stamp + 946684800, stamp + 946684800))
     await open_path(child).close()
-    # One that changes takes on a later stamp, and may do so within the grain of a file's time.
+    # A modified parent gets a later stamp, possibly within the resolution of the file's time.
     changed = replace(footer, time_stamp=stamp + 1)
     parent.write_bytes(parent.read_bytes()[:-512] + changed.pack())
     os.utime(parent, (stamp + 946684801, stamp + 946684801))
@@ -190,7 +190,7 @@ async def test_the_time_of_the_file_counts_as_the_time_stamp(tmp_path):
         open_path(child)
 
 
-def test_another_disk_of_the_parents_name_is_refused(tmp_path):
+def test_different_disk_with_the_parents_name_is_rejected(tmp_path):
     parent = put(tmp_path / "p.vhd", new_fixed(SIZE))
     child = make_child(tmp_path / "c.vhd", parent)
     put(parent, new_fixed(SIZE))
@@ -226,7 +226,7 @@ BLOCK = 16 * 512
 SMALL = 5 * BLOCK + 3 * 512
 
 
-async def test_a_freed_block_is_used_again():
+async def test_freed_block_is_reused():
     file = RecordingFile(small_dynamic(SMALL, BLOCK))
     disk = open_blocks(file)
     for _ in range(20):
@@ -236,7 +236,7 @@ async def test_a_freed_block_is_used_again():
     assert len(file.killed()) < 3 * BLOCK
 
 
-async def test_gaps_are_used_again_after_opening_and_hold_nothing_old():
+async def test_gaps_are_reused_after_reopening_without_stale_data():
     file = RecordingFile(small_dynamic(SMALL, BLOCK))
     disk = open_blocks(file)
     for block in range(4):
@@ -255,7 +255,7 @@ async def test_gaps_are_used_again_after_opening_and_hold_nothing_old():
     assert len(file.killed()) <= end
 
 
-async def test_a_full_file_system_fails_the_write_alone():
+async def test_full_file_system_fails_only_the_write():
     file = RecordingFile(small_dynamic(SMALL, BLOCK))
     file.space_bytes = BLOCK
     disk = open_blocks(file)
@@ -270,8 +270,8 @@ async def test_a_full_file_system_fails_the_write_alone():
     assert await read_all(disk, 0, 1024) == b"x" * 512 + bytes(512)
 
 
-async def test_the_last_room_is_used():
-    """Room for many blocks is made at once, but one will do."""
+async def test_last_free_space_is_used_for_one_block():
+    """Space is normally allocated for many blocks at a time."""
     file = RecordingFile(small_dynamic(SMALL, BLOCK))
     file.space_bytes = 2 * BLOCK + 4096
     disk = open_blocks(file)
@@ -285,8 +285,8 @@ async def test_the_last_room_is_used():
     assert await read_all(disk, 0, 512) == b"x" * 512
 
 
-async def test_a_full_file_system_lets_the_file_be_closed():
-    """Cutting off what it does not need takes room for the footer, which may not be there."""
+async def test_file_can_be_closed_on_a_full_file_system():
+    """Truncating the unused space needs room for a new footer, which may be unavailable."""
     file = RecordingFile(small_dynamic(SMALL, BLOCK))
     disk = open_blocks(file)
     await write_bytes(disk, 0, b"x" * 512)
@@ -298,22 +298,22 @@ async def test_a_full_file_system_lets_the_file_be_closed():
     assert await read_all(disk, 0, 1024) == b"x" * 512 + bytes(512)
 
 
-async def test_a_failed_flush_takes_no_block_into_use():
+async def test_failed_flush_allocates_no_block():
     file = RecordingFile(small_dynamic(SMALL, BLOCK))
     disk = open_blocks(file)
     await write_bytes(disk, 0, b"x" * 512)
     await disk.deallocate(0, BLOCK)
-    file.fail = StorageError(StorageFault.MEDIUM, "on purpose")
+    file.fail = StorageError(StorageFault.MEDIUM, "injected")
     before = await read_all(disk)
-    disk._tables.space._ready.clear()  # so that room has to be made
-    with pytest.raises(StorageError, match="on purpose"):
+    disk._tables.space._ready.clear()  # forces the file to grow
+    with pytest.raises(StorageError, match="injected"):
         await disk.write(BLOCK, (b"y" * 512,))
     assert await read_all(disk) == before
     await write_bytes(disk, BLOCK, b"y" * 512)
     assert await read_all(disk, BLOCK, 512) == b"y" * 512
 
 
-async def test_a_file_ends_where_its_blocks_do_once_it_is_closed(tmp_path):
+async def test_closing_truncates_the_preallocated_space(tmp_path):
     image = put(tmp_path / "d.vhd", new_dynamic(1 << 30))
     disk = open_path(image)
     await write_bytes(disk, 0, b"x" * 512)
@@ -323,7 +323,7 @@ async def test_a_file_ends_where_its_blocks_do_once_it_is_closed(tmp_path):
     assert footer_of(image).disk_type == 3
 
 
-async def test_a_disk_that_is_only_read_stays_as_it_is(tmp_path):
+async def test_reading_leaves_the_file_unchanged(tmp_path):
     image = put(tmp_path / "d.vhd", new_dynamic(SIZE))
     before = image.read_bytes()
     disk = open_path(image)
@@ -343,7 +343,7 @@ async def test_many_writes_into_new_blocks_share_their_flushes():
     disk = open_blocks(file)
     before = file.flushes
     await asyncio.gather(*(write_bytes(disk, at, b"x" * 512) for at in range(0, SMALL, BLOCK)))
-    assert file.flushes - before <= 3  # two for the time stamp, one for the room
+    assert file.flushes - before <= 3  # two for the time stamp, one for the allocation
 
 
 async def test_a_bitmap_is_loaded_once():
@@ -379,7 +379,7 @@ async def test_one_footer_is_enough_and_the_other_is_repaired(kept):
     assert file.killed() == raw
 
 
-def test_a_footer_that_was_cut_off_is_put_behind_the_blocks():
+def test_truncated_footer_is_rewritten_after_the_blocks():
     raw = small_dynamic(SMALL, BLOCK)
     file = RecordingFile(raw[:-100])
     open_blocks(file)
@@ -398,13 +398,13 @@ async def test_an_old_footer_of_511_bytes_is_enough():
     assert open_vhd(RecordingFile(fixed)).size_bytes == SMALL
 
 
-def test_a_fixed_disk_without_its_footer_is_refused():
+def test_fixed_disk_without_its_footer_is_rejected():
     raw = damaged_tail(contents(new_fixed(SMALL)))
     with pytest.raises(StorageError, match=f"footer at byte {SMALL}: the cookie"):
         open_vhd(RecordingFile(raw))
 
 
-def test_what_a_guest_writes_into_its_first_sector_is_no_footer():
+def test_guest_data_in_the_first_sector_is_not_taken_for_a_footer():
     raw = contents(new_fixed(SMALL))
     fake = replace(parse_footer(raw[-512:]), current_size=512).pack()
     with pytest.raises(StorageError, match="cookie"):
@@ -433,10 +433,10 @@ asyncio.run(main(sys.argv[1]))
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
-async def test_what_was_acknowledged_survives_kill_9(tmp_path, kind):
+async def test_acknowledged_writes_survive_kill_9(tmp_path, kind):
     image = put(tmp_path / "d.vhd", new_dynamic(64 * MIB))
     if kind == "child":
-        await scribble(image, 5)
+        await write_randomly(image, 5)
         image = make_child(tmp_path / "c.vhd", image)
     before = open_path(image, read_only=True)
     expected = bytearray(await read_all(before))

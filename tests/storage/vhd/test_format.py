@@ -1,4 +1,4 @@
-"""VHD structures against QEMU's and libvhdi's idea of them."""
+"""VHD structures, compared with the specification and with QEMU."""
 
 from dataclasses import replace
 
@@ -38,14 +38,14 @@ FOOTER = Footer(
 ).resized(1 << 30)
 
 
-def test_a_footer_survives_the_way_to_bytes_and_back():
+def test_footer_round_trips():
     raw = FOOTER.pack()
     assert len(raw) == 512
     assert raw[:8] == b"conectix"
     assert parse_footer(raw) == FOOTER
 
 
-def test_fields_lie_where_the_specification_says():
+def test_footer_fields_have_the_specified_offsets():
     raw = FOOTER.pack()
     assert raw[8:12] == bytes.fromhex("00000002")
     assert raw[12:16] == bytes.fromhex("00010000")
@@ -58,14 +58,14 @@ def test_fields_lie_where_the_specification_says():
 
 
 @given(st.integers(0, 511), st.integers(0, 7))
-def test_any_changed_bit_of_a_footer_is_damage(byte, bit):
+def test_any_flipped_bit_in_a_footer_is_detected(byte, bit):
     raw = bytearray(FOOTER.pack())
     raw[byte] ^= 1 << bit
     with pytest.raises(DamagedError):
         parse_footer(bytes(raw))
 
 
-def test_a_header_survives_the_way_to_bytes_and_back():
+def test_header_round_trips():
     locators = [Locator(b"W2ru", 512, 20, 4096), Locator(b"W2ku", 512, 30, 4608)]
     header = Header(
         table_offset=1536,
@@ -85,7 +85,7 @@ def test_a_header_survives_the_way_to_bytes_and_back():
     assert header.parent_name == "Elternplatte ü.vhd"
 
 
-def test_a_long_parent_name_is_cut_between_characters():
+def test_long_parent_name_is_truncated_at_a_character_boundary():
     name = "x" * 254 + "\U0001f4be"  # the surrogates would be the 255th and 256th unit
     assert Header(parent_unicode_name=unicode_name(name)).parent_name == "x" * 254
 
@@ -102,10 +102,10 @@ def test_a_long_parent_name_is_cut_between_characters():
         (b"vbox", Geometry(100, 16, 63), GIB),
         (b"vpc ", LARGEST_GEOMETRY, GIB),
         (b"vpc ", Geometry(0, 16, 63), GIB),
-        (b"vpc ", Geometry(65535, 16, 63), GIB),  # more than there is
+        (b"vpc ", Geometry(65535, 16, 63), GIB),  # larger than the disk
     ],
 )
-def test_who_made_a_disk_says_whether_its_geometry_is_a_size(creator, geometry, size):
+def test_creator_decides_whether_the_geometry_limits_the_size(creator, geometry, size):
     footer = replace(FOOTER, creator_application=creator, **geometry._asdict())
     assert footer.minimum_size_bytes == size
 
@@ -119,7 +119,7 @@ def test_who_made_a_disk_says_whether_its_geometry_is_a_size(creator, geometry, 
         (33_000_000 * 512 * 2, Geometry(65476, 16, 63)),
     ],
 )
-def test_geometry(size_bytes, geometry):
+def test_geometry_matches_known_values(size_bytes, geometry):
     assert geometry_of(size_bytes) == geometry
 
 
@@ -149,16 +149,16 @@ def test_bitmaps_are_whole_sectors():
     ]  # fmt: skip
 
 
-def test_time_begins_in_2000():
+def test_time_stamps_count_from_2000():
     assert stamp_of(946684800) == 0
     assert stamp_of(946684800 + 5.5) == 5
     assert stamp_of(0) == 0
 
 
-# Spellings of the parent's path
+# Parent locators
 
 
-def test_windows_spellings_are_utf_16_little_endian():
+def test_windows_locators_are_utf_16_little_endian():
     data = encode_paths(ParentPaths((".\\ü.vhd",), ("C:\\ü.vhd", "ignored")))
     assert data == {
         b"W2ru": b".\0\\\0\xfc\0.\0v\0h\0d\0",
@@ -171,7 +171,7 @@ def test_a_path_ends_with_its_first_nul():
     assert decode_paths({b"W2ru": "p.vhd\0junk".encode("utf-16-le")}, "").relative == ("p.vhd",)
 
 
-def test_all_codes_are_read_and_the_best_comes_first():
+def test_all_locator_codes_are_decoded_in_order_of_preference():
     paths = decode_paths(
         {
             b"Wi2k": b"C:\\ansi.vhd",
@@ -187,13 +187,13 @@ def test_all_codes_are_read_and_the_best_comes_first():
     assert paths.absolute == ("C:\\wide.vhd", "/dir/a b.vhd", "C:\\ansi.vhd", "name.vhd")
 
 
-def test_xenserver_writes_relative_urls():
+def test_relative_xenserver_url_is_decoded():
     assert decode_paths({b"MacX": b"file://./base.vhd"}, "").relative == ("./base.vhd",)
 
 
-def test_garbage_is_some_path():
+def test_undecodable_locator_gets_replacement_characters():
     assert decode_paths({b"W2ru": b"\xff", b"MacX": b"\xff\xfe//["}, "").relative == ("\ufffd",)
 
 
-def test_a_url_that_is_none_names_nothing():
+def test_invalid_url_is_ignored():
     assert decode_paths({b"MacX": b"file://[x/p.vhd"}, "p.vhd") == ParentPaths((), ("p.vhd",))

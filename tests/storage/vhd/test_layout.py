@@ -1,4 +1,4 @@
-"""Malformed VHDs: each is refused with the structure and its place, at little cost."""
+"""Malformed VHDs are rejected with the structure and its offset, using little memory."""
 
 import struct
 import tracemalloc
@@ -32,14 +32,14 @@ MEMORY_MAX = 64 << 20
 
 
 def seal(raw, start, length, field):
-    """Put the right checksum into the structure."""
+    """Store the correct checksum in the structure."""
     raw[start + field : start + field + 4] = bytes(4)
     value = checksum(bytes(raw[start : start + length]), field)
     struct.pack_into(">I", raw, start + field, value)
 
 
 def with_footer(raw, offset, value):
-    """Both footers with a field changed."""
+    """Return the file with a field changed in both footers."""
     changed = bytearray(raw)
     for start in (0, len(raw) - 512):
         changed[start + offset : start + offset + len(value)] = value
@@ -61,7 +61,7 @@ def with_entry(raw, block, entry):
 
 
 async def filled():
-    """A dynamic disk of five blocks, of which three are there."""
+    """Return a dynamic disk of five blocks, three of which are allocated."""
     file = RecordingFile(small_dynamic(SIZE, BLOCK))
     disk = open_vhd(file)
     for block in (3, 0, 1):
@@ -70,7 +70,7 @@ async def filled():
     return file.killed()
 
 
-def refuse(raw, message):
+def assert_rejected(raw, message):
     file = RecordingFile(raw, "disk.vhd")
     with pytest.raises(StorageError, match=message) as caught:
         open_vhd(file)
@@ -95,23 +95,25 @@ FOOTER_FIELDS: list[tuple[int, bytes, str]] = [
 
 
 @pytest.mark.parametrize(("offset", "value", "message"), FOOTER_FIELDS)
-def test_footers(offset, value, message):
-    refuse(with_footer(small_dynamic(SIZE, BLOCK), offset, value), message)
+def test_invalid_footer_field_is_rejected(offset, value, message):
+    assert_rejected(with_footer(small_dynamic(SIZE, BLOCK), offset, value), message)
 
 
-def test_a_fixed_disk_that_is_cut():
+def test_truncated_fixed_disk_is_rejected():
     raw = contents(new_fixed(SIZE))
-    refuse(raw[512:], f"footer at byte {SIZE - 512 + 48}: current size {SIZE} does not fit")
+    assert_rejected(
+        raw[512:], f"footer at byte {SIZE - 512 + 48}: current size {SIZE} does not fit"
+    )
 
 
 @pytest.mark.parametrize("length", [0, 1, 510])
-def test_files_that_are_too_short(length):
-    refuse(bytes(length), "the file has only")
+def test_file_shorter_than_a_footer_is_rejected(length):
+    assert_rejected(bytes(length), "the file has only")
 
 
 @pytest.mark.parametrize("length", [511, 512, 4096])
-def test_files_without_any_footer(length):
-    refuse(bytes(length), "footer at byte .*: the cookie is not 'conectix'")
+def test_file_without_a_footer_is_rejected(length):
+    assert_rejected(bytes(length), "footer at byte .*: the cookie is not 'conectix'")
 
 
 @pytest.mark.parametrize(
@@ -130,14 +132,14 @@ def test_files_without_any_footer(length):
         (32, struct.pack(">I", 512), "5 table entries, expected 80"),
     ],
 )
-def test_headers(offset, value, message):
-    refuse(with_header(small_dynamic(SIZE, BLOCK), offset, value), message)
+def test_invalid_header_field_is_rejected(offset, value, message):
+    assert_rejected(with_header(small_dynamic(SIZE, BLOCK), offset, value), message)
 
 
-def test_a_damaged_header():
+def test_header_with_a_wrong_checksum_is_rejected():
     raw = bytearray(small_dynamic(SIZE, BLOCK))
     raw[HEADER + 900] ^= 1
-    refuse(bytes(raw), "dynamic disk header at byte 548: the checksum is")
+    assert_rejected(bytes(raw), "dynamic disk header at byte 548: the checksum is")
 
 
 @pytest.mark.parametrize(
@@ -149,26 +151,26 @@ def test_a_damaged_header():
         (0xFFFFFFFE, "is beyond the end of the file"),
     ],
 )
-def test_blocks_where_they_cannot_be(entry, message):
+def test_block_over_metadata_or_beyond_the_file_is_rejected(entry, message):
     raw = small_dynamic(SIZE, BLOCK)
     roomy = raw[:-512] + bytes(4 * BLOCK) + raw[-512:]
-    refuse(with_entry(roomy, 4, entry), message)
+    assert_rejected(with_entry(roomy, 4, entry), message)
 
 
-async def test_blocks_that_overlap():
+async def test_overlapping_blocks_are_rejected():
     raw = await filled()
     (first,) = struct.unpack_from(">I", raw, TABLE)
     for entry in (first, first + 1, first + 16, first - 16):
-        refuse(with_entry(raw, 4, entry), "overlaps|beyond the end")
-    refuse(with_entry(raw, 4, first), "block 0 at byte .* overlaps another")
+        assert_rejected(with_entry(raw, 4, entry), "overlaps|beyond the end")
+    assert_rejected(with_entry(raw, 4, first), "block 0 at byte .* overlaps another")
 
 
-async def test_a_block_over_the_footer():
+async def test_block_over_the_footer_is_rejected():
     raw = await filled()
-    refuse(with_entry(raw, 4, (len(raw) - 512) // 512 - 16), "overlaps")
+    assert_rejected(with_entry(raw, 4, (len(raw) - 512) // 512 - 16), "overlaps")
 
 
-def a_child():
+def make_child():
     parent = contents(new_fixed(SIZE))
     return small_child(SIZE, BLOCK, parse_footer(parent[-512:])), open_parent(parent)
 
@@ -182,9 +184,9 @@ def a_child():
         (16, struct.pack(">Q", 100), "overlaps|footer copy"),
     ],
 )
-def test_locators(offset, value, message):
-    raw, _ = a_child()
-    refuse(with_header(raw, 576 + offset, value), message)
+def test_invalid_parent_locator_is_rejected(offset, value, message):
+    raw, _ = make_child()
+    assert_rejected(with_header(raw, 576 + offset, value), message)
 
 
 FIELDS = st.one_of(
@@ -224,15 +226,15 @@ def change(raw, what, where, number):
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["fixed", "dynamic", "child"])
 @given(changes=st.lists(st.tuples(FIELDS, NUMBERS), min_size=1, max_size=3))
-async def test_whatever_a_field_says_it_is_an_error_or_a_disk(kind, changes):
+async def test_random_field_values_give_a_storage_error_or_a_readable_disk(kind, changes):
     find = None
     raw = contents(new_fixed(SIZE)) if kind == "fixed" else await filled()
     if kind == "child":
-        raw, find = a_child()
+        raw, find = make_child()
     for (what, where), number in changes:
         raw = change(raw, what, where, number)
     file = RecordingFile(raw, "disk.vhd")
-    file.space_bytes = len(raw) + 65536  # nothing is made room for beyond reason
+    file.space_bytes = len(raw) + 65536  # limits how much the file can grow
     try:
         disk = open_vhd(file, find_parent=find)
     except StorageError as error:
@@ -244,7 +246,7 @@ async def test_whatever_a_field_says_it_is_an_error_or_a_disk(kind, changes):
 
 
 def huge(entries, block, table):
-    """Read a sparse dynamic disk with this table; (peak of memory, blocks)."""
+    """Read a sparse dynamic disk with this table. Return the peak memory and the entry count."""
     size = entries * block
     new = new_dynamic(1 << 30, 2 << 20)
     raw = contents(new)
@@ -280,9 +282,9 @@ def test_a_full_table_is_checked_in_little_memory():
     stride = 4096 + 1
 
     def table(length):
-        places = array("I", (10000 + number * stride for number in reversed(range(entries))))
-        places.byteswap()
-        return places.tobytes()
+        sectors = array("I", (10000 + number * stride for number in reversed(range(entries))))
+        sectors.byteswap()
+        return sectors.tobytes()
 
     peak, found = huge(entries, 2 << 20, table)
     assert found == entries
@@ -296,8 +298,8 @@ def test_entries_are_sorted_in_runs(monkeypatch):
 
 
 @pytest.mark.parametrize(("creator", "before"), [(b"win ", 1), (b"tap\0", 0)])
-async def test_free_places_lie_where_nothing_is(creator, before):
-    """XenServer keeps a map of its own before the first block."""
+async def test_free_offsets_are_the_gaps_between_blocks(creator, before):
+    """XenServer keeps its BATMAP before the first block."""
     raw = with_footer(await filled(), 28, creator)
     layout = read_layout(lambda offset, length: raw[offset : offset + length], len(raw), "d")
     assert layout.footer_offset is not None
@@ -311,9 +313,9 @@ async def test_free_places_lie_where_nothing_is(creator, before):
     assert len(free_offsets(layout, layout.footer_offset)) == 3 * before
 
 
-def test_a_child_without_any_path():
+def test_child_without_a_parent_path_is_rejected():
     parent = ParentOfNew("", Footer(), ParentPaths())
     raw = contents(new_dynamic(SIZE, parent=parent))
     layout = read_layout(lambda offset, length: raw[offset : offset + length], len(raw), "c")
     assert layout.parent_paths == ParentPaths()
-    refuse(raw, "its parent '\\?' was not opened")
+    assert_rejected(raw, "its parent '\\?' was not opened")

@@ -1,7 +1,7 @@
-"""Many requests at once on a VHD whose file takes its time: each in its turn, in any order.
+"""Concurrent requests on a VHD whose file completes I/O in random order.
 
-Every task owns sectors that no other touches, so it knows what they hold; blocks it shares with
-the others, which write, free and read them meanwhile.
+Every task owns its sectors, so it knows their content. It shares the blocks with the other tasks,
+which write, free and read them concurrently.
 """
 
 import asyncio
@@ -27,10 +27,10 @@ TASKS = 4
 
 
 class Jittery(JitteryFile):
-    """Writes of a block's data take longest at times."""
+    """A file whose data writes are sometimes much slower than other I/O."""
 
     async def write(self, offset_bytes, data, *, durable=False):
-        if sum(map(len, data)) > SECTOR and self._random.random() < 0.3:  # a block's data
+        if sum(map(len, data)) > SECTOR and self._random.random() < 0.3:  # data, not metadata
             for _ in range(200):
                 await asyncio.sleep(0)
         await super().write(offset_bytes, data, durable=durable)
@@ -49,7 +49,7 @@ class Jittery(JitteryFile):
 
 
 async def work(disk, task, expected, seed):
-    """Write, zero and read this task's sectors of every block: four neighbours of sixteen."""
+    """Write, zero and read this task's four of the sixteen sectors in every block."""
     source = random.Random(seed * 100 + task)
     for step in range(40):
         block = source.randrange(BLOCKS)
@@ -70,7 +70,7 @@ async def work(disk, task, expected, seed):
 
 
 async def free_blocks(disk, spare, seed):
-    """Take blocks of its own into use and give them back, so that places change hands."""
+    """Allocate and free the spare blocks repeatedly, so that file space is reused."""
     source = random.Random(seed)
     for step in range(60):
         block = source.choice(spare)
@@ -83,18 +83,18 @@ async def free_blocks(disk, spare, seed):
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
-async def test_requests_side_by_side(kind, seed):
+async def test_concurrent_requests_keep_each_others_data(kind, seed):
     spare = range(BLOCKS, BLOCKS + 3)
     size = spare.stop * BLOCK
     find, raw = None, small_dynamic(size, BLOCK)
     expected = bytearray(size)
     if kind == "child":
         parent = RecordingFile(small_dynamic(size, BLOCK))
-        above = open_blocks(parent)
+        parent_disk = open_blocks(parent)
         expected[: SIZE // 2] = random.Random(seed).randbytes(SIZE // 2)
-        await above.write(0, (bytes(expected[: SIZE // 2]),))
-        await above.close()
-        find, raw = open_parent(parent.killed()), small_child(size, BLOCK, above.footer)
+        await parent_disk.write(0, (bytes(expected[: SIZE // 2]),))
+        await parent_disk.close()
+        find, raw = open_parent(parent.killed()), small_child(size, BLOCK, parent_disk.footer)
     file = Jittery(raw, seed)
     disk = open_blocks(file, find)
     await asyncio.gather(
@@ -111,9 +111,9 @@ async def test_requests_side_by_side(kind, seed):
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_write_beside_the_freeing_of_its_block_never_lands_elsewhere(seed, monkeypatch):
-    """What the block holds then depends on who was first; all others hold what they held."""
-    for name in ("FIRST_BATCH_BYTES", "LARGEST_BATCH_BYTES"):  # so that places are used again
+async def test_write_that_races_with_freeing_its_block_never_hits_another_block(seed, monkeypatch):
+    """That block's content depends on the order. All other blocks keep theirs."""
+    for name in ("FIRST_BATCH_BYTES", "LARGEST_BATCH_BYTES"):  # forces space to be reused
         monkeypatch.setattr(vhd_space, name, 1)
     file = Jittery(small_dynamic(SIZE, BLOCK), seed)
     disk = open_blocks(file)
@@ -130,6 +130,6 @@ async def test_a_write_beside_the_freeing_of_its_block_never_lands_elsewhere(see
         found = await read_all(disk, block * BLOCK, BLOCK)
         assert found in (mine, bytes(BLOCK))
         assert await read_all(disk, other * BLOCK, BLOCK) == theirs
-        for place in (block, other):
-            await disk.deallocate(place * BLOCK, BLOCK)
+        for used in (block, other):
+            await disk.deallocate(used * BLOCK, BLOCK)
     await disk.close()

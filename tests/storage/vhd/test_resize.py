@@ -1,4 +1,4 @@
-"""VHDs that grow and shrink, also when the power goes meanwhile."""
+"""Expanding and shrinking VHDs, including power loss during the resize."""
 
 import json
 import random
@@ -29,7 +29,7 @@ DATA = random.Random(1).randbytes(SIZE)
 
 
 class FailingFlushes(RecordingFile):
-    """Flush number `failing` from now on fails, and is forgotten then."""
+    """A file that fails once, after `failing` more flushes."""
 
     failing = -1
 
@@ -64,7 +64,7 @@ def empty(request):
 
 
 async def test_a_disk_without_blocks_grows_beyond_its_table():
-    """The table does not end at a sector's end, but what is put behind it begins at one's start."""
+    """The table does not end on a sector boundary, but what follows it must start on one."""
     disk = open_raw(await filled(small_dynamic(SIZE, BLOCK), b""))
     await disk.close()
     assert not file_of(disk).size_bytes % 512
@@ -92,7 +92,7 @@ async def test_a_disk_grows_with_zeroes(empty, more):
 
 
 @pytest.mark.slow
-async def test_it_grows_again_and_again(empty):
+async def test_disk_can_be_expanded_repeatedly(empty):
     disk = open_raw(await filled(empty))
     for step in range(1, 8):
         await disk.resize(SIZE + step * 700 * BLOCK)
@@ -118,7 +118,7 @@ async def test_a_disk_shrinks_where_its_end_is_empty(empty, size):
     assert await read_all(again) == DATA[:size].ljust(SIZE, b"\0")
 
 
-async def test_what_shrinks_away_is_free_again():
+async def test_shrinking_frees_the_space_of_removed_blocks():
     disk = open_raw(await filled(small_dynamic(SIZE, BLOCK)))
     await disk.deallocate(2 * BLOCK, SIZE - 2 * BLOCK)
     await disk.resize(2 * BLOCK)
@@ -126,7 +126,7 @@ async def test_what_shrinks_away_is_free_again():
     assert len(file_of(disk).killed()) < 3 * BLOCK + 8192
 
 
-async def test_no_data_is_cut_off(empty):
+async def test_shrinking_over_data_is_rejected(empty):
     disk = open_raw(await filled(empty))
     with pytest.raises(StorageError, match="data at byte") as caught:
         await disk.resize(SIZE - 512)
@@ -136,13 +136,13 @@ async def test_no_data_is_cut_off(empty):
 
 
 @pytest.mark.parametrize("size", [0, 513, 64 << 40])
-async def test_sizes_that_cannot_be(empty, size):
+async def test_invalid_size_is_rejected(empty, size):
     disk = open_raw(empty)
     with pytest.raises(StorageError, match="must be a positive multiple of 512"):
         await disk.resize(size)
 
 
-async def test_a_read_only_disk_stays(empty):
+async def test_read_only_disk_cannot_be_resized(empty):
     disk = open_vhd(RecordingFile(empty, read_only=True))
     with pytest.raises(StorageError) as caught:
         await disk.resize(SIZE + 512)
@@ -151,8 +151,8 @@ async def test_a_read_only_disk_stays(empty):
 
 @pytest.mark.parametrize("size", [BLOCK, 2 * BLOCK + 512, 3 * BLOCK - 512])
 @pytest.mark.parametrize("larger", [3 * BLOCK + 512, SIZE + BLOCK])
-async def test_a_child_does_not_uncover_what_its_parent_has(size, larger):
-    """Not even when the power goes meanwhile, nor where it was larger before."""
+async def test_expanded_child_does_not_expose_its_parents_data(size, larger):
+    """This holds after a power loss, and in ranges that the child covered before it shrank."""
     parent = await filled(contents(new_fixed(SIZE)))
     child = small_child(SIZE, BLOCK, parse_footer(parent[-512:]))
     disk = open_vhd(RecordingFile(child), find_parent=open_parent(parent))
@@ -172,20 +172,20 @@ async def test_a_child_does_not_uncover_what_its_parent_has(size, larger):
         assert await read_all(found) == content.ljust(found.size_bytes, b"\0")
 
 
-async def test_blocks_behind_the_end_never_come_to_light():
-    """Another tool may have made the disk smaller and left its blocks."""
+async def test_blocks_beyond_the_end_read_as_zeroes_after_expanding():
+    """Another tool may have shrunk the disk without freeing its blocks."""
     raw = bytearray(await filled(small_dynamic(SIZE, BLOCK)))
-    whole = open_raw(bytes(raw))
-    assert isinstance(whole, VhdDisk)
-    await whole._tables.space.resize(whole.footer.resized(BLOCK + 512), 0)
-    disk = open_raw(file_of(whole).killed())
+    original = open_raw(bytes(raw))
+    assert isinstance(original, VhdDisk)
+    await original._tables.space.resize(original.footer.resized(BLOCK + 512), 0)
+    disk = open_raw(file_of(original).killed())
     assert await read_all(disk) == DATA[: BLOCK + 512]
     await disk.resize(SIZE)
     assert await read_all(disk) == DATA[: BLOCK + 512].ljust(SIZE, b"\0")
 
 
 @pytest.mark.parametrize("size", [SIZE + 512, SIZE + 300 * BLOCK, 2 * BLOCK])
-async def test_the_power_goes_while_it_is_resized(empty, size):
+async def test_power_loss_during_a_resize_leaves_the_old_or_the_new_size(empty, size):
     data = DATA[: 2 * BLOCK]
     file = WatchedFile(await filled(empty, data))
     disk = open_vhd(file)
@@ -201,8 +201,8 @@ async def test_the_power_goes_while_it_is_resized(empty, size):
 
 
 @pytest.mark.parametrize("size", [SIZE + 512, SIZE + 2 * BLOCK, SIZE + 4 * BLOCK])
-async def test_a_fixed_disk_grows_after_a_growth_that_was_cut_short(size):
-    """Nothing of a footer is seen in what is new, whatever size it has in the end."""
+async def test_fixed_disk_can_be_expanded_after_an_interrupted_expansion(size):
+    """No old footer appears in the new range, whatever the final size."""
     file = WatchedFile(await filled(contents(new_fixed(SIZE))))
     await open_vhd(file).resize(SIZE + 2 * BLOCK)
     for state in file.states:
@@ -218,14 +218,14 @@ async def test_a_fixed_disk_grows_after_a_growth_that_was_cut_short(size):
 @pytest.mark.parametrize("kind", ["fixed", "dynamic", "child"])
 @pytest.mark.parametrize("size", [2 * BLOCK, SIZE + 2 * BLOCK])
 async def test_a_resize_that_fails_can_be_repeated(kind, size):
-    """Every sector holds what it did, also after the power has gone then."""
+    """Every sector keeps its data, even after a power loss."""
     parent = RecordingFile(await filled(small_dynamic(SIZE, BLOCK)))
-    below = open_vhd(RecordingFile(parent.killed()))
+    parent_disk = open_vhd(RecordingFile(parent.killed()))
     find = open_parent(parent.killed()) if kind == "child" else None
     made = {
         "fixed": contents(new_fixed(SIZE)),
         "dynamic": small_dynamic(SIZE, BLOCK),
-        "child": small_child(SIZE, BLOCK, below.footer),
+        "child": small_child(SIZE, BLOCK, parent_disk.footer),
     }[kind]
     content = b"a" * BLOCK + bytes(SIZE - BLOCK)
     for failing in range(20):
@@ -247,7 +247,7 @@ async def test_a_resize_that_fails_can_be_repeated(kind, size):
             found = open_vhd(RecordingFile(state), find_parent=find)
             wanted = after if found.size_bytes == size else content
             assert await read_all(found) == wanted
-        last = disk.size_bytes - 512  # all of it can be written still
+        last = disk.size_bytes - 512  # the whole disk is still writable
         await write_bytes(disk, last, b"l" * 512)
         await disk.flush()
         found = open_vhd(RecordingFile(file.killed()), find_parent=find)

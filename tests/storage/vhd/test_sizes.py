@@ -1,4 +1,4 @@
-"""Disks by programs that show only what their geometry covers."""
+"""Disks from programs that expose only the size that the geometry covers."""
 
 import asyncio
 from dataclasses import replace
@@ -21,7 +21,7 @@ LAST = b"the last sector".ljust(512, b".")
 
 @pytest.fixture(params=[new_fixed, new_dynamic])
 def image(request, tmp_path):
-    """A disk of Virtual PC, with data in its first and last sector."""
+    """A Virtual PC disk with data in its first and last sector."""
     new = request.param(SIZE)
     path = put(tmp_path / "data.vhd", new)
     write(path, 0, b"first".ljust(512))
@@ -60,7 +60,7 @@ def footer_of(path):
     return parse_footer(path.read_bytes()[-512:])
 
 
-def test_nothing_is_left_out(image):
+def test_info_and_convert_use_the_full_size(image):
     assert 0 < SIZE - SHOWN < 2 * MIB
     assert told(image)["size_bytes"] == SIZE
     copy = image.with_name("copy.img")
@@ -75,7 +75,7 @@ def test_a_disk_that_was_served_keeps_its_size(image, read_only):
     assert size_of(image, read_only=read_only, served_bytes=SHOWN) == SHOWN
 
 
-def test_a_new_disk_keeps_its_size_too(image):
+def test_new_disk_is_served_with_its_full_size(image):
     assert size_of(image, read_only=False) == SIZE
     assert size_of(image, served_bytes=SIZE) == SIZE
 
@@ -83,13 +83,13 @@ def test_a_new_disk_keeps_its_size_too(image):
 def test_a_snapshot_of_a_served_disk_keeps_its_size(tmp_path):
     image = put(tmp_path / "data.vhd", made_by(b"vpc ", new_dynamic(SIZE)))
     assert size_of(image, read_only=False, served_bytes=0) == SHOWN
-    assert footer_of(image).current_size == SHOWN  # every program takes it from there
+    assert footer_of(image).current_size == SHOWN  # which all programs then use
     take_snapshot(image, "one")
     assert size_of(image) == SHOWN
 
 
-def test_a_disk_with_its_backup_gpt_at_the_end_of_the_geometry(image):
-    """A GPT whose backup is not in the last sector is damaged for Windows and Linux."""
+def test_backup_gpt_at_the_end_of_the_geometry_selects_the_geometry_size(image):
+    """Windows and Linux treat a GPT as damaged unless its backup is in the last sector."""
     raw = bytearray(image.read_bytes())
     write(image, SHOWN - 512, b"EFI PART".ljust(512, b"\0"))
     changed = bytearray(image.read_bytes())
@@ -106,8 +106,7 @@ def test_a_disk_with_its_backup_gpt_at_the_end_of_the_geometry(image):
     assert told(child)["size_bytes"] == SHOWN
 
 
-def test_a_file_that_ends_with_the_geometry(tmp_path):
-    """It cannot be larger, whatever the footer says."""
+def test_file_that_ends_at_the_geometry_has_the_geometry_size(tmp_path):
     new = made_by(b"vpc ", new_fixed(SHOWN))
     path = put(tmp_path / "data.vhd", new)
     footer = replace(footer_of(path), current_size=SIZE).pack()
@@ -116,7 +115,7 @@ def test_a_file_that_ends_with_the_geometry(tmp_path):
 
 
 def test_after_a_write_every_program_shows_the_same_size(image):
-    """Also an older version of this one, which knows only the geometry: the data would be cut."""
+    """This includes older versions of this program, which would otherwise truncate the data."""
     write(image, SIZE - 512, b"new".ljust(512))
     assert footer_of(image).current_size == SIZE
     assert footer_of(image).geometry_bytes is None

@@ -1,4 +1,4 @@
-"""The numbers of the BAT."""
+"""BAT geometry and entries."""
 
 import pytest
 
@@ -17,7 +17,9 @@ from pyiscsi_target.storage.vhdx.format import GIB, MIB, TIB, BlockState
         (64 * TIB, 256 * MIB, 4096, 128, 2**18 + 2**11 - 1, 2**18 + 2**11),
     ],
 )
-def test_geometry(disk_bytes, block_bytes, sector_bytes, ratio, entries, with_parent):
+def test_chunk_ratio_and_entry_count_follow_the_geometry(
+    disk_bytes, block_bytes, sector_bytes, ratio, entries, with_parent
+):
     geometry = Geometry(disk_bytes, block_bytes, sector_bytes, has_parent=False)
     assert geometry.chunk_ratio == ratio
     assert geometry.entry_count == entries
@@ -29,9 +31,9 @@ def test_geometry(disk_bytes, block_bytes, sector_bytes, ratio, entries, with_pa
 
 
 @pytest.mark.parametrize("state", list(BlockState))
-@pytest.mark.parametrize("place", [MIB, 5 * MIB, 70 * TIB])
-def test_entries_as_they_are_in_memory(state, place):
-    entry = place | state
-    value = place if state is BlockState.FULLY_PRESENT else ~entry
+@pytest.mark.parametrize("offset", [MIB, 5 * MIB, 70 * TIB])
+def test_in_memory_entry_decodes_to_its_offset_and_state(state, offset):
+    entry = offset | state
+    value = offset if state is BlockState.FULLY_PRESENT else ~entry
     assert raw_entry(value) == entry
-    assert placed(value) == (place, state)
+    assert placed(value) == (offset, state)

@@ -7,7 +7,7 @@ from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhdx_disks import fill, new_file, open_disk, read, reopened, write
 
 
-async def test_findings_and_repair():
+async def test_check_finds_damage_and_repair_fixes_it():
     file = new_file()
     disk = open_disk(file)
     assert await disk.findings() == []

@@ -1,4 +1,4 @@
-"""Compacting VHDX files: no data is lost, also if the power fails meanwhile."""
+"""Compacting VHDX files loses no data, even if the power fails."""
 
 import random
 
@@ -29,7 +29,7 @@ async def with_gaps(file, parent=None):
     return content
 
 
-async def test_the_file_becomes_as_short_as_its_blocks():
+async def test_compacting_shrinks_the_file_to_its_used_blocks():
     file = new_file(SIZE)
     content = await with_gaps(file)
     before = len(file.killed())
@@ -50,17 +50,17 @@ async def test_the_file_becomes_as_short_as_its_blocks():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
-async def test_the_power_fails_meanwhile(kind):
-    above = None
+async def test_power_loss_during_compaction_loses_no_data(kind):
+    parent_content = None
     if kind == "child":
-        of_parent = new_file(SIZE)
-        disk = open_disk(of_parent)
+        parent_file = new_file(SIZE)
+        disk = open_disk(parent_file)
         await write(disk, 0, random.Random(2).randbytes(SIZE // 2))
         await disk.close()
-        above = of_parent.killed()
+        parent_content = parent_file.killed()
 
     def parent():
-        return reopened(above) if above else None
+        return reopened(parent_content) if parent_content else None
 
     empty = new_file(SIZE, parent=parent())
     content = await with_gaps(empty, parent())
@@ -74,13 +74,13 @@ async def test_the_power_fails_meanwhile(kind):
         assert await read(reopened(state, parent()), 0, SIZE) == content
 
 
-async def test_a_fixed_disk_has_no_gaps():
+async def test_fixed_disk_cannot_be_compacted():
     disk = open_disk(new_file(SIZE, ImageKind.FIXED))
     with pytest.raises(StorageError, match="only dynamic and differencing"):
         await disk.compact(forget)
 
 
-async def test_a_disk_that_goes_on_after_it_was_compacted():
+async def test_disk_survives_a_kill_after_compaction_and_a_write():
     """Its next log must not record the old size, or the file would seem to be truncated."""
     file = new_file(SIZE)
     content = bytearray(await with_gaps(file))
@@ -93,8 +93,7 @@ async def test_a_disk_that_goes_on_after_it_was_compacted():
 
 
 @pytest.mark.slow
-async def test_a_disk_that_was_resized():
-    """Its BAT was moved to the end of the file. It comes back, and becomes shorter."""
+async def test_compacting_a_resized_disk_moves_and_shrinks_its_bat():
     file = new_file(SIZE)
     content = await with_gaps(file)
     disk = open_disk(RecordingFile(file.killed()))

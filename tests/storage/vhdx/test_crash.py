@@ -46,7 +46,7 @@ async def _run(steps, kind, parent, base):
             await check_crashes(file, model, 6, number, parent)
         elif step == "reopen":
             if parent is None:
-                await disk.close()  # closes its parent, too
+                await disk.close()  # also closes its parent
             content = file.killed()
             file = type(file)(content)
             disk = open_disk(file, parent)
@@ -55,7 +55,7 @@ async def _run(steps, kind, parent, base):
                 file.flush_blocking()
                 model.flush()
         else:
-            # Sectors differ from each other, so that one in another's place is found.
+            # Every sector is unique, so that a misplaced one is detected.
             data = b"".join(
                 bytes((fill,)) * (SECTOR - 4) + (first + at).to_bytes(4, "little")
                 for at in range(count)
@@ -68,32 +68,32 @@ async def _run(steps, kind, parent, base):
     assert await read(disk, 0, SIZE) == model.content
 
 
-FEWER = settings(max_examples=settings().max_examples // 4)  # each takes long
+FEWER = settings(max_examples=settings().max_examples // 4)  # each example is slow
 
 
 @pytest.mark.slow
 @FEWER
 @given(steps=_steps)
-def test_a_dynamic_disk(steps):
+def test_dynamic_disk_matches_the_model_through_crashes(steps):
     asyncio.run(_run(steps, ImageKind.DYNAMIC, None, bytes(SIZE)))
 
 
 @pytest.mark.slow
 @FEWER
 @given(steps=_steps)
-def test_a_fixed_disk(steps):
+def test_fixed_disk_matches_the_model_through_crashes(steps):
     asyncio.run(_run(steps, ImageKind.FIXED, None, bytes(SIZE)))
 
 
 @pytest.mark.slow
 @FEWER
 @given(steps=_steps)
-def test_a_differencing_disk(steps):
+def test_differencing_disk_matches_the_model_through_crashes(steps):
     asyncio.run(_run_child(steps))
 
 
 async def _run_child(steps):
-    """The parent is smaller, has one block less, and holes."""
+    """Run the steps on a child whose parent is one block smaller and has holes."""
     file = new_file(3 * MIB + 512)
     parent, model = open_disk(file), Model(bytearray(SIZE))
     for at in (0, 1, 3):

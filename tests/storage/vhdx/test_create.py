@@ -19,11 +19,11 @@ LINK = ParentLink(UUID(int=5), ParentPaths((".\\p.vhdx", "p"), ("C:\\p.vhdx",)))
 def created(disk):
     file = RecordingFile()
     create_vhdx(file, disk)
-    assert not file.changes  # all of it is on the medium
+    assert not file.changes  # everything is durable
     return file
 
 
-def test_metadata():
+def test_new_file_has_the_requested_metadata():
     disk = NewDisk(5 * MIB, ImageKind.DIFFERENCING, 2 * MIB, 4096, parent=LINK, disk_id=UUID(int=9))
     file = created(disk)
     creator = FileIdentifier.unpack(file.content).creator.decode("utf-16-le")
@@ -65,7 +65,7 @@ def test_small_blocks_have_a_larger_log(block_bytes, log_mib):
         (NewDisk(MIB, parent=LINK), "other disks must not"),
     ],
 )
-def test_impossible_disks(disk, match):
+def test_invalid_parameters_are_rejected_before_writing(disk, match):
     file = RecordingFile()
     with pytest.raises(StorageError, match=match) as caught:
         create_vhdx(file, disk)
@@ -88,11 +88,11 @@ def test_an_incomplete_file_is_not_a_vhdx_file():
         except StorageError:
             continue
         opened += 1
-    assert opened < len(states) // 2  # only those of the last flush can be whole
+    assert opened < len(states) // 2  # only states of the last flush can be complete
 
 
-def test_either_header_says_the_same_of_the_content():
-    """So children of a new disk go on to fit if one of its headers is damaged."""
+def test_both_headers_have_the_same_write_guids():
+    """Children of a new disk then still match it if one of its headers is damaged."""
     whole, found = created(NewDisk(8 * MIB)), set()
     for damaged in HEADER_OFFSETS:
         content = bytearray(whole.killed())

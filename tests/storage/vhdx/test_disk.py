@@ -1,4 +1,4 @@
-"""VHDX disks: all kinds, crashes that random steps seldom hit, errors, and children."""
+"""VHDX disks: all kinds, crashes that random steps rarely reach, errors, and children."""
 
 import asyncio
 import itertools
@@ -36,14 +36,14 @@ MAPPED, DEALLOCATED = Provisioning.MAPPED, Provisioning.DEALLOCATED
 TIB = 1 << 40
 
 
-# The kinds
+# Kinds of disks
 
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("sector_bytes", [512, 4096])
 @pytest.mark.parametrize("block_bytes", [MIB, 2 * MIB, 32 * MIB])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
-async def test_what_was_written_is_read(kind, block_bytes, sector_bytes):
+async def test_written_data_is_read_back_after_reopening(kind, block_bytes, sector_bytes):
     size = 33 * MIB
     file = new_file(size, kind, block_bytes, sector_bytes)
     disk = open_disk(file)
@@ -84,7 +84,7 @@ async def test_zeroes_take_no_space():
     assert await disk.extents(0, 8 * MIB, 9) == [Extent(0, 8 * MIB, DEALLOCATED)]
 
 
-async def test_extents_and_deallocation():
+async def test_extents_follow_writes_and_deallocation():
     disk = open_disk(new_file())
     await write(disk, 2 * MIB, fill(1, 2 * MIB))
     assert await disk.extents(0, 8 * MIB, 9) == [
@@ -96,7 +96,7 @@ async def test_extents_and_deallocation():
     await disk.deallocate(2 * MIB + 512, 2 * MIB)
     assert await disk.extents(0, 8 * MIB, 1) == [Extent(0, 2 * MIB, DEALLOCATED)]
     assert await read(disk, 2 * MIB, 2 * MIB) == fill(1, 512) + bytes(2 * MIB - 512)
-    await disk.write_zeroes(0, 8 * MIB)  # keeps what is there
+    await disk.write_zeroes(0, 8 * MIB)  # keeps the allocation
     assert (await disk.extents(0, 8 * MIB, 9))[1].state is MAPPED
     await disk.deallocate(0, 8 * MIB)
     assert await disk.extents(0, 8 * MIB, 9) == [Extent(0, 8 * MIB, DEALLOCATED)]
@@ -124,7 +124,7 @@ async def test_opening_for_writing_changes_nothing_until_it_is_written():
     assert file.killed() == before
 
 
-async def test_the_first_write_of_a_session_changes_what_identifies_the_content():
+async def test_first_write_of_a_session_changes_the_data_write_guid():
     file = new_file()
     guids = {open_disk(file).data_write_guid}
     for session in range(2):
@@ -142,7 +142,7 @@ async def test_the_first_write_of_a_session_changes_what_identifies_the_content(
 
 
 @pytest.mark.slow
-async def test_freed_space_is_used_again_only_when_that_is_on_the_medium():
+async def test_freed_space_is_reused_only_after_a_flush():
     file = new_file()
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
     await apply_step(disk, model, "write", 0, fill(1))
@@ -153,18 +153,18 @@ async def test_freed_space_is_used_again_only_when_that_is_on_the_medium():
     size = file.size_bytes
     await apply_step(disk, model, "flush", 0, b"")
     await apply_step(disk, model, "write", 5 * MIB + 4096, fill(3, 512))
-    assert file.size_bytes == size  # now it was
+    assert file.size_bytes == size  # the freed block was reused
     await check_crashes(file, model, 20, 2)
 
 
 @pytest.mark.slow
-async def test_unused_space_in_a_file_may_hold_anything():
+async def test_garbage_in_unused_file_space_is_never_exposed():
     file = new_file()
     disk = open_disk(file)
     await write(disk, 0, fill(1, MIB))
     await disk.close()
     content = bytearray(file.killed())
-    content += fill(9, 2 * MIB)  # left over by somebody
+    content += fill(9, 2 * MIB)  # left by another program
     file = RecordingFile(bytes(content))
     disk, model = open_disk(file), Model(bytearray(fill(1, MIB) + bytes(7 * MIB)))
     for at in (1, 2, 3):
@@ -176,7 +176,7 @@ async def test_unused_space_in_a_file_may_hold_anything():
 
 
 @pytest.mark.slow
-async def test_the_log_wraps():
+async def test_wrapped_log_survives_crashes():
     """More changes than fit into the log, with crashes in between, with and without flushes."""
     file = new_file(3 * MIB)
     disk, model = open_disk(file), Model(bytearray(3 * MIB))
@@ -201,7 +201,7 @@ async def test_an_interrupted_replay_can_be_repeated():
     await apply_step(disk, model, "write", 2 * MIB, fill(2, 512))
     torn = RecordingFile(file.killed())
     model.flush()
-    disk = open_disk(torn)  # its recovery is flushed at its end, so crash in between
+    disk = open_disk(torn)  # recovery flushes at its end, so crash before that
     for flushes in itertools.count():
         torn = CrashingFile(file.killed(), flushes)
         try:
@@ -214,7 +214,7 @@ async def test_an_interrupted_replay_can_be_repeated():
 
 
 @pytest.mark.parametrize("lost", [0, 1, 2])
-async def test_power_is_lost_while_writing_begins(lost):
+async def test_power_loss_during_the_first_write_leaves_a_valid_disk(lost):
     content = new_file(2 * MIB).killed()
     file = CrashingFile(content, lost)
     disk, model = open_disk(file), Model(bytearray(2 * MIB))
@@ -227,7 +227,7 @@ async def test_anchoring_reserves_the_metadata_too():
     """In files of other programs, log, BAT and bitmaps may be holes."""
     file, parent, _ = await made_child()
     disk = open_disk(file, parent)
-    await disk.write(512, [fill(1, 512)])  # the block's sectors are told apart by a bitmap
+    await disk.write(512, [fill(1, 512)])  # a sector bitmap tracks this block
     file.reserved.clear()
     await disk.anchor(64 * 1024, 64 * 1024)
     assert await read(disk, 0, 128 * 1024) == (
@@ -269,8 +269,8 @@ async def test_a_read_only_file_is_replayed_in_memory():
     assert read_only.killed() == content
 
 
-async def test_a_file_is_not_shorter_than_it_was_on_the_medium():
-    """No loss of power explains that: it was cut short."""
+async def test_file_shorter_than_its_flushed_size_is_rejected():
+    """A power loss cannot cause this, so the file was truncated."""
     file = new_file(4 * MIB)
     disk = open_disk(file)
     for at in range(3):
@@ -289,8 +289,10 @@ async def test_a_file_is_not_shorter_than_it_was_on_the_medium():
     ("size", "block_bytes", "sector_bytes"),
     [(9 * MIB, 8 * MIB, 512), (3 * MIB, 32 * MIB, 512), (2 * MIB + 4096, MIB, 4096)],
 )
-async def test_a_fixed_file_that_ends_with_the_disk(size, block_bytes, sector_bytes):
-    """QEMU writes no rest of the last block."""
+async def test_fixed_file_may_omit_the_unused_end_of_its_last_block(
+    size, block_bytes, sector_bytes
+):
+    """QEMU creates such files."""
     file = new_file(size, ImageKind.FIXED, block_bytes, sector_bytes)
     disk = open_disk(file)
     await write(disk, size - 4096, fill(1, 4096))
@@ -310,7 +312,7 @@ async def test_a_fixed_file_that_ends_with_the_disk(size, block_bytes, sector_by
 
 
 @pytest.mark.slow
-async def test_a_full_file_system_is_an_error_and_no_damage():
+async def test_full_file_system_fails_the_write_without_damage():
     file = new_file()
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
     await apply_step(disk, model, "write", 0, fill(1))
@@ -340,9 +342,9 @@ async def test_a_failed_write_of_metadata_changes_nothing(writes):
         await disk.write(2 * MIB, [fill(2, 512)])
         await disk.deallocate(0, MIB)
     except StorageError as error:
-        assert "on purpose" in str(error)  # noqa: PT017
+        assert "injected" in str(error)  # noqa: PT017
     failing.stop()
-    # What was asked for may have happened.
+    # The requests may have taken effect.
     for sector in range(MIB // SECTOR):
         model.later.setdefault(sector, set()).add(bytes(SECTOR))
     found = await read(disk, 0, 4 * MIB)
@@ -354,7 +356,7 @@ async def test_a_failed_write_of_metadata_changes_nothing(writes):
 
 
 class FailAfter:
-    """Makes the file refuse every change after the first `count`."""
+    """Makes the file fail every change after the first `count`."""
 
     def __init__(self, file, count):
         self._file, self._left, self._original = file, count, file._change
@@ -362,7 +364,7 @@ class FailAfter:
 
     def _change(self, change, end_bytes):
         if not self._left:
-            raise StorageError(StorageFault.MEDIUM, "on purpose")
+            raise StorageError(StorageFault.MEDIUM, "injected")
         self._left -= 1
         self._original(change, end_bytes)
 
@@ -374,15 +376,15 @@ async def test_after_a_failed_flush_nothing_is_applied():
     file = new_file(4 * MIB)
     disk, model = open_disk(file), Model(bytearray(4 * MIB))
     await apply_step(disk, model, "write", 0, fill(1, 512))
-    file.fail = StorageError(StorageFault.MEDIUM, "on purpose")
-    with pytest.raises(StorageError, match="on purpose"):
+    file.fail = StorageError(StorageFault.MEDIUM, "injected")
+    with pytest.raises(StorageError, match="injected"):
         await disk.flush()
     await check_crashes(file, model, 5, 1)
     await disk.close()
 
 
 @pytest.mark.slow
-async def test_cancelled_writes_leave_nothing_half_made():
+async def test_cancelled_writes_leave_the_disk_consistent():
     file = new_file(8 * MIB)
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
     for block in range(8):
@@ -400,7 +402,7 @@ async def test_cancelled_writes_leave_nothing_half_made():
     await check_crashes(file, model, 5, 1)
 
 
-async def test_many_writes_at_once():
+async def test_concurrent_writes_allocate_each_block_once():
     file = new_file(8 * MIB)
     file.slow = True
     disk, model = open_disk(file), Model(bytearray(8 * MIB))
@@ -416,7 +418,7 @@ async def test_many_writes_at_once():
 # Children
 
 
-async def test_a_child_reads_its_parent_and_keeps_what_is_its_own():
+async def test_child_overlays_its_writes_on_its_parent():
     file, parent, model = await made_child()
     child = open_disk(file, parent)
     assert await read(child, 0, 4 * MIB) == model.content
@@ -437,7 +439,7 @@ async def test_a_child_reads_its_parent_and_keeps_what_is_its_own():
 
 
 @pytest.mark.slow
-async def test_a_block_that_is_all_its_own_needs_no_bitmap():
+async def test_fully_written_block_uses_the_fast_path_without_a_bitmap():
     file, parent, model = await made_child()
     child = open_disk(file, parent)
     await apply_step(child, model, "write", 0, fill(1, MIB))
@@ -450,7 +452,7 @@ async def test_a_block_that_is_all_its_own_needs_no_bitmap():
     await check_crashes(file, model, 10, 1, parent)
 
 
-async def test_space_into_which_a_failed_write_copied_is_not_clean():
+async def test_space_of_a_failed_copy_is_not_reused_as_clean():
     file, parent, _ = await made_child()
     child = open_disk(file, parent)
     await write(child, 3 * MIB, fill(1, 512))
@@ -459,10 +461,10 @@ async def test_space_into_which_a_failed_write_copied_is_not_clean():
     original = file.flush_blocking
 
     def fails():
-        raise StorageError(StorageFault.MEDIUM, "on purpose")
+        raise StorageError(StorageFault.MEDIUM, "injected")
 
     file.flush_blocking = fails
-    with pytest.raises(StorageError, match="on purpose"):
+    with pytest.raises(StorageError, match="injected"):
         await child.write(0, [fill(2, 512)])
     file.flush_blocking = original
     await write(child, 2 * MIB + 512, fill(3, 512))
@@ -470,7 +472,7 @@ async def test_space_into_which_a_failed_write_copied_is_not_clean():
     assert await read(child, 0, MIB) == fill(200, MIB)
 
 
-async def test_sectors_that_are_not_a_childs_own_may_hold_anything_in_its_file():
+async def test_garbage_under_clear_bitmap_bits_is_never_exposed():
     """Other programs may leave anything there. The parent has the first half of the block."""
     parent_file = new_file(4 * MIB)
     disk = open_disk(parent_file)
@@ -481,9 +483,9 @@ async def test_sectors_that_are_not_a_childs_own_may_hold_anything_in_its_file()
     await write(child, 0, fill(1, 512))
     await child.close()
     content = bytearray(file.killed())
-    place = content.rindex(fill(1, 512))
+    block_offset = content.rindex(fill(1, 512))
     for at in (MIB // 2, MIB + MIB // 2):
-        content[place + at : place + at + MIB // 4] = fill(0xEE, MIB // 4)
+        content[block_offset + at : block_offset + at + MIB // 4] = fill(0xEE, MIB // 4)
     child = open_disk(RecordingFile(bytes(content)), reopened(parent_file.killed()))
     expected = bytearray(fill(1, 512) + fill(200, 4096 - 512) + bytes(2 * MIB - 4096))
     for at in (MIB // 2, MIB + MIB // 2):
@@ -493,7 +495,7 @@ async def test_sectors_that_are_not_a_childs_own_may_hold_anything_in_its_file()
     await child.close()
 
 
-async def test_a_child_knows_its_parent():
+async def test_child_rejects_a_modified_missing_or_mismatched_parent():
     file, parent, _ = await made_child()
     content = parent.file.killed()
     changed = RecordingFile(content)
@@ -511,7 +513,7 @@ async def test_a_child_knows_its_parent():
         open_disk(child, disk)
 
 
-async def test_a_grandchild():
+async def test_grandchild_reads_through_both_ancestors():
     file, parent, model = await made_child()
     child = open_disk(file, parent)
     await apply_step(child, model, "write", 512, fill(1, 512))
@@ -528,8 +530,8 @@ async def test_a_grandchild():
 
 
 @pytest.mark.slow
-async def test_unmapping_a_part_of_what_the_parent_has_copies_none_of_it(monkeypatch):
-    """So it works without free space."""
+async def test_unmapping_parent_data_copies_nothing(monkeypatch):
+    """It therefore works without free space."""
     file, parent, model = await made_child()
     child = open_disk(file, parent)
     await apply_step(child, model, "write", 0, fill(1, 512))
@@ -540,7 +542,8 @@ async def test_unmapping_a_part_of_what_the_parent_has_copies_none_of_it(monkeyp
 
     with monkeypatch.context() as watched:
         watched.setattr(allocation, "read_parent", count)
-        for at in (128 * 1024, MIB + 512 * 1024):  # in a block that is there in part, and in none
+        # In a partially present block, and in an absent one.
+        for at in (128 * 1024, MIB + 512 * 1024):
             await apply_step(child, model, "deallocate", at, bytes(256 * 1024))
     assert not copied
     await check_crashes(file, model, 20, 1, parent)
@@ -556,10 +559,10 @@ async def test_a_disk_that_cannot_be_flushed_still_closes_its_parent():
 
     async def fail():
         file.closed = True
-        raise StorageError(StorageFault.MEDIUM, "on purpose")
+        raise StorageError(StorageFault.MEDIUM, "injected")
 
     file.close = fail
-    with pytest.raises(StorageError, match="on purpose"):
+    with pytest.raises(StorageError, match="injected"):
         await disk.close()
     assert isinstance(parent.file, RecordingFile)
     assert parent.file.closed

@@ -1,4 +1,4 @@
-"""Entries of the log: what is built can be parsed, and damaged entries are not valid."""
+"""Log entries: built entries can be parsed, and damaged ones are invalid."""
 
 import random
 from uuid import UUID
@@ -31,14 +31,14 @@ def entry(count, number=(5 << 32) + 9):
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 126])
-def test_round_trip(count):
+def test_entry_round_trips(count):
     header, sectors, data = entry(count)
     assert len(data) == header.entry_length
     assert parse_header(data, GUID, MIB) == header
     assert parse_updates(header, data) == [Update(at, sector) for at, sector in sectors.items()]
 
 
-def test_every_bit_counts():
+def test_any_flipped_bit_invalidates_the_entry():
     header, _, data = entry(1)
     source = random.Random(1)
     for at in [*range(4, 8), *(source.randrange(len(data)) for _ in range(300))]:
@@ -61,7 +61,7 @@ def test_every_bit_counts():
         (32, bytes(16)),  # LogGuid
     ],
 )
-def test_impossible_headers(offset, value):
+def test_invalid_header_is_rejected(offset, value):
     _, _, data = entry(1)
     changed = bytearray(data)
     changed[offset : offset + len(value)] = value
@@ -79,7 +79,7 @@ def test_impossible_headers(offset, value):
         (8192 - 4, b"\x01"),  # SequenceLow
     ],
 )
-def test_parts_that_do_not_fit_make_the_entry_invalid(offset, value):
+def test_inconsistent_descriptor_or_data_sector_invalidates_the_entry(offset, value):
     header, _, data = entry(1)
     changed = bytearray(data)
     changed[offset : offset + len(value)] = value
@@ -87,12 +87,14 @@ def test_parts_that_do_not_fit_make_the_entry_invalid(offset, value):
 
 
 @pytest.mark.parametrize(
-    ("length", "place", "number", "valid"),
+    ("length", "file_offset", "number", "valid"),
     [(8192, 4096, 9, True), (8191, 4096, 9, False), (8192, 1, 9, False), (8192, 4096, 8, False)],
 )
-def test_zero_descriptors(length, place, number, valid):
+def test_zero_descriptor_must_be_aligned_and_match_the_sequence_number(
+    length, file_offset, number, valid
+):
     header, _, data = entry(1, number=9)
     changed = bytearray(data)
-    changed[64:96] = ZeroDescriptor(length, place, number).pack()
+    changed[64:96] = ZeroDescriptor(length, file_offset, number).pack()
     found = parse_updates(header, sealed(changed))
-    assert found == ([Update(place, None, length)] if valid else None)
+    assert found == ([Update(file_offset, None, length)] if valid else None)

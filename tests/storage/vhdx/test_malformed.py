@@ -1,7 +1,7 @@
-"""Damaged VHDX files are refused with a clear error, or work without wrong data.
+"""Damaged VHDX files are rejected with a clear error, or work without returning wrong data.
 
-Every field of every structure gets other values, with a correct checksum, so that the checks of the
-values are tested.
+Every field of every structure is mutated and given a correct checksum, so that the value checks are
+reached.
 """
 
 import asyncio
@@ -79,8 +79,8 @@ def dirty():
     return asyncio.run(_written(close=False))
 
 
-def fails(content, match, at=None):
-    """Opening is refused, naming the structure and where it is."""
+def assert_rejected(content, match, at=None):
+    """Check that opening fails with an error that has the structure and its offset."""
     with pytest.raises(StorageError, match=match) as caught:
         reopened(content)
     assert caught.value.fault is StorageFault.INVALID
@@ -99,17 +99,17 @@ def values():
     yield from (struct.pack("<Q", value) for value in VALUES_64)
 
 
-REFUSALS = (StorageFault.INVALID, StorageFault.SHORT, StorageFault.OUT_OF_SPACE)
+EXPECTED_FAULTS = (StorageFault.INVALID, StorageFault.SHORT, StorageFault.OUT_OF_SPACE)
 
 
 async def survives(content):
-    """Whether the file opens. Then everything must work; otherwise it must raise a StorageError."""
+    """Return whether the file opens. Any failure, then or later, must be a StorageError."""
     file = RecordingFile(content)
     file.space_bytes = SPACE
     try:
         disk = open_disk(file)
     except StorageError as error:
-        if error.fault not in REFUSALS:
+        if error.fault not in EXPECTED_FAULTS:
             raise
         return False
     size = min(disk.size_bytes, 2 * SIZE)
@@ -125,13 +125,13 @@ async def survives(content):
 # Every field
 
 
-def of_headers(clean, dirty):
+def header_fields(clean, dirty):
     for at, data in product(range(8, 84, 4), values()):
         one = put_sealed(clean, HEADER_OFFSETS[0], HEADER_BYTES, at, data)
         yield put_sealed(one, HEADER_OFFSETS[1], HEADER_BYTES, at, data)
 
 
-def of_the_region_table(clean, dirty):
+def region_table_fields(clean, dirty):
     for at, data in product(range(8, 16 + 2 * 32, 4), values()):
         content = clean
         for table in REGION_TABLE_OFFSETS:
@@ -139,20 +139,20 @@ def of_the_region_table(clean, dirty):
         yield content
 
 
-def of_the_metadata(clean, dirty):
+def metadata_fields(clean, dirty):
     fields = (*range(0, 32 + 5 * 32, 4), *range(64 * KIB, 64 * KIB + 40, 4))
     for at, data in product(fields, values()):
         yield put(clean, METADATA + at, data)
 
 
-def of_the_bat(clean, dirty):
+def bat_fields(clean, dirty):
     for at, data in product(range(0, 40, 4), values()):
         yield put(clean, BAT + at, data)
-    for state, place in product(range(8), (0, 1, 4, 5, 6, 7, 1 << 30, (1 << 44) - 1)):
-        yield put(clean, BAT + 8, struct.pack("<Q", place << 20 | state))
+    for state, file_offset in product(range(8), (0, 1, 4, 5, 6, 7, 1 << 30, (1 << 44) - 1)):
+        yield put(clean, BAT + 8, struct.pack("<Q", file_offset << 20 | state))
 
 
-def of_the_log(clean, dirty):
+def log_fields(clean, dirty):
     """The checksum of the entries stays correct."""
     starts = [at for at in range(LOG, LOG + MIB, 4 * KIB) if dirty[at : at + 4] == b"loge"]
     assert len(starts) > 2
@@ -162,7 +162,7 @@ def of_the_log(clean, dirty):
             yield put_sealed(dirty, start, length, at, data)
 
 
-def anywhere(clean, dirty):
+def random_offsets(clean, dirty):
     source = random.Random(5)
     ranges = [(0, 4096), *((at, 128) for at in HEADER_OFFSETS), (LOG, 64 * KIB), (BAT, 64)]
     ranges += [(METADATA, 256), (METADATA + 64 * KIB, 64)]
@@ -178,10 +178,10 @@ def anywhere(clean, dirty):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "fields",
-    [of_the_bat, of_the_region_table, of_headers, of_the_metadata, of_the_log, anywhere],
+    [bat_fields, region_table_fields, header_fields, metadata_fields, log_fields, random_offsets],
 )
-async def test_every_field(clean, dirty, fields):
-    """Some values are refused, with others the disk works. None takes too much memory."""
+async def test_mutated_field_gives_a_storage_error_or_a_working_disk(clean, dirty, fields):
+    """No value causes excessive memory use."""
     counts = [0, 0]
     for content in fields(clean, dirty):
         tracemalloc.start()
@@ -189,44 +189,46 @@ async def test_every_field(clean, dirty, fields):
         counts[await survives(content)] += 1
         peak = tracemalloc.get_traced_memory()[1] - base
         tracemalloc.stop()
-        assert peak < MEMORY_MAX + 4 * SPACE  # the file itself is in memory here, with its changes
+        assert peak < MEMORY_MAX + 4 * SPACE  # includes the in-memory file and its changes
     assert all(counts)
 
 
-async def test_files_cut_short(clean, dirty):
+async def test_truncated_file_is_rejected(clean, dirty):
     for length in (0, 8, 64 * KIB, MIB - 1, MIB, 2 * MIB, 3 * MIB, 4 * MIB, len(clean) - MIB):
-        fails(clean[:length], "recorded")
-        if length <= 3 * MIB:  # else its log can say again how long it was
-            fails(dirty[:length], "recorded")
+        assert_rejected(clean[:length], "recorded")
+        if length <= 3 * MIB:  # otherwise its log restores the length
+            assert_rejected(dirty[:length], "recorded")
 
 
-# What errors say
+# Error messages
 
 
-def test_not_a_vhdx_file(clean):
-    fails(put(clean, 0, b"conectix"), "file type identifier at byte 0", 0)
+def test_wrong_file_type_identifier_is_rejected(clean):
+    assert_rejected(put(clean, 0, b"conectix"), "file type identifier at byte 0", 0)
 
 
 def test_one_good_header_is_enough(clean):
     for offset in HEADER_OFFSETS:
         reopened(put(clean, offset + 100, b"x"))
     content = put(put(clean, HEADER_OFFSETS[0], b"x"), HEADER_OFFSETS[1], b"x")
-    fails(content, "header at byte 65536: both", HEADER_OFFSETS[0])
+    assert_rejected(content, "header at byte 65536: both", HEADER_OFFSETS[0])
 
 
-def test_headers_of_one_number(clean):
+def test_headers_with_the_same_sequence_number_must_be_equal(clean):
     content = clean
     for offset in HEADER_OFFSETS:
         content = put_sealed(content, offset, HEADER_BYTES, 8, struct.pack("<Q", 5))
-    reopened(content)  # they say the same
-    fails(put_sealed(content, HEADER_OFFSETS[0], HEADER_BYTES, 16, b"x" * 16), "same Sequence")
+    reopened(content)  # they are identical
+    assert_rejected(
+        put_sealed(content, HEADER_OFFSETS[0], HEADER_BYTES, 16, b"x" * 16), "same Sequence"
+    )
 
 
-def test_versions(clean):
+def test_unknown_version_is_rejected(clean):
     content = clean
     for offset in HEADER_OFFSETS:
         content = put_sealed(content, offset, HEADER_BYTES, 66, struct.pack("<H", 2))
-    fails(content, "Version 2 is not 1")
+    assert_rejected(content, "Version 2 is not 1")
 
 
 def test_one_good_region_table_is_enough(clean):
@@ -235,7 +237,7 @@ def test_one_good_region_table_is_enough(clean):
     content = clean
     for offset in REGION_TABLE_OFFSETS:
         content = put(content, offset + CHECKSUM_OFFSET, b"xxxx")
-    fails(content, "region table at byte 196608: both", REGION_TABLE_OFFSETS[0])
+    assert_rejected(content, "region table at byte 196608: both", REGION_TABLE_OFFSETS[0])
 
 
 def region(content, index, entry):
@@ -248,7 +250,7 @@ def region(content, index, entry):
 
 
 @pytest.mark.parametrize(
-    ("guid", "place", "length", "required", "match"),
+    ("guid", "file_offset", "length", "required", "match"),
     [
         (bytes(16), 5 * MIB, MIB, 1, "is required but not supported"),
         (BAT_REGION.bytes_le, 5 * MIB, MIB, 1, "duplicate region"),
@@ -258,39 +260,41 @@ def region(content, index, entry):
         (bytes(16), 500 * MIB, MIB, 0, "outside the file"),
     ],
 )
-def test_a_third_region(clean, guid, place, length, required, match):
-    fails(region(clean, 2, guid + struct.pack("<QII", place, length, required)), match)
+def test_invalid_additional_region_is_rejected(clean, guid, file_offset, length, required, match):
+    assert_rejected(
+        region(clean, 2, guid + struct.pack("<QII", file_offset, length, required)), match
+    )
 
 
-def test_an_unknown_region_that_is_not_required_is_kept(clean):
+def test_unknown_optional_region_is_accepted(clean):
     content = clean + bytes(MIB)
     entry = bytes(range(16)) + struct.pack("<QII", len(clean), MIB, 0)
     reopened(region(content, 2, entry))
 
 
-def test_a_region_is_missing(clean):
+def test_missing_metadata_region_is_rejected(clean):
     entry = bytes(range(16)) + struct.pack("<QII", METADATA, MIB, 0)
     index = 0 if clean[REGION_TABLE_OFFSETS[0] + 16 :].startswith(METADATA_REGION.bytes_le) else 1
-    fails(region(clean, index, entry), "the metadata region is missing")
+    assert_rejected(region(clean, index, entry), "the metadata region is missing")
 
 
 def metadata_entry(content, flags, offset=80 * KIB, length=8):
-    """A sixth item."""
+    """Add a sixth metadata item."""
     entry = bytes(range(16)) + struct.pack("<IIII", offset, length, flags, 0)
     content = put(content, METADATA + 10, struct.pack("<H", 6))
     return put(content, METADATA + 32 + 5 * 32, entry)
 
 
-async def test_metadata_items_that_are_not_known(clean):
+async def test_unknown_metadata_item_must_be_optional_and_within_bounds(clean):
     reopened(metadata_entry(clean, 0))
-    fails(metadata_entry(clean, 4), "is required but not supported")
-    fails(metadata_entry(clean, 5), "is required")
-    fails(metadata_entry(clean, 0, offset=64 * KIB), "overlaps the")
-    fails(metadata_entry(clean, 0, offset=100), "in the metadata table itself")
-    fails(metadata_entry(clean, 0, offset=MIB), "outside the region")
+    assert_rejected(metadata_entry(clean, 4), "is required but not supported")
+    assert_rejected(metadata_entry(clean, 5), "is required")
+    assert_rejected(metadata_entry(clean, 0, offset=64 * KIB), "overlaps the")
+    assert_rejected(metadata_entry(clean, 0, offset=100), "in the metadata table itself")
+    assert_rejected(metadata_entry(clean, 0, offset=MIB), "outside the region")
 
 
-async def test_a_user_item_with_the_id_of_the_disk_size(clean):
+async def test_resize_ignores_a_user_item_with_the_id_of_the_disk_size(clean):
     entries = clean[METADATA + 32 : METADATA + 32 + 5 * 32]
     user_item = DISK_SIZE_ITEM.bytes_le + struct.pack("<IIII", 80 * KIB, 8, IS_USER, 0)
     content = put(clean, METADATA + 10, struct.pack("<H", 6))
@@ -301,12 +305,12 @@ async def test_a_user_item_with_the_id_of_the_disk_size(clean):
     assert reopened(disk.file.killed()).size_bytes == 2 * SIZE
 
 
-def bat_entry(content, block, place, state):
-    return put(content, BAT + block * 8, struct.pack("<Q", place | state))
+def bat_entry(content, block, file_offset, state):
+    return put(content, BAT + block * 8, struct.pack("<Q", file_offset | state))
 
 
 @pytest.mark.parametrize(
-    ("place", "state", "match"),
+    ("file_offset", "state", "match"),
     [
         (BLOCKS, 6, r"BAT entry 1 \(payload block 1\) at byte 3145736: .* overlap"),
         (BAT, 6, "overlap"),
@@ -317,16 +321,16 @@ def bat_entry(content, block, place, state):
         (5 * MIB, 4, "there is no state 4"),
     ],
 )
-def test_entries_of_the_bat(clean, place, state, match):
-    fails(bat_entry(clean, 1, place, state), match)
+def test_invalid_bat_entry_is_rejected(clean, file_offset, state, match):
+    assert_rejected(bat_entry(clean, 1, file_offset, state), match)
 
 
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("state", [0, 1, 2, 3, 5])
-async def test_blocks_that_are_not_there_read_as_zeroes(clean, state):
-    """They may have a place; if nothing else uses it, they keep it when they are written."""
-    for place in (0, BLOCKS, len(clean), 1 << 50):
-        file = RecordingFile(bat_entry(clean + bytes((9,)) * MIB, 1, place, state))
+async def test_absent_blocks_read_as_zeroes(clean, state):
+    """Such a block may have a file offset, which it keeps on a write unless it is in use."""
+    for file_offset in (0, BLOCKS, len(clean), 1 << 50):
+        file = RecordingFile(bat_entry(clean + bytes((9,)) * MIB, 1, file_offset, state))
         disk = open_disk(file)
         assert await read(disk, 0, 3 * MIB) == (
             CONTENT + bytes(2 * MIB - 512) + CONTENT + bytes(MIB - 512)
@@ -337,13 +341,13 @@ async def test_blocks_that_are_not_there_read_as_zeroes(clean, state):
         assert await read(disk, MIB, 2048) == bytes(512) + CONTENT + bytes(1024)
 
 
-def test_a_sector_bitmap_in_a_disk_without_parent():
+def test_sector_bitmap_without_a_parent_is_rejected():
     content = new_file(5000 * MIB).killed() + bytes(MIB)
-    fails(bat_entry(content, 4096, len(content) - MIB, 6), r"\(sector bitmap 0\)")
-    fails(bat_entry(content, 4096, len(content) - MIB, 3), "no state 3 of sector bitmaps")
+    assert_rejected(bat_entry(content, 4096, len(content) - MIB, 6), r"\(sector bitmap 0\)")
+    assert_rejected(bat_entry(content, 4096, len(content) - MIB, 3), "no state 3 of sector bitmaps")
 
 
-async def test_a_partial_block_without_its_bitmap(clean):
+async def test_partial_block_without_its_bitmap_is_rejected(clean):
     parent = reopened(clean)
     content = new_file(SIZE, parent=parent).killed() + bytes(MIB)
     with pytest.raises(StorageError, match=r"BAT entry 4096 \(sector bitmap 0\)"):
@@ -353,35 +357,35 @@ async def test_a_partial_block_without_its_bitmap(clean):
 # The log
 
 
-async def test_an_empty_log_is_no_damage(dirty):
+async def test_empty_log_is_accepted(dirty):
     disk = reopened(put(dirty, LOG, bytes(MIB)))
     assert disk.size_bytes == SIZE
 
 
-def test_a_log_without_a_whole_sequence(dirty):
+def test_log_without_a_complete_sequence_is_rejected(dirty):
     content = dirty
     for at in range(LOG, LOG + MIB, 4 * KIB):
         if content[at : at + 4] == b"loge":
             content = put(content, at + 60, b"torn")
-    fails(content, "log at byte 1048576: no complete sequence", LOG)
+    assert_rejected(content, "log at byte 1048576: no complete sequence", LOG)
 
 
-def test_a_log_that_writes_where_it_must_not(dirty):
+def test_log_that_writes_to_a_forbidden_range_is_rejected(dirty):
     entries = [at for at in range(LOG, LOG + MIB, 4 * KIB) if dirty[at : at + 4] == b"loge"]
     start = max(at for at in entries if any(dirty[at + 24 : at + 28]))  # it has descriptors
     (length,) = struct.unpack_from("<I", dirty, start + 8)
-    for place, match in (
+    for file_offset, match in (
         (0, "into the headers"),
         (HEADER_OFFSETS[0], "into the headers"),
         (LOG + 4096, "into the log"),
         (1 << 60, "beyond the maximum file size"),
     ):
-        content = put_sealed(dirty, start, length, 64 + 16, struct.pack("<Q", place))
-        fails(content, match, LOG)
+        content = put_sealed(dirty, start, length, 64 + 16, struct.pack("<Q", file_offset))
+        assert_rejected(content, match, LOG)
 
 
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
-async def test_stale_entries_of_another_log_are_left_alone(kind):
+async def test_stale_entries_of_an_earlier_log_are_ignored(kind):
     """The log of the second session overwrites that of the first."""
     file = new_file(SIZE, kind)
     for session in range(2):
@@ -396,11 +400,11 @@ async def test_stale_entries_of_another_log_are_left_alone(kind):
 
 
 @pytest.mark.slow
-def test_entries_that_overlap_do_not_take_for_ever():
+def test_overlapping_log_entries_are_rejected():
     """Each sector claims to begin an entry as long as the log."""
     size, file, guid = 16 * MIB, RecordingFile(), UUID(int=7)
     create_vhdx(file, NewDisk(8 * MIB, log_bytes=size))
     read_headers(file).update_blocking(log_guid=guid)
     sector = LogEntryHeader(size, 0, 1, 0, guid, 0, 0).pack().ljust(LOG_SECTOR_BYTES, b"\0")
     file.write_blocking(MIB, sector * (size // LOG_SECTOR_BYTES))
-    fails(file.killed(), "its entries overlap one another")
+    assert_rejected(file.killed(), "its entries overlap one another")

@@ -29,7 +29,7 @@ def qemu_io(image, *commands, check=True):
     return run_tool(["qemu-io", "-f", "vhdx", *arguments, image], check=check).stdout
 
 
-def same(image, raw):
+def assert_same_content(image, raw):
     run_tool(["qemu-img", "check", "-q", "-f", "vhdx", image])
     run_tool(["qemu-img", "compare", "-q", "-f", "vhdx", "-F", "raw", image, raw])
 
@@ -55,9 +55,9 @@ async def opened(path, *, read_only=False):
 @pytest.mark.slow
 @pytest.mark.parametrize("block_size", [MIB, 8 * MIB, 256 * MIB])
 @pytest.mark.parametrize("subformat", ["dynamic", "fixed"])
-async def test_disks_by_qemu(tmp_path, subformat, block_size):
+async def test_qemu_images_are_read_and_written(tmp_path, subformat, block_size):
     if subformat == "fixed" and block_size == 256 * MIB:
-        block_size = 16 * MIB  # it takes all its space
+        block_size = 16 * MIB  # a fixed image allocates all its space
     image, raw = tmp_path / "disk.vhdx", tmp_path / "disk.img"
     options = f"subformat={subformat},block_size={block_size}"
     run_tool(["qemu-img", "create", "-q", "-f", "vhdx", "-o", options, image, str(SIZE)])
@@ -72,7 +72,7 @@ async def test_disks_by_qemu(tmp_path, subformat, block_size):
         await apply_step(disk, model, "write", 20 * MIB - 512, b"\4" * 1024)
         await apply_step(disk, model, "deallocate", MIB, b"\0" * MIB)
     raw.write_bytes(model.content)
-    same(image, raw)
+    assert_same_content(image, raw)
 
 
 async def test_a_log_by_qemu_is_replayed(tmp_path):
@@ -90,13 +90,13 @@ async def test_a_log_by_qemu_is_replayed(tmp_path):
         assert differing(await read(disk, 0, SIZE), content) == []
     async with opened(image) as disk:
         assert differing(await read(disk, 0, SIZE), content) == []
-    same(image, raw)
+    assert_same_content(image, raw)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 @pytest.mark.parametrize("block_bytes", [MIB, 16 * MIB])
-async def test_our_disks(tmp_path, kind, block_bytes):
+async def test_our_images_are_read_by_qemu_and_libvhdi(tmp_path, kind, block_bytes):
     image, raw = tmp_path / "disk.vhdx", tmp_path / "disk.img"
     create(image, NewDisk(SIZE, kind, block_bytes))
     model = Model(bytearray(SIZE))
@@ -105,7 +105,7 @@ async def test_our_disks(tmp_path, kind, block_bytes):
         await apply_step(disk, model, "write", SIZE - 1024, b"\7" * 1024)
         await apply_step(disk, model, "deallocate", 2 * MIB, b"\0" * 1024 * 1024)
     raw.write_bytes(model.content)
-    same(image, raw)
+    assert_same_content(image, raw)
     assert libvhdi_content(image) == model.content
     qemu_io(image, "write -P 9 2500k 5M")
     model.put(2500 * 1024, b"\x09" * 5 * MIB)
@@ -113,8 +113,7 @@ async def test_our_disks(tmp_path, kind, block_bytes):
         assert differing(await read(disk, 0, SIZE), model.content) == []
 
 
-async def test_our_disk_when_it_has_grown(tmp_path):
-    """Grown so much that its BAT had to move."""
+async def test_qemu_reads_our_image_after_its_bat_moved(tmp_path):
     image = tmp_path / "disk.vhdx"
     create(image, NewDisk(SIZE, ImageKind.DYNAMIC, MIB))
     size = 200 << 30
@@ -143,7 +142,7 @@ async def test_our_log_is_replayed_by_qemu(tmp_path):
             image.write_bytes(memory.killed())
             raw.write_bytes(model.content)
             run_tool(["qemu-img", "check", "-q", "-r", "all", "-f", "vhdx", image])
-            same(image, raw)
+            assert_same_content(image, raw)
         await apply_step(disk, model, "deallocate", at, bytes(MIB))
 
 
@@ -162,7 +161,7 @@ async def test_our_children_are_read_by_libvhdi(tmp_path):
         await apply_step(disk, model, "deallocate", 2 * MIB, bytes(MIB))
     async with opened(child) as disk:
         assert differing(await read(disk, 0, 8 * MIB), model.content) == []
-    # Of a whole block that is ZERO it shows what the parent has, against section 2.5.1.1.
+    # libvhdi shows the parent's data for a ZERO block, contrary to section 2.5.1.1.
     found = libvhdi.read_disk(child, parent)
     assert differing(found.content, model.content) == []
     parent.unlink()
@@ -200,7 +199,7 @@ asyncio.run(main())
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("stop", [3, 60, 333])
-def test_what_was_acknowledged_survives_kill_9(tmp_path, stop):
+def test_acknowledged_writes_survive_kill_9(tmp_path, stop):
     image = tmp_path / "disk.vhdx"
     create(image, NewDisk(SIZE, block_bytes=MIB))
     command = [sys.executable, "-c", WRITER, str(image)]
@@ -212,13 +211,13 @@ def test_what_was_acknowledged_survives_kill_9(tmp_path, stop):
                 acknowledged = int(process.stdout.readline())
         finally:
             process.send_signal(signal.SIGKILL)
-        acknowledged += sum(1 for _ in process.stdout)  # what was on its way
+        acknowledged += sum(1 for _ in process.stdout)  # still in the pipe
     asyncio.run(_check_writer(image, acknowledged))
 
 
 async def _check_writer(image, acknowledged):
     model, after = bytearray(SIZE), bytearray(SIZE)
-    for number in range(1, acknowledged + 2):  # the last may have begun
+    for number in range(1, acknowledged + 2):  # the last may have started
         at = number * 37 % 79 << 19
         data = bytes(MIB) if number % 10 == 0 else number.to_bytes(4, "little") * 1024
         length = min(len(data), SIZE - at)

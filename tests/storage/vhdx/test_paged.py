@@ -1,4 +1,4 @@
-"""VHDX disks whose BAT or bitmaps are too large to be in memory as a whole."""
+"""VHDX disks whose BAT or bitmaps are too large to keep in memory."""
 
 import asyncio
 import tracemalloc
@@ -17,7 +17,7 @@ from tests.support.storage.vhdx_disks import fill, made_child, open_disk, read, 
 TIB = 1 << 40
 
 
-async def test_a_disk_of_64_tib_takes_little():
+async def test_disk_of_64_tib_is_written_and_reopened():
     for block_bytes in (MIB, 32 * MIB):
         file = SparseFile()
         disk = sparse_disk(file, 64 * TIB, block_bytes)
@@ -31,7 +31,7 @@ async def test_a_disk_of_64_tib_takes_little():
 
 
 class SparseFile(RecordingFile):
-    """A large file that keeps only pages with data; it cannot crash."""
+    """A large file that stores only pages with data. It cannot simulate crashes."""
 
     def __init__(self):
         super().__init__()
@@ -82,32 +82,32 @@ def sparse_disk(file, size_bytes, block_bytes):
     return open_vhdx(file)
 
 
-async def test_a_large_child_of_a_large_parent():
-    """The entries of its sector bitmaps lie in other parts of the table than its blocks'."""
+async def test_large_child_reads_through_its_large_parent():
+    """Its sector bitmap entries are in different parts of the BAT than its block entries."""
     size = 16 * TIB
-    below = SparseFile()
-    parent = sparse_disk(below, size, 2 * MIB)
-    places = (0, 5 * TIB, size - 2 * MIB)
-    for number, at in enumerate(places):
+    parent_file = SparseFile()
+    parent = sparse_disk(parent_file, size, 2 * MIB)
+    offsets = (0, 5 * TIB, size - 2 * MIB)
+    for number, at in enumerate(offsets):
         await write(parent, at, fill(100 + number, 4096))
     await parent.close()
-    below.closed, below.read_only = False, True
-    parent = open_vhdx(below)
+    parent_file.closed, parent_file.read_only = False, True
+    parent = open_vhdx(parent_file)
     file = SparseFile()
     link = ParentLink(parent.data_write_guid, ParentPaths((".\\parent.vhdx",)))
     create_vhdx(file, NewDisk(size, ImageKind.DIFFERENCING, 2 * MIB, parent=link))
     child = open_vhdx(file, find_parent=lambda paths: parent)
-    for number, at in enumerate(places):
+    for number, at in enumerate(offsets):
         await write(child, at + 512, fill(number + 1, 512))
         await write(child, at + MIB, fill(number + 1, 512))
-    for number, at in enumerate(places):
+    for number, at in enumerate(offsets):
         expected = fill(100 + number, 512) + fill(number + 1, 512) + fill(100 + number, 3072)
         assert await read(child, at, 4096) == expected
         assert await read(child, at + MIB, 1024) == fill(number + 1, 512) + bytes(512)
     await child.close()
 
 
-async def test_bitmaps_that_are_forgotten_meanwhile(monkeypatch):
+async def test_concurrent_writes_survive_bitmap_eviction(monkeypatch):
     monkeypatch.setattr(tables, "_BITMAP_SECTORS_MAX", 0)  # at every flush
     file, parent, _ = await made_child()
     child = open_disk(file, parent)
@@ -133,7 +133,7 @@ async def test_a_large_disk_shrinks_and_is_compacted_in_little_memory():
         await write(disk, at, fill(1, 512))
     await disk.deallocate(11 * TIB, MIB)
     await write(disk, 10 * TIB, bytes(511) + b"x")
-    await disk.write_zeroes(10 * TIB, 64 * 1024)  # a block of zeroes that has its place
+    await disk.write_zeroes(10 * TIB, 64 * 1024)  # an allocated block of zeroes
     tracemalloc.start()
     await disk.resize(TIB * 4)
     assert disk.size_bytes == 4 * TIB

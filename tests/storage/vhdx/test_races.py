@@ -1,7 +1,7 @@
-"""Many requests at once on a VHDX disk whose file is slow.
+"""Concurrent requests on a VHDX disk whose file is slow.
 
-Every task owns sectors in blocks that it shares with the others, and one block, which it frees now
-and then; so it knows what it must read, while space changes hands.
+Every task owns sectors in shared blocks, and one block that it frees occasionally. It therefore
+knows what it must read while file space is reused.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from tests.support.storage.vhdx_disks import (
 )
 
 TASKS = 4
-SHARED = 2  # blocks, before those of one task
+SHARED = 2  # blocks, followed by one for each task
 SIZE = (SHARED + TASKS) * MIB
 ROUNDS = 12
 
 
 class Jittery(JitteryFile):
-    """A flush need not take what came after it was asked for."""
+    """A file whose flush covers only the changes made before it was requested."""
 
     async def punch(self, offset_bytes, length_bytes):
         await self._wait()
@@ -38,7 +38,7 @@ class Jittery(JitteryFile):
     async def flush(self):
         before = len(self.changes)
         await self._wait()
-        late = self.changes[before:]  # a flush need not take what came after it was asked for
+        late = self.changes[before:]
         del self.changes[before:]
         await super().flush()
         self.changes += late
@@ -83,7 +83,7 @@ def parent_of(kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", ["dynamic", "child"])
-def test_everyone_reads_what_it_wrote(kind, seed):
+def test_every_task_reads_what_it_wrote(kind, seed):
     parent = parent_of(kind)
     file = Jittery(new_file(SIZE, parent=parent).killed(), seed)
     asyncio.run(_race(file, parent, seed))
@@ -122,7 +122,7 @@ async def test_writes_that_need_the_parent_share_flushes():
     assert await read(child, 0, 4 * MIB) == expected
 
 
-async def test_a_slow_write_does_not_hit_the_next_block_in_the_same_space():
+async def test_slow_write_does_not_corrupt_a_block_that_reuses_its_space():
     file = RecordingFile(new_file(4 * MIB).killed())
     disk = open_disk(file)
     await write(disk, 0, b"a" * SECTOR)

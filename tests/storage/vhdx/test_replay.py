@@ -37,7 +37,7 @@ def zero_entry(number, at, length, last_file_offset):
 
 
 def with_log(content, *entries):
-    """The file as if it was not closed cleanly, with these entries to replay."""
+    """Return the file as if it had not been closed cleanly, with these entries to replay."""
     file = RecordingFile(content)
     read_headers(file).update_blocking(log_guid=GUID)
     file.write_blocking(LOG, b"".join(entries))
@@ -45,7 +45,7 @@ def with_log(content, *entries):
 
 
 def replayed(content, *, read_only):
-    """The length of the file after the replay, and its content after headers and log."""
+    """Return the file's length after the replay, and its content after the headers and the log."""
     opened = RecordingFile(content, read_only=read_only)
     file = replay(opened, read_headers(opened))
     assert isinstance(file, OverlaidFile) == read_only
@@ -53,7 +53,7 @@ def replayed(content, *, read_only):
     return file.size_bytes, file.read_blocking(2 * MIB, file.size_bytes - 2 * MIB)
 
 
-async def a_disk():
+async def closed_disk():
     """A closed disk with data in its first blocks."""
     file = new_file()
     disk = open_disk(file)
@@ -63,8 +63,8 @@ async def a_disk():
 
 
 @pytest.mark.slow
-async def test_whatever_the_log_contains():
-    content = await a_disk()
+async def test_replay_in_memory_matches_replay_in_the_file():
+    content = await closed_disk()
     size, source = len(content), random.Random(3)
     sector = source.randbytes(LOG_SECTOR_BYTES)
     for entries in (
@@ -89,8 +89,8 @@ async def test_whatever_the_log_contains():
             assert await read(disks[0], at, 1024) == await read(disks[1], at, 1024)
 
 
-async def test_a_file_that_did_not_grow_before_the_power_went(caplog):
-    """The log has a block that is behind the end of the file."""
+async def test_block_beyond_the_end_of_the_file_reads_as_zeroes_after_replay(caplog):
+    """The power failed before the file's new size was durable."""
     file = new_file(4 * MIB)
     disk = open_disk(file)
     await write(disk, 0, fill(1, 512))
@@ -100,12 +100,12 @@ async def test_a_file_that_did_not_grow_before_the_power_went(caplog):
         assert left.is_replayed_in_memory == read_only
         assert await read(left, 0, 4 * MIB) == bytes(4 * MIB)
         await left.close()
-        assert "was truncated" in caplog.text  # or somebody did that
+        assert "was truncated" in caplog.text  # the file may also have been truncated
         caplog.clear()
 
 
-async def test_the_end_of_a_file_that_is_replayed_in_memory():
-    content = await a_disk()
+async def test_in_memory_replay_extends_the_file_with_zeroes():
+    content = await closed_disk()
     size = len(content)
     file = RecordingFile(with_log(content, zero_entry(1, size, 4096, 0)), read_only=True)
     longer = replay(file, read_headers(file))
@@ -121,8 +121,8 @@ async def test_the_end_of_a_file_that_is_replayed_in_memory():
 
 
 @pytest.mark.parametrize("limit", ["_MEMORY_BYTES_MAX", "_MEMORY_SECTORS_MAX"])
-async def test_a_log_that_is_too_large_for_memory(limit, monkeypatch):
-    content = await a_disk()
+async def test_log_too_large_for_memory_needs_a_writable_replay(limit, monkeypatch):
+    content = await closed_disk()
     left = with_log(content, zero_entry(1, len(content), 64 * KIB, 0))
     monkeypatch.setattr(vhdx_replay, limit, 15)
     with pytest.raises(StorageError, match="run `disk repair`") as caught:

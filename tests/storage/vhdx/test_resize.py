@@ -51,7 +51,7 @@ async def test_a_disk_grows_and_shrinks(kind):
 
 
 @pytest.mark.parametrize("size_bytes", [0, 513, 64 * TIB + 512])
-async def test_impossible_sizes(size_bytes):
+async def test_invalid_size_is_rejected(size_bytes):
     disk = open_disk(new_file())
     with pytest.raises(StorageError) as caught:
         await disk.resize(size_bytes)
@@ -60,7 +60,7 @@ async def test_impossible_sizes(size_bytes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [5 * MIB, 400 * GIB])
-async def test_power_is_lost_while_a_disk_grows(size_bytes):
+async def test_power_loss_during_an_expansion_leaves_the_old_or_the_new_size(size_bytes):
     """The second size needs a larger BAT, which moves."""
     for flushes in itertools.count():
         file = CrashingFile(new_file(2 * MIB + 512).killed(), 100)
@@ -97,7 +97,7 @@ async def test_a_child_grows_with_zeroes_even_where_its_parent_has_more():
 
 
 class FailingFile(RecordingFile):
-    """Its `nth` change or flush fails; 0: none."""
+    """A file whose `nth` change or flush fails. 0 means none."""
 
     def __init__(self, content):
         super().__init__(content)
@@ -110,17 +110,17 @@ class FailingFile(RecordingFile):
 
 
 async def disk_to_resize(kind):
-    """A disk of half a block more than two, of which the last whole one is zeroes for sure.
+    """Return a disk of two and a half blocks, with only zeroes after the first.
 
-    A child's parent has data everywhere, and goes on behind the end.
+    A child's parent is full of data, and larger than the child.
     """
     size, parent = 2 * MIB + MIB // 2, None
     if kind == "child":
         parent_file = new_file(6 * MIB)
-        below = open_disk(parent_file)
+        parent_image = open_disk(parent_file)
         for block in range(6):
-            await write(below, block * MIB, fill(200 + block))
-        await below.close()
+            await write(parent_image, block * MIB, fill(200 + block))
+        await parent_image.close()
         parent = reopened(parent_file.killed())
     made = new_file(size, ImageKind.FIXED if kind == "fixed" else ImageKind.DYNAMIC, parent=parent)
     file = FailingFile(made.killed())
@@ -153,12 +153,12 @@ async def test_a_resize_that_fails_changes_nothing_and_can_be_repeated(kind, siz
                 wanted = after if found.size_bytes == size_bytes else before
                 assert await read(found, 0, found.size_bytes) == wanted
             file.nth = 0
-            last = disk.size_bytes - 512  # all of the disk can be written, and stays
+            last = disk.size_bytes - 512  # the whole disk is still writable, durably
             await write(disk, last, fill(9, 512))
             await disk.flush()
             assert await read(reopened(file.killed(), parent), last, 512) == fill(9, 512)
             await write(disk, last, bytes(512))
-            # Space that changes hands now must not be seen by its former owner.
+            # Space that is reused now must not be visible through its former block.
             await disk.deallocate(0, MIB)
             await disk.flush()
             await write(disk, 0, fill(7, 512))
@@ -172,19 +172,19 @@ async def test_a_resize_that_fails_changes_nothing_and_can_be_repeated(kind, siz
     assert nth > 3
 
 
-async def test_entries_of_other_programs_behind_the_end_never_show():
+async def test_foreign_bat_entries_beyond_the_end_are_never_exposed():
     """They can be between a child's last block and its last sector bitmap."""
-    below = new_file(2 * MIB)
-    await write(open_disk(below), 0, fill(8))
-    parent = reopened(below.killed())
+    parent_image = new_file(2 * MIB)
+    await write(open_disk(parent_image), 0, fill(8))
+    parent = reopened(parent_image.killed())
     file = new_file(2 * MIB, parent=parent)
     child = open_disk(file, parent)
     await write(child, 0, fill(1))
-    place = child.table[0]
+    block_offset = child.table[0]
     await child.close()
     content = bytearray(file.killed())
     at = child.tables.bat.offset(child.tables.bat.geometry.index(3))
-    content[at : at + 8] = (place | BlockState.FULLY_PRESENT).to_bytes(8, "little")
+    content[at : at + 8] = (block_offset | BlockState.FULLY_PRESENT).to_bytes(8, "little")
     file = RecordingFile(bytes(content))
     child = open_disk(file, parent)
     await child.resize(4 * MIB)
@@ -197,8 +197,8 @@ async def test_entries_of_other_programs_behind_the_end_never_show():
 @pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [3 * MIB, 300 * GIB])
 @pytest.mark.parametrize("start_bytes", [MIB // 2, MIB, MIB + 512])
-async def test_power_is_lost_while_a_child_grows(start_bytes, size_bytes):
-    """Its parent's data behind the old end never shows. The second size moves the BAT."""
+async def test_power_loss_while_a_child_grows_never_exposes_parent_data(start_bytes, size_bytes):
+    """The second size moves the BAT."""
     _, parent, _ = await made_child()
     original = new_file(start_bytes, parent=parent).killed()
     content = fill(200, min(start_bytes, MIB)) + fill(201, max(0, start_bytes - MIB))

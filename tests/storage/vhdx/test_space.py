@@ -1,4 +1,4 @@
-"""The free space of a VHDX file: how it is used, how the file grows, and is cut at the end."""
+"""Free space in a VHDX file: allocation, growth and truncation."""
 
 import asyncio
 
@@ -26,7 +26,7 @@ class SizedFile(RecordingFile):
         self.sizes.append(size_bytes)
 
 
-def test_space_is_taken_once():
+def test_overlapping_claims_are_rejected():
     space = SpaceMap()
     assert space.claim(0, MIB)
     assert space.claim(4 * MIB, 2 * MIB)
@@ -38,7 +38,7 @@ def test_space_is_taken_once():
     assert space.claim(3 * MIB, 2 * MIB)
 
 
-def test_only_clean_space_is_given_away():
+def test_only_clean_space_is_allocated():
     space = SpaceMap()
     space.claim(0, 2 * MIB)
     space.claim(8 * MIB, MIB)
@@ -51,11 +51,11 @@ def test_only_clean_space_is_given_away():
     assert not space.claim(5 * MIB, MIB)
 
 
-async def test_the_file_grows_by_what_it_has_grown():
+async def test_file_growth_doubles_up_to_a_limit():
     file = SizedFile()
     space = Space(file, SpaceMap(), punches=True)
-    places = [await space.take(MIB) for _ in range(1025)]
-    assert places == [number * MIB for number in range(1025)]
+    offsets = [await space.take(MIB) for _ in range(1025)]
+    assert offsets == [number * MIB for number in range(1025)]
     grown = [after - before for before, after in zip([0, *file.sizes], file.sizes, strict=False)]
     assert [size // MIB for size in grown] == [1, 1, 2, 4, 8, 16, 32, 64, 128, 256, 256, 256, 256]
     await space.take(2 * GROWTH_BYTES_MAX)
@@ -81,7 +81,7 @@ async def test_punched_space_can_be_used_after_a_flush():
     assert space.take_clean(MIB) == first
 
 
-async def test_unused_space_is_cut_off_at_the_end():
+async def test_closing_truncates_the_unused_space():
     file = new_file(64 * MIB)
     disk = open_disk(file)
     for block in range(21):
@@ -95,7 +95,7 @@ async def test_unused_space_is_cut_off_at_the_end():
     assert [finding.text for finding in await reopened(file.killed()).findings()] == []
 
 
-async def test_first_writes_at_the_same_time_share_an_entry_of_the_log():
+async def test_concurrent_allocations_share_a_log_entry():
     file = JitteryFile(new_file(64 * MIB).killed(), seed=1)  # so that they wait for one another
     disk = open_disk(file)
     await disk.write(0, [fill(1, 512)])
@@ -111,16 +111,16 @@ async def test_first_writes_at_the_same_time_share_an_entry_of_the_log():
         assert await read(disk, block * MIB, 512) == fill(2, 512)
 
 
-async def test_space_that_cannot_be_punched_is_not_used_again():
+async def test_space_that_cannot_be_punched_is_not_reused():
     file = RecordingFile()
     space = Space(file, SpaceMap(), punches=True)
-    places = [await space.take(MIB) for _ in range(3)]
+    offsets = [await space.take(MIB) for _ in range(3)]
     file.write_blocking(0, fill(1, 3 * MIB))
     file.fail = StorageError(StorageFault.MEDIUM, "EIO")
     with pytest.raises(StorageError, match="EIO"):
-        await space.release(places, MIB)
+        await space.release(offsets, MIB)
     await space.flush()
     assert space.unused_bytes == MIB
-    assert [space.take_clean(MIB) for _ in range(2)] == places[1:]
-    assert space.take_clean(MIB) is not None  # of what the file grew by
+    assert [space.take_clean(MIB) for _ in range(2)] == offsets[1:]
+    assert space.take_clean(MIB) is not None  # from the file's earlier growth
     assert space.take_clean(MIB) is None

@@ -1,4 +1,4 @@
-"""Sector bitmaps: runs of bits, and bits in the right place of the file."""
+"""Sector bitmaps: runs of bits, and their positions in the file."""
 
 import random
 from array import array
@@ -14,22 +14,22 @@ from tests.support.storage.recording_file import RecordingFile
 
 
 @given(st.lists(st.booleans(), max_size=80))
-def test_runs(flags):
+def test_runs_reproduce_the_bits(flags):
     bits = sum(flag << at for at, flag in enumerate(flags))
     found = list(runs(bits, len(flags)))
     assert [flag for length, flag in found for _ in range(length)] == flags
     assert all(first[1] != second[1] for first, second in pairwise(found))
 
 
-async def test_bits_are_where_they_belong():
+async def test_bits_have_the_specified_positions_in_the_file():
     """Least significant first, a MiB for each chunk (section 2.4)."""
     geometry = Geometry(8 * GIB, 2 * MIB, 512, has_parent=True)
     file = RecordingFile(random.Random(3).randbytes(4 * MIB))
     bitmaps = SectorBitmaps(file, geometry, array("Q", [MIB, 3 * MIB]))
 
     def in_file(sector):
-        place = (MIB, 3 * MIB)[sector >> 23] + (sector & 0x7F_FFFF) // 8
-        return file.content[place] >> sector % 8 & 1
+        byte_offset = (MIB, 3 * MIB)[sector >> 23] + (sector & 0x7F_FFFF) // 8
+        return file.content[byte_offset] >> sector % 8 & 1
 
     source = random.Random(4)
     for _ in range(60):

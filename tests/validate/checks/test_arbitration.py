@@ -20,32 +20,32 @@ PREEMPT, RESERVE = ServiceAction.PREEMPT, ServiceAction.RESERVE
 WE_RO = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 
 
-def refused(state, requester, request, right):
+def always_conflicts(state, requester, request, correct):
     return Change(REFUSED)
 
 
-def nothing(state, requester, request, right):
+def does_nothing(state, requester, request, correct):
     return Change(state)
 
 
-def unsupported(state, requester, request, right):
+def unsupported(state, requester, request, correct):
     raise invalid_cdb_field(1, 4)
 
 
-def takes(state, requester, request, right):
+def always_succeeds(state, requester, request, correct):
     """Every RESERVE succeeds, so there are several winners."""
     kept = {n: k for n, k in state.registrations.items() if k != request.action_key}
     return Change(State(kept, Reservation(WE_RO, requester), state.generation + 1))
 
 
-def keeps_quiet(state, requester, request, right):
+def drops_reservation(state, requester, request, correct):
     """The first RESERVE ends in GOOD, but does nothing."""
-    if right.state is REFUSED:
-        return right
-    return replace(right, state=replace(right.state, reservation=None))
+    if correct.state is REFUSED:
+        return correct
+    return replace(correct, state=replace(correct.state, reservation=None))
 
 
-def back_to_the_dead(breaker):
+def no_fencing(breaker):
     """A preempted node can write after it comes back."""
     breaker.access(lambda *_: False)
 
@@ -55,65 +55,69 @@ def too_slow(breaker):
 
 
 BROKEN: list[Breakage] = [
-    ("dead-defender", lambda b: b.reservations(refused, PREEMPT)),
-    ("dead-defender", lambda b: b.reservations(nothing, PREEMPT)),
+    ("dead-defender", lambda b: b.reservations(always_conflicts, PREEMPT)),
+    ("dead-defender", lambda b: b.reservations(does_nothing, PREEMPT)),
     ("dead-defender", lambda b: b.reservations(unsupported, PREEMPT)),
     ("dead-defender", Breaker.forget_registrations),
-    ("dead-defender", back_to_the_dead),
-    ("living-defender", lambda b: b.reservations(nothing, PREEMPT)),
-    ("living-defender", lambda b: b.reservations(takes, PREEMPT)),
-    ("each-node", lambda b: b.reservations(refused, PREEMPT)),
-    ("each-node", lambda b: b.reservations(nothing, PREEMPT)),
+    ("dead-defender", no_fencing),
+    ("living-defender", lambda b: b.reservations(does_nothing, PREEMPT)),
+    ("living-defender", lambda b: b.reservations(always_succeeds, PREEMPT)),
+    ("each-node", lambda b: b.reservations(always_conflicts, PREEMPT)),
+    ("each-node", lambda b: b.reservations(does_nothing, PREEMPT)),
     ("each-node", Breaker.forget_registrations),
     ("hundred-disks", too_slow),
-    ("hundred-disks", lambda b: b.reservations(refused, PREEMPT)),
-    ("all-at-once", lambda b: b.reservations(takes, RESERVE)),
-    ("all-at-once", lambda b: b.reservations(refused, RESERVE)),
-    ("all-at-once", lambda b: b.reservations(keeps_quiet, RESERVE)),
-    ("simultaneous-failover", lambda b: b.reservations(takes, PREEMPT)),
-    ("simultaneous-failover", lambda b: b.reservations(nothing, PREEMPT)),
-    ("simultaneous-failover", lambda b: b.reservations(refused, PREEMPT)),
+    ("hundred-disks", lambda b: b.reservations(always_conflicts, PREEMPT)),
+    ("all-at-once", lambda b: b.reservations(always_succeeds, RESERVE)),
+    ("all-at-once", lambda b: b.reservations(always_conflicts, RESERVE)),
+    ("all-at-once", lambda b: b.reservations(drops_reservation, RESERVE)),
+    ("simultaneous-failover", lambda b: b.reservations(always_succeeds, PREEMPT)),
+    ("simultaneous-failover", lambda b: b.reservations(does_nothing, PREEMPT)),
+    ("simultaneous-failover", lambda b: b.reservations(always_conflicts, PREEMPT)),
 ]
 
 
-STRANGER: NexusKey = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
+OTHER_NEXUS: NexusKey = ("iqn.2026-11.lab.example:other,i,0x400001370000", 1)
 
 
-def with_stranger(state):
-    return replace(state, registrations={**state.registrations, STRANGER: 0xF00D})
+def with_other_registrant(state):
+    return replace(state, registrations={**state.registrations, OTHER_NEXUS: 0xF00D})
 
 
 async def test_the_owner_does_not_preempt_others(live, breaker):
     """Another initiator registers while the owner defends the disk."""
     breaker.reservations(
-        lambda state, requester, request, right: replace(right, state=with_stranger(right.state)),
+        lambda state, requester, request, correct: replace(
+            correct, state=with_other_registrant(correct.state)
+        ),
         RESERVE,
     )
     result = await judge(live, "living-defender")
     assert (result.verdict, result.prevented) == (Verdict.SKIP, True)
-    assert STRANGER in live.app._units["disk"].reservations.registrations
+    assert OTHER_NEXUS in live.app._units["disk"].reservations.registrations
 
 
 async def test_a_challenger_does_not_preempt_others(live, breaker):
     """Another initiator takes the disk while a challenger waits."""
 
-    def taken(state, requester, request, right):
+    def taken(state, requester, request, correct):
         if not state.registrations or not request.action_key:
-            return right
-        owned = Reservation(WE_RO, STRANGER)
-        return replace(right, state=replace(with_stranger(right.state), reservation=owned))
+            return correct
+        owned = Reservation(WE_RO, OTHER_NEXUS)
+        return replace(
+            correct, state=replace(with_other_registrant(correct.state), reservation=owned)
+        )
 
     breaker.reservations(taken, ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY)
     result = await judge(live, "dead-defender")
     assert (result.verdict, result.prevented) == (Verdict.SKIP, True)
     assert result.seen == "another initiator owns the disk: 000000000000F00Dh"
     state = live.app._units["disk"].reservations
-    assert state.reservation == Reservation(WE_RO, STRANGER)
-    assert state.registrations == {STRANGER: 0xF00D}
+    assert state.reservation == Reservation(WE_RO, OTHER_NEXUS)
+    assert state.registrations == {OTHER_NEXUS: 0xF00D}
 
 
-async def test_two_winners_are_named(live, breaker):
-    breaker.reservations(takes, RESERVE)
+async def test_report_names_all_winners(live, breaker):
+    breaker.reservations(always_succeeds, RESERVE)
     result = await judge(live, "all-at-once")
     assert result.seen == "node 1, node 2, node 3 won at the same time"
     assert result.expected == "exactly one winner"

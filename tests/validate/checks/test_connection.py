@@ -18,8 +18,8 @@ from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
 
-def refuse(suffix):
-    """Refuse initiators whose name ends in `suffix`."""
+def deny(suffix):
+    """Deny initiators whose name ends in `suffix`."""
     real = Acl.rule_for
 
     def rule_for(acl, initiator_name, address):
@@ -34,7 +34,7 @@ def one_session_for_all(breaker):
     )
 
 
-def sessions_stay_for_ever(breaker):
+def no_reinstatement(breaker):
     count = itertools.count()
     keys: dict[int, tuple[str, str | None, int]] = {}
 
@@ -50,12 +50,12 @@ def advertise(host, port):
 
     def send_targets(policy, name, wanted):
         found = real(policy, name, wanted)
-        return [(target, [*places, f"{Endpoint(host, port)},1"]) for target, places in found]
+        return [(target, [*addresses, f"{Endpoint(host, port)},1"]) for target, addresses in found]
 
     return send_targets
 
 
-def one_session_for_a_name(breaker):
+def one_session_per_name(breaker):
     breaker.patch.setattr(
         sessions,
         "session_key",
@@ -64,19 +64,19 @@ def one_session_for_a_name(breaker):
 
 
 BROKEN: list[Breakage] = [
-    ("discovery", lambda b: b.patch.setattr(Acl, "rule_for", refuse("-2"))),
-    ("login", lambda b: b.patch.setattr(Acl, "rule_for", refuse("-3"))),
+    ("discovery", lambda b: b.patch.setattr(Acl, "rule_for", deny("-2"))),
+    ("login", lambda b: b.patch.setattr(Acl, "rule_for", deny("-3"))),
     ("sessions-stay", one_session_for_all),
     ("portal-group", lambda b: b.patch.setattr(Session, "declared", {})),
     ("portals", lambda b: b.patch.setattr(PeerPolicy, "send_targets", advertise("127.0.0.1", 1))),
     ("portals", lambda b: b.patch.setattr(PeerPolicy, "send_targets", advertise("0.0.0.0", 1))),
-    ("second-session", one_session_for_a_name),
-    ("reinstatement", sessions_stay_for_ever),
+    ("second-session", one_session_per_name),
+    ("reinstatement", no_reinstatement),
 ]
 
 
-async def test_a_refused_node_is_named(live, breaker):
-    breaker.patch.setattr(Acl, "rule_for", refuse("-3"))
+async def test_report_names_a_denied_node(live, breaker):
+    breaker.patch.setattr(Acl, "rule_for", deny("-3"))
     report = await run(live, "login", "read-keys")
     login, read_keys = report.results[1:3]
     assert "node 3 (iqn.2026-11.org.pyiscsi-target:validate-node-3) could not" in login.seen
@@ -105,15 +105,15 @@ async def test_a_dead_portal_is_not_used(live, breaker):
 CREDENTIALS = Credentials("node", b"twelve bytes")
 
 
-@pytest.mark.parametrize("guarded", [False, True], ids=["open", "with CHAP"])
-async def test_chap(tmp_path, guarded):
+@pytest.mark.parametrize("protected", [False, True], ids=["open", "with CHAP"])
+async def test_validation_logs_in_with_chap(tmp_path, protected):
     """Discovery works with and without CHAP."""
     secret = tmp_path / "secret"
     secret.write_bytes(CREDENTIALS.secret)
     secret.chmod(0o600)
     chap = {"chap": {"user": CREDENTIALS.name, "secret_file": secret}}
     config = config_of(
-        tmp_path, server={"discovery": chap if guarded else {}}, targets={TARGET: chap}
+        tmp_path, server={"discovery": chap if protected else {}}, targets={TARGET: chap}
     )
     async with serving(config, tmp_path) as live:
         report = await run(live, "login", "portals", credentials=CREDENTIALS)
@@ -134,19 +134,18 @@ async def test_the_second_session_takes_another_portal(live):
     assert f"127.0.0.1:{live.address(1)[1]}" in result.seen
 
 
-# Refused logins
+# Rejected logins
 
 
-async def test_some_nodes_are_refused(live, breaker):
-    """The validation continues, because some nodes can log in."""
-    breaker.patch.setattr(Acl, "rule_for", refuse("node-1"))
+async def test_validation_continues_if_only_some_nodes_are_denied(live, breaker):
+    breaker.patch.setattr(Acl, "rule_for", deny("node-1"))
     report = await run(live, "login", "inquiry")
     assert report.refused == ""
     assert [r.check.id for r in report.results] == ["discovery", "login", "inquiry", "clean-up"]
     assert "node 1" in report.results[1].seen
 
 
-async def test_every_login_is_refused(live, breaker):
+async def test_report_explains_when_every_login_is_denied(live, breaker):
     breaker.patch.setattr(Acl, "rule_for", lambda *_: None)
     report = await run(live, "login", "inquiry")
     assert "status 0202h: authorization failure" in report.refused
@@ -163,7 +162,7 @@ async def test_every_login_is_refused(live, breaker):
         (0x02FF, "unknown status; allow the nodes' initiator"),
     ],
 )
-async def test_what_to_do_about_a_refusal(live, monkeypatch, status, advice):
+async def test_rejected_login_comes_with_advice_for_its_status(live, monkeypatch, status, advice):
     async def refused(nexus):
         raise LoginRefused(Portal("192.0.2.1"), status)
 
@@ -176,7 +175,7 @@ async def test_what_to_do_about_a_refusal(live, monkeypatch, status, advice):
     assert report.results[1].fix in report.refused
 
 
-async def test_a_portal_without_targets(live, breaker, monkeypatch):
+async def test_report_mentions_a_portal_without_targets(live, breaker, monkeypatch):
     async def refused(nexus):
         raise LoginRefused(nexus.portal, LoginStatus.NOT_FOUND)
 
@@ -186,11 +185,11 @@ async def test_a_portal_without_targets(live, breaker, monkeypatch):
     assert "the portal offers no target" in report.refused
 
 
-async def test_a_redirection_is_followed_and_told(live):
-    """A server does so if it shares its targets with another one, which has them now."""
+async def test_redirection_is_followed_and_reported(live):
+    """A gateway redirects when its partner owns the target."""
     here = redirect_to_second_portal(live)
-    told = f"{here} (redirects to {Portal(*live.address(1))})"
+    expected = f"{here} (redirects to {Portal(*live.address(1))})"
     report = await run(live, "login", "portals", "second-session", "same-on-paths")
     for result in report.results[1:-1]:
         assert result.verdict is Verdict.PASS, result
-    assert sum(told in result.seen for result in report.results) == 3
+    assert sum(expected in result.seen for result in report.results) == 3

@@ -23,7 +23,7 @@ def too_slow(breaker):
     breaker.patch.setattr(data, "_P99_MAXIMUM_S", 0.0)
 
 
-def end_is_open(breaker):
+def no_range_check(breaker):
     """Reads beyond the end return zeroes."""
 
     def answer(task):
@@ -36,7 +36,7 @@ def end_is_open(breaker):
 def stale_for(node):
     """One node always reads the old data, which is zeroes."""
 
-    def bend(breaker):
+    def apply(breaker):
         breaker.instead(
             READ_10,
             lambda task: (
@@ -44,7 +44,7 @@ def stale_for(node):
             ),
         )
 
-    return bend
+    return apply
 
 
 def no_fua(breaker):
@@ -57,7 +57,7 @@ def fua_writes_nothing(breaker):
     breaker.instead(WRITE_10, lambda task: Result() if task.cdb[1] & FUA else None)
 
 
-def refused_and_done(breaker):
+def writes_despite_conflict(breaker):
     """A WRITE ends in RESERVATION CONFLICT, but changes the disk."""
     unit = breaker.live.app._units["disk"]
 
@@ -75,9 +75,9 @@ def late_write(breaker):
     unit = breaker.live.app._units["disk"]
     fenced: list[bool] = []
 
-    def remember(state, requester, request, right):
+    def remember(state, requester, request, correct):
         fenced.append(True)
-        return right
+        return correct
 
     def answer(task, result):
         if fenced:
@@ -102,27 +102,27 @@ BROKEN: list[Breakage] = [
     ("read-latency", too_slow),
     ("write-latency", too_slow),
     ("reservation-latency", too_slow),
-    ("out-of-range", end_is_open),
+    ("out-of-range", no_range_check),
     ("flush", lambda b: b.answer(SYNCHRONIZE_CACHE, illegal_request)),
     ("shared-data", stale_for("-2")),
     ("fua", no_fua),
     ("fua", fua_writes_nothing),
     ("refused-writes", lambda b: b.access(lambda *_: False)),
-    ("refused-writes", refused_and_done),
+    ("refused-writes", writes_despite_conflict),
     ("failover-data", stale_for("-2")),
     ("late-writes", late_write),
     ("abort-amid-reads", aborts_own_reads),
 ]
 
 
-async def test_without_a_cache_there_is_nothing_to_flush(live, breaker):
+async def test_flush_check_is_skipped_without_a_write_cache(live, breaker):
     breaker.answer(SYNCHRONIZE_CACHE, illegal_request)
     breaker.answer(0x1A, lambda _, result: with_bytes(result, _14=0))
     result = await judge(live, "flush")
     assert (result.verdict, result.prevented) == (Verdict.SKIP, False)
 
 
-# Writes and what they leave
+# Restoring the scratch blocks
 
 
 @pytest.fixture
@@ -142,7 +142,7 @@ async def test_nothing_is_written_without_allow_writes(live, content):
     report = await run(live, *(check.id for check in area.checks))
     skipped = [r.check.id for r in report.results if r.verdict is Verdict.SKIP]
     assert skipped == WRITING
-    assert report.conclusion is Conclusion.READY, "it was not asked for"
+    assert report.conclusion is Conclusion.READY, "writes were not requested"
     assert live.app._units["disk"].statistics.write_bytes == 0
     assert not report.writes_allowed
 
@@ -160,8 +160,8 @@ async def test_the_disk_is_restored_after_a_failure(live, breaker, content, brea
     await assert_fails(live, breaker, breakage, allow_writes=True)
 
 
-async def test_a_write_that_must_be_refused_has_the_old_data(live, breaker, content):
-    """If writes are allowed, a WRITE that must be refused has the old data of the block."""
+async def test_write_that_should_conflict_carries_the_existing_data(live, breaker, content):
+    """The disk is then unchanged even if the target wrongly accepts the write."""
     sent: list[bytes] = []
 
     def remember(task):

@@ -19,7 +19,7 @@ def standard(**at):
 
 
 def mode(page, **at):
-    """Replace bytes of a mode page. Without bytes, refuse the page."""
+    """Replace bytes of a mode page, or reject the page if no bytes are given."""
     return lambda b: b.answer(
         MODE_SENSE_6,
         lambda task, result: with_bytes(result, **at) if at else illegal_request(task, result),
@@ -38,12 +38,12 @@ def luns(*numbers, length=None):
     return lambda b: b.answer(REPORT_LUNS, answer)
 
 
-def lun_0_is_silent(breaker):
+def lun_0_rejects_inquiry(breaker):
     breaker.answer(INQUIRY, illegal_request, when=lambda task: task.lun == 0)
 
 
-def ghosts(breaker):
-    """Every LUN answers as a disk."""
+def every_lun_is_a_disk(breaker):
+    """Every LUN responds as a disk."""
     breaker.answer(INQUIRY, lambda _, result: with_bytes(result, _0=0))
 
 
@@ -74,7 +74,7 @@ def no_residual(breaker):
 
 
 def length_follows_allocation(breaker):
-    """LUN LIST LENGTH is wrongly cut to the allocation length."""
+    """LUN LIST LENGTH is wrongly reduced to the allocation length."""
 
     def answer(task, result):
         data = bytes(result.data or b"")
@@ -100,8 +100,8 @@ BROKEN: list[Breakage] = [
     ("report-luns-16", lambda b: b.answer(REPORT_LUNS, lambda *_: Result(data=bytes(4)))),
     ("report-luns-16", lambda b: b.answer(REPORT_LUNS, illegal_request)),
     ("residual", no_residual),
-    ("lun-0", lun_0_is_silent),
-    ("one-lun", ghosts),
+    ("lun-0", lun_0_rejects_inquiry),
+    ("one-lun", every_lun_is_a_disk),
     ("one-lun", hidden_before_report_luns),
     ("luns", luns(0, 1, 1)),
     ("luns", luns(0, 1, length=17)),
@@ -144,26 +144,26 @@ async def test_the_reason_is_reported(live, breaker):
     assert result.expected == "GOOD"
 
 
-async def test_a_lun_that_windows_cannot_use(live, breaker):
+async def test_lun_that_windows_cannot_use_is_a_warning(live, breaker):
     luns(0, 1, 0x4100)(breaker)
     result = await judge(live, "luns")
     assert result.verdict is Verdict.WARN, "the others can be used"
     assert result.seen == "LUN 100h"
 
 
-async def test_an_error_for_an_absent_lun(live, breaker):
-    """Linux takes the error for "no disk", so this is only a warning."""
+async def test_inquiry_error_for_an_absent_lun_is_a_warning(live, breaker):
+    """Linux treats the error as "no disk"."""
     breaker.answer(INQUIRY, illegal_request, when=lambda task: task.lun == 255 << 48)
     assert (await judge(live, "one-lun")).verdict is Verdict.WARN
 
 
-async def test_blocks_of_an_odd_size(live, breaker):
+async def test_unusual_block_size_is_a_warning(live, breaker):
     breaker.answer(READ_CAPACITY_10, lambda _, result: with_bytes(result, _6=4))
     breaker.answer(0x9E, lambda _, result: with_bytes(result, _10=4))
     result = await judge(live, "capacity")
     assert (result.verdict, result.seen) == (Verdict.WARN, "blocks of 1024 bytes")
 
 
-async def test_every_page_is_listed(live, breaker):
+async def test_unlisted_page_check_is_skipped_if_every_page_is_listed(live, breaker):
     breaker.page(0x00, lambda *_: bytes(range(256)))
     assert (await judge(live, "vpd-unlisted")).verdict is Verdict.SKIP

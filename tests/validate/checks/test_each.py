@@ -1,4 +1,4 @@
-"""Each check fails on a target that is broken in one way. The other files here say in which."""
+"""Each check fails on a target with the defects that the other files here define."""
 
 import pytest
 
@@ -30,7 +30,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("breakage", CASES)
-async def test_it_fails(live, breaker, breakage):
+async def test_check_fails_on_a_broken_target(live, breaker, breakage):
     await assert_fails(live, breaker, breakage, allow_writes=breakage in WRITING)
 
 

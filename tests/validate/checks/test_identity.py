@@ -76,7 +76,7 @@ BROKEN: list[Breakage] = [
 ]
 
 
-async def test_two_portals_with_one_port_number(live, breaker):
+async def test_same_relative_port_on_two_portals_is_a_warning(live, breaker):
     """Multipath I/O cannot tell such paths apart."""
     assert (await run(live, "second-session", "target-port")).counts[Verdict.PASS] == 4
     breaker.patch.setattr(vpd, "target_designations", lambda nexus: GOOD_PORT)
@@ -86,8 +86,7 @@ async def test_two_portals_with_one_port_number(live, breaker):
     assert result.seen.startswith("relative target port 1 at ")
 
 
-async def test_one_disk_and_one_portal(tmp_path):
-    """There is nothing to compare."""
+async def test_comparisons_are_skipped_with_one_disk_and_one_portal(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         report = await run(live, "names-unique", "same-on-paths")
     results = {r.check.id: (r.verdict, r.seen, r.prevented) for r in report.results}
@@ -95,7 +94,7 @@ async def test_one_disk_and_one_portal(tmp_path):
     assert results["same-on-paths"] == (Verdict.SKIP, "there is only one path to the target", False)
 
 
-async def test_a_serial_number_that_ends_with_a_zero_byte(live, breaker):
+async def test_serial_number_with_a_trailing_nul_is_a_warning(live, breaker):
     breaker.page(0x80, lambda *_: b"S1\0")
     result = await judge(live, "serial-number")
     assert (result.verdict, result.seen) == (Verdict.WARN, "S1 followed by a NUL byte")

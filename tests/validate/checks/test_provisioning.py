@@ -30,7 +30,7 @@ COMMANDS = commands_descriptor(b"\x83\x02\x10\x11", b"\x84\x01\x07")
 def offering_copies(page, *, flag=0x08):
     """A disk with page 8Fh and the 3PC bit."""
 
-    def bend(breaker):
+    def apply(breaker):
         breaker.page(0x8F, lambda *_: page)
         breaker.answer(
             INQUIRY,
@@ -38,7 +38,7 @@ def offering_copies(page, *, flag=0x08):
             when=lambda task: not task.cdb[1],
         )
 
-    return bend
+    return apply
 
 
 def not_thin(task, result):
@@ -119,7 +119,7 @@ async def test_complete_copy_offload_passes(live, breaker):
 
 
 async def test_a_fully_provisioned_disk_passes(tmp_path):
-    """The checks are skipped if the target does not offer the functions."""
+    """The checks are skipped if the target does not support the features."""
     disk = {"path": "disk.img", "size": 4 * MIB, "thin": False}
     async with serving(config_of(tmp_path, disks={"disk": disk}), tmp_path) as live:
         report = await run(live, *(check.id for check in area.checks), allow_writes=True)
@@ -127,8 +127,7 @@ async def test_a_fully_provisioned_disk_passes(tmp_path):
     assert {found[check.id] for check in area.checks} == {(Verdict.SKIP, False)}
 
 
-async def test_a_disk_that_unmaps_in_larger_pieces(live, breaker):
-    """UNMAP may keep the data if its range is too small."""
+async def test_unmap_below_the_granularity_may_keep_the_data(live, breaker):
     breaker.instead(UNMAP, lambda task: Result())
     result = await judge(live, "unmap", allow_writes=True)
     assert result.verdict is Verdict.PASS

@@ -15,49 +15,49 @@ IGNORE = ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY
 READ_KEYS, REPORT_CAPABILITIES, READ_FULL_STATUS = 0, 2, 3
 
 
-def nothing(state, requester, request, right):
+def does_nothing(state, requester, request, correct):
     return Change(state)
 
 
-def one_at_a_time(state, requester, request, right):
-    mine = {n: key for n, key in right.state.registrations.items() if n == requester}
-    return Change(replace(right.state, registrations=mine))
+def one_at_a_time(state, requester, request, correct):
+    own = {n: key for n, key in correct.state.registrations.items() if n == requester}
+    return Change(replace(correct.state, registrations=own))
 
 
-def one_for_a_name(state, requester, request, right):
+def one_per_initiator_name(state, requester, request, correct):
     def name(nexus):
         return nexus[0].partition(",")[0]
 
-    others = right.state.registrations.items()
+    others = correct.state.registrations.items()
     kept = {n: k for n, k in others if n == requester or name(n) != name(requester)}
-    return Change(replace(right.state, registrations=kept))
+    return Change(replace(correct.state, registrations=kept))
 
 
-def any_key(state, requester, request, right):
+def any_key(state, requester, request, correct):
     registrations = {**state.registrations, requester: request.action_key}
     return Change(replace(state, registrations=registrations))
 
 
-def unregister_all(state, requester, request, right):
-    return right if request.action_key else Change(State(generation=state.generation))
+def unregister_all(state, requester, request, correct):
+    return correct if request.action_key else Change(State(generation=state.generation))
 
 
-def unregister_once(state, requester, request, right):
-    return right if request.action_key or requester in state.registrations else Change(REFUSED)
+def unregister_once(state, requester, request, correct):
+    return correct if request.action_key or requester in state.registrations else Change(REFUSED)
 
 
-def never_counting(state, requester, request, right):
-    return replace(right, state=replace(right.state, generation=7))
+def constant_generation(state, requester, request, correct):
+    return replace(correct, state=replace(correct.state, generation=7))
 
 
-def no_aptpl(state, requester, request, right):
+def no_aptpl(state, requester, request, correct):
     if request.aptpl:
         raise invalid_cdb_field(20, 0)
-    return right
+    return correct
 
 
-def aptpl_forgotten(state, requester, request, right):
-    return replace(right, state=replace(right.state, aptpl=False))
+def aptpl_forgotten(state, requester, request, correct):
+    return replace(correct, state=replace(correct.state, aptpl=False))
 
 
 def wrong_length_is_good(task):
@@ -70,7 +70,7 @@ def odd_keys(breaker):
 
 
 def truncated(task, result):
-    """ADDITIONAL LENGTH is wrongly cut to the allocation length."""
+    """ADDITIONAL LENGTH is wrongly reduced to the allocation length."""
     return with_bytes(result, _7=len(result.data or b"") - 8)
 
 
@@ -83,15 +83,15 @@ BROKEN: list[Breakage] = [
     ("read-keys", lambda b: b.answer(PR_IN, lambda *_: Result(data=bytes(3)))),
     ("read-keys", odd_keys),
     ("read-keys", announced_too_much),
-    ("register", lambda b: b.reservations(nothing, IGNORE)),
+    ("register", lambda b: b.reservations(does_nothing, IGNORE)),
     ("register", lambda b: b.answer(PR_OUT, illegal_request)),
     ("register-all", lambda b: b.reservations(one_at_a_time, IGNORE)),
     ("register-key", lambda b: b.reservations(any_key, REGISTER)),
-    ("register-key", lambda b: b.reservations(nothing, REGISTER)),
+    ("register-key", lambda b: b.reservations(does_nothing, REGISTER)),
     ("unregister", lambda b: b.reservations(unregister_all, IGNORE)),
     ("unregister-twice", lambda b: b.reservations(unregister_once, IGNORE)),
-    ("generation", lambda b: b.reservations(never_counting)),
-    ("same-key-paths", lambda b: b.reservations(one_for_a_name, IGNORE)),
+    ("generation", lambda b: b.reservations(constant_generation)),
+    ("same-key-paths", lambda b: b.reservations(one_per_initiator_name, IGNORE)),
     ("keys-truncated", lambda b: b.answer(PR_IN, truncated)),
     ("list-length", lambda b: b.instead(PR_OUT, wrong_length_is_good)),
     ("aptpl", lambda b: b.reservations(no_aptpl, IGNORE)),
@@ -124,13 +124,13 @@ BROKEN: list[Breakage] = [
 
 
 async def test_errors_name_the_node_and_the_request(live, breaker):
-    breaker.reservations(nothing, IGNORE)
+    breaker.reservations(does_nothing, IGNORE)
     result = await judge(live, "register")
     assert result.seen == "READ KEYS by node 2: no key"
     assert result.expected.endswith("70795661h"), "the key of node 1"
 
 
-async def test_aptpl_without_report_capabilities(live, breaker):
+async def test_aptpl_check_passes_without_report_capabilities(live, breaker):
     breaker.answer(PR_IN, illegal_request, when=lambda task: task.cdb[1] == REPORT_CAPABILITIES)
     result = await judge(live, "aptpl")
     assert (result.verdict, result.seen) == (Verdict.PASS, "accepted")

@@ -26,11 +26,11 @@ WE_RO = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
 MODE_SELECT_6 = 0x15
 
 
-def nothing(state, requester, request, right):
+def does_nothing(state, requester, request, correct):
     return Change(state)
 
 
-def everybody_owns(state, requester, request, right):
+def always_succeeds(state, requester, request, correct):
     return Change(replace(state, reservation=Reservation(WE_RO, requester)))
 
 
@@ -50,49 +50,49 @@ def conflicts(judge):
     return lambda b: b.access(judge)
 
 
-def releases_all(state, requester, request, right):
+def releases_all(state, requester, request, correct):
     return Change(State(generation=state.generation))
 
 
-def released_by_anybody(state, requester, request, right):
+def any_nexus_releases(state, requester, request, correct):
     return Change(replace(state, reservation=None))
 
 
-def unregisters_all(state, requester, request, right):
-    return right if request.action_key else Change(State(generation=state.generation))
+def unregisters_all(state, requester, request, correct):
+    return correct if request.action_key else Change(State(generation=state.generation))
 
 
-def clears_reservation_only(state, requester, request, right):
-    return Change(replace(state, reservation=None), right.attentions)
+def clears_reservation_only(state, requester, request, correct):
+    return Change(replace(state, reservation=None), correct.attentions)
 
 
-def tells(who):
+def with_attentions(attentions_for):
     """Replace the unit attentions."""
-    return lambda state, requester, request, right: replace(
-        right, attentions=who(state, requester, right)
+    return lambda state, requester, request, correct: replace(
+        correct, attentions=attentions_for(state, requester, correct)
     )
 
 
-def key_change_releases(state, requester, request, right):
+def key_change_releases(state, requester, request, correct):
     held = requester in state.registrations
-    return replace(right, state=replace(right.state, reservation=None)) if held else right
+    return replace(correct, state=replace(correct.state, reservation=None)) if held else correct
 
 
-def first_key_stays(state, requester, request, right):
-    return Change(state) if requester in state.registrations and request.action_key else right
+def first_key_stays(state, requester, request, correct):
+    return Change(state) if requester in state.registrations and request.action_key else correct
 
 
-def only_once(state, requester, request, right):
-    return Change(REFUSED) if state.reservation else right
+def only_once(state, requester, request, correct):
+    return Change(REFUSED) if state.reservation else correct
 
 
-def any_type(state, requester, request, right):
+def any_type(state, requester, request, correct):
     kind = ReservationType(request.scope_and_type)
     return Change(replace(state, reservation=Reservation(kind, requester)))
 
 
 def releases_any_type(breaker):
-    """RELEASE does not look at the type."""
+    """RELEASE ignores the type."""
     real = rules._ACTIONS[RELEASE]
 
     def release(state, requester, request, ports):
@@ -101,10 +101,10 @@ def releases_any_type(breaker):
     breaker.patch.setitem(rules._ACTIONS, RELEASE, release)
 
 
-def five_only(state, requester, request, right):
+def type_5_only(state, requester, request, correct):
     if request.scope_and_type != WE_RO:
         raise invalid_cdb_field(2, 3)
-    return right
+    return correct
 
 
 def same_node_is_registered(state, nexus):
@@ -120,21 +120,21 @@ def read_reservation(**at):
     )
 
 
-NOBODY = tells(lambda state, requester, right: {})
-REQUESTER_TOO = tells(
-    lambda state, requester, right: {
-        **right.attentions,
+NO_ATTENTION = with_attentions(lambda state, requester, correct: {})
+REQUESTER_TOO = with_attentions(
+    lambda state, requester, correct: {
+        **correct.attentions,
         requester: Asc.RESERVATIONS_RELEASED,
     }
 )
-WRONG_CODE = tells(
-    lambda state, requester, right: dict.fromkeys(right.attentions, Asc.REGISTRATIONS_PREEMPTED)
+WRONG_CODE = with_attentions(
+    lambda state, requester, correct: dict.fromkeys(correct.attentions, Asc.REGISTRATIONS_PREEMPTED)
 )
 
 BROKEN: list[Breakage] = [
-    ("windows-sequence", lambda b: b.reservations(nothing, RELEASE)),
+    ("windows-sequence", lambda b: b.reservations(does_nothing, RELEASE)),
     ("windows-sequence", lambda b: b.reservations(clears_reservation_only, CLEAR)),
-    ("windows-sequence", lambda b: b.reservations(nothing, ServiceAction.PREEMPT)),
+    ("windows-sequence", lambda b: b.reservations(does_nothing, ServiceAction.PREEMPT)),
     ("reserve", read_reservation(_21=0x01)),
     ("reserve", read_reservation(_21=0x15)),
     ("reserve", read_reservation(_15=0xEE)),
@@ -145,7 +145,7 @@ BROKEN: list[Breakage] = [
     ("owner-changes-key", lambda b: b.reservations(key_change_releases, IGNORE)),
     ("owner-changes-key", lambda b: b.reservations(key_change_releases, REGISTER)),
     ("owner-changes-key", lambda b: b.reservations(first_key_stays, REGISTER)),
-    ("one-owner", lambda b: b.reservations(everybody_owns, RESERVE)),
+    ("one-owner", lambda b: b.reservations(always_succeeds, RESERVE)),
     ("wrong-key", no_key_needed),
     ("outsiders-refused", any_registered_key),
     (
@@ -158,23 +158,23 @@ BROKEN: list[Breakage] = [
     ("registrants-write", lambda b: b.full_access(State.is_holder)),
     ("paths-apart", lambda b: b.full_access(same_node_is_registered)),
     ("release", lambda b: b.reservations(releases_all, RELEASE)),
-    ("release-attention", lambda b: b.reservations(NOBODY, RELEASE)),
+    ("release-attention", lambda b: b.reservations(NO_ATTENTION, RELEASE)),
     ("release-attention", lambda b: b.reservations(WRONG_CODE, RELEASE)),
     ("release-attention", lambda b: b.reservations(REQUESTER_TOO, RELEASE)),
-    ("release-others", lambda b: b.reservations(released_by_anybody, RELEASE)),
+    ("release-others", lambda b: b.reservations(any_nexus_releases, RELEASE)),
     ("release-type", releases_any_type),
     ("owner-unregisters", lambda b: b.reservations(unregisters_all, IGNORE)),
-    ("owner-unregisters-attention", lambda b: b.reservations(NOBODY, IGNORE)),
+    ("owner-unregisters-attention", lambda b: b.reservations(NO_ATTENTION, IGNORE)),
     ("clear", lambda b: b.reservations(clears_reservation_only, CLEAR)),
-    ("clear-attention", lambda b: b.reservations(NOBODY, CLEAR)),
+    ("clear-attention", lambda b: b.reservations(NO_ATTENTION, CLEAR)),
     ("clear-attention", lambda b: b.reservations(WRONG_CODE, CLEAR)),
     ("clear-attention", lambda b: b.reservations(REQUESTER_TOO, CLEAR)),
-    ("other-types", lambda b: b.reservations(five_only, RESERVE)),
+    ("other-types", lambda b: b.reservations(type_5_only, RESERVE)),
     ("other-types", read_reservation(_21=0x05)),
 ]
 
 
-async def test_a_wrong_release_with_another_error(live, breaker):
+async def test_wrong_error_for_an_invalid_release_is_a_warning(live, breaker):
     """The disk stays reserved, so this is only a warning."""
     breaker.instead(PR_OUT, lambda task: CONFLICT if task.cdb[1:3] == bytes([RELEASE, 1]) else None)
     result = await judge(live, "release-type")
@@ -182,7 +182,7 @@ async def test_a_wrong_release_with_another_error(live, breaker):
     assert result.seen == "RELEASE with type 1: RESERVATION CONFLICT"
 
 
-async def test_who_passed_what_is_told(live, breaker):
+async def test_report_lists_the_wrongly_accepted_commands(live, breaker):
     conflicts(lambda *_: False)(breaker)
     result = await judge(live, "outsiders-write")
     assert result.seen == ("unregistered: WRITE of zero blocks: GOOD; empty UNMAP: GOOD")
@@ -190,7 +190,7 @@ async def test_who_passed_what_is_told(live, breaker):
 
 
 async def test_an_unknown_mode_select_is_not_a_failure(live, breaker):
-    """A target may refuse an unknown command before it looks at the reservation."""
+    """A target may reject an unknown command before it checks the reservation."""
     breaker.answer(MODE_SELECT_6, illegal_request)
     assert (await judge(live, "outsiders-control")).verdict is Verdict.PASS
 

@@ -13,7 +13,7 @@ def same_node_is_registered(state, nexus):
 
 
 def key_of_the_node_is_enough(breaker):
-    """The target does not look at the ISID when it checks a reservation key."""
+    """The target ignores the ISID when it checks a reservation key."""
 
     def check(state, requester, request):
         if not same_node_is_registered(state, requester):

@@ -46,12 +46,12 @@ def page():
     return Page(as_html(report()))
 
 
-def test_it_is_well_formed(page):
+def test_html_is_well_formed(page):
     assert page.open == []
     assert page.tags.count("tr") == 4 + 4, "a row for each check, and the heads of four tables"
 
 
-def test_it_is_self_contained(page):
+def test_html_is_self_contained(page):
     assert not {"script", "link", "img", "iframe", "object"} & {*page.tags}
     assert all(link.startswith("#") for link in page.links)
     text = as_html(report())
@@ -59,7 +59,7 @@ def test_it_is_self_contained(page):
     assert "default-src 'none'" in text
 
 
-def test_what_a_reader_sees(page):
+def test_html_shows_the_verdict_the_disk_and_the_failures(page):
     words = " ".join(" ".join(page.words).split())
     for part in (
         "Not ready for a cluster",
@@ -75,13 +75,13 @@ def test_what_a_reader_sees(page):
         assert part in words, part
 
 
-def test_failures_come_first_and_lead_to_their_rows(page):
+def test_failures_are_listed_first_and_link_to_their_rows(page):
     assert page.links == ["#preempt-fences", "#dpofua"]
     assert {link[1:] for link in page.links} <= {*page.ids}
     assert len({*page.ids}) == len(page.ids)
 
 
-def test_light_dark_and_paper():
+def test_html_has_light_dark_and_print_styles():
     text = as_html(report())
     assert "prefers-color-scheme: dark" in text
     assert "@media print" in text
@@ -96,6 +96,6 @@ def test_values_are_escaped_and_markup_is_not():
     assert fill("{a}", a="{b}") == "{b}", "a value is no template"
 
 
-def test_a_report_without_a_disk():
+def test_report_without_a_disk_omits_the_serial_number():
     page = Page(as_html(report(disk=False)))
     assert "Serial number" not in " ".join(page.words)

@@ -21,7 +21,7 @@ def document():
     return values
 
 
-def test_the_whole(document):
+def test_json_has_the_summary_target_and_nodes(document):
     assert document["schema"] == SCHEMA == 1
     assert document["program"] == {"name": "pyiscsi-target", "version": __version__}
     assert document["started_at"] == "2026-11-01T12:00:00+00:00"
@@ -36,7 +36,7 @@ def test_the_whole(document):
     }
 
 
-def test_a_check(document):
+def test_json_has_every_field_of_a_check(document):
     passed, failed, warned, skipped = document["checks"]
     assert failed == {
         "id": "preempt-fences",
@@ -81,7 +81,7 @@ def test_every_key_is_documented(document):
     assert documented == {key for key in _keys(document) if not key.endswith("[]")}
 
 
-def test_a_report_without_a_disk():
+def test_disk_fields_are_empty_without_a_disk():
     empty: Report = report(disk=False)
     target = json.loads(as_json(empty))["target"]
     assert (target["lun"], target["size_bytes"], target["serial"]) == (None, None, "")

@@ -17,7 +17,7 @@ def printed(*, terminal, width=120):
     return stream.getvalue()
 
 
-def test_plain_lines():
+def test_output_without_a_terminal_is_plain_lines():
     assert printed(terminal=False).splitlines() == [
         "target: iqn.2026-11.lab.example:cluster",
         "portals: 127.0.0.1:3260, [::1]:3260",
