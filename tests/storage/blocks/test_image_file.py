@@ -6,7 +6,7 @@ import pytest
 
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.blocks.image_file import ImageFile
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo
 from tests.support.storage.recording_file import RecordingFile
 
 

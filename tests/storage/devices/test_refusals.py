@@ -10,7 +10,7 @@ import pytest
 from pyiscsi_target.storage.devices import refusals
 from pyiscsi_target.storage.devices.device import Device
 from pyiscsi_target.storage.devices.refusals import rule_for, user_name
-from pyiscsi_target.storage.file.faults import open_error
+from pyiscsi_target.storage.file.errors import open_error
 
 Refused = Callable[[int, Device, str], str]
 

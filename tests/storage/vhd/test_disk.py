@@ -13,7 +13,7 @@ import pytest
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.blocks.chain import Chain, ParentPaths, paths_between
 from pyiscsi_target.storage.blocks.table import UNKNOWN
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo
 from pyiscsi_target.storage.vhd.allocation import COPIED_BYTES
 from pyiscsi_target.storage.vhd.create import ParentOfNew, new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import parse_footer

@@ -11,7 +11,7 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.blocks.chain import ParentPaths
-from pyiscsi_target.storage.file.io import FileIo
+from pyiscsi_target.storage.file.engine import FileIo
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
