@@ -138,6 +138,9 @@ class Application:
             "run_backup_job": lambda request: self._schedule.run_now(
                 request.name, wait=request.wait, dry_run=request.dry_run
             ),
+            "cancel_backup_job": lambda request: self._schedule.cancel(
+                request.name, dry_run=request.dry_run
+            ),
             "check_destination": lambda request: self._schedule.check_destination(request.folder),
             "connect": partial(answer_connect, self.service),
             "corrupt": self._corrupt,

@@ -7,6 +7,8 @@ import signal
 import sys
 import time
 import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from threading import Thread
 
@@ -20,10 +22,11 @@ from .actions.context import ActionContext
 from .backup_report import known_destinations
 from .control import ControlError
 from .schedule.destination import check_destination, missing_backup_folder
-from .schedule.process import Run, RunResult, encode
+from .schedule.process import Run, RunProgress, RunResult, encode
 from .status.last_backups import running_lock
 
 _POLL_S = 1.0
+_PROGRESS_S = 0.5
 
 
 def run_job(run: Run, context: ActionContext) -> RunResult:
@@ -60,6 +63,29 @@ def _wait_for_other_backups(config: Config, destination: Path) -> None:
         time.sleep(_POLL_S)
 
 
+@contextmanager
+def _progress(step: str) -> Iterator[Callable[[int, int], None]]:
+    next_s = 0.0
+
+    def report(done_bytes: int, total_bytes: int) -> None:
+        nonlocal next_s
+        if time.monotonic() >= next_s:
+            next_s = time.monotonic() + _PROGRESS_S
+            _send(
+                RunProgress(
+                    progress={"step": step, "done_bytes": done_bytes, "total_bytes": total_bytes}
+                )
+            )
+
+    report(0, 0)
+    yield report
+
+
+def _send(message: RunProgress | RunResult) -> None:
+    sys.stdout.buffer.write(encode(message))
+    sys.stdout.buffer.flush()
+
+
 def _exit_with_server() -> None:
     while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
         pass
@@ -81,15 +107,16 @@ def main() -> None:
             warnings.append(text)
 
     try:
-        result = run_job(run, ActionContext(Path(run.config_file), inform=inform))
+        result = run_job(
+            run, ActionContext(Path(run.config_file), inform=inform, progress=_progress)
+        )
     except ExpectedError as error:
         result = RunResult(errors=["; ".join(error.lines)])
     except Exception as error:
         traceback.print_exc()
         result = RunResult(errors=[f"internal error: {error!r}; see the server's log"])
     result.output[:0] = warnings
-    sys.stdout.buffer.write(encode(result))
-    sys.stdout.buffer.flush()
+    _send(result)
 
 
 if __name__ == "__main__":

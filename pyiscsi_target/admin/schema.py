@@ -120,6 +120,8 @@ class DiskReport(Activity):
     """why the disk is unusable or its data is at risk; null if it is healthy"""
     ready: bool
     """whether initiators can use it"""
+    restoring: bool
+    """whether a backup is being restored to it, during which it is not ready"""
     max_iops: int | None
     max_throughput: int | None
     """in bytes per second"""
@@ -276,6 +278,16 @@ class RestartReport(TypedDict):
 
 
 @_described
+class ProgressReport(TypedDict):
+    """The current step of a long operation."""
+
+    step: str
+    """what it is doing, such as `verifying`"""
+    done_bytes: int
+    total_bytes: int
+    """0 if it is not known"""
+
+
 class BackupJobReport(TypedDict):
     """A [backup job](backup.md#scheduling-backups)."""
 
@@ -289,6 +301,8 @@ class BackupJobReport(TypedDict):
     keep: int | None
     verify: str
     running: bool
+    progress: ProgressReport | None
+    """null unless the job is running and has begun its first step"""
     next_run: str | None
     """null while the job is running, and on a standby gateway"""
     last_run: str | None

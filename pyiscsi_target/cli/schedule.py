@@ -1,4 +1,4 @@
-"""`pyiscsi-target schedule`: create, list, run and remove backup jobs."""
+"""`pyiscsi-target schedule`: manage backup jobs."""
 
 from pathlib import Path
 
@@ -20,7 +20,7 @@ _TIME_FORMAT = "%Y-%m-%d %H:%M"
 
 @click.group(cls=Group)
 def schedule() -> None:
-    """Create, list, run and remove backup jobs. A running server applies changes immediately."""
+    """Manage backup jobs. A running server applies changes immediately."""
 
 
 @schedule.command("list", short_help="List backup jobs with their last and next runs.")

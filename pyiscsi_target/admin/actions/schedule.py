@@ -1,4 +1,4 @@
-"""The actions of the `schedule` group: add, run and remove backup jobs."""
+"""The actions of the `schedule` group: add, change, run, cancel and remove backup jobs."""
 
 import logging
 import os
@@ -12,7 +12,7 @@ from typing import Annotated, Literal, Self
 import tomlkit
 from pydantic import Field
 
-from ...backup.destination import is_backup, local_directory
+from ...backup.destination import local_directory
 from ...config.backup_jobs import (
     DEFAULT_TIME,
     BackupJobConfig,
@@ -29,8 +29,9 @@ from ..backup_report import known_destinations
 from ..command_line import command_line
 from ..control import ControlError, Json, NotRunning, ask
 from ..schedule.destination import check_destination
-from .action import Action, FormField, Text, Value
+from .action import Action, Button, FormField, Text, Value
 from .context import ActionContext, Outcome, change
+from .web_backups import is_permitted, outside_config
 
 _TABLE = "backup_jobs"
 
@@ -48,6 +49,18 @@ def _kept(job: BackupJobConfig) -> str:
     return f"the last {'copy' if job.keep == 1 else f'{job.keep} copies'} of each disk"
 
 
+def _time_of_day(text: str) -> str:
+    try:
+        return parse_time_of_day(text)
+    except ValueError as error:
+        raise UsageError(f"time: {text!r} {error}") from error
+
+
+def _parse_keep(text: str) -> None:
+    if text != "all" and not (text.isdecimal() and int(text) >= 1):
+        raise ValueError("is not a positive number or 'all'")
+
+
 class AddJob(Action):
     """Create the backup job NAME, which backs up all disks to FOLDER every day or every week.
 
@@ -60,20 +73,21 @@ class AddJob(Action):
 
     command = "schedule add"
     summary = "Create a backup job."
+    button = Button("backups", "Schedule backups", "Schedule backups", "Create job")
 
     action: Literal["add-backup-job"] = "add-backup-job"
-    name: Annotated[Text, FormField("Name", "nightly")]
-    folder: Annotated[Text, FormField("Destination", choices="backup folder")]
+    name: Annotated[Text, FormField("Name", choices="new job")]
+    folder: Annotated[Text, FormField("Destination", choices="job destination")]
     time: Annotated[
         Text,
         Field(description=f"Time of day, in the server's time zone.  [default: {DEFAULT_TIME}]"),
         Value("HH:MM", parse_time_of_day),
-        FormField("Time", DEFAULT_TIME),
+        FormField("Time", choices="job time"),
     ] = DEFAULT_TIME
     day: Annotated[
         Weekday | None,
         Field(description="Run once a week, on this day.  [default: every day]"),
-        FormField("Day"),
+        FormField("Day", "Daily"),
     ] = None
     keep: Annotated[
         int | None,
@@ -82,14 +96,14 @@ class AddJob(Action):
             description="Keep this many good copies of each disk, and delete older backups in"
             " FOLDER.  [default: keep all]",
         ),
-        FormField("Backups to keep", "7"),
+        FormField("Backups to keep", choices="job keep"),
     ] = None
     format: Annotated[
         Literal["raw", "vhdx"] | None,
         Field(
             description="Image format.  [default: vhdx, unless raw images are incremental there]"
         ),
-        FormField("Format"),
+        FormField("Format", "Automatic"),
     ] = None
     verify: Annotated[
         VerifyInterval,
@@ -101,21 +115,12 @@ class AddJob(Action):
     ] = False
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        allowed, folder = context.load().server.backup_folder, Path(self.folder)
-        if allowed is None or not folder.is_absolute() or not _is_within(folder, allowed):
-            raise ControlError(
-                f"{self.folder}: the web UI schedules backups only to the config's backup_folder or"
-                " a directory in it; for other destinations, run `pyiscsi-target schedule add` on"
-                " the server"
-            )
+        if not is_permitted(context.load(), Path(self.folder)):
+            raise outside_config(self.folder, self.command)
         return self
 
     def run(self, context: ActionContext) -> Outcome:
-        try:
-            time = parse_time_of_day(self.time)
-        except ValueError as error:
-            raise UsageError(f"time: {self.time!r} {error}") from error
-        folder = local_directory(self.folder)
+        time, folder = _time_of_day(self.time), local_directory(self.folder)
         checked = self._check(context, folder)  # a slow drive must not keep the config locked
         settings = {
             "destination": _as_in_config(folder, context.file),
@@ -133,6 +138,7 @@ class AddJob(Action):
             edit.document.setdefault(_TABLE, tomlkit.table(is_super_table=True))[self.name] = table
             job = edit.draft()[1].backup_jobs[self.name]
             details = f"It backs up to {folder} {job.schedule}, and keeps {_kept(job)}."
+            context.explain(f"It will back up to {folder} {job.schedule}, and keep {_kept(job)}.")
             outcome = context.apply(edit, f'Created backup job "{self.name}". {details}')
         return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
@@ -165,14 +171,6 @@ class AddJob(Action):
         return checked
 
 
-def _is_within(folder: Path, allowed: Path) -> bool:
-    """Return whether `folder` is `allowed`, or a child that is not part of the backups there."""
-    real, root = Path(os.path.realpath(folder)), Path(os.path.realpath(allowed))
-    if ".." in folder.parts and folder != allowed:  # `local_directory` would ignore links before it
-        return False
-    return real == root or (real.parent == root and real.name[0].isalpha() and not is_backup(real))
-
-
 def _as_in_config(folder: Path, file: Path) -> str:
     """Return a relative path if possible, so that the config's directory can still be moved."""
     with suppress(ValueError):
@@ -180,6 +178,64 @@ def _as_in_config(folder: Path, file: Path) -> str:
         if relative[0].isalnum():
             return relative
     return str(folder)
+
+
+class ChangeJob(Action):
+    """Change the schedule or the retention of the backup job NAME. Other settings are kept.
+
+    Changing --keep stops a run that is in progress. Backups are deleted only by the next run.
+    """
+
+    command = "schedule change"
+    summary = "Change the schedule or the retention of a backup job."
+    button = Button("backup job", "Edit", 'Edit backup job "{name}"', "Save")
+
+    action: Literal["change-backup-job"] = "change-backup-job"
+    name: Text
+    time: Annotated[
+        Text | None,
+        Field(description="Time of day, in the server's time zone."),
+        Value("HH:MM", parse_time_of_day),
+        FormField("Time", choices="job time"),
+    ] = None
+    day: Annotated[
+        Literal["daily", Weekday] | None,
+        Field(description="Run daily, or once a week on this day."),
+        FormField("Day", choices="job day"),
+    ] = None
+    keep: Annotated[
+        Annotated[int, Field(ge=1)] | Literal["all"] | None,
+        Field(description="Keep this many good copies of each disk, or all backups."),
+        Value("N|all", _parse_keep),
+        FormField("Backups to keep", choices="job keep"),
+    ] = None
+    verify: Annotated[
+        VerifyInterval | None,
+        Field(description="How often to verify all backups in the destination."),
+        FormField("Verify", choices="job verify"),
+    ] = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        given = self.model_dump(exclude={"action", "name"}, exclude_none=True)
+        if not given:
+            raise UsageError("specify at least one of --time, --day, --keep and --verify")
+        if self.time is not None:
+            given["time"] = _time_of_day(self.time)
+        with context.edit() as edit:
+            old = _require_job(edit.config, context.file, self.name)
+            table = edit.document[_TABLE][self.name]
+            for key, value in given.items():
+                if value in ("daily", "all"):  # the defaults, which TOML cannot express
+                    table.pop(key, None)
+                elif value != getattr(old, key):
+                    table[key] = value
+            job = edit.draft()[1].backup_jobs[self.name]
+            if job.keep is not None and (old.keep is None or job.keep < old.keep):
+                text = f"The next run will keep {_kept(job)}, and delete the older backups in"
+                context.inform(logging.WARNING, f"{text} {job.destination}.")
+            details = f"It backs up {job.schedule}, and keeps {_kept(job)}."
+            outcome = context.apply(edit, f'Changed backup job "{self.name}". {details}')
+        return outcome.with_result(job=self.name, **job.model_dump(mode="json"))
 
 
 class RunJob(Action):
@@ -193,6 +249,7 @@ class RunJob(Action):
 
     command = "schedule run"
     summary = "Run a backup job now."
+    button = Button("idle backup job", "Run now", 'Run backup job "{name}"', "Run")
 
     action: Literal["run-backup-job"] = "run-backup-job"
     name: Text
@@ -210,7 +267,7 @@ class RunJob(Action):
             request(dry_run=True)
             details = [f"will keep {_kept(job)}"]
             return Outcome(changes=(change("added", f"a backup in {job.destination}", details),))
-        if context.web_state_dir is not None:  # a backup may take hours
+        if context.web_state_dir is not None:  # the status shows its progress
             request()
             return Outcome(
                 (f'Started backup job "{self.name}". An alert will appear if it fails.',)
@@ -225,11 +282,39 @@ class RunJob(Action):
         return Outcome(tuple(result["output"]), tuple(errors))
 
 
+class CancelJob(Action):
+    """Stop the backup job NAME if it is running. It runs again at its next scheduled time.
+
+    An unfinished backup is discarded, and earlier backups are not affected. The run counts as
+    failed, so it raises an alert.
+    """
+
+    command = "schedule cancel"
+    summary = "Stop a running backup job."
+    button = Button(
+        "running backup job", "Cancel run", 'Cancel backup job "{name}"', "Stop the job"
+    )
+
+    action: Literal["cancel-backup-job"] = "cancel-backup-job"
+    name: Text
+
+    def run(self, context: ActionContext) -> Outcome:
+        state_dir = context.load().server.state_dir
+        response = ask(state_dir, "cancel_backup_job", name=self.name, dry_run=context.dry_run)
+        if not context.dry_run:
+            return Outcome((f'Cancelled backup job "{self.name}".',)).with_result(job=self.name)
+        details = ["an unfinished backup will be discarded, and earlier backups will be kept"]
+        changes = (change("stopped", f'the current run of backup job "{self.name}"', details),)
+        outcome = Outcome(changes=changes, based_on=str(response["began_s"]))
+        return outcome.with_result(job=self.name)
+
+
 class RemoveJob(Action):
     """Remove the backup job NAME, and stop it if it is running. Its backups are not deleted."""
 
     command = "schedule remove"
     summary = "Remove a backup job."
+    button = Button("backup job", "Remove", 'Remove backup job "{name}"', "Remove")
 
     action: Literal["remove-backup-job"] = "remove-backup-job"
     name: Text
@@ -240,6 +325,7 @@ class RemoveJob(Action):
             remove_table(edit.document[_TABLE], self.name)
             if len(edit.config.backup_jobs) == 1 and not edit.document[_TABLE]:
                 del edit.document[_TABLE]  # older versions reject even an empty table
+            context.explain(f"Its backups in {folder} will not be deleted.")
             result = f'Removed backup job "{self.name}". Its backups in {folder} were not deleted.'
             outcome = context.apply(edit, result).with_result(
                 job=self.name, destination=str(folder)

@@ -174,6 +174,11 @@ class RunBackupJobRequest(Request):
     dry_run: bool = False
 
 
+class CancelBackupJobRequest(Request):
+    name: str
+    dry_run: bool = False
+
+
 class CheckDestinationRequest(Request):
     folder: str
 
@@ -275,6 +280,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     "backup_began": RequestRow(BackupReportRequest, _ACTIVE),
     "backup_ended": RequestRow(BackupReportRequest, _ACTIVE),
     "run_backup_job": RequestRow(RunBackupJobRequest, _CHANGES | _ACTIVE),
+    "cancel_backup_job": RequestRow(CancelBackupJobRequest, _CHANGES),
     "check_destination": RequestRow(CheckDestinationRequest),
     "reload": RequestRow(ReloadRequest, _CHANGES, "reloading the config"),
     "move": RequestRow(MoveRequest, _CHANGES),

@@ -12,7 +12,7 @@ from ...config.backup_jobs import BackupJobConfig, VerifyInterval, Weekday
 from ...config.model import Config
 from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
-from ..schema import BackupJobReport
+from ..schema import BackupJobReport, ProgressReport
 
 DOCUMENT = "backup-jobs"
 DAY_S = 86400.0
@@ -98,6 +98,7 @@ def job_report(
     history: JobHistory,
     *,
     running: bool = False,
+    progress: ProgressReport | None = None,
     next_run_s: float | None = None,
 ) -> BackupJobReport:
     """Describe a job for `status` and `schedule list`."""
@@ -110,6 +111,7 @@ def job_report(
         "keep": job.keep,
         "verify": job.verify,
         "running": running,
+        "progress": progress,
         "next_run": _iso_time(next_run_s),
         "last_run": _iso_time(history.last_run_s),
         "last_verified": _iso_time(history.verified_s),

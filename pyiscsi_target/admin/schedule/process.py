@@ -1,13 +1,15 @@
 """Runs one backup job in a low-priority child process, `admin.job_worker`.
 
-The child reads a `Run` from its standard input, and writes a `RunResult` to its standard output. It
-exits when that input is closed, so it never outlives the server, even one that was killed.
+The child reads a `Run` from its standard input, and writes `RunProgress` lines and then a
+`RunResult` to its standard output. It exits when that input is closed, so it never outlives the
+server, even one that was killed.
 """
 
 import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from threading import Event
@@ -17,6 +19,7 @@ from pydantic import BaseModel
 
 from ...util.os_errors import reason
 from ...util.threads import run_in_thread
+from ..schema import ProgressReport
 
 NICENESS = 10  # Linux also derives the I/O priority from it
 
@@ -34,6 +37,12 @@ class Run(BaseModel):
     verify: bool
 
 
+class RunProgress(BaseModel):
+    """The progress of a run."""
+
+    progress: ProgressReport
+
+
 class RunResult(BaseModel):
     """The result of a run. A child that exits without reporting one has failed."""
 
@@ -42,11 +51,14 @@ class RunResult(BaseModel):
     verified: bool = False
 
 
-async def run_in_process(run: Run) -> RunResult:
-    """Run a job and return its result. Cancellation kills the process."""
+async def run_in_process(run: Run, on_progress: Callable[[ProgressReport], None]) -> RunResult:
+    """Run a job and return its result. Cancellation kills the process.
+
+    `on_progress` is called in another thread.
+    """
     child = _Child()
     try:
-        return await run_in_thread(partial(child.run, run))
+        return await run_in_thread(partial(child.run, run, on_progress))
     finally:
         child.kill()
 
@@ -64,7 +76,7 @@ class _Child:
             with suppress(OSError):
                 self._process.kill()
 
-    def run(self, run: Run) -> RunResult:
+    def run(self, run: Run, on_progress: Callable[[ProgressReport], None]) -> RunResult:
         # -P: do not import from the current directory. The Windows service runs with -I.
         command = [sys.executable, "-I" if sys.flags.isolated else "-P", "-m", _WORKER]
         try:
@@ -81,7 +93,8 @@ class _Child:
             if not self._killed.is_set():
                 process.stdin.write(encode(run))
                 process.stdin.flush()
-                line = process.stdout.readline()
+                while (progress := _progress_in(line := process.stdout.readline())) is not None:
+                    on_progress(progress)
         try:
             return RunResult.model_validate(json.loads(line))
         except ValueError:
@@ -90,6 +103,13 @@ class _Child:
                 f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
             )
             return RunResult(errors=[f"its process {how} before it had finished"])
+
+
+def _progress_in(line: bytes) -> ProgressReport | None:
+    try:
+        return RunProgress.model_validate_json(line).progress
+    except ValueError:
+        return None
 
 
 def encode(message: BaseModel) -> bytes:

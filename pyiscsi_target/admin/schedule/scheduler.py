@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,7 +20,7 @@ from ...util.tasks import BackgroundTasks, periodically
 from ...util.threads import run_in_thread
 from ..command_line import command_line
 from ..control import ControlError, Json
-from ..schema import BackupJobReport
+from ..schema import BackupJobReport, ProgressReport
 from ..status.problem import Problem
 from .destination import check_in_thread
 from .history import (
@@ -50,6 +51,7 @@ class _Running:
     began_s: float
     task: asyncio.Task[None]
     result: asyncio.Future[RunResult]
+    progress: deque[ProgressReport]  # only the latest report; another thread appends
 
 
 class Scheduler:
@@ -168,11 +170,16 @@ class Scheduler:
             name, is_started=True, since_s=now_s if history.is_started else history.since_s
         )
         log_event(_log, logging.INFO, "backup_job_started", job=name, destination=job.destination)
-        task = self._tasks.start(self._run(job, verify=is_verification_due(job, history, now_s)))
-        self._running = _Running(name, job, now_s, task, asyncio.get_running_loop().create_future())
+        progress: deque[ProgressReport] = deque(maxlen=1)
+        verify = is_verification_due(job, history, now_s)
+        task = self._tasks.start(self._run(job, progress.append, verify=verify))
+        result = asyncio.get_running_loop().create_future()
+        self._running = _Running(name, job, now_s, task, result, progress)
         return self._running
 
-    async def _run(self, job: BackupJobConfig, *, verify: bool) -> None:
+    async def _run(
+        self, job: BackupJobConfig, on_progress: Callable[[ProgressReport], None], *, verify: bool
+    ) -> None:
         if self._file is None:
             self._finish(RunResult(errors=["the server was not started from a config file"]))
             return
@@ -186,7 +193,8 @@ class Scheduler:
                     format=job.format,
                     keep=job.keep,
                     verify=verify,
-                )
+                ),
+                on_progress,
             )
         except Exception as error:  # such as a thread that cannot be started
             result = RunResult(errors=[f"its process could not be run: {error!r}"])
@@ -239,6 +247,16 @@ class Scheduler:
         result = self._begin(name).result
         return (await asyncio.shield(result)).model_dump() if wait else {}
 
+    async def cancel(self, name: str, *, dry_run: bool) -> Json:
+        """Stop a running job, which then waits for its next time. Raises ControlError."""
+        if self._running is None or self._running.name != name:
+            raise ControlError(f'backup job "{name}" is not running')
+        began_s = self._running.began_s
+        if not dry_run:
+            self._running.task.cancel()
+            self._finish(RunResult(errors=["it was cancelled"]))
+        return {"began_s": began_s}
+
     async def check_destination(self, folder: str) -> Json:
         """Try whether the server can write to a directory. See `destination.check_destination`."""
         return await check_in_thread(self._config(), self._file or "CONFIG", Path(folder))
@@ -248,8 +266,9 @@ class Scheduler:
     def report(self) -> list[BackupJobReport]:
         """Describe all jobs."""
         running, due_s = self._running and self._running.name, self._due_s()
+        progress = self._running.progress[-1] if self._running and self._running.progress else None
         return [
-            job_report(name, job, history, running=True)
+            job_report(name, job, history, running=True, progress=progress)
             if name == running
             else job_report(name, job, history, next_run_s=due_s.get(name))
             for name, job, history in self._jobs()

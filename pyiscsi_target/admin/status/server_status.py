@@ -214,14 +214,15 @@ class ServerStatus:
         ]
 
     def _disk(self, disk: ServedDisk, now_s: float) -> DiskReport:
-        unit = disk.unit
+        unit, is_restoring = disk.unit, disk.tracker.is_restoring
         return {
             "name": disk.name,
             "path": str(disk.path or disk.config.path),
             "read_only": unit.read_only,
             "size_bytes": unit.store.size_bytes,
             "problem": self.problems.harm(disk),
-            "ready": disk.why_not_ready is None and not unit.reservations.lost,
+            "ready": disk.why_not_ready is None and not (unit.reservations.lost or is_restoring),
+            "restoring": is_restoring,
             "max_iops": disk.config.max_iops,
             "max_throughput": disk.config.max_throughput,
             "allocated_bytes": disk.allocated_bytes,

@@ -59,7 +59,7 @@ class Server:
     async def _set_timer(self, callback, interval_s, wake):
         self._tick, self.pause_s, self._wake = callback, interval_s, wake
 
-    async def _run(self, run):
+    async def _run(self, run, on_progress):
         name, local = os.path.basename(run.destination), time.localtime(self.now_s)
         self.runs.append(f"{name} {time.strftime('%m-%d %H:%M %Z', local)}{' verify' * run.verify}")
         try:

@@ -11,6 +11,7 @@ import { badge, capacity, link, links, none } from "../widgets.js";
 const FORMATS = { raw: "Raw", vhd: "VHD", vhdx: "VHDX", device: "Block device", rbd: "Ceph RBD", ram: "RAM disk" };
 
 export function diskState(disk) {
+  if (disk.restoring) return badge("info", "Restoring");
   if (!disk.ready) return badge("bad", "Not ready");
   if (disk.problem) return badge("bad", "At risk");
   if (isSlow(disk)) return badge("warn", "Slow");
