@@ -76,7 +76,8 @@ class FromStdin:
 class FormField:
     """Shows a field in the web UI's form, unless the button already determines its value.
 
-    `choices` identifies the list of values that the web UI suggests.
+    `choices` identifies the list of values that the web UI suggests. In a drop-down list, `example`
+    is the label of the entry that leaves the field unset.
     """
 
     label: str
@@ -138,6 +139,8 @@ class Action(BaseModel, ABC):
     takes_files: ClassVar[bool] = False
     """Whether the command also accepts image files without a config."""
     button: ClassVar[Button | None] = None
+    cancellable: ClassVar[bool] = False
+    """Whether `run` reports its progress, and stops safely if a report raises ExpectedError."""
 
     @abstractmethod
     def run(self, context: ActionContext, /) -> Outcome:

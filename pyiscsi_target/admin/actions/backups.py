@@ -6,7 +6,6 @@ import os
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import replace
 from pathlib import Path
-from threading import Thread
 from typing import Annotated, Literal, Self
 
 from pydantic import Field
@@ -17,6 +16,7 @@ from ...backup.destination import (
     Image,
     backups_in,
     hand_over,
+    images_by_disk,
     is_backup,
     local_directory,
 )
@@ -49,6 +49,7 @@ from .action import Action, Button, Disk, FormField, Text
 from .backup_removal import delete_backup
 from .context import ActionContext, Outcome, change
 from .resize import sizes_in_config
+from .web_backups import is_permitted, is_permitted_backup, outside_config
 
 Folder = Annotated[Text, FormField("Destination or backup")]
 
@@ -57,13 +58,6 @@ def _existing_backups(folder: Path) -> list[Backup]:
     if not (backups := backups_in(folder)):
         raise UsageError(f"{folder}: contains no backup")
     return backups
-
-
-def _require_known(context: ActionContext, text: str) -> None:
-    """Raise ControlError unless the web UI may use this destination or backup."""
-    folder, known = Path(text), known_destinations(context.load())
-    if folder not in known and not (folder.parent in known and is_backup(folder)):
-        raise ControlError(f"{text}: is not a destination of this server, nor a backup in one")
 
 
 class VerifyBackups(Action):
@@ -79,6 +73,7 @@ class VerifyBackups(Action):
     command = "backups verify"
     summary = "Check backups for damage."
     button = Button("backup", "Verify", "Verify {folder}", "Verify")
+    cancellable = True
 
     action: Literal["verify-backups"] = "verify-backups"
     folder: Folder
@@ -87,7 +82,12 @@ class VerifyBackups(Action):
         return self.verify(context, context.load())
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        _require_known(context, self.folder)
+        # This changes no backup, so it is also allowed wherever a command has backed up to.
+        config, folder = context.load(), Path(self.folder)
+        known = known_destinations(config)
+        destination = folder.parent if is_backup(folder) and not folder.is_symlink() else folder
+        if destination not in known and not is_permitted(config, destination):
+            raise outside_config(self.folder, self.command)
         return self
 
     def verify(self, context: ActionContext, config: Config | None) -> Outcome:
@@ -97,15 +97,7 @@ class VerifyBackups(Action):
         if context.dry_run:
             changes = tuple(change("verified", f"backup {one.path}") for one in backups)
             return Outcome(changes=changes).with_result(folder=str(folder), damaged=[])
-        if context.web_state_dir is None:
-            return _verify(context, config, folder, backups)
-
-        def run_quietly() -> None:
-            with suppress(ExpectedError):  # the list of backups shows the results
-                _verify(context, config, folder, backups)
-
-        Thread(target=run_quietly, name="backup", daemon=True).start()  # it may take hours
-        return Outcome((f"Started verifying {folder}.",))
+        return _verify(context, config, folder, backups)
 
 
 def _verify(
@@ -180,16 +172,25 @@ class DeleteBackup(Action):
 
     command = "backups delete"
     summary = "Delete one backup."
+    button = Button("backup", "Delete", "Delete backup {folder}", "Delete")
+    cancellable = True  # until the merge begins
 
     action: Literal["delete-backup"] = "delete-backup"
     folder: Folder
 
     def run(self, context: ActionContext) -> Outcome:
         path = local_directory(self.folder)
-        return delete_backup(context, path).with_result(backup=str(path))
+        outcome = delete_backup(context, path)
+        if context.dry_run:
+            for disk, images in images_by_disk(backups_in(path.parent)).items():
+                if [image.backup.path for image in images if image.is_good] == [path]:
+                    context.explain(f'It has the only good copy of disk "{disk}" in {path.parent}.')
+        return outcome.with_result(backup=str(path))
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        raise ControlError("backups can be deleted only with `pyiscsi-target backups delete`")
+        if not is_permitted_backup(context.load(), Path(self.folder)):
+            raise outside_config(self.folder, self.command)
+        return self
 
 
 class RestoreDisk(Action):
@@ -203,10 +204,12 @@ class RestoreDisk(Action):
 
     command = "backups restore"
     summary = "Overwrite one disk with its backup."
+    button = Button("backup", "Restore", 'Restore disk "{disk}" from {folder}', "Restore")
+    cancellable = True
 
     action: Literal["restore-disk"] = "restore-disk"
     folder: Folder
-    disk: Disk
+    disk: Annotated[Disk, FormField("Disk", choices="disks of backup")]
     connected: Annotated[
         bool,
         Field(
@@ -221,25 +224,40 @@ class RestoreDisk(Action):
         ),
     ] = False
     damaged: Annotated[
-        bool, Field(description="If there is no intact copy, restore the newest damaged one.")
+        bool,
+        Field(description="If there is no intact copy, restore the newest damaged one."),
+        FormField("If the copy is damaged", choices="if damaged"),
     ] = False
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        raise ControlError("disks can be restored only with `pyiscsi-target backups restore`")
+        """Also select one backup, so that no older copy than the previewed one is restored."""
+        config, folder = context.load(), Path(self.folder)
+        if is_permitted(config, folder):
+            seed = seeds_of(StateReader(config.server.state_dir)).get(self.disk)
+            images = self._copies(local_directory(self.folder), seed)
+            folder = next((one for one in images if one.is_good), images[0]).backup.path
+        if not is_permitted_backup(config, folder):
+            raise outside_config(folder, self.command)
+        return self.model_copy(update={"folder": str(folder)})
+
+    def _copies(self, folder: Path, seed: str | None) -> list[Image]:
+        if not (images := copies_of(self.disk, seed, _existing_backups(folder))):
+            raise UsageError(f'{folder}: contains no copy of disk "{self.disk}"')
+        return images
 
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)
-        backups = _existing_backups(folder)
         seeds = seeds_of(StateReader(config.server.state_dir))
         if self.disk not in config.disks:
-            name = self._new_name(context, config, seeds, backups)
+            name = self._new_name(context, config, seeds, _existing_backups(folder))
             return self.model_copy(update={"disk": name}).run(context)
         seed = seeds.get(self.disk)
-        if not (images := copies_of(self.disk, seed, backups)):
-            raise UsageError(f'{folder}: contains no copy of disk "{self.disk}"')
+        images = self._copies(folder, seed)
         file = image_path(config.disks[self.disk].path, folder_of(context.file))
         if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
             file = None  # the disk is overwritten in place
+        if context.dry_run and context.web_state_dir is not None:
+            return self._preview_unread(context, config, images[0], seed, file)
         self._check_identity(images[0], seed)  # fail before reading for hours
         response = self._check(context, config, images[0], file)
         if response["harmful"] and not context.dry_run:
@@ -278,14 +296,7 @@ class RestoreDisk(Action):
 
     def _check_identity(self, image: Image, seed: str | None) -> str | None:
         """Describe a copy with another identity. Raises ExpectedError unless it is forced."""
-        if seed is None or seed_of(image) in (None, seed):
-            return None
-        text = (
-            f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another'
-            f" disk or from another server (config {image.manifest.config} on"
-            f" {image.manifest.host})"
-        )
-        if not self.force:
+        if (text := _other_identity(image, seed)) and not self.force:
             raise ExpectedError(f"{text}; use --force to restore it anyway")
         return text
 
@@ -355,6 +366,29 @@ class RestoreDisk(Action):
             harmful=(response["harmful"],) if response["harmful"] else (),
         )
 
+    def _preview_unread(
+        self,
+        context: ActionContext,
+        config: Config,
+        image: Image,
+        seed: str | None,
+        file: Path | None,
+    ) -> Outcome:
+        """Preview for the web UI, which cannot wait for the copy to be verified."""
+        outcome = self._preview(image, self._check(context, config, image, file))
+        context.explain(
+            f'The copy will be verified first. Then all data on disk "{self.disk}" will be'
+            " overwritten. If you cancel during that step, the disk stays offline until you restore"
+            " it again."
+        )
+        for problem in problems_of(image):
+            context.explain(f"In this backup, {problem}")
+        if foreign := _other_identity(image, seed):
+            if not self.force:
+                return replace(outcome, harmful=(*outcome.harmful, foreign))
+            context.explain(foreign)
+        return outcome
+
     def _restore(
         self,
         context: ActionContext,
@@ -386,14 +420,23 @@ class RestoreDisk(Action):
             with suppress(StateError):  # no server would start with this directory either
                 require_state_dir(state_dir, folder_of(context.file))
                 StateStore(state_dir).close()
-        with ExitStack() as stack:
+        is_web = context.web_state_dir is not None
+        # The progress display comes first, because it is the last chance to cancel harmlessly.
+        with context.progress("restoring") as progress, ExitStack() as stack:
             # This block locks the config, so it ends before the transfer.
             with sizes_in_config(context.file, config, {self.disk: size_bytes}):
                 _, incoming = stack.enter_context(
-                    ask_for_data(config, context.file, "restore_disk", opens=[self.disk], **request)
+                    ask_for_data(
+                        config,
+                        context.file,
+                        "restore_disk",
+                        opens=[self.disk],
+                        needs_server=is_web,
+                        **request,
+                    )
                 )
             try:
-                _send(incoming, chosen, stack.enter_context(context.progress("restoring")))
+                _send(incoming, chosen, progress)
             except ExpectedError as error:
                 message = f'disk "{self.disk}" stays offline until it is restored again: {error}'
                 raise ControlError(message) from error
@@ -428,6 +471,16 @@ class RestoreDisk(Action):
         except ExpectedError as error:
             text = f"The disk stays larger than its backup, with zeroes at the end: {error}"
             context.inform(logging.WARNING, text)
+
+
+def _other_identity(image: Image, seed: str | None) -> str | None:
+    """Describe a copy whose identity is not `seed`."""
+    if seed is None or seed_of(image) in (None, seed):
+        return None
+    return (
+        f'{image.backup.path}: its disk "{image.disk}" has another WWN, so it may be another disk'
+        f" or from another server (config {image.manifest.config} on {image.manifest.host})"
+    )
 
 
 def _require_unchanged(chosen: Content, again: Content) -> None:

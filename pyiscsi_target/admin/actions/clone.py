@@ -57,6 +57,7 @@ class CloneDisk(Action):
     command = "disk clone"
     summary = "Copy a disk or a snapshot to a new disk."
     button = Button("image", "Clone", 'Clone disk "{disk}"', "Clone")
+    cancellable = True
 
     action: Literal["clone"] = "clone"
     disk: Disk

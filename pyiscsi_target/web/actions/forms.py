@@ -26,17 +26,18 @@ def _fields(action: type[Action]) -> list[Json]:
             **asdict(form_field),
             "required": field.is_required(),
             "multiple": get_origin(field.annotation) is tuple,
-            "options": _options(field),
+            "options": _options(field, form_field),
         }
         for name, field in fields_of(action)
         if (form_field := annotation_of(field, FormField)) is not None
     ]
 
 
-def _options(field: FieldInfo) -> list[tuple[str, str]] | None:
+def _options(field: FieldInfo, form_field: FormField) -> list[tuple[str, str]] | None:
     """Return the values and labels of a `Literal` field, with the default first."""
     for kind in (field.annotation, *get_args(field.annotation)):
         if get_origin(kind) is Literal:
             values = sorted(get_args(kind), key=lambda value: value != field.default)
-            return [(one, one.upper() if "vhd" in one else one.capitalize()) for one in values]
+            options = [(one, one.upper() if "vhd" in one else one.capitalize()) for one in values]
+            return [("", form_field.example), *options] if form_field.example else options
     return None

@@ -20,6 +20,7 @@ from ...admin.control import ControlError
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
 from ...util.threads import run_in_thread
+from .operations import Operation, Operations
 
 T = TypeVar("T")
 
@@ -46,8 +47,11 @@ class Preview:
 @dataclass(slots=True)
 class _Entry:
     preview: Preview
-    task: asyncio.Task[Outcome] | None = None
-    is_reported: bool = False  # whether a client has received the result
+    operation: Operation | None = None
+
+    @property
+    def is_running(self) -> bool:
+        return self.operation is not None and not self.operation.task.done()
 
 
 class Previews:
@@ -55,6 +59,7 @@ class Previews:
 
     def __init__(self, context: ActionContext) -> None:
         self.context = context
+        self.operations = Operations()
         self._entries: dict[str, _Entry] = {}
         self._changing = asyncio.Lock()
 
@@ -69,7 +74,7 @@ class Previews:
         preview_id = secrets.token_urlsafe()
         self._entries[preview_id] = _Entry(preview)
         if len(self._entries) > PREVIEWS_MAX:
-            del self._entries[next(iter(self._entries))]
+            del self._entries[next(key for key, one in self._entries.items() if not one.is_running)]
         return preview_id, preview
 
     async def _dry_run(self, action: Action) -> Preview:
@@ -90,25 +95,30 @@ class Previews:
 
         return await read_in_thread(run)
 
-    async def apply(self, preview_id: str) -> tuple[Preview, Outcome, bool]:
-        """Apply a preview. Return it, its outcome, and whether this is the first response.
-
-        Raises ExpectedError.
-        """
+    def start(self, preview_id: str) -> Operation:
+        """Start to apply a preview, unless that has already happened. Raises Outdated."""
         entry = self._entries.get(preview_id)
         if entry is None:
             raise Outdated(
                 "nothing was changed, because the preview has expired or the server was restarted"
             )
-        if entry.task is None:
-            entry.task = asyncio.create_task(self._apply(entry.preview))
-            # Retrieve the exception, in case the client has disconnected.
-            entry.task.add_done_callback(lambda task: task.exception())
-        outcome = await asyncio.shield(entry.task)
-        is_first, entry.is_reported = not entry.is_reported, True
-        return entry.preview, outcome, is_first
+        if entry.operation is None:
+            run = partial(self._apply, entry.preview)
+            entry.operation = Operation(entry.preview.action, self.context, run)
+            self.operations.add(entry.operation)
+        return entry.operation
 
-    async def _apply(self, preview: Preview) -> Outcome:
+    async def apply(self, preview_id: str) -> tuple[Preview, Outcome, bool]:
+        """Apply a preview. Return it, its outcome, and whether this is the first response."""
+        operation = self.start(preview_id)
+        preview = self._entries[preview_id].preview
+        outcome = await asyncio.shield(operation.task)
+        is_first, operation.is_reported = not operation.is_reported, True
+        return preview, outcome, is_first
+
+    async def _apply(
+        self, preview: Preview, context: ActionContext, begun: asyncio.Event
+    ) -> Outcome:
         try:
             async with asyncio.timeout(LOCK_TIMEOUT_S):
                 await self._changing.acquire()
@@ -116,7 +126,8 @@ class Previews:
             raise Outdated("nothing was changed, because another change is in progress") from None
         try:
             await self._require_current(preview)
-            running = asyncio.create_task(run_in_thread(partial(preview.action.run, self.context)))
+            begun.set()
+            running = asyncio.create_task(run_in_thread(partial(preview.action.run, context)))
             await asyncio.wait([running], timeout=EXCLUSIVE_S)
         finally:
             self._changing.release()

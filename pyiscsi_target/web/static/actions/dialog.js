@@ -3,6 +3,9 @@
 //
 // The server applies only what it has previewed, and only once. A request can therefore be repeated
 // safely, and if anything has changed in the meantime, the dialog shows a new preview.
+//
+// An action that takes longer than a second shows its progress. It continues if the dialog or the tab
+// is closed, and parts/operations.js then shows it.
 
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
@@ -10,12 +13,14 @@ import { Unauthorized, hasToken, send, setToken } from "../feed.js";
 import { capitalized, count, quoted, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
 import { connectCommands, rescanCommands } from "../parts/connect.js";
+import { drawMessages, drawProgress } from "../parts/progress.js";
 import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
 import { icon } from "../widgets.js";
 import { drawField, fieldsOf, filled, neededChoices, valuesOf } from "./fields.js";
 
 const PATH = "api/actions";
+const WAIT_S = 1; // for the result of an action, before the server responds with its progress
 const FEW = 5; // entries of a list that are shown initially
 const ADDS_LUN = ["attach", "create-disk", "clone"];
 const REMOVES_OBJECT = ["detach", "remove-target"];
@@ -26,6 +31,7 @@ dialog.className = "card act";
 document.body.append(dialog);
 // The browser returns the focus to the button that opened the dialog, unless the action removed it.
 dialog.onclose = () => {
+  invalidate(); // the list of operations takes over
   if (document.activeElement === document.body || dialog.contains(document.activeElement)) document.querySelector("h1").focus();
 };
 
@@ -40,27 +46,64 @@ export function updateDialog(newModel) {
 
 // `about`: the request fields that identify the `subject`.
 export function openDialog(form, subject, about) {
-  const names = Object.fromEntries(Object.entries(about).map(([key, name]) =>
-    [key, Array.isArray(name) ? count(name.length, key) : nameOf(name)]));
   current = {
     form,
     subject,
     about,
-    title: form.fixedTitle ?? filled(form.title.replace(/(?<!")\{(target|name)\}/g, '"$&"'), names),
+    title: titleOf(form, about),
     request: { action: form.action, ...about },
     fields: [],
     step: null,
     retry: null, // repeats the request that failed or needed a token
     preview: null,
+    operation: null, // the last report about an action that is still running
     result: null,
     error: null,
     isForced: false,
     isBusy: false,
-    isApplying: false, // a change cannot be canceled once it was sent
+    isApplying: false, // closing the dialog does not stop a change that was sent
   };
   show("wait");
   dialog.showModal();
   loadChoices();
+}
+
+// A title that refers to a field of the form is replaced with the button's label until that is known.
+function titleOf(form, request) {
+  if (form.fixedTitle) return form.fixedTitle;
+  const keys = [...form.title.matchAll(/\{(\w+)\}/g)].map((match) => match[1]);
+  if (!keys.every((key) => request[key] !== undefined)) return form.label;
+  const names = Object.fromEntries(keys.map((key) =>
+    [key, Array.isArray(request[key]) ? count(request[key].length, key) : nameOf(request[key])]));
+  return filled(form.title.replace(/(?<!")\{(target|name)\}/g, '"$&"'), names);
+}
+
+// The ID of the operation that the dialog is showing, if any.
+export function watchedOperation() {
+  return dialog.open ? current.operation?.id : undefined;
+}
+
+export function cancelOperation(operation) {
+  changeOperation(operation, "cancel");
+}
+
+export function dismissOperation(operation) {
+  changeOperation(operation, "dismiss");
+}
+
+// The dialog opens only to ask for a token or to show an error.
+async function changeOperation({ id, title }, verb) {
+  const path = `${PATH}/operations/${id}/${verb}`;
+  try {
+    await send("POST", path, {});
+  } catch {
+    const retry = () => call("POST", path, {}, close, (error) => { Object.assign(current, { error, retry }); show("wait"); });
+    current = { title, step: null, error: null };
+    show("wait");
+    if (!dialog.open) dialog.showModal();
+    retry();
+  }
+  invalidate();
 }
 
 // Render the dialog. A new step takes the focus, so that screen readers announce it.
@@ -79,8 +122,10 @@ async function call(method, path, body, onResponse, onError) {
   Object.assign(current, { isBusy: true, isApplying: isChange });
   show();
   let next;
+  let isRunning = false;
   try {
     const response = await send(method, path, body);
+    isRunning = Boolean(response.operation);
     next = () => onResponse(response);
   } catch (error) {
     next = () => {
@@ -97,10 +142,11 @@ async function call(method, path, body, onResponse, onError) {
     };
   }
   Object.assign(caller, { isBusy: false, isApplying: false });
-  if (isChange) invalidate();
+  if (isChange && !isRunning) invalidate();
   if (current !== caller) return;
-  if (isChange && !dialog.open) dialog.showModal(); // the result must not be missed
-  if (dialog.open) next();
+  // A result must not be missed. That of a cancellable action, which can take hours, stays listed.
+  if (isChange && !isRunning && !dialog.open && !caller.operation?.cancellable) dialog.showModal();
+  if (dialog.open || isRunning) next();
 }
 
 function loadChoices() {
@@ -120,18 +166,38 @@ function loadChoices() {
 function loadPreview(error = null) {
   const request = current.isForced ? { ...current.request, force: true } : current.request;
   call("POST", PATH, request, (preview) => {
-    Object.assign(current, { preview, error });
+    Object.assign(current, { preview, error, operation: null, title: titleOf(current.form, request) });
     show("preview");
   }, (why) => (error || !current.fields.length ? fail(error ?? why) : backToForm(why)));
 }
 
 function apply() {
-  call("POST", `${PATH}/${current.preview.id}`, {}, (result) => {
+  call("POST", `${PATH}/${current.preview.id}?wait_s=${WAIT_S}`, {}, (result) => {
+    if (result.operation) return follow(result.operation);
+    if (current.operation) send("POST", `${PATH}/operations/${current.operation.id}/dismiss`, {}).catch(() => {});
     current.result = result;
     // Leave the view of an object that no longer exists, without taking the focus from the dialog.
     if (REMOVES_OBJECT.includes(current.form.action)) history.replaceState(null, "", href(route().view));
     show("done");
-  }, loadPreview);
+  }, (error) => (current.operation ? stopped() : loadPreview(error)));
+}
+
+function follow(operation) {
+  current.operation = operation;
+  if (!dialog.open && operation.cancellable) return invalidate();
+  show("running");
+  apply();
+}
+
+// Show why an operation has not succeeded. If the server does not know it, the server has restarted.
+function stopped() {
+  const lost = { state: "lost", warnings: [], output: [], errors: ["The server was restarted before it reported a result. Check the alerts."] };
+  call("GET", "api/operations", undefined, (operations) => {
+    const { id } = current.operation;
+    current.operation = { id, ...(operations.find((one) => one.id === id) ?? lost) };
+    send("POST", `${PATH}/operations/${id}/dismiss`, {}).catch(() => {});
+    show("stopped");
+  }, fail);
 }
 
 function fail(error) {
@@ -189,10 +255,37 @@ const STEPS = {
     ];
   },
 
-  done({ result: { text, errors, command, password }, request }) {
+  running({ title, operation }) {
+    const onclick = () => {
+      current.operation = { ...operation, state: "cancelling" };
+      show();
+      // If this fails, the next progress report enables the button again.
+      send("POST", `${PATH}/operations/${operation.id}/cancel`, {}).catch(() => {});
+    };
+    return [
+      heading(title),
+      drawProgress(operation),
+      h("p.soft", "This continues if you hide this dialog or close the tab."),
+      h("div.tools",
+        operation.cancellable && h("button", { onclick, disabled: operation.state === "cancelling" }, "Cancel"),
+        h("button.main", { onclick: close }, "Hide")),
+    ];
+  },
+
+  stopped({ title, operation }) {
+    return [
+      heading({ cancelled: "Cancelled", lost: "Interrupted" }[operation.state] ?? "Failed"),
+      h("p", h("b", title)),
+      drawMessages(operation),
+      buttons(h("button.main", { onclick: close }, "Close")),
+    ];
+  },
+
+  done({ result: { text, errors, warnings = [], command, password }, request, preview }) {
     // The rescan advice after a resize is shown per operating system instead.
     const hasRescan = request.action === "grow" && rescan(request)?.some(Boolean);
     const results = text.split("\n").slice(0, hasRescan ? 1 : undefined);
+    results.push(...warnings.filter((one) => !preview.warnings.includes(one)));
     return [
       errors.length ? heading("Completed with errors") : heading([icon("check"), "Done"]),
       firstFew("div.notes", results.map((line) => h("p", withCode(shorten(sentence(line)))))),

@@ -1,0 +1,23 @@
+// The progress and the result of an operation, for its dialog and for the list of operations.
+
+import { h } from "../dom.js";
+import { bytes, capitalized, sentence } from "../format.js";
+
+export function isActive({ state }) {
+  return state === "running" || state === "cancelling";
+}
+
+// A step without a total has an indeterminate bar.
+export function drawProgress({ state, progress }) {
+  const { step = "working", done_bytes: done, total_bytes: total } = progress ?? {};
+  const text = state === "cancelling" ? "Cancelling" : capitalized(step);
+  return h("div.progress", { key: "progress" },
+    h("progress", { "aria-label": text, max: 100, value: total > 0 && (100 * done) / total }),
+    h("p.soft", total > 0 ? `${text}: ${bytes(done)} of ${bytes(total)} (${Math.floor((100 * done) / total)}%)` : `${text}…`));
+}
+
+export function drawMessages({ warnings, output, errors }) {
+  return h("div.messages", { key: "messages", role: "status" },
+    [...warnings, ...output].map((text) => h("p.soft", sentence(text))),
+    errors.map((text) => h("p", sentence(text))));
+}
