@@ -4,11 +4,13 @@ import asyncio
 import json
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TypeVar, get_args
 
 from fastapi import APIRouter
 
 from ..admin.actions.context import ActionContext
+from ..admin.actions.web_backups import device_of, disks_by_device, is_permitted
 from ..admin.backup_report import BackupReport, backup_report
 from ..admin.inventory import Inventory, read_inventory
 from ..admin.names import OperatingSystem, rescan_command
@@ -26,9 +28,15 @@ class InventoryReport(Inventory):
 
 
 class BackupList(BackupReport):
-    """All backups. `backup_folder` is the directory to which the web UI may write new ones."""
+    """All backups. `backup_folder` is the directory to which the web UI may write new ones.
+
+    `permitted` lists the destinations whose backups the web UI may restore and delete.
+    `same_file_system` has, for each destination, the disks that share its file system.
+    """
 
     backup_folder: str | None
+    permitted: list[str]
+    same_file_system: dict[str, list[str]]
 
 
 def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
@@ -58,7 +66,14 @@ def _list_inventory(context: ActionContext, status: bytes) -> InventoryReport:
 def _list_backups(context: ActionContext) -> BackupList:
     config = context.load()
     folder = config.server.backup_folder
-    return {**backup_report(config), "backup_folder": None if folder is None else str(folder)}
+    report, disks = backup_report(config), disks_by_device(config, context.file)
+    paths = [Path(one["folder"]) for one in report["destinations"]]
+    return {
+        **report,
+        "backup_folder": None if folder is None else str(folder),
+        "permitted": [str(path) for path in paths if is_permitted(config, path)],
+        "same_file_system": {str(path): disks.get(device_of(path), []) for path in paths},
+    }
 
 
 class _Reader:

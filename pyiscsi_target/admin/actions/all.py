@@ -17,7 +17,7 @@ from .disks import AcceptDevice, Attach, CreateDisk, Detach
 from .rename import Rename
 from .reservations import PurgeRegistrations
 from .resize import Resize
-from .schedule import AddJob, RemoveJob, RunJob
+from .schedule import AddJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .snapshots import DeleteSnapshot, Restore, TakeSnapshot
 from .targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
 
@@ -48,7 +48,9 @@ AnyAction = Annotated[
     | DeleteBackup
     | ForgetDestination
     | AddJob
+    | ChangeJob
     | RunJob
+    | CancelJob
     | RemoveJob,
     Field(discriminator="action"),
 ]

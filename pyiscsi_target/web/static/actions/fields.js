@@ -3,6 +3,7 @@
 import { h } from "../dom.js";
 import { bytes, clock, dateTime, day } from "../format.js";
 import { nameOf } from "../names.js";
+import { BACKUP_CHOICES } from "./backup_fields.js";
 
 const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
 const REMOTE_SECRET = " A generated secret is not shown to remote browsers, so you would have to read it on the server."
@@ -29,10 +30,7 @@ const CHOICES = {
     none: "This disk has no snapshots.",
   }),
 
-  "backup folder": (_, { backup_folder: folder }) => ({
-    options: folder ? [[folder, folder]] : [],
-    none: "Set backup_folder in the [server] section of the configuration first.",
-  }),
+  ...BACKUP_CHOICES,
 
   "new snapshot": () => ({
     value: `${day(Date.now())}-${clock(Date.now()).replaceAll(":", "")}`,
@@ -57,7 +55,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["images", "targets", "passwords", "backup folder"];
+const FROM_SERVER = ["images", "targets", "passwords", "backup folder", "job destination"];
 
 // Return the query for GET /api/actions that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {

@@ -5,6 +5,7 @@
 //
 //   targets, disks, backups   a list view
 //   target, disk, backup      one of its objects
+//   job                       a backup job
 //   destination               a backup directory
 //   rule                      an entry in a target's access list
 //   node                      a registered initiator, or one of its ports, that is not connected
@@ -28,6 +29,9 @@ export const PLACEMENTS = {
   "image": (it) => isDisk(it) && it.supports_snapshots && { disk: it.name },
   "writable disk": (it) => isDisk(it) && it.path !== "ram:" && !it.read_only && { disk: it.name },
   "backup": ({ kind, path }) => kind === "backup" && { folder: path },
+  "backup job": ({ kind, name }) => kind === "job" && { name },
+  "idle backup job": ({ kind, name, running }) => kind === "job" && !running && { name },
+  "running backup job": ({ kind, name, running }) => kind === "job" && running && { name },
   "destination": ({ kind, folder }) => kind === "destination" && { folder },
   "refused initiator": (it) => isDenied(it) && it.command && { initiator: it.initiator, ...(it.target && { target: it.target }) },
   "denied login": (it) => isDenied(it) && { initiator: it.initiator },
