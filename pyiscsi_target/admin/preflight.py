@@ -31,7 +31,9 @@ from ..state.store import (
     require_state_dir,
 )
 from ..storage.base import StorageError, StorageFault
+from ..util.errors import ExpectedError
 from .control import ControlError, Json, NotRunning, ask
+from .web_process import Https
 
 _STATE_DIR = ("server", "state_dir")
 
@@ -60,6 +62,7 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
         yield ("gateways",), NO_GATEWAY
         return
     yield from _portals(config.server, [*map(parse_endpoint, running["server"]["portals"])])
+    yield from _certificate(config.server)
     with ExitStack() as closing:
         opened = ServedDisks(base_dir)
         try:
@@ -122,6 +125,16 @@ def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
             bind(server.web).close()
         except OSError as error:
             yield ("server", "web"), f"{server.web}: {error.strerror or error}"
+
+
+def _certificate(server: ServerConfig) -> Iterator[Message]:
+    """Try to load the user's certificate. A self-signed one is generated at startup."""
+    https = Https.of(server)
+    if https is not None and https.certificate_file is not None:
+        try:
+            https.certificate(server.state_dir).load()
+        except ExpectedError as error:
+            yield ("server", "web_certificate"), str(error)
 
 
 def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[ServedDisk]:

@@ -13,24 +13,31 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from threading import Event, Thread
 from time import monotonic
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
+from urllib.parse import urlsplit
 
+from ..config.model import ServerConfig
 from ..config.values import Endpoint
 from ..log import LogFormat, log_event
 from ..server.local_addresses import address
 from ..server.portal import bind, bound_endpoint
 from ..util.user_text import TextFileError, read_text
 from .private_folder import folder_of
+from .web_secrets.files import DIRECTORY, secrets_directory
+
+if TYPE_CHECKING:
+    from .web_secrets.certificate import Certificate, Loaded
 
 # Relative to the state directory. Users copy the first token to their monitoring systems, so it
 # does not permit changes to disks or the configuration.
-TOKEN_FILE = Path("web", "token")
-ADMIN_TOKEN_FILE = Path("web", "admin-token")
+TOKEN_FILE = Path(DIRECTORY, "token")
+ADMIN_TOKEN_FILE = Path(DIRECTORY, "admin-token")
 RESTART_S = 1.0  # the first restart delay, which doubles each time
 RESTART_MAX_S = 60.0
 
@@ -88,6 +95,39 @@ def url_with_token(url: str, state_dir: Path, name: Path = TOKEN_FILE) -> str:
     return f"{url}#token={token_of(state_dir, name)}"
 
 
+def url_for_passwords(url: str, endpoint: Endpoint | None) -> str | None:
+    """Return a URL at which the web UI on `endpoint` accepts passwords, or None if it has none."""
+    parts = urlsplit(url)
+    if parts.scheme == "https" or endpoint is None:
+        return url
+    listens_on = ip_address(endpoint.host)
+    if listens_on.is_unspecified:
+        loopback = "127.0.0.1" if listens_on.version == 4 else "::1"
+        return f"http://{Endpoint(loopback, parts.port or 80)}/"
+    return url if listens_on.is_loopback else None
+
+
+@dataclass(frozen=True, slots=True)
+class Https:
+    """The HTTPS settings. Without a `certificate_file`, the certificate is self-signed."""
+
+    certificate_file: Path | None = None
+    key_file: Path | None = None
+
+    @classmethod
+    def of(cls, server: ServerConfig) -> Self | None:
+        """Return the settings of a config, or None if it does not use HTTPS."""
+        if server.web is None or not server.web_https:
+            return None
+        return cls(server.web_certificate, server.web_private_key)
+
+    def certificate(self, state_dir: Path) -> "Certificate":
+        from .web_secrets.certificate import Certificate  # `cryptography` is slow to import
+
+        directory = secrets_directory(state_dir)
+        return Certificate.choose(directory, self.certificate_file, self.key_file)
+
+
 class WebProcess:
     """Serves the web UI at `url` and the metrics at `metrics_url`, from `start` until `stop`."""
 
@@ -100,13 +140,14 @@ class WebProcess:
         allows_faults: bool = False,
         log_format: LogFormat = "kv",
         config: Path | None = None,
+        https: Https | None = None,
     ) -> None:
-        """Bind the ports. Raises OSError.
+        """Bind the ports. Blocking. Raises OSError, or ExpectedError for an unusable certificate.
 
         `config` is the file that the web UI may change. Without it, the web UI has no actions.
         If `metrics` equals `endpoint`, the web UI's metrics are public.
         """
-        self._settings = {
+        self._settings: dict[str, object] = {
             "state_dir": str(state_dir.absolute()),
             "token": token_of(state_dir),
             "allows_faults": allows_faults,
@@ -119,22 +160,32 @@ class WebProcess:
         self._stopping = Event()
         self._process: subprocess.Popen[bytes] | None = None
         self._sockets: dict[str, socket.socket] = {}  # "page" and "metrics"
-        self.url = None if endpoint is None else self._bind("page", endpoint)
+        self.certificate: Loaded | None = None
+        if endpoint is not None and https is not None:
+            self.certificate = self._prepare_https(https, state_dir, _host_of(endpoint))
+        page = None if endpoint is None else self._bind("page", endpoint)
+        self.url = page and (page if https is None else page.replace("http:", "https:", 1))
         self.metrics_url: str | None = None
         if metrics is not None:
-            page = self.url if metrics == endpoint else None
+            page = page if metrics == endpoint else None
             try:
                 self.metrics_url = f"{page or self._bind('metrics', metrics)}metrics"
             except OSError:
                 self._close()
                 raise
 
+    def _prepare_https(self, https: Https, state_dir: Path, host: str) -> "Loaded":
+        """Load the certificate here too, so that the server reports its errors and fingerprint."""
+        files = {"certificate": https.certificate_file, "private_key": https.key_file}
+        paths = {key: file and str(file.absolute()) for key, file in files.items()}
+        self._settings["https"] = {**paths, "host": host}
+        return https.certificate(state_dir).load(host)
+
     def _bind(self, name: str, endpoint: Endpoint) -> str:
         """Bind a socket and return its URL."""
         self._sockets[name] = bind(endpoint, may_be_missing=True)
-        any_address = ip_address(endpoint.host).is_unspecified
-        host = address(endpoint.host) if any_address else endpoint.host
-        return f"http://{Endpoint(host, bound_endpoint(endpoint, self._sockets[name]).port)}/"
+        port = bound_endpoint(endpoint, self._sockets[name]).port
+        return f"http://{Endpoint(_host_of(endpoint), port)}/"
 
     def _close(self) -> None:
         for listening in self._sockets.values():
@@ -199,6 +250,11 @@ class WebProcess:
     def _kill(self) -> None:
         if self._process is not None:
             self._process.kill()
+
+
+def _host_of(endpoint: Endpoint) -> str:
+    """Return the address at which clients reach a listener."""
+    return address(endpoint.host) if ip_address(endpoint.host).is_unspecified else endpoint.host
 
 
 def _shared(listening: socket.socket, pid: int) -> object:

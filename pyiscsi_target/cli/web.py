@@ -1,30 +1,128 @@
-"""`pyiscsi-target web`: print the URL of the web UI."""
+"""`pyiscsi-target web`: print the URL of the web UI, or a link that sets its password."""
 
+from collections.abc import Iterator
+from ipaddress import ip_address
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import click
 
-from ..admin.control import ControlError, ask
-from ..admin.web_process import ADMIN_TOKEN_FILE, TOKEN_FILE, url_with_token
+from ..admin.control import ControlError, NotRunning, ask
+from ..admin.web_process import (
+    ADMIN_TOKEN_FILE,
+    TOKEN_FILE,
+    Https,
+    url_for_passwords,
+    url_with_token,
+)
+from ..admin.web_secrets.files import secrets_directory
+from ..admin.web_secrets.password import SETUP_LINK_S, PasswordStore
 from ..config.load import load_config
+from ..config.model import ServerConfig
+from ..config.values import Endpoint
+from ..server.local_addresses import in_container
+from ..util.errors import ExpectedError
+from ..util.os_errors import reason
 from .config_file import config_argument
-from .output import echo
+from .output import echo, notice
+
+SETUP_LINK_LIMITS = f"works once and expires in {SETUP_LINK_S // 60} minutes"
 
 
 @click.command()
 @config_argument
 @click.option("--admin", is_flag=True, help="Include the admin token, which permits changes.")
-def web(config: Path, admin: bool) -> None:
+@click.option("--setup", is_flag=True, help="Print a link that sets the administrator password.")
+@click.option(
+    "--reset-password",
+    is_flag=True,
+    help="Remove the administrator password, end all sign-ins, and print a link that sets a new"
+    " password.",
+)
+def web(config: Path, admin: bool, setup: bool, reset_password: bool) -> None:
     """Print the URL of the running server's web UI.
 
-    The URL contains an access token, so keep it secret. Other computers need the token to view the
-    web UI. With --admin, anyone who has the URL can also change the disks and CONFIG.
+    The URL contains an access token, so keep it secret. Other computers need the token or the
+    administrator password to view the web UI. With --admin, anyone who has the URL can also change
+    the disks and CONFIG. With HTTPS, the certificate's fingerprint is printed to standard error.
     """
-    state_dir = load_config(config).server.state_dir
-    url = ask(state_dir, "status")["server"]["web"]
+    if admin + setup + reset_password > 1:
+        raise click.UsageError("use only one of --admin, --setup and --reset-password")
+    server = load_config(config).server
+    try:
+        if reset_password:
+            _reset_password(config, server)
+        elif setup:
+            _print_setup_link(config, server)
+        else:
+            url, token_file = (
+                _running_url(config, server),
+                ADMIN_TOKEN_FILE if admin else TOKEN_FILE,
+            )
+            echo(url_with_token(url, server.state_dir, token_file))
+            _print_notes(url, server)
+    except OSError as error:
+        if error.filename is None:
+            raise
+        raise ExpectedError(f"{error.filename}: {reason(error)}") from error
+
+
+def address_notes(url: str, endpoint: Endpoint | None, fingerprint: str | None) -> Iterator[str]:
+    """Yield what the administrator needs to know before opening the web UI at `url`."""
+    if fingerprint is not None:
+        yield f"Certificate fingerprint (SHA-256): {fingerprint}"
+    if endpoint is not None and ip_address(endpoint.host).is_unspecified and in_container():
+        yield (
+            f"If you published the port, replace {urlsplit(url).hostname} with the name or address"
+            " of the container's host."
+        )
+
+
+def _running_url(config: Path, server: ServerConfig) -> str:
+    url: str | None = ask(server.state_dir, "status")["server"]["web"]
     if url is None:
         raise ControlError(
             f"{config}: the web UI is not running: either `web` is false, or it failed to start"
             " (see event=no_web in the log)"
         )
-    echo(url_with_token(url, state_dir, ADMIN_TOKEN_FILE if admin else TOKEN_FILE))
+    return url
+
+
+def _print_notes(url: str, server: ServerConfig) -> None:
+    https, fingerprint = Https.of(server), None
+    if https is not None and urlsplit(url).scheme == "https":
+        try:
+            fingerprint = https.certificate(server.state_dir).fingerprint()
+        except ExpectedError as error:  # the URL is valid anyway
+            echo(f"Warning: cannot read the certificate: {error}", err=True)
+    for line in address_notes(url, server.web, fingerprint):
+        notice(line)
+
+
+def _print_setup_link(config: Path, server: ServerConfig) -> None:
+    url = url_for_passwords(_running_url(config, server), server.web)
+    if url is None:
+        raise ControlError(
+            f"{config}: the web UI accepts passwords only over HTTPS or loopback; set"
+            " `web_https = true` in [server], and restart the server"
+        )
+    store = PasswordStore(secrets_directory(server.state_dir))
+    if store.has_password():
+        raise ExpectedError(
+            "the administrator password is already set; to replace it, use --reset-password"
+        )
+    echo(store.new_setup_link(url))
+    notice(f"Open this link to set the administrator password. It {SETUP_LINK_LIMITS}.")
+    _print_notes(url, server)
+
+
+def _reset_password(config: Path, server: ServerConfig) -> None:
+    """Remove the password even if no link can be printed, because it may have been stolen."""
+    if PasswordStore(secrets_directory(server.state_dir)).remove_password():
+        notice("The administrator password was removed, and all sign-ins were ended.")
+    else:
+        notice("No administrator password was set.")
+    try:
+        _print_setup_link(config, server)
+    except NotRunning:
+        notice("To set a new one, start the server and run `pyiscsi-target web --setup`.")

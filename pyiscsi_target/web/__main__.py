@@ -17,8 +17,12 @@ from typing import Any
 
 from .. import log
 from ..admin.actions.context import ActionContext
-from .app import metrics_app, web_app
+from ..admin.web_secrets.certificate import Certificate
+from ..admin.web_secrets.files import secrets_directory
+from ..admin.web_secrets.password import PasswordStore
+from .app import METRICS, metrics_app, web_app
 from .feed import Feed
+from .https import RequireHttps, Tls
 from .listener import listen
 
 NICENESS = 10  # disk I/O has priority
@@ -31,6 +35,7 @@ def main() -> None:
         os.nice(NICENESS)
     settings = json.loads(sys.stdin.buffer.readline())
     log.configure(settings["log_format"], logging.ERROR)
+    logging.getLogger(__package__).setLevel(logging.INFO)  # sign-ins and certificates
     for name, given in settings["sockets"].items():
         Thread(target=partial(_listen, name, given, settings), daemon=True).start()
     while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
@@ -41,25 +46,34 @@ def main() -> None:
 def _listen(name: str, given: Any, settings: dict[str, Any]) -> None:
     """Serve the web UI or the metrics. On failure, exit, so that the server restarts us."""
     try:
-        opens_metrics = settings["open_metrics"]
-        # The `metrics` address keeps its per-LUN labels, for compatibility.
-        feed = Feed(Path(settings["state_dir"]), by_lun=name == "metrics" or opens_metrics)
         if name == "metrics":
-            app: Any = metrics_app(feed)
+            # The `metrics` address keeps its per-LUN labels, for compatibility.
+            listen(metrics_app(Feed(Path(settings["state_dir"]), by_lun=True)), _socket_of(given))
         else:
-            config = settings.get("config")
-            app = web_app(
-                feed,
-                settings["token"],
-                allows_faults=settings["allows_faults"],
-                open_metrics=opens_metrics,
-                admin_token=settings.get("admin_token"),
-                site=config and ActionContext(Path(config), Path(settings["state_dir"])),
-            )
-        listen(app, _socket_of(given))
+            _serve_web_ui(_socket_of(given), settings)
     except BaseException:
         traceback.print_exc()
         os._exit(1)
+
+
+def _serve_web_ui(listening: socket.socket, settings: dict[str, Any]) -> None:
+    state_dir, config = Path(settings["state_dir"]), settings.get("config")
+    directory, opens_metrics = secrets_directory(state_dir), settings["open_metrics"]
+    app = web_app(
+        Feed(state_dir, by_lun=opens_metrics),
+        settings["token"],
+        allows_faults=settings["allows_faults"],
+        open_metrics=opens_metrics,
+        admin_token=settings.get("admin_token"),
+        context=config and ActionContext(Path(config), state_dir),
+        passwords=config and PasswordStore(directory),
+    )
+    if (https := settings.get("https")) is None:
+        listen(app, listening)
+        return
+    files = (https[key] and Path(https[key]) for key in ("certificate", "private_key"))
+    tls = Tls(Certificate.choose(directory, *files), https["host"])
+    listen(RequireHttps(app, {METRICS} if opens_metrics else ()), listening, tls)
 
 
 def _socket_of(given: Any) -> socket.socket:

@@ -1,8 +1,12 @@
 """Access control for HTTP requests.
 
-- The static files of the web UI contain no data, so they are public.
-- Reading requires a token, except from the server itself.
-- Every change requires a token. Changes to disks and the configuration require the admin token.
+- The static files of the web UI contain no data, so they are public, and so is signing in.
+- Reading requires a sign-in or a token, except from the server itself.
+- Every change requires one. Changes to disks and the configuration require a sign-in or the admin
+  token.
+
+A sign-in is a bearer token too, which the browser keeps in its local storage. A cookie would be
+sent to every other service on the same host, whatever its port.
 
 Any website can make a local browser send requests, so cross-site requests are denied. Reading
 without a token also requires a loopback name in `Host`, which defeats DNS rebinding.
@@ -10,10 +14,11 @@ without a token also requires a loopback name in `Host`, which defeats DNS rebin
 Request bodies are buffered in memory, so their size is limited.
 """
 
-import re
+import asyncio
 from collections.abc import Container
+from contextlib import suppress
+from enum import IntEnum
 from http import HTTPStatus
-from ipaddress import ip_address
 from secrets import compare_digest
 
 from starlette.datastructures import Headers
@@ -21,115 +26,145 @@ from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from ..admin.web_secrets.password import SIGN_IN_PREFIX, PasswordStore
+from .client import is_cross_site, is_local
+
 ACTIONS = "/api/actions"  # the prefix of all paths that change disks or the configuration
+ACCOUNT = "/api/account"  # the prefix of the paths that change the password or end sign-ins
+SIGN_IN = "/api/sign-in"
 BODY_MAX = 1 << 20  # bytes; enough to name 10,000 disks in a snapshot request
+ANONYMOUS_BODY_MAX = 8192
+BODY_TIMEOUT_S = 30.0  # for each part of a body
 _JSON = "application/json"
-_TOO_LONG = f"the request is longer than {BODY_MAX} bytes"
 _READING = ("GET", "HEAD")
-# Values of Sec-Fetch-Site. "none" means that the user typed the URL.
-_SAME_SITE = ("same-origin", "none")
-_HOST = re.compile(r"\[?([^\]]*?)\]?(:[0-9]+)?")  # a Host header: `[::1]:9860`, `localhost`
-_PROXY_HEADERS = ("forwarded", "via", "x-forwarded-for")
+
+_Denial = tuple[HTTPStatus, str]
+
+
+class Role(IntEnum):
+    """What a request's credentials permit. Each role includes the previous ones."""
+
+    ANONYMOUS = 0
+    READER = 1  # the read token, which can also inject faults
+    ADMIN = 2  # the admin token
+    SIGNED_IN = 3
 
 
 class Access:
     """Middleware that passes allowed requests on, and denies others without reading their body."""
 
     def __init__(
-        self, app: ASGIApp, token: str, page: Container[str], admin_token: str | None = None
+        self,
+        app: ASGIApp,
+        token: str,
+        page: Container[str],
+        admin_token: str | None = None,
+        passwords: PasswordStore | None = None,
     ) -> None:
-        """`page` has the public paths. Without an `admin_token`, all actions are denied."""
+        """`page` has the public paths. Without `passwords`, nobody can sign in."""
         self._app = app
         self._page = page
-        self._authorization = _bearer(token)
-        self._admin = None if admin_token is None else _bearer(admin_token)
+        self._tokens = {Role.ADMIN: admin_token, Role.READER: token}
+        self._passwords = passwords
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http" and (refusal := self._refusal(scope) or _too_long(scope)):
-            status, why = refusal
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        is_public = scope["method"] in _READING and scope["path"] in self._page
+        token = bearer_token(scope)
+        role = Role.ANONYMOUS if is_public else await self._role(token)
+        limit = ANONYMOUS_BODY_MAX if role is Role.ANONYMOUS and not is_public else BODY_MAX
+        if denial := (None if is_public else _denial(scope, role)) or _too_long(scope, limit):
+            status, why = denial
             headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
             await JSONResponse({"detail": why}, status, headers)(scope, receive, send)
-        else:
-            await self._app(scope, _limited(receive), send)
+            return
+        if role is Role.SIGNED_IN:
+            send = self._while_signed_in(token, send)
+        with suppress(_SignedOut):
+            await self._app({**scope, "auth": role}, _limited(receive, limit), send)
 
-    def _refusal(self, scope: Scope) -> tuple[HTTPStatus, str] | None:
-        reads = scope["method"] in _READING
-        if reads and scope["path"] in self._page:
-            return None
-        headers = Headers(scope=scope)
-        if _is_cross_site(headers):
-            return HTTPStatus.FORBIDDEN, "cross-site requests are not allowed"
-        given = headers.get("authorization", "").encode()
-        is_admin = self._admin is not None and compare_digest(given, self._admin)
-        if scope["path"].startswith(ACTIONS):
-            return _refused_action(headers, reads=reads, is_admin=is_admin)
-        if is_admin or compare_digest(given, self._authorization):
-            return None
-        if reads and is_local(scope):
-            return None
-        why = "the token is missing or invalid; `pyiscsi-target web` prints a URL that includes it"
-        return HTTPStatus.UNAUTHORIZED, why
+    async def _role(self, token: str) -> Role:
+        for role, expected in self._tokens.items():
+            if expected is not None and compare_digest(token.encode(), expected.encode()):
+                return role
+        return Role.SIGNED_IN if await self._is_signed_in(token) else Role.ANONYMOUS
 
+    async def _is_signed_in(self, token: str) -> bool:
+        if self._passwords is None or not token.startswith(SIGN_IN_PREFIX):
+            return False
+        return await asyncio.to_thread(self._passwords.is_signed_in, token)
 
-def _too_long(scope: Scope) -> tuple[HTTPStatus, str] | None:
-    length = Headers(scope=scope).get("content-length", "0")  # uvicorn has validated it
-    return (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _TOO_LONG) if int(length) > BODY_MAX else None
+    def _while_signed_in(self, token: str, send: Send) -> Send:
+        """Return a `send` that ends a streamed response when its sign-in ends."""
 
+        async def send_checked(message: Message) -> None:
+            if message.get("more_body") and not await self._is_signed_in(token):
+                await send({"type": "http.response.body"})
+                raise _SignedOut
+            await send(message)
 
-def _limited(receive: Receive) -> Receive:
-    """Limit a body that has no Content-Length. The returned callable raises HTTPException."""
-    length = 0
-
-    async def receive_some() -> Message:
-        nonlocal length
-        message = await receive()
-        length += len(message.get("body", b""))
-        if length > BODY_MAX:
-            raise HTTPException(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, _TOO_LONG)
-        return message
-
-    return receive_some
+        return send_checked
 
 
-def _bearer(token: str) -> bytes:
-    return f"Bearer {token}".encode()
+class _SignedOut(BaseException):
+    """Unwinds a response that has been ended. No exception handler may send another one."""
 
 
-def _refused_action(
-    headers: Headers, *, reads: bool, is_admin: bool
-) -> tuple[HTTPStatus, str] | None:
-    if not is_admin:
+def bearer_token(scope: Scope) -> str:
+    """Return the token in the request's Authorization header, or an empty string."""
+    scheme, _, token = Headers(scope=scope).get("authorization", "").partition(" ")
+    return token if scheme == "Bearer" else ""
+
+
+def _denial(scope: Scope, role: Role) -> _Denial | None:
+    if is_cross_site(scope):
+        why = "cross-site requests are not allowed (a reverse proxy must preserve the Host header)"
+        return HTTPStatus.FORBIDDEN, why
+    reads, path = scope["method"] in _READING, scope["path"]
+    is_for_admin = path.startswith((ACTIONS, ACCOUNT))
+    if is_for_admin and role < Role.ADMIN:
         why = (
-            "this request requires the admin token; `pyiscsi-target web --admin` prints a URL that"
-            " includes it"
+            "this request requires a sign-in or the admin token; `pyiscsi-target web --admin`"
+            " prints a URL that includes it"
         )
         return HTTPStatus.UNAUTHORIZED, why
-    # A cross-site form can send other content types, but not JSON.
-    if not reads and headers.get("content-type", "").partition(";")[0].strip() != _JSON:
-        return HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"the request needs Content-Type: {_JSON}"
+    if is_for_admin or path == SIGN_IN:
+        # A cross-site form can send other content types, but not JSON.
+        media_type = Headers(scope=scope).get("content-type", "").partition(";")[0].strip()
+        if scope["method"] not in (*_READING, "DELETE") and media_type != _JSON:
+            return HTTPStatus.UNSUPPORTED_MEDIA_TYPE, f"the request needs Content-Type: {_JSON}"
+    elif role is Role.ANONYMOUS and not (reads and is_local(scope)):
+        why = "the token is missing or invalid; `pyiscsi-target web` prints a URL that includes it"
+        return HTTPStatus.UNAUTHORIZED, why
     return None
 
 
-def _is_cross_site(headers: Headers) -> bool:
-    site, origin = headers.get("sec-fetch-site", "none"), headers.get("origin")
-    own = {f"{scheme}://{headers.get('host')}" for scheme in ("http", "https")}
-    return site not in _SAME_SITE or (origin is not None and origin not in own)
+def _too_long(scope: Scope, limit: int) -> _Denial | None:
+    length = Headers(scope=scope).get("content-length", "0")  # uvicorn has validated it
+    return _length_denial(limit) if int(length) > limit else None
 
 
-def is_local(scope: Scope) -> bool:
-    """Whether the request comes from the server itself, by a loopback name and without a proxy."""
-    headers = Headers(scope=scope)
-    host = _HOST.fullmatch(headers.get("host", ""))
-    return (
-        scope["client"] is not None
-        and _is_loopback(scope["client"][0])
-        and _is_loopback(host[1] if host else "")
-        and not any(name in headers for name in _PROXY_HEADERS)
-    )
+def _length_denial(limit: int) -> _Denial:
+    return HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"the request is longer than {limit} bytes"
 
 
-def _is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ip_address(host).is_loopback
-    except ValueError:
-        return False
+def _limited(receive: Receive, limit: int) -> Receive:
+    """Limit the length of a body and the wait for it. The result raises HTTPException."""
+    length, is_complete = 0, False
+
+    async def receive_some() -> Message:
+        nonlocal length, is_complete
+        try:
+            async with asyncio.timeout(None if is_complete else BODY_TIMEOUT_S):
+                message = await receive()
+        except TimeoutError:
+            raise HTTPException(HTTPStatus.REQUEST_TIMEOUT) from None
+        length += len(message.get("body", b""))
+        is_complete = not message.get("more_body")
+        if length > limit:
+            raise HTTPException(*_length_denial(limit))
+        return message
+
+    return receive_some

@@ -21,6 +21,7 @@ from ..admin.control import ControlError, Json, NotRunning
 from ..admin.handlers.faults import FaultOptions
 from ..admin.schema import StatusReport
 from ..admin.validation import describe_error
+from ..admin.web_secrets.password import PasswordStore
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError
 from ..util.printable import one_line
@@ -31,6 +32,7 @@ from .actions.routes import action_routes, refused_action
 from .feed import Feed
 from .inventory import inventory_routes
 from .metrics import CONTENT_TYPE
+from .sign_in import sign_in_routes
 
 STATIC = Path(__file__).parent / "static"
 PAGE = {"/", *(f"/{file.relative_to(STATIC).as_posix()}" for file in STATIC.rglob("*.*"))}
@@ -80,12 +82,14 @@ def web_app(
     allows_faults: bool,
     open_metrics: bool = False,
     admin_token: str | None = None,
-    site: ActionContext | None = None,
+    context: ActionContext | None = None,
+    passwords: PasswordStore | None = None,
 ) -> FastAPI:
     """Return the application that serves the web UI and the API.
 
     `allows_faults` lets clients with the token inject faults. `open_metrics` makes the metrics
-    public. `site` is the configuration that clients with the `admin_token` may change.
+    public. `context` is the configuration that administrators may change, who have the
+    `admin_token` or have signed in with the password in `passwords`.
     """
     app = FastAPI(
         title=TITLE,
@@ -95,7 +99,9 @@ def web_app(
         redoc_url=None,
     )
     files = PAGE | {METRICS} if open_metrics else PAGE
-    app.add_middleware(Access, token=token, page=files, admin_token=admin_token)
+    app.add_middleware(
+        Access, token=token, page=files, admin_token=admin_token, passwords=passwords
+    )
     app.add_exception_handler(ControlError, _refused)
     app.add_exception_handler(ExpectedError, refused_action)
     for kind in (OSError, UnicodeError):
@@ -104,9 +110,11 @@ def web_app(
 
     app.include_router(_reading(feed))
     app.include_router(_testing(feed, allows_faults=allows_faults))
-    if site is not None:
-        app.include_router(inventory_routes(feed, site))
-        app.include_router(action_routes(Previews(site)))
+    if passwords is not None:
+        app.include_router(sign_in_routes(passwords))
+    if context is not None:
+        app.include_router(inventory_routes(feed, context))
+        app.include_router(action_routes(Previews(context)))
         _keep_schema_aliases(app)
     app.mount("/", StaticFiles(directory=STATIC, html=True))
     return app
@@ -152,7 +160,8 @@ def _reading(feed: Feed) -> APIRouter:
         null. Idle disks are omitted. The first event covers up to five minutes.
         """
         await feed.status()  # respond with an error status if the server is unavailable
-        return _EventStream(_encoded(feed))
+        # Without this header, nginx holds the events back until its buffer is full.
+        return _EventStream(_encoded(feed), headers={"X-Accel-Buffering": "no"})
 
     @router.get("/api/history", response_model=History)
     async def history(disk: str, span: Span) -> Response:

@@ -6,14 +6,18 @@ connections that are idle or stalled, and limits their number.
 """
 
 import asyncio
+import errno
 import socket
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
+
+from .https import Tls
 
 CONNECTIONS_MAX = 64
 PATIENCE_S = 10.0
@@ -27,37 +31,48 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 
+_ACCEPT_RETRY_S = 1.0
+_TLS_HANDSHAKE = b"\x16"  # the type of a TLS client's first record; no HTTP method starts with it
+
+Abort = Callable[[], object]
+
+
+class Clients:
+    """The open connections, including those that have not completed a TLS handshake."""
+
+    def __init__(self) -> None:
+        self._addresses: dict[Abort, str] = {}  # the oldest first
+
+    def add(self, abort: Abort, address: str) -> None:
+        """Add a connection. At the limit, close the oldest one of the client that has the most."""
+        if len(self._addresses) >= CONNECTIONS_MAX:
+            ((most, _),) = Counter(self._addresses.values()).most_common(1)
+            oldest = next(one for one, host in self._addresses.items() if host == most)
+            self.remove(oldest)
+            oldest()
+        self._addresses[abort] = address
+
+    def remove(self, abort: Abort) -> None:
+        self._addresses.pop(abort, None)
+
 
 class Connection(H11Protocol):
     """Closes itself if the client makes no progress for `PATIENCE_S` while we wait for it."""
 
-    def __init__(
-        self, opened: dict["Connection", str], config: uvicorn.Config, state: ServerState
-    ) -> None:
-        """`opened` maps all open connections to their client addresses, oldest first."""
+    def __init__(self, config: uvicorn.Config, state: ServerState, closed: asyncio.Event) -> None:
         super().__init__(config, state, {})
         self._application, self.app = self.app, self._answer
-        self._opened = opened
+        self._closed = closed
         self._paused = False
         self._progress = 0  # counts requests received and writes resumed
         self._answering = 0  # requests that the application has not responded to yet
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
-        if len(self._opened) >= CONNECTIONS_MAX:
-            self._make_room()
-        self._opened[self] = self.client[0] if self.client else ""
         self._schedule_check()
 
-    def _make_room(self) -> None:
-        """Close the oldest connection of the client that has the most."""
-        ((most, _),) = Counter(self._opened.values()).most_common(1)
-        oldest = next(one for one, host in self._opened.items() if host == most)
-        del self._opened[oldest]
-        oldest.transport.abort()
-
     def connection_lost(self, exc: Exception | None) -> None:
-        self._opened.pop(self, None)
+        self._closed.set()
         self._timer.cancel()
         super().connection_lost(exc)
 
@@ -90,16 +105,17 @@ class Connection(H11Protocol):
             self._schedule_check()
 
 
-def listen(app: ASGIApp, listening: socket.socket) -> None:
+def listen(app: ASGIApp, listening: socket.socket, tls: Tls | None = None) -> None:
     """Serve `app` forever.
 
     Windows' default event loop cannot reliably adopt a socket from another process.
     """
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-        runner.run(serve(app, listening))
+        runner.run(serve(app, listening, tls))
 
 
-async def serve(app: ASGIApp, listening: socket.socket) -> None:
+async def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None = None) -> None:
+    """Serve `app` until cancelled. With `tls`, the socket accepts both HTTPS and plain HTTP."""
     config = uvicorn.Config(
         app,
         ws="none",
@@ -112,7 +128,62 @@ async def serve(app: ASGIApp, listening: socket.socket) -> None:
     config.load()
     state = ServerState()
     state.default_headers = config.encoded_headers
-    connect = partial(Connection, {}, config, state)
-    loop = asyncio.get_running_loop()
-    server = await loop.create_server(connect, sock=listening, backlog=config.backlog)
-    await server.serve_forever()
+    protocol, clients = partial(Connection, config, state), Clients()
+    listening.setblocking(False)
+    async with asyncio.TaskGroup() as tasks:
+        while True:
+            try:
+                accepted, address = await asyncio.get_running_loop().sock_accept(listening)
+            except ConnectionError:
+                continue
+            except OSError as error:
+                if error.errno in (errno.EBADF, errno.EINVAL, errno.ENOTSOCK):
+                    raise
+                await asyncio.sleep(_ACCEPT_RETRY_S)  # out of file descriptors or memory
+                continue
+            task = tasks.create_task(_serve_connection(accepted, protocol, tls))
+            task.add_done_callback(lambda done: clients.remove(done.cancel))
+            clients.add(task.cancel, address[0])
+            await asyncio.sleep(0)  # accepting does not yield while connections are waiting
+
+
+async def _serve_connection(
+    accepted: socket.socket, protocol: Callable[[asyncio.Event], Connection], tls: Tls | None
+) -> None:
+    """Serve a connection until it is closed. Cancelling the task aborts it."""
+    loop, closed = asyncio.get_running_loop(), asyncio.Event()
+    context = None
+    try:
+        if tls is not None and await _first_byte(accepted) == _TLS_HANDSHAKE:
+            context = await tls.context()
+    except BaseException as error:
+        accepted.close()
+        if isinstance(error, OSError):  # includes TimeoutError
+            return
+        raise
+    try:
+        transport, _ = await loop.connect_accepted_socket(
+            partial(protocol, closed),
+            accepted,
+            ssl=context,
+            ssl_handshake_timeout=PATIENCE_S if context else None,
+        )
+    except OSError:  # browsers abort the handshake until the user accepts the certificate
+        return
+    try:
+        await closed.wait()
+    finally:
+        if not closed.is_set():
+            transport.abort()
+
+
+async def _first_byte(accepted: socket.socket) -> bytes:
+    """Wait for the client's first byte, and return it without consuming it. Raises OSError."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(accepted, readable.set)
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            await readable.wait()
+    finally:
+        loop.remove_reader(accepted)
+    return accepted.recv(1, socket.MSG_PEEK)

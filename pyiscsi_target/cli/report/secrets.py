@@ -17,6 +17,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from ...admin.web_process import TOKEN_FILE
+from ...admin.web_secrets.files import secrets_directory
 from ...config.load import config_error, read_content
 from ...config.messages import KeyPath
 from ...config.model import (
@@ -43,6 +44,7 @@ _KNOWN = {field.alias or name for model in _MODELS for name, field in model.mode
 _NAMED = {"disks", "targets", "luns"}  # their keys are names
 _CHAP = {"chap", "mutual_chap"}
 _SECRET_BYTES_MAX = 4096  # size limit for a secret or token file
+_IN_LINK = r"(?<=#setup=)[\w-]+"  # the log may contain the link, which is stored only as a hash
 _SHORT = 8  # a shorter secret is redacted only as a whole word
 
 
@@ -66,8 +68,9 @@ class Cleaner:
     def add_tokens(self, state_dir: Path) -> None:
         """Also redact the server's tokens."""
         with suppress(OSError):
-            for file in (state_dir / TOKEN_FILE).parent.iterdir():
-                self._secrets.update(_lines(file))
+            for directory in {(state_dir / TOKEN_FILE).parent, secrets_directory(state_dir)}:
+                for file in directory.iterdir():
+                    self._secrets.update(_lines(file))
 
     def clean(self, value: Any) -> Any:
         """Return a JSON-like `value` with all secrets redacted."""
@@ -75,10 +78,10 @@ class Cleaner:
             return {self.clean(key): self.clean(one) for key, one in value.items()}
         if isinstance(value, list | tuple):
             return [self.clean(one) for one in value]
-        if not isinstance(value, str) or not self._secrets:
+        if not isinstance(value, str):
             return value
         longest_first = sorted(self._secrets, key=len, reverse=True)
-        return re.sub("|".join(map(_pattern, longest_first)), REDACTED, value)
+        return re.sub("|".join([_IN_LINK, *map(_pattern, longest_first)]), REDACTED, value)
 
     def _redacted(self, value: Any, path: KeyPath) -> Any:
         if isinstance(value, list) and path[-1] not in SECRET_KEYS:

@@ -9,32 +9,33 @@ import shlex
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import NoReturn
-from urllib.parse import urlsplit
 
 from ... import log
 from ...admin.connect_commands import connect_lines
 from ...admin.overview import Overview
 from ...admin.systemd import notify_ready
-from ...admin.web_process import ADMIN_TOKEN_FILE, WebProcess, url_with_token
+from ...admin.web_process import WebProcess
 from ...app import Application, StartError, StoppedWhileStarting
-from ...config.fields import WEB_PORT
 from ...config.load import load_config, warnings_of
 from ...config.model import Config
 from ...config.pipe import folder_of, is_pipe
-from ...config.values import Endpoint, parse_endpoint
+from ...config.values import parse_endpoint
 from ...server.limits.descriptors import raise_limit
 from ...util.event_loop import PollingEventLoop
-from ...util.os_errors import reason
 from ..output import echo, echo_json, print_table
 from .create_missing import create_missing_images
 from .ready_file import ready_file, require_writable
+from .web_ui import (
+    log_setup_link,
+    print_first_steps,
+    print_web_address,
+    renew_setup_link,
+    start_web,
+)
 
 EXIT_START = 1
-WEB_RETRY_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -101,9 +102,10 @@ async def _serve(
     except StartError as error:
         supervisor.start_failed(str(error))
         return EXIT_START
-    web = await _start_web(config, file, options.log_format, options.allow_faults)
+    web = await start_web(config, file, options.log_format, options.allow_faults)
     if web is not None:
         app.status.web, app.status.allows_faults = web.url, options.allow_faults
+    setup_link = renew_setup_link(config, file, web)
     gc.collect()
     gc.freeze()  # a collection that scans all of these objects would stall all disks for 50 ms
     supervisor.ready()
@@ -111,8 +113,9 @@ async def _serve(
     with contextlib.suppress(OSError, SystemExit):
         if options.log_format == "json":
             echo_json(app.status.report(), indent=None)
+            log_setup_link(setup_link)
         else:
-            _print_overview(config, file, app.overview(), app.status.web)
+            _print_overview(config, file, app.overview(), web, setup_link)
     try:
         with ready_file(options.ready_file, app.overview(), app.status.web):
             must_restart = await app.run_until_stopped()
@@ -140,56 +143,6 @@ def _restart(close_log: Callable[[], None]) -> NoReturn:
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
-async def _start_web(
-    config: Config, file: Path, log_format: log.LogFormat, allow_faults: bool
-) -> WebProcess | None:
-    """Start the web UI. If that fails, the disks are served anyway."""
-    endpoint, metrics = config.server.web, config.server.metrics
-    if endpoint is None and metrics is None:
-        return None
-    if (
-        metrics is not None
-        and metrics.port == WEB_PORT
-        and ip_address(metrics.host).is_unspecified
-        and "web" not in config.server.model_fields_set
-    ):  # the metrics use the default port on all addresses, so the web UI needs another
-        endpoint = Endpoint("127.0.0.1", 0)
-    start = partial(
-        WebProcess,
-        endpoint,
-        config.server.state_dir,
-        metrics=metrics,
-        allows_faults=allow_faults,
-        log_format=log_format,
-        config=None if is_pipe(file) else file,
-    )
-    try:
-        try:
-            web = start()
-        except OSError:  # the web process of a killed server needs a moment to exit
-            await asyncio.sleep(WEB_RETRY_S)
-            web = start()
-    except OSError as error:  # from the address or from the token file
-        hint = "set `web` in the config to another address, or to `false`"
-        log.log_event(
-            _log,
-            logging.WARNING,
-            "no_web",
-            address=", ".join(dict.fromkeys(str(it) for it in (endpoint, metrics) if it)),
-            file=error.filename,
-            reason=reason(error),
-            hint=None if error.filename else hint,
-        )
-        return None
-    web.start()
-    if web.url is not None:
-        log.log_event(_log, logging.INFO, "web", url=web.url)
-    if web.metrics_url is not None:
-        address = urlsplit(web.metrics_url).netloc
-        log.log_event(_log, logging.INFO, "metrics", address=address, url=web.metrics_url)
-    return web
-
-
 def _warn_of_closed_targets(config: Config) -> None:
     """Log the event that monitoring may match. `config_warning` reports the config line."""
     for name, target in config.targets.items():
@@ -198,7 +151,9 @@ def _warn_of_closed_targets(config: Config) -> None:
             log.log_event(_log, logging.WARNING, "target_admits_nobody", target=name, hint=hint)
 
 
-def _print_overview(config: Config, file: Path, overview: Overview, web: str | None) -> None:
+def _print_overview(
+    config: Config, file: Path, overview: Overview, web: WebProcess | None, setup_link: str | None
+) -> None:
     """Print what is served, and the commands to connect and to check the status."""
     rows = [
         (row.name, row.luns or "none", row.admitted, row.terms or "-") for row in overview.targets
@@ -209,11 +164,10 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
     echo(f"Portals: {portals_text}")
     if not sys.stdout.isatty():
         echo(f"portals: {portals_text}")  # scripts match this spelling
-    if web is not None:
-        echo(f"Web UI: {web}")
+    print_web_address(config, web)
     echo("")
     if not config.targets:
-        _print_first_steps(config, file, web)
+        print_first_steps(config, file, web, setup_link)
         return
     if len(config.targets) == 1:  # with several targets, the commands would be too long
         ((name, target),) = config.targets.items()
@@ -224,16 +178,3 @@ def _print_overview(config: Config, file: Path, overview: Overview, web: str | N
     echo("# On the server, in another terminal: list the connected and the denied initiators")
     for command in ("status", "allow"):
         echo(shlex.join(["pyiscsi-target", command, str(file)]))
-
-
-def _print_first_steps(config: Config, file: Path, web: str | None) -> None:
-    """Explain how to set up an empty server. The admin token is shown only on a terminal."""
-    if web is None:
-        echo("There are no targets yet. To create one, run:")
-        echo(shlex.join(["pyiscsi-target", "target", "add", str(file), "NAME"]))
-    elif sys.stdout.isatty():
-        echo("There are no targets yet. To create one, open this URL (keep it secret):")
-        echo(url_with_token(web, config.server.state_dir, ADMIN_TOKEN_FILE))
-    else:
-        echo("There are no targets yet. To create one, open the URL that this command prints:")
-        echo(shlex.join(["pyiscsi-target", "web", str(file), "--admin"]))

@@ -1,4 +1,4 @@
-"""The routes for actions. `access` has already checked the admin token."""
+"""The routes for actions. `access` lets only administrators reach them."""
 
 import asyncio
 import re
@@ -14,7 +14,8 @@ from ...admin.actions.all import AnyAction
 from ...admin.control import OR_FORCE, Json
 from ...config.values import read_secret
 from ...util.errors import ExpectedError
-from ..access import ACTIONS, is_local
+from ..access import ACTIONS
+from ..client import is_secure
 from .choices import Choices, choices_of
 from .previews import Outdated, Previews, read_in_thread
 
@@ -34,8 +35,7 @@ class PreviewReport(TypedDict):
 class PasswordReport(TypedDict):
     """A new CHAP secret.
 
-    `secret` is included only in the first response, and only for local clients, because HTTP is not
-    encrypted.
+    `secret` is included only in the first response, and only over HTTPS or loopback.
     """
 
     user: str
@@ -87,7 +87,7 @@ def action_routes(previews: Previews) -> APIRouter:
         password: PasswordReport | None = None
         if done.password is not None:
             user, file = done.password.user, done.password.file
-            shows = is_first and is_local(request.scope)
+            shows = is_first and is_secure(request.scope)
             secret = (await asyncio.to_thread(read_secret, file)).decode() if shows else None
             password = {"user": user, "secret": secret, "file": str(file)}
         return {

@@ -1,10 +1,20 @@
-// The HTTP client: the token, API requests and the status stream.
+// The HTTP client: the credentials, API requests and the status stream.
 
 const SILENCE_MS = 20000; // the stream normally sends an event every second
 const RETRY_MS = 1000;
-const TOKEN = "pyiscsi-target token";
+const TOKEN = "pyiscsi-target token"; // in sessionStorage, because it never expires
+const SIGN_IN = "pyiscsi-target sign-in"; // in localStorage, which unlike a cookie is private to this port
 
-export class Unauthorized extends Error {} // the token is missing or invalid
+export class Unauthorized extends Error {} // the credentials are missing or invalid
+
+// Dispatches "change" when the credentials change, even in another tab.
+export const credentials = new EventTarget();
+const announce = () => credentials.dispatchEvent(new Event("change"));
+addEventListener("storage", ({ key }) => {
+  if (key !== SIGN_IN) return;
+  if (hasSignIn()) announce();
+  else location.reload(); // signed out, so discard the data
+});
 
 // Store the token from the URL that `pyiscsi-target web` prints, and return whether there was one.
 // `fragment` replaces it in the address bar, so that it does not end up in a bookmark or a screenshot.
@@ -18,23 +28,45 @@ export function takeToken(fragment = "") {
 // `text`: the token, or a URL that ends with it.
 export function setToken(text) {
   sessionStorage.setItem(TOKEN, /[\w-]*$/.exec(text.trim())[0]);
+  announce();
 }
 
 export function hasToken() {
   return sessionStorage.getItem(TOKEN) !== null;
 }
 
-function headers() {
-  const token = sessionStorage.getItem(TOKEN);
-  return token ? { Authorization: `Bearer ${token}` } : {};
+export function setSignIn(token) {
+  sessionStorage.removeItem(TOKEN);
+  localStorage.setItem(SIGN_IN, token);
+  announce();
+}
+
+export function hasSignIn() {
+  return localStorage.getItem(SIGN_IN) !== null;
+}
+
+export function forgetCredentials() {
+  sessionStorage.removeItem(TOKEN);
+  localStorage.removeItem(SIGN_IN);
+}
+
+// Fetch with the sign-in, which permits everything, or else with this tab's token.
+async function fetchAuthorized(path, options) {
+  const tokens = [localStorage.getItem(SIGN_IN), sessionStorage.getItem(TOKEN)].filter(Boolean);
+  let response;
+  do {
+    const authorization = tokens.length ? { Authorization: `Bearer ${tokens.shift()}` } : {};
+    response = await fetch(path, { ...options, headers: { ...options.headers, ...authorization } });
+  } while (response.status === 401 && tokens.length);
+  return response;
 }
 
 // Send a request and return its JSON response. Throws Unauthorized, or an Error with the server's message.
 export async function send(method, path, body) {
   const json = body === undefined ? {} : { "Content-Type": "application/json" };
-  const response = await fetch(path, {
+  const response = await fetchAuthorized(path, {
     method,
-    headers: { ...headers(), ...json },
+    headers: json,
     body: body === undefined ? undefined : JSON.stringify(body),
   });
   if (response.status === 401) throw new Unauthorized();
@@ -54,7 +86,7 @@ async function reason(response) {
 }
 
 // Follow the status stream, and reconnect when it breaks. `onEvent(event, value)` receives its events,
-// and "lost" with the server's error message, if any. Returns when the token is rejected.
+// and "lost" with the server's error message, if any. Returns when the credentials are rejected.
 //
 // A hidden tab closes its stream, because all tabs of a browser share six connections per server.
 export async function follow(onEvent) {
@@ -63,10 +95,12 @@ export async function follow(onEvent) {
     let why = null;
     const abort = new AbortController();
     onNextChange(() => abort.abort(), abort.signal);
+    let isReplaced = false;
+    credentials.addEventListener("change", () => { isReplaced = true; abort.abort(); }, { signal: abort.signal });
     let silence = setTimeout(() => abort.abort(), SILENCE_MS);
     try {
-      const response = await fetch("api/stream", { headers: headers(), signal: abort.signal });
-      if (response.status === 401) return;
+      const response = await fetchAuthorized("api/stream", { signal: abort.signal });
+      if (response.status === 401) return abort.abort();
       if (!response.ok) why = await reason(response);
       else for await (const [event, value] of eventsOf(response.body)) {
         clearTimeout(silence);
@@ -78,7 +112,7 @@ export async function follow(onEvent) {
     }
     clearTimeout(silence);
     abort.abort();
-    if (document.hidden) continue;
+    if (document.hidden || isReplaced) continue;
     onEvent("lost", why);
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }

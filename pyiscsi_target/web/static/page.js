@@ -2,16 +2,17 @@
 
 import { loadForms } from "./actions/buttons.js";
 import { updateDialog } from "./actions/dialog.js";
-import { lines } from "./copy.js";
 import { draw, h, onRedraw, redraw } from "./dom.js";
-import { Unauthorized, follow, hasToken, send, setToken, takeToken } from "./feed.js";
-import { clock, count, quoted, sentence } from "./format.js";
+import { Unauthorized, credentials, follow, send, takeToken } from "./feed.js";
+import { clock, count, sentence } from "./format.js";
 import { buildModel } from "./model.js";
 import { learn, namesSwitch } from "./names.js";
 import { followSeed } from "./parts/demo.js";
 import { anyInProgress } from "./parts/failovers.js";
+import { hasSetupLink, loadAccount, setupForm, signInForm, takeSetupLink } from "./parts/sign_in.js";
 import { href, route } from "./router.js";
 import { themeSwitch } from "./theme.js";
+import { accountLink, accountView } from "./views/account.js";
 import { backupsView } from "./views/backups.js";
 import { disksView } from "./views/disks.js";
 import { eventsView } from "./views/events.js";
@@ -29,6 +30,7 @@ const VIEWS = new Map([
   ["backups", ["Backups", backupsView]],
   ["events", ["Events", eventsView]],
 ]);
+const ALL_VIEWS = new Map([...VIEWS, ["account", ["Account", accountView]]]); // including those in the header
 const WINDOW_S = 300;
 const TICK_MS = matchMedia("(prefers-reduced-motion: reduce)").matches ? 1000 : 100;
 
@@ -36,7 +38,8 @@ let status = null;
 let outage = null; // while the server is not responding: `at`, the time of the last status, and `why`
 let clockAhead = 0; // how far the browser's clock is ahead of the server's, in ms
 let samples = []; // one per second, for the last five minutes
-let afterToken = null; // what to retry once the user has entered a token
+let isDenied = false; // the stream requires a sign-in or a token
+let deniedRequest = null; // what to retry once the user has signed in
 let failure = null; // why the last request failed
 let tick = 0; // the timer that animates a failover in progress
 let hasNavigated = false;
@@ -45,18 +48,19 @@ const [header, nav, main, messages] = ["header", "nav", "main", "#messages"].map
 
 function render() {
   const now = Date.now() - clockAhead;
-  const { view, name } = VIEWS.has(route().view) ? route() : { view: "overview", name: null };
-  const [title, drawView] = VIEWS.get(view);
+  const { view, name } = ALL_VIEWS.has(route().view) ? route() : { view: "overview", name: null };
+  const [title, drawView] = ALL_VIEWS.get(view);
+  const isGated = isDenied || hasSetupLink();
   const [tone, state] = health(now);
-  document.title = [state, name ?? title, status?.server.name.split(".")[0] || "pyiscsi-target"].join(" · ");
-  document.body.className = outage ? "stale" : "";
+  document.title = [state, !isGated && (name ?? title), status?.server.name.split(".")[0] || "pyiscsi-target"].filter(Boolean).join(" · ");
+  document.body.className = isGated ? "gated" : outage ? "stale" : "";
   draw(header, drawHeader(tone, state));
   draw(nav, h("ul", [...VIEWS].map(([id, [text]]) =>
     h("li", h("a", { href: href(id), "aria-current": id === view && "page" }, icon(id), text)))));
-  draw(messages, afterToken && afterToken !== connect && tokenForm(), failure && h("div.card", { role: "alert" },
+  draw(messages, deniedRequest && !isGated && signInPrompt(), failure && h("div.card", { role: "alert" },
     h("p.complaint", failure),
     h("button", { onclick: () => { failure = null; redraw(); } }, "Close")));
-  if (afterToken === connect) return draw(main, tokenForm());
+  if (isGated) return drawGate();
   if (!status) return draw(main, h("h1", state), outage && outageBanner());
   const model = buildModel(status);
   learn(status);
@@ -75,9 +79,18 @@ function render() {
   if (!outage && view === "overview" && anyInProgress(status, now)) tick = setTimeout(redraw, TICK_MS);
 }
 
+// Show the form that the user must complete before anything else.
+function drawGate() {
+  const before = main.querySelector("[autofocus]");
+  draw(main, hasSetupLink() ? setupForm() : h("div.card.sign-in", { key: "sign-in" }, signInForm({ heading: (text) => h("h1", text) })));
+  const field = main.querySelector("[autofocus]");
+  if (field !== before) field?.focus();
+}
+
 // Return the tone and the text of the health indicator.
 function health(now) {
-  if (afterToken === connect) return ["", "Token required"];
+  if (hasSetupLink()) return ["", "Setup"];
+  if (isDenied) return ["", "Not signed in"];
   if (outage) return ["bad", "Server not responding"];
   if (!status) return ["", "Connecting…"];
   if (anyInProgress(status, now)) return ["warn", "Failover in progress"];
@@ -89,7 +102,7 @@ function drawHeader(tone, state) {
     h("a.brand", { href: href("overview") }, h("span.logo"), "pyiscsi-target"),
     h("p.server", status && [h("b", status.server.name), h("span", `Version ${status.server.version}`)]),
     h("a", { class: `health ${tone}`, href: href("overview") }, h("span.state", { role: "status" }, state)),
-    h("div.switches", namesSwitch(), themeSwitch(icon("moon"))),
+    h("div.switches", namesSwitch(), themeSwitch(icon("moon")), status && accountLink()),
   ];
 }
 
@@ -122,56 +135,49 @@ function receive(event, value) {
 }
 
 async function connect() {
-  afterToken = null;
+  isDenied = false;
   await follow(receive);
-  afterToken = connect;
+  await loadAccount();
+  [isDenied, status, outage, samples] = [true, null, null, []];
+  document.querySelector("dialog[open]")?.close();
   redraw();
 }
 
-// Requests without a preview (fault injection and the demo), and their token
+// Requests without a preview (fault injection and the demo)
 
 async function request(method, path, body) {
   failure = null;
   try {
     await send(method, path, body);
   } catch (error) {
-    if (error instanceof Unauthorized) afterToken = () => request(method, path, body);
+    if (error instanceof Unauthorized) deniedRequest = () => request(method, path, body);
     else failure = `The request failed: ${error.message}`;
   }
   redraw();
 }
 
-function tokenForm() {
-  const onsubmit = (event) => {
-    event.preventDefault();
-    setToken(new FormData(event.target).get("token"));
-    const retry = afterToken;
-    afterToken = null;
-    retry();
-    redraw();
-  };
-  const cancel = () => { afterToken = null; redraw(); };
-  const isSignIn = afterToken === connect;
-  const config = status?.server.config;
-  return h("form.card.token", { onsubmit, key: "token" },
-    isSignIn ? h("h1", "Sign in") : h("h2", { role: "alert" }, "This change requires a token"),
-    hasToken() && h("p.complaint", "The token is invalid or no longer current."),
-    h("p", "Run this command on the server. Then open the URL that it prints, or paste it here."),
-    lines(config ? `pyiscsi-target web ${quoted(config)}` : "pyiscsi-target web"),
-    h("label",
-      h("span", "Token"),
-      h("input", { name: "token", type: "password", autocomplete: "off", required: true })),
-    h("div.tools",
-      h("button.main", "Continue"),
-      !isSignIn && h("button", { type: "button", onclick: cancel }, "Cancel")));
+function signInPrompt() {
+  const close = () => { deniedRequest = null; redraw(); };
+  return h("div.card.sign-in", { key: "sign-in" }, signInForm({
+    heading: (text) => h("h2", { role: "alert" }, text),
+    config: status?.server.config,
+    isForChange: true,
+    onDone: () => { deniedRequest(); close(); },
+    onCancel: close,
+  }));
 }
 
 takeToken();
+takeSetupLink();
 addEventListener("hashchange", ({ oldURL }) => {
-  if (!takeToken(new URL(oldURL).hash)) hasNavigated = true;
-  else if (afterToken === connect) connect();
+  if (!takeToken(new URL(oldURL).hash) && !takeSetupLink()) hasNavigated = true;
   redraw();
 });
+credentials.addEventListener("change", () => {
+  if (isDenied) connect();
+  loadAccount();
+});
 onRedraw(render);
+loadAccount();
 redraw();
 connect();

@@ -29,8 +29,8 @@ class AdminPage:
 
     def restart(self) -> None:
         """The process of the page begins anew."""
-        feed, site = Feed(self.state_dir), ActionContext(self.config, self.state_dir)
-        self._app = web_app(feed, TOKEN, allows_faults=False, admin_token=ADMIN, site=site)
+        feed, context = Feed(self.state_dir), ActionContext(self.config, self.state_dir)
+        self._app = web_app(feed, TOKEN, allows_faults=False, admin_token=ADMIN, context=context)
 
     async def ask(
         self, path: str = PATH, body: object = None, *, client: str = "127.0.0.1", **headers: str

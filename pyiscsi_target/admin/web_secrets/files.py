@@ -1,0 +1,45 @@
+"""The private directory of the web UI, and how its files are replaced."""
+
+import os
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+from ...storage.file.durability import sync_directory
+from ..private_folder import folder_of
+
+DIRECTORY = "web"
+
+
+def secrets_directory(state_dir: Path) -> Path:
+    """Return the directory with the secrets of the server that uses `state_dir`."""
+    return folder_of(state_dir) / DIRECTORY
+
+
+def write_secret(path: Path, content: bytes) -> None:
+    """Replace a file atomically and durably. Only the owner can read it. Raises OSError."""
+    fd, name = tempfile.mkstemp(".tmp", f".{path.name}.", path.parent)
+    try:
+        with open(fd, "wb") as file:
+            if sys.platform != "win32" and os.geteuid() == 0:  # the server may be another user
+                owner = path.parent.stat()
+                with suppress(PermissionError):  # not every file system has owners
+                    os.fchown(fd, owner.st_uid, owner.st_gid)
+            file.write(content)
+            file.flush()
+            os.fsync(fd)
+        Path(name).replace(path)
+    finally:
+        Path(name).unlink(missing_ok=True)
+    sync_directory(path.parent)
+
+
+def remove_secret(path: Path) -> bool:
+    """Delete a file durably, and return whether it existed. Raises OSError."""
+    try:
+        path.unlink()
+    except FileNotFoundError:
+        return False
+    sync_directory(path.parent)
+    return True

@@ -1,0 +1,150 @@
+"""Starts the web UI of a server, and tells the administrator how to reach it."""
+
+import asyncio
+import logging
+import shlex
+from datetime import UTC, datetime
+from functools import partial
+from ipaddress import ip_address
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from ...admin.web_process import (
+    Https,
+    WebProcess,
+    url_for_passwords,
+)
+from ...admin.web_secrets.files import secrets_directory
+from ...admin.web_secrets.password import PasswordStore
+from ...config.fields import WEB_PORT
+from ...config.model import Config, ServerConfig
+from ...config.pipe import is_pipe
+from ...config.values import Endpoint
+from ...log import LogFormat, log_event
+from ...util.errors import ExpectedError
+from ...util.os_errors import reason
+from ..output import echo
+from ..web import SETUP_LINK_LIMITS, address_notes
+
+WEB_RETRY_S = 1.0
+
+_log = logging.getLogger(__name__)
+# Outside the package's logger, whose events every reader of the web UI can list.
+_private_log = logging.getLogger("setup")
+
+
+async def start_web(
+    config: Config, file: Path, log_format: LogFormat, allow_faults: bool
+) -> WebProcess | None:
+    """Start the web UI. If that fails, the disks are served anyway."""
+    endpoint, metrics = _web_endpoint(config.server), config.server.metrics
+    if endpoint is None and metrics is None:
+        return None
+    create = partial(
+        WebProcess,
+        endpoint,
+        config.server.state_dir,
+        metrics=metrics,
+        allows_faults=allow_faults,
+        log_format=log_format,
+        config=None if is_pipe(file) else file,
+        https=Https.of(config.server),
+    )
+    addresses = ", ".join(dict.fromkeys(str(it) for it in (endpoint, metrics) if it))
+    log_failure = partial(log_event, _log, logging.WARNING, "no_web", address=addresses)
+    try:
+        try:
+            web = create()
+        except OSError:  # the web process of a killed server needs a moment to exit
+            await asyncio.sleep(WEB_RETRY_S)
+            web = create()
+    except OSError as error:  # from the address or from the token file
+        hint = "set `web` in the config to another address, or to `false`"
+        log_failure(
+            file=error.filename, reason=reason(error), hint=None if error.filename else hint
+        )
+        return None
+    except ExpectedError as error:  # never fall back to HTTP or to another certificate
+        log_failure(reason=error, hint="correct the certificate, and restart the server")
+        return None
+    web.start()
+    _log_addresses(web)
+    return web
+
+
+def _web_endpoint(server: ServerConfig) -> Endpoint | None:
+    metrics = server.metrics
+    if (
+        metrics is not None
+        and metrics.port == WEB_PORT
+        and ip_address(metrics.host).is_unspecified
+        and "web" not in server.model_fields_set
+    ):  # the metrics use the default port on all addresses, so the web UI needs another
+        return Endpoint("127.0.0.1", 0)
+    return server.web
+
+
+def _log_addresses(web: WebProcess) -> None:
+    if web.url is not None:
+        log_event(_log, logging.INFO, "web", url=web.url)
+    if (certificate := web.certificate) is not None:
+        log_event(_log, logging.INFO, "certificate", fingerprint=certificate.fingerprint)
+        if certificate.expires_at < datetime.now(UTC):
+            why = f"it expired on {certificate.expires_at:%Y-%m-%d}"
+            log_event(_log, logging.WARNING, "certificate_unusable", reason=why)
+    if web.metrics_url is not None:
+        address = urlsplit(web.metrics_url).netloc
+        log_event(_log, logging.INFO, "metrics", address=address, url=web.metrics_url)
+
+
+def renew_setup_link(config: Config, file: Path, web: WebProcess | None) -> str | None:
+    """Revoke the previous setup link. Return a new one if it may be logged.
+
+    Whoever can read the log can use the link, so there must be nothing to take over yet.
+    """
+    store = PasswordStore(secrets_directory(config.server.state_dir))
+    try:
+        store.revoke_setup_link()
+        if web is None or web.url is None or is_pipe(file):
+            return None
+        url = url_for_passwords(web.url, config.server.web)
+        if url is None or config.targets or store.has_password():
+            return None
+        return store.new_setup_link(url)
+    except OSError as error:
+        log_event(_log, logging.ERROR, "sign_in_error", file=error.filename, reason=reason(error))
+        return None
+
+
+def log_setup_link(link: str | None) -> None:
+    if link is not None:
+        hint = f"open it to set the administrator password; it {SETUP_LINK_LIMITS}"
+        log_event(_private_log, logging.INFO, "setup_link", url=link, hint=hint)
+
+
+def print_web_address(config: Config, web: WebProcess | None) -> None:
+    if web is not None and web.url is not None:
+        echo(f"Web UI: {web.url}")
+        fingerprint = web.certificate.fingerprint if web.certificate else None
+        for line in address_notes(web.url, config.server.web, fingerprint):
+            echo(line)
+
+
+def print_first_steps(
+    config: Config, file: Path, web: WebProcess | None, setup_link: str | None
+) -> None:
+    """Explain how to set up an empty server. No token is shown: even a terminal may be logged."""
+    state_dir = config.server.state_dir
+    if web is None or web.url is None or is_pipe(file):
+        echo("There are no targets yet. To create one, run:")
+        echo(shlex.join(["pyiscsi-target", "target", "add", str(file), "NAME"]))
+    elif setup_link is not None:
+        echo("There are no targets yet. To set the administrator password, open this link:")
+        echo(setup_link)
+        echo(f"The link {SETUP_LINK_LIMITS}. To get a new one, restart the server or run:")
+        echo(shlex.join(["pyiscsi-target", "web", str(file), "--setup"]))
+    elif PasswordStore(secrets_directory(state_dir)).has_password():
+        echo("There are no targets yet. To create one, sign in to the web UI.")
+    else:
+        echo("There are no targets yet. To create one, open the URL that this command prints:")
+        echo(shlex.join(["pyiscsi-target", "web", str(file), "--admin"]))

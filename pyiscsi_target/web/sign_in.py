@@ -1,0 +1,182 @@
+"""The routes that set the administrator password, sign in and sign out."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from typing import TypeVar
+
+from fastapi import APIRouter, HTTPException, Request
+from pydantic import BaseModel, SecretStr
+from typing_extensions import TypedDict
+
+from ..admin.web_secrets.password import PasswordHash, PasswordStore, require_acceptable
+from ..log import iso_time, log_event
+from ..util.os_errors import reason
+from .access import ACCOUNT, SIGN_IN, Role, bearer_token
+from .client import client_address, is_secure
+from .throttle import DELAY_MAX_S, Throttle, TooManyAttempts
+
+T = TypeVar("T")
+
+_INSECURE = "passwords are accepted only over HTTPS or on the server itself"
+_INVALID_LINK = (
+    "this setup link has expired, has been used or has been replaced;"
+    " `pyiscsi-target web --setup` prints a new one"
+)
+
+_log = logging.getLogger(__name__)
+
+
+class SignInState(TypedDict):
+    """How this client can sign in."""
+
+    has_password: bool
+    is_secure: bool
+    is_signed_in: bool
+
+
+class SignInRequest(BaseModel):
+    """The administrator password.
+
+    With `setup`, the token of a setup link, it becomes the first password. `device` is the value
+    from an earlier sign-in, which keeps other clients' failed attempts from delaying this one.
+    """
+
+    password: SecretStr
+    setup: SecretStr | None = None
+    device: str = ""
+
+
+class PasswordChange(BaseModel):
+    """The current and the new administrator password."""
+
+    password: SecretStr
+    new_password: SecretStr
+    device: str = ""
+
+
+class SignInReport(TypedDict):
+    """A new sign-in. Send `token` in the Authorization header, like the admin token."""
+
+    token: str
+    expires: str
+    device: str
+
+
+class _Account:
+    """Checks and changes the password. Methods raise HTTPException."""
+
+    def __init__(self, store: PasswordStore) -> None:
+        self._store = store
+        self._throttle = Throttle()
+        # One thread bounds the memory of scrypt, even if requests are cancelled.
+        self._hasher = ThreadPoolExecutor(1, "scrypt")
+
+    async def verify(self, request: Request, password: SecretStr, device: str) -> PasswordHash:
+        """Return the stored password if the given one matches it."""
+        stored = await _stored(self._store.password)
+        if stored is None:
+            why = (
+                "no password is set; `pyiscsi-target web --reset-password` prints a link to set it"
+            )
+            raise HTTPException(HTTPStatus.FORBIDDEN, why)
+        address = client_address(request.scope)
+        known = device if stored.is_known_device(device) else None
+        try:
+            async with self._throttle.attempt(address, known) as source:
+                if await request.is_disconnected():  # abandoned attempts must not delay others
+                    raise HTTPException(HTTPStatus.REQUEST_TIMEOUT)
+                is_correct = await self._hash(stored.matches, password)
+                source.record(is_correct=is_correct)
+        except TooManyAttempts:
+            why = "too many sign-in attempts are waiting; try again in a few seconds"
+            headers = {"Retry-After": f"{DELAY_MAX_S:.0f}"}
+            raise HTTPException(HTTPStatus.TOO_MANY_REQUESTS, why, headers) from None
+        if not is_correct:
+            log_event(_log, logging.WARNING, "sign_in_failed", peer=address)
+            raise HTTPException(HTTPStatus.FORBIDDEN, "the password is incorrect")
+        return stored
+
+    async def set_up(self, request: Request, token: str, password: SecretStr) -> PasswordHash:
+        """Set the first password. The link is checked before any work is done."""
+        if not await _stored(lambda: self._store.is_setup_token(token)):
+            raise HTTPException(HTTPStatus.FORBIDDEN, _INVALID_LINK)
+        require_acceptable(password.get_secret_value())
+        new = await self._hash(PasswordHash.create, password)
+        if not await _stored(lambda: self._store.set_first_password(token, new)):
+            raise HTTPException(HTTPStatus.FORBIDDEN, _INVALID_LINK)
+        log_event(_log, logging.INFO, "password_set", peer=client_address(request.scope))
+        return new
+
+    async def change(self, request: Request, change: PasswordChange) -> PasswordHash:
+        require_acceptable(change.new_password.get_secret_value())
+        old = await self.verify(request, change.password, change.device)
+        new = await self._hash(PasswordHash.create, change.new_password)
+        if not await _stored(lambda: self._store.change_password(old, new)):
+            raise HTTPException(HTTPStatus.CONFLICT, "the password has been changed meanwhile")
+        log_event(_log, logging.INFO, "password_set", peer=client_address(request.scope))
+        return new
+
+    async def sign_in(self, request: Request, password: PasswordHash) -> SignInReport:
+        new = await _stored(lambda: self._store.sign_in(password))
+        log_event(_log, logging.INFO, "signed_in", peer=client_address(request.scope))
+        device = password.new_device_token()
+        return {"token": new.token, "expires": iso_time(new.expires_at_s), "device": device}
+
+    async def _hash(self, function: Callable[[str], T], password: SecretStr) -> T:
+        return await asyncio.wrap_future(self._hasher.submit(function, password.get_secret_value()))
+
+
+def sign_in_routes(store: PasswordStore) -> APIRouter:
+    """Return the routes. `access` lets anyone reach SIGN_IN, and only administrators ACCOUNT."""
+    router, account = APIRouter(), _Account(store)
+
+    @router.get(SIGN_IN)
+    async def sign_in_state(request: Request) -> SignInState:
+        """Report whether a password is set, and whether this connection may carry it."""
+        return {
+            "has_password": await _stored(store.has_password),
+            "is_secure": is_secure(request.scope),
+            "is_signed_in": request.auth is Role.SIGNED_IN,
+        }
+
+    @router.post(SIGN_IN)
+    async def sign_in(given: SignInRequest, request: Request) -> SignInReport:
+        """Sign in with the administrator password. Repeated failures delay the response."""
+        _require_secure(request)
+        if given.setup is None:
+            password = await account.verify(request, given.password, given.device)
+        else:
+            password = await account.set_up(request, given.setup.get_secret_value(), given.password)
+        return await account.sign_in(request, password)
+
+    @router.post(f"{ACCOUNT}/password")
+    async def change_password(change: PasswordChange, request: Request) -> SignInReport:
+        """Change the administrator password. This ends all sign-ins, and returns a new one."""
+        _require_secure(request)
+        return await account.sign_in(request, await account.change(request, change))
+
+    @router.delete(f"{ACCOUNT}/sign-ins")
+    async def sign_out(request: Request, everywhere: bool = False) -> None:
+        """End this request's sign-in, or all sign-ins. The read and admin tokens stay valid."""
+        token = bearer_token(request.scope)
+        await _stored(store.sign_out_everywhere if everywhere else lambda: store.sign_out(token))
+
+    return router
+
+
+def _require_secure(request: Request) -> None:
+    if not is_secure(request.scope):
+        raise HTTPException(HTTPStatus.FORBIDDEN, _INSECURE)
+
+
+async def _stored(call: Callable[[], T]) -> T:
+    """Call a method of the store in a thread. The client may be a stranger, so it sees no path."""
+    try:
+        return await asyncio.to_thread(call)
+    except OSError as error:
+        log_event(_log, logging.ERROR, "sign_in_error", file=error.filename, reason=reason(error))
+        why = f"the server cannot access its state directory: {reason(error)}"
+        raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, why) from error

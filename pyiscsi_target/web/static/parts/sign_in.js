@@ -1,0 +1,165 @@
+// The forms that sign in with the administrator password or a token, and that set the first password.
+
+import { drawField } from "../actions/fields.js";
+import { lines } from "../copy.js";
+import { h, redraw } from "../dom.js";
+import { hasSignIn, hasToken, send, setSignIn, setToken } from "../feed.js";
+import { quoted, sentence } from "../format.js";
+
+const PATH = "api/sign-in";
+const SETUP = "pyiscsi-target setup link";
+const DEVICE = "pyiscsi-target device"; // outlasts a sign-in, and grants no access
+
+// The response to GET api/sign-in. It is null if the server has no password support, as in the demo.
+export let account = null;
+let attempt = {}; // the last submission: its `form`, `isBusy` and `error`
+let prefersToken = false;
+
+export async function loadAccount() {
+  account = await send("GET", PATH).catch(() => account);
+  redraw();
+}
+
+// Store the token of a setup link and remove it from the address bar. Return whether there was one.
+export function takeSetupLink() {
+  if (!location.hash.startsWith("#setup=")) return false;
+  useSetupLink(location.hash);
+  history.replaceState(null, "", location.pathname + location.search);
+  return true;
+}
+
+export function hasSetupLink() {
+  return sessionStorage.getItem(SETUP) !== null;
+}
+
+// `link`: a setup link, or null to leave the setup.
+function useSetupLink(link) {
+  if (link) sessionStorage.setItem(SETUP, /[\w-]*$/.exec(link.trim())[0]);
+  else sessionStorage.removeItem(SETUP);
+  attempt = {};
+  redraw();
+}
+
+// Send a request whose response is a new sign-in.
+export async function requestSignIn(path, body) {
+  const { token, device } = await send("POST", path, { ...body, device: localStorage.getItem(DEVICE) ?? "" });
+  localStorage.setItem(DEVICE, device);
+  setSignIn(token);
+}
+
+// A form that calls `submit` with its values, and shows the error that this throws.
+export function passwordForm(key, submit, content, verb, ...buttons) {
+  const { isBusy, error } = attempt.form === key ? attempt : {};
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    const form = event.target;
+    attempt = { form: key, isBusy: true };
+    redraw();
+    try {
+      await submit(Object.fromEntries(new FormData(form)));
+      form.reset();
+      attempt = {};
+    } catch (failure) {
+      const why = failure instanceof TypeError ? "the server is not responding" : failure.message;
+      attempt = { form: key, error: why || "your sign-in has ended" };
+      form.querySelector("input")?.select();
+      loadAccount();
+    }
+    redraw();
+  };
+  return h("form", { key, onsubmit },
+    content,
+    error && h("p.complaint", { key: "error", role: "alert" },
+      sentence(error).split("`").map((part, index) => (index % 2 ? h("code", part) : part))),
+    h("div.tools", { key: "buttons" }, h("button.main", { disabled: isBusy }, verb), buttons));
+}
+
+export function passwordField(name, label, index, more = { autocomplete: "current-password" }) {
+  return drawField({ name, label, type: "password", required: true, ...more }, index);
+}
+
+// `index`: the number of fields before these.
+export function newPasswordFields(index) {
+  return [
+    passwordField("new_password", "New password", index, { autocomplete: "new-password", hint: "Use at least 10 characters." }),
+    passwordField("confirmation", "Confirm password", index + 1, { autocomplete: "new-password" }),
+  ];
+}
+
+export function newPasswordOf({ new_password: password, confirmation }) {
+  if (password !== confirmation) throw new Error("the passwords do not match");
+  return password;
+}
+
+export function webCommand(config, option) {
+  return lines(["pyiscsi-target web", config && quoted(config), option].filter(Boolean).join(" "));
+}
+
+export function insecureNote() {
+  return h("p.soft", "Passwords are not accepted over this connection, because it is not encrypted. To use one, set ",
+    h("code", "web_https = true"), " in the server's config.");
+}
+
+// The page that a setup link opens.
+export function setupForm() {
+  const heading = h("h1", "Set the administrator password");
+  const leave = (text) => h("button", { type: "button", onclick: () => useSetupLink(null) }, text);
+  const card = (...content) => h("div.card.sign-in", { key: "setup" }, content);
+  if (!account) return card(heading, h("p.soft", "Connecting…"), h("div.tools", leave("Cancel")));
+  if (account.has_password) {
+    return card(h("h1", "This setup link is no longer valid"),
+      h("p", "The administrator password is already set."), h("div.tools", leave("Continue")));
+  }
+  if (!account.is_secure) return card(heading, insecureNote(), h("div.tools", leave("Continue")));
+  const submit = async (values) => {
+    await requestSignIn(PATH, { password: newPasswordOf(values), setup: sessionStorage.getItem(SETUP) });
+    useSetupLink(null);
+  };
+  const about = h("p.soft", "You will use it to sign in to this server from any browser.");
+  return card(passwordForm("setup", submit, [heading, about, newPasswordFields(0)], "Set password", leave("Cancel")));
+}
+
+// Ask for the password if one can be used, and otherwise for a token.
+// `heading` draws a title. `isForChange`: the user can already read. `needsAdmin`: the read token is not enough.
+export function signInForm({ heading, config, isForChange, needsAdmin, onDone, onCancel }) {
+  const acceptsPassword = account?.has_password && account.is_secure;
+  const buttons = [
+    onCancel && h("button", { type: "button", onclick: onCancel }, "Cancel"),
+    acceptsPassword && h("button", { type: "button", onclick: () => { prefersToken = !prefersToken; redraw(); } },
+      prefersToken ? "Use the password" : "Use a token"),
+  ];
+  if (acceptsPassword && !prefersToken) {
+    const submit = async ({ password }) => {
+      await requestSignIn(PATH, { password });
+      onDone?.();
+    };
+    return passwordForm("password", submit, [
+      heading(isForChange ? "Sign in to make changes" : "Sign in"),
+      hasSignIn() && h("p.soft", { key: "ended" }, "Your sign-in has expired or was ended."),
+      passwordField("password", "Password", 0),
+      h("details", { key: "forgotten" }, h("summary", "Can't sign in?"),
+        h("p", "Run this command on the server to reset the password:"), webCommand(config, "--reset-password")),
+    ], "Sign in", buttons);
+  }
+  const needsSetup = !isForChange && account?.is_secure && !account.has_password;
+  const submit = ({ token }) => {
+    if (token.includes("#setup=")) {
+      document.querySelector("dialog[open]")?.close();
+      return useSetupLink(token);
+    }
+    setToken(token);
+    return onDone?.();
+  };
+  const title = needsAdmin ? "Admin token required" : "This change requires a token";
+  return passwordForm("token", submit, [
+    heading(isForChange ? title : "Sign in"),
+    hasToken() && h("p.complaint", { key: "invalid" },
+      needsAdmin ? "The current token is read-only, invalid or no longer current." : "The token is invalid or no longer current."),
+    h("p", needsSetup
+      ? "No administrator password is set yet. A new server prints a setup link in its log, and so does this command. Open the link, or paste it here."
+      : "Run this command on the server. Then open the URL that it prints, or paste it here."),
+    webCommand(config, needsSetup ? "--setup" : needsAdmin && "--admin"),
+    passwordField("token", needsSetup ? "Setup link or token" : "Token", 0, {}),
+    account && !account.is_secure && insecureNote(),
+  ], "Continue", buttons);
+}
