@@ -4,22 +4,28 @@ import asyncio
 import re
 from functools import partial
 from http import HTTPStatus
-from typing import Any
+from typing import Annotated, Any
 
-from fastapi import APIRouter, Request
+from fastapi import APIRouter, Query, Request
 from fastapi.responses import JSONResponse, Response
 from typing_extensions import TypedDict
 
 from ...admin.actions.all import AnyAction
+from ...admin.actions.backup import BackUp
+from ...admin.actions.backups import VerifyBackups
 from ...admin.control import OR_FORCE, Json
 from ...config.values import read_secret
 from ...util.errors import ExpectedError
 from ..access import ACTIONS
 from ..client import is_secure
 from .choices import Choices, choices_of
+from .operations import Operation, OperationReport, Operations, UnknownOperation
 from .previews import Outdated, Previews, read_in_thread
 
 _OPTION = re.compile(r"(?<!\S)--(?=(name|size|format|target|lun)\b)")  # labelled alike in forms
+_HINT = re.compile(f"({OR_FORCE}|, then use --connected)$")  # the dialog has a check box instead
+_STATUSES = {Outdated: HTTPStatus.CONFLICT, UnknownOperation: HTTPStatus.NOT_FOUND}
+_NOT_AWAITED = (BackUp, VerifyBackups)  # clients have always received an immediate response
 
 
 class PreviewReport(TypedDict):
@@ -44,12 +50,14 @@ class PasswordReport(TypedDict):
 
 
 class DoneReport(TypedDict):
-    """The result of an action."""
+    """The result of an action. If it is still running, `operation` describes it instead."""
 
     text: str
     errors: list[str]
+    warnings: list[str]
     command: str
     password: PasswordReport | None
+    operation: OperationReport | None
 
 
 def action_routes(previews: Previews) -> APIRouter:
@@ -73,17 +81,32 @@ def action_routes(previews: Previews) -> APIRouter:
             "id": number,
             "changes": [*preview.outcome.changes],
             "warnings": [*preview.warnings],
-            "harmful": [text.removesuffix(OR_FORCE) for text in preview.outcome.harmful],
+            "harmful": [_HINT.sub("", text) for text in preview.outcome.harmful],
             "command": preview.action.command_line(previews.context.file),
         }
 
     @router.post(ACTIONS + "/{number}", name="do", summary="Apply a previewed action")
-    async def apply_action(number: str, request: Request) -> DoneReport:
+    async def apply_action(
+        number: str, request: Request, wait_s: Annotated[float | None, Query(ge=0, le=3600)] = None
+    ) -> DoneReport:
         """Apply the action whose preview has this `id`.
 
         If the preview is out of date, nothing is changed and the status is 409.
+
+        If the action is still running after `wait_s` seconds, it continues, and the response has
+        its `operation`. Repeat the request to get the result. By default, there is no limit, except
+        that `backup` and `verify-backups` respond as soon as they have started.
         """
-        preview, done, is_first = await previews.apply(number)
+        operation = previews.start(number)
+        if wait_s is None and isinstance(operation.action, _NOT_AWAITED):
+            await operation.wait_until_begun()
+        else:
+            await asyncio.wait([operation.task], timeout=wait_s)
+        command = operation.action.command_line(previews.context.file)
+        if not operation.task.done():
+            return _detach(operation, command)
+        done = operation.task.result()
+        is_first, operation.is_reported = not operation.is_reported, True
         password: PasswordReport | None = None
         if done.password is not None:
             user, file = done.password.user, done.password.file
@@ -93,9 +116,49 @@ def action_routes(previews: Previews) -> APIRouter:
         return {
             "text": "\n".join(done.lines),
             "errors": [*done.errors],
-            "command": preview.action.command_line(previews.context.file),
+            "warnings": [*operation.warnings],
+            "command": command,
             "password": password,
+            "operation": None,
         }
+
+    router.include_router(_operation_routes(previews.operations))
+    return router
+
+
+def _detach(operation: Operation, command: str) -> DoneReport:
+    operation.is_detached = True
+    report = operation.report()
+    return {
+        "text": f"Started: {report['title']}.",
+        "errors": [],
+        "warnings": [],
+        "command": command,
+        "password": None,
+        "operation": report,
+    }
+
+
+def _operation_routes(operations: Operations) -> APIRouter:
+    router = APIRouter()
+
+    @router.get("/api/operations")
+    async def list_operations() -> list[OperationReport]:
+        """List the running actions, and the results that no client waited for, oldest first."""
+        return operations.report()
+
+    @router.post(ACTIONS + "/operations/{operation_id}/cancel")
+    async def cancel_operation(operation_id: str) -> OperationReport:
+        """Ask an operation to stop. If it is about to finish, it may succeed anyway."""
+        operation = operations.get(operation_id)
+        operation.cancel()
+        return operation.report()
+
+    @router.post(ACTIONS + "/operations/{operation_id}/dismiss")
+    async def dismiss_operation(operation_id: str) -> list[OperationReport]:
+        """Remove a finished operation from the list, and return the others."""
+        operations.dismiss(operation_id)
+        return operations.report()
 
     return router
 
@@ -106,7 +169,7 @@ async def refused_action(request: Request, error: Any) -> Response:
     `form_detail` is the same message for a form, which has fields instead of options.
     """
     assert isinstance(error, ExpectedError)
-    status = HTTPStatus.CONFLICT if isinstance(error, Outdated) else HTTPStatus.BAD_REQUEST
+    status = _STATUSES.get(type(error), HTTPStatus.BAD_REQUEST)
     detail = "\n".join(error.lines)
     return JSONResponse({"detail": detail, "form_detail": _for_form(detail)}, status)
 
@@ -115,4 +178,4 @@ def _for_form(message: str) -> str:
     """Name fields instead of options, unless the message contains a command to paste."""
     if "pyiscsi-target " in message:
         return message
-    return _OPTION.sub("", message.removesuffix(OR_FORCE))
+    return _OPTION.sub("", _HINT.sub("", message))
