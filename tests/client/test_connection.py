@@ -1,6 +1,7 @@
 """A connection after login: closing, pending requests, the command window and limits."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -103,12 +104,14 @@ class TestConnectionLoss:
             AsyncEvent.SESSION_DROPPED,
         )
 
-    async def test_lost_command_that_is_never_awaited_logs_no_warning(self, fake):
+    async def test_lost_command_that_is_never_awaited_logs_no_warning(self, fake, caplog):
         session = await holding(fake)
         session.submit(0, TEST_UNIT_READY)
         await all_held(fake, 1)
         session.drop()
         await session.wait_closed()
+        gc.collect()  # asyncio reports an unretrieved exception when its future is freed
+        assert [record for record in caplog.records if record.name == "asyncio"] == []
 
 
 class TestMessages:
@@ -250,13 +253,13 @@ class TestBounds:
 
     async def test_caller_can_reuse_its_buffer_immediately(self, fake):
         session = await connect(fake)
-        data = bytearray(b"x" * BLOCK_LENGTH)
-        fake.transports[-1].pause_reading()
-        command = session.submit(0, write_10(0, 1), data_out=data)
-        data[:] = bytes(BLOCK_LENGTH)
-        fake.transports[-1].resume_reading()
+        # Only data beyond the first burst is still unsent when `submit` returns.
+        blocks = session.parameters.first_burst_length // BLOCK_LENGTH + 1
+        data = bytearray(b"x" * blocks * BLOCK_LENGTH)
+        command = session.submit(0, write_10(0, blocks), data_out=data)
+        data[:] = bytes(len(data))
         assert (await command).good
-        assert fake.targets[-1].disk.content[:BLOCK_LENGTH] == b"x" * BLOCK_LENGTH
+        assert fake.targets[-1].disk.content.count(b"x") == len(data)
         await session.logout()
 
 

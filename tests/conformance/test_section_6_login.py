@@ -328,6 +328,7 @@ class TestTextOverManyPdus:
         )[0]
         assert reply[1] == b""
         reply = peer.send(LoginRequest(flags=transit(1, 3), isid=ISID, cmd_sn=1), text[1])[0]
+        assert reply[0].flags & CONTINUE
         collected = reply[1]
         while reply[0].flags & CONTINUE:
             assert not reply[0].flags & TRANSIT

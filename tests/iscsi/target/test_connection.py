@@ -370,8 +370,10 @@ class TestTwoInitiators:
 
     def test_error_on_one_connection_does_not_affect_the_other(self):
         one, other = self.both()
-        one.send_bytes(frame(write_command(1, write_10(0, 8), 4096), pattern(4096))[:2000])
-        one.send_bytes(bytes(5000))
+        write = frame(write_command(1, write_10(0, 8), 4096), pattern(4096))
+        one.send_bytes(write[:2000])
+        one.send_bytes(write[2000:] + NopOut(lengths=0xFFFFFF).pack())
+        assert one.closed
         ((data_in, _),) = other.request(read_command(1, read_10(0, 1), 512))
         assert data_in.status == 0
 

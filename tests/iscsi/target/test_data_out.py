@@ -221,11 +221,12 @@ class TestQueue:
             queue.add(command(itt, KIB))
         assert [r2t.itt for r2t in queue.due(parameters())] == [1, 2, 3]
 
-    def test_a_command_is_queued_once(self):
+    def test_command_added_twice_gets_no_r2t_after_its_removal(self):
         queue, write = TransferQueue(), command(1, KIB)
         queue.add(write)
         queue.add(write)
-        assert len([*queue.due(parameters(KIB, 8))]) == 1
+        queue.remove(write)
+        assert [*queue.due(parameters())] == []
 
     def test_tags_are_never_the_reserved_one(self):
         queue = TransferQueue()

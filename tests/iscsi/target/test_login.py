@@ -235,6 +235,7 @@ class TestContinuation:
     def test_long_response_spans_several_pdus(self, flags):
         driver = LoginDriver()
         reply = driver.send(flags, [*names(), SMALL, *UNKNOWN])
+        assert reply.flags & CONTINUE
         text = b""
         while reply.flags & CONTINUE:
             assert reply.flags == CONTINUE | stay(OPERATIONAL)

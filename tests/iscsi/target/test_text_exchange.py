@@ -197,6 +197,7 @@ class TestLongResponse:
     def test_long_response_spans_several_pdus(self, segment):
         driver = TextDriver(segment=segment)
         response, data = driver.send(ALL)
+        assert response.flags & CONTINUE
         text = data
         stat_sns = [response.stat_sn]
         while response.flags & CONTINUE:

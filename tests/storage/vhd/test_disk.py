@@ -328,8 +328,12 @@ async def test_reading_leaves_the_file_unchanged(tmp_path):
     before = image.read_bytes()
     disk = open_path(image)
     await read_all(disk)
-    await disk.write(MIB, (bytes(512),))  # zeroes where there are zeroes
     await disk.close()
+    assert image.read_bytes() == before
+    disk = open_path(image)
+    await disk.write(MIB, (bytes(512),))  # changes the time stamp, but allocates no block
+    await disk.close()
+    assert image.stat().st_size == len(before)
     assert footer_of(image).unique_id == parse_footer(before[-512:]).unique_id
     disk = open_path(image, read_only=True)
     with pytest.raises(StorageError) as caught:

@@ -15,6 +15,9 @@ from pyiscsi_target.storage.file.engine import FileIo
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
+from pyiscsi_target.storage.vhdx.format import LOG_SECTOR_BYTES, LogEntryHeader
+from pyiscsi_target.storage.vhdx.header import read_headers
+from pyiscsi_target.storage.vhdx.metadata import read_regions
 from tests.support.storage import libvhdi
 from tests.support.storage.images import MIB
 from tests.support.storage.recording_file import RecordingFile
@@ -24,9 +27,9 @@ from tests.support.system.process import run_tool
 SIZE = 40 * MIB + 512
 
 
-def qemu_io(image, *commands, check=True):
+def qemu_io(image, *commands):
     arguments = [part for command in commands for part in ("-c", command)]
-    return run_tool(["qemu-io", "-f", "vhdx", *arguments, image], check=check).stdout
+    return run_tool(["qemu-io", "-f", "vhdx", *arguments, image]).stdout
 
 
 def assert_same_content(image, raw):
@@ -75,13 +78,32 @@ async def test_qemu_images_are_read_and_written(tmp_path, subformat, block_size)
     assert_same_content(image, raw)
 
 
-async def test_a_log_by_qemu_is_replayed(tmp_path):
-    """QEMU is killed with its log in use."""
+def undo_last_log_entry(image):
+    """Make the file look as if QEMU was killed between writing a log entry and applying it.
+
+    QEMU applies each entry and closes its log immediately, so killing it rarely leaves one.
+    """
+    file = RecordingFile(image.read_bytes())
+    headers = read_headers(file)
+    log = file.read_blocking(headers.current.log_offset, headers.current.log_length)
+    entries = [
+        LogEntryHeader.unpack(log[at : at + LOG_SECTOR_BYTES])
+        for at in range(0, len(log), LOG_SECTOR_BYTES)
+        if log.startswith(b"loge", at)
+    ]
+    last = max(entries, key=lambda entry: entry.sequence_number)
+    file.write_blocking(read_regions(file, headers.current).bat.start, bytes(LOG_SECTOR_BYTES))
+    headers.update_blocking(log_guid=last.log_guid)
+    image.write_bytes(file.killed())
+
+
+async def test_log_written_by_qemu_is_replayed(tmp_path):
     image, raw = tmp_path / "disk.vhdx", tmp_path / "disk.img"
     options = f"block_size={MIB}"
     run_tool(["qemu-img", "create", "-q", "-f", "vhdx", "-o", options, image, str(SIZE)])
     writes = [f"write -P {at + 1} {at * 3}M 64k" for at in range(9)]
-    qemu_io(image, *writes, "flush", "abort", check=False)
+    qemu_io(image, *writes)
+    undo_last_log_entry(image)
     content = bytearray(SIZE)
     for at in range(9):
         content[at * 3 * MIB : at * 3 * MIB + 65536] = bytes((at + 1,)) * 65536

@@ -30,7 +30,7 @@ def deny(suffix):
 
 def one_session_for_all(breaker):
     breaker.patch.setattr(
-        sessions, "session_key", lambda login_result: ("", login_result.terms.name, 1)
+        sessions, "session_key", lambda login_result: ("", login_result.options.name, 1)
     )
 
 
@@ -59,7 +59,7 @@ def one_session_per_name(breaker):
     breaker.patch.setattr(
         sessions,
         "session_key",
-        lambda login_result: (login_result.initiator_name, login_result.terms.name, 1),
+        lambda login_result: (login_result.initiator_name, login_result.options.name, 1),
     )
 
 
