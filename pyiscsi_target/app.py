@@ -158,7 +158,12 @@ class Application:
         }
         if self._file is not None:
             handlers["reload"] = partial(self._reload, self._file)
+            handlers["running_config"] = self._running_config
         return handlers
+
+    async def _running_config(self, request: Request) -> Json:
+        """Return the text of the config that is being served, which the file may no longer have."""
+        return {"text": self.service.config.source.text}
 
     # Start
 

@@ -58,6 +58,8 @@ class MetricsRequest(Request):
 
 class ConnectRequest(Request):
     target: str
+    host: str | None = None
+    """The name or address at which the client has reached the server's machine."""
 
 
 class NotifyRequest(Request):
@@ -254,6 +256,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     "events": RequestRow(EventsRequest),
     "metrics": RequestRow(MetricsRequest),
     "connect": RequestRow(ConnectRequest),
+    "running_config": RequestRow(),
     "test_message": RequestRow(NotifyRequest, _CHANGES),
     "refused_logins": RequestRow(Request, _ACTIVE),
     "dismiss_denied_login": RequestRow(InitiatorChangeRequest, _CHANGES),
