@@ -421,10 +421,10 @@ class RestoreDisk(Action):
                 require_state_dir(state_dir, folder_of(context.file))
                 StateStore(state_dir).close()
         is_web = context.web_state_dir is not None
-        # The progress display comes first, because it is the last chance to cancel harmlessly.
         with context.progress("restoring") as progress, ExitStack() as stack:
             # This block locks the config, so it ends before the transfer.
             with sizes_in_config(context.file, config, {self.disk: size_bytes}):
+                progress(0, size_bytes)  # the last chance to cancel while the disk is unchanged
                 _, incoming = stack.enter_context(
                     ask_for_data(
                         config,

@@ -108,14 +108,6 @@ class Previews:
             self.operations.add(entry.operation)
         return entry.operation
 
-    async def apply(self, preview_id: str) -> tuple[Preview, Outcome, bool]:
-        """Apply a preview. Return it, its outcome, and whether this is the first response."""
-        operation = self.start(preview_id)
-        preview = self._entries[preview_id].preview
-        outcome = await asyncio.shield(operation.task)
-        is_first, operation.is_reported = not operation.is_reported, True
-        return preview, outcome, is_first
-
     async def _apply(
         self, preview: Preview, context: ActionContext, begun: asyncio.Event
     ) -> Outcome:

@@ -50,11 +50,15 @@ class PasswordReport(TypedDict):
 
 
 class DoneReport(TypedDict):
-    """The result of an action. If it is still running, `operation` describes it instead."""
+    """The result of an action. If it is still running, `operation` describes it instead.
+
+    `result` has the facts that the equivalent command prints with `--json`.
+    """
 
     text: str
     errors: list[str]
     warnings: list[str]
+    result: Json
     command: str
     password: PasswordReport | None
     operation: OperationReport | None
@@ -117,6 +121,7 @@ def action_routes(previews: Previews) -> APIRouter:
             "text": "\n".join(done.lines),
             "errors": [*done.errors],
             "warnings": [*operation.warnings],
+            "result": done.result,
             "command": command,
             "password": password,
             "operation": None,
@@ -133,6 +138,7 @@ def _detach(operation: Operation, command: str) -> DoneReport:
         "text": f"Started: {report['title']}.",
         "errors": [],
         "warnings": [],
+        "result": {},
         "command": command,
         "password": None,
         "operation": report,

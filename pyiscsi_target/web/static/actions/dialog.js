@@ -9,11 +9,12 @@
 
 import { lines } from "../copy.js";
 import { draw, h } from "../dom.js";
-import { Unauthorized, hasToken, send, setToken } from "../feed.js";
-import { capitalized, count, quoted, sentence } from "../format.js";
+import { Unauthorized, send } from "../feed.js";
+import { capitalized, count, sentence } from "../format.js";
 import { nameOf, shorten } from "../names.js";
 import { connectCommands, rescanCommands } from "../parts/connect.js";
 import { drawMessages, drawProgress } from "../parts/progress.js";
+import { signInForm } from "../parts/sign_in.js";
 import { invalidate } from "../resources.js";
 import { href, route } from "../router.js";
 import { icon } from "../widgets.js";
@@ -41,7 +42,7 @@ let model = null;
 // Called on every render of the page, because results can show live data.
 export function updateDialog(newModel) {
   model = newModel;
-  if (dialog.open && current.step === "done") show();
+  if (dialog.open && ["done", "token"].includes(current.step)) show();
 }
 
 // `about`: the request fields that identify the `subject`.
@@ -229,7 +230,7 @@ const STEPS = {
     if (unavailable) return [heading(title), h("p", unavailable.none), buttons(cancel("Close"))];
     return h("form", { onsubmit },
       heading(title),
-      fields.map((one, index) => drawField({ ...one, value: request[one.name] ?? one.value }, index)),
+      fields.map((one, index) => drawField({ ...one, value: one.name in request ? request[one.name] : one.value }, index)),
       drawError(error),
       buttons(h("button.main", { disabled: isBusy }, "Continue"), cancel()));
   },
@@ -281,7 +282,7 @@ const STEPS = {
     ];
   },
 
-  done({ result: { text, errors, warnings = [], command, password }, request, preview }) {
+  done({ result: { text, errors, warnings, command, password }, request, preview }) {
     // The rescan advice after a resize is shown per operating system instead.
     const hasRescan = request.action === "grow" && rescan(request)?.some(Boolean);
     const results = text.split("\n").slice(0, hasRescan ? 1 : undefined);
@@ -298,19 +299,8 @@ const STEPS = {
   },
 
   token({ retry }) {
-    const onsubmit = (event) => {
-      event.preventDefault();
-      setToken(new FormData(event.target).get("token"));
-      show("wait");
-      retry();
-    };
-    return h("form", { onsubmit },
-      heading("Admin token required"),
-      hasToken() && h("p.complaint", "The current token is read-only, invalid or no longer current."),
-      h("p", "Run this command on the server. Then open the URL that it prints, or paste it here."),
-      lines(`pyiscsi-target web ${quoted(model.status.server.config)} --admin`),
-      drawField({ name: "token", label: "Token", type: "password", required: true }, 0),
-      buttons(h("button.main", "Continue"), cancel()));
+    const onDone = () => { show("wait"); retry(); };
+    return h("div.sign-in", signInForm({ heading, config: model.status.server.config, isForChange: true, needsAdmin: true, onDone, onCancel: close }));
   },
 };
 
@@ -352,7 +342,7 @@ function drawSecret({ user, secret, file }, { target, secret: typed }) {
       h("dt", "CHAP user"), h("dd", h("code", user)),
       h("dt", "CHAP secret"),
       h("dd", secret ? [lines(secret), h("p.soft", `It is shown only once. The server stores it in ${file}.`)]
-        : `It is stored in ${file} on the server. It is not sent to remote browsers, because HTTP is not encrypted.`)),
+        : `It is stored in ${file} on the server. It is shown only once, and only over HTTPS or on the server itself.`)),
     secret && target && connectCommands(model.status, target, { secret }),
   ];
 }

@@ -1,9 +1,9 @@
-// The Backups view: each backup directory with its last result and its backups.
+// The Backups view: the backup jobs, and each backup directory with its last result and its backups.
 
 import { actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
-import { age, bytes, dateTime, sentence } from "../format.js";
+import { age, bytes, capitalized, dateTime, sentence } from "../format.js";
 import { drawAlerts } from "../parts/alerts.js";
 import { actionsColumn } from "../parts/lists.js";
 import { resource } from "../resources.js";
@@ -15,36 +15,58 @@ const REFRESH_MS = 4000; // backups run in the background, and other programs ca
 const COLUMNS = [
   { title: "Created", cell: ({ time, name }) => h("time", { datetime: time, title: name }, dateTime(time)) },
   { title: "Status", cell: (backup) => [backupState(backup), backup.problems.map((text) => h("div.soft", sentence(text)))] },
-  { title: "Disks", style: "wide", cell: diskNames },
+  { title: "Disks", style: "wide", cell: ({ disks }) => diskNames(disks.map(({ name }) => name)) },
   { title: "Size", style: "wider number", cell: (backup) => bytes(backup.size_bytes) },
   { title: "Written", style: "wide number", cell: (backup) => bytes(backup.written_bytes) },
   { title: "Last verified", style: "wider", cell: ({ verified }) => (verified ? dateTime(verified) : none("Never")) },
-  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" })),
+  actionsColumn((backup) => actionsFor({ ...backup, kind: "backup" }, { except: backup.isPermitted ? [] : ["restore-disk", "delete-backup"] })),
+];
+
+const JOB_COLUMNS = [
+  { title: "Job", cell: (job) => [job.name, h("div.iqn", job.destination), h("div.narrow.iqn", `${schedule(job)}, keeps ${job.keep ?? "all"}`)] },
+  { title: "Schedule", style: "wide", cell: schedule },
+  { title: "Keeps", style: "wide", cell: ({ keep }) => keep ?? "All" },
+  { title: "Last run", cell: (job) => [jobState(job), job.last_run && !job.running && h("div.wide.soft", dateTime(job.last_run))] },
+  { title: "Next run", style: "wider", cell: (job) => (job.next_run ? dateTime(job.next_run) : none()) },
+  actionsColumn((job) => actionsFor({ ...job, kind: "job" }, { except: ["cancel-backup-job"] })),
 ];
 
 export function backupsView({ status, now }) {
   if (!status.server.config) {
     return [viewTitle("Backups"), emptyState("backups", "Backups are unavailable", "This server was started without a configuration file.")];
   }
-  const { value, error } = resource("api/backups", null, REFRESH_MS);
+  const jobs = status.backup_jobs ?? [];
+  const { value, error } = resource("api/backups", jobs.map((job) => job.running).join(), REFRESH_MS);
+  const main = jobs.length ? "backup" : "add-backup-job";
   const destinations = value?.destinations ?? [];
   return [
-    viewTitle("Backups", { actions: value?.backup_folder && actionsFor({ kind: "backups" }, { main: "backup" }) }),
+    viewTitle("Backups", { actions: (value?.backup_folder || jobs.length > 0) && actionsFor({ kind: "backups", jobs }, { main }) }),
     drawAlerts(status, status.summary.filter(({ kind }) => kind.startsWith("backup_"))),
     error && h("p.banner", `Cannot list the backups: ${sentence(error, false)}`),
     !value && !error && h("p.soft", "Loading…"),
-    destinations.map((one) => destination(one, one.folder === value.backup_folder, now)),
-    value && !value.backup_folder && emptyState("backups", "No backup directory is configured",
+    value && sameFileSystem(value),
+    jobs.length > 0 && panel("Backup jobs", null, table("backup jobs", JOB_COLUMNS, jobs)),
+    destinations.map((one) => destination(one, value, jobs, now)),
+    value && !value.backup_folder && !jobs.length && emptyState("backups", "No backup directory is configured",
       `To run backups from the web UI, add this line to the [server] section of ${status.server.config}, and reload the configuration.`,
       lines('backup_folder = "/path/to/backups"')),
   ];
 }
 
-function destination(one, isConfigured, now) {
-  const { folder, backups, last_success: last } = one;
+function sameFileSystem({ same_file_system: shared, permitted }) {
+  return permitted.filter((folder) => shared[folder].length).slice(0, 1).map((folder) =>
+    h("p.caution", { key: "same file system" },
+      h("b", `${folder} is on the same file system as ${shared[folder].length > 1 ? "the disks" : "disk"} ${diskNames(shared[folder].map((name) => `"${name}"`))}. `),
+      "If that drive fails, the backups are lost too. Mount another drive or a network share there."));
+}
+
+function destination(one, { backup_folder: backupFolder, permitted }, jobs, now) {
+  const { folder, last_success: last } = one;
+  const backups = one.backups.map((backup) => ({ ...backup, isPermitted: permitted.includes(folder) }));
+  const isConfigured = folder === backupFolder || jobs.some((job) => job.destination === folder);
   // The first backup creates the directory.
   if (isConfigured && !backups.length && !last && !one.error && !one.running) {
-    return emptyState("backups", "No backups yet", `Backups will be written to ${folder}. The disks stay online during a backup.`);
+    return !jobs.length && folder === backupFolder && emptyState("backups", "No backups yet", `Backups will be written to ${folder}. The disks stay online during a backup.`);
   }
   return panel(folder, !isConfigured && actionsFor({ ...one, kind: "destination" }),
     facts(
@@ -67,7 +89,16 @@ function backupState({ status, verified }) {
   return status === "damaged" ? badge("bad", "Damaged") : badge("warn", "Incomplete");
 }
 
-function diskNames({ disks }) {
-  const names = disks.map(({ name }) => name);
+function schedule({ day, time }) {
+  return `${day ? `${capitalized(day)}s` : "Daily"} at ${time}`;
+}
+
+function jobState({ running, error, last_run: last }) {
+  if (running) return badge("info", "Running");
+  if (error) return badge("bad", "Failed");
+  return last ? badge("good", "Succeeded") : none("Never");
+}
+
+function diskNames(names) {
   return names.length > 4 ? `${names.slice(0, 3).join(", ")} and ${names.length - 3} more` : names.join(", ");
 }
