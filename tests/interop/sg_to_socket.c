@@ -1,6 +1,6 @@
 /* Lets sg3_utils send SCSI commands without a kernel: preloaded, each path like /dev/sg-lun-1 is a
  * SCSI generic device. Its SG_IO requests go to the Unix socket in $SG_SOCKET, which answers them
- * (sg_devices.py). All numbers are in the order of this machine. */
+ * (sg_devices.py). All numbers are in native byte order. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>

@@ -1,5 +1,5 @@
-# Runs scripts/prove-windows.ps1 on stand-ins for Windows, in which $Broken does not work. Then writes
-# into left.txt what the script has not undone. `pwsh -File` makes the variables of this file global.
+# Runs scripts/prove-windows.ps1 with mock cmdlets, of which $Broken fails. Then lists in left.txt
+# what the script has not undone. `pwsh -File` makes the variables of this file global.
 param([string] $Folder, [string] $Broken)
 
 . (Join-Path $PSScriptRoot 'windows.ps1')

@@ -1,7 +1,7 @@
-# Stands in for Windows: the cmdlets that scripts/prove-windows.ps1 uses, as far as it looks at them.
+# Mocks of the Windows cmdlets that scripts/prove-windows.ps1 uses.
 #
 # A disk appears when its target is logged in, has the serial number of the config, and a folder of
-# this machine for its volume. The command in $global:broken fails. The program is a stand-in, too,
+# this machine for its volume. The command in $global:broken fails. The program is also mocked,
 # unless $env:PYTHON names a Python that has the real one.
 
 $global:sessions = @()
@@ -135,7 +135,7 @@ function Get-IscsiTargetPortal { $global:portals; @{ TargetPortalAddress = '192.
 function Remove-IscsiTargetPortal {
     param([Parameter(ValueFromPipeline)] $Portal, [switch] $Confirm)
     process {
-        if ($Portal.TargetPortalAddress -eq '192.0.2.1') { throw "This portal belongs to somebody else" }
+        if ($Portal.TargetPortalAddress -eq '192.0.2.1') { throw "This portal was not created by the script" }
         $global:portals = @()
     }
 }
@@ -174,7 +174,7 @@ function Get-IscsiSession { $global:sessions; @{ TargetNodeAddress = 'iqn.2026-1
 function Disconnect-IscsiTarget {
     param($NodeAddress, $SessionIdentifier, [switch] $Confirm)
     if ($NodeAddress -notmatch 'password') { Fail-If Disconnect-IscsiTarget }
-    if (-not $NodeAddress) { throw 'This would end the sessions of everybody' }
+    if (-not $NodeAddress) { throw 'This would close every session' }
     $global:sessions = @($global:sessions | Where-Object {
         $_.TargetNodeAddress -ne $NodeAddress -or ($SessionIdentifier -and $_.SessionIdentifier -ne $SessionIdentifier)
     })
