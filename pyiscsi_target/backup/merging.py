@@ -7,24 +7,109 @@ read and written, so the cost follows the size of the change.
 import asyncio
 import os
 import time
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, closing
+from io import FileIO
 from pathlib import Path
 
+from crc32c import crc32c
+
+from ..storage.base import StorageError, StorageFault
 from ..storage.blocks.buffers import all_zero
-from ..storage.blocks.content import read_into
-from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap
+from ..storage.blocks.layout import Piece, Source
+from ..storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap
 from ..storage.file.allocation import data_runs
 from ..storage.file.durability import sync_directory
 from ..storage.file.locks import make_removable, replace_file
 from ..storage.file.new_file import share_blocks
-from ..storage.images.merge import merge_image
+from ..storage.images.merge import merge_into_parent
 from ..storage.open import open_image
 from ..storage.vhdx.disk import VhdxDisk
-from .checksums import NO_DATA, Records, read_records
+from .checksums import DIGEST_BYTES, NO_DATA, Records, digest_of, read_records
 from .destination import Image, hand_over, seal
+from .manifest import Ranges
 from .output_file import OutputFile, drop_cache, fill_ntfs_holes, unreliable
-from .reading import has_all_records, open_backup_image, parent_of
+from .reading import has_all_records, open_backup_image
 
+_WINDOW_PIECES = 4096  # are read back together
 _TIME_STEP_S = 4  # more than the tolerance of `robocopy /FFT` and `rsync --modify-window=2`
+
+
+class _Medium:
+    """Reads scattered pieces of an image's file, with one blocking call each.
+
+    Through the image, each cache miss would cost a thread switch, and readahead would fill the page
+    cache with the holes between the pieces. That takes several times as long.
+    """
+
+    def __init__(self, path: str, *, is_cached: bool = False) -> None:
+        self._file = FileIO(path)
+        if not is_cached:
+            drop_cache(self._file.fileno())
+        if hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+
+    def read(self, piece: Piece) -> bytes:
+        """Return the content of a piece. Raises StorageError and OSError."""
+        if piece.source is Source.ZEROES:
+            return bytes(piece.length_bytes)
+        self._file.seek(piece.at_bytes)
+        if len(data := self._file.read(piece.length_bytes)) != piece.length_bytes:
+            raise unreliable(Path(self._file.name))
+        return data
+
+    def close(self) -> None:
+        self._file.close()
+
+
+def has_intact_changes(child: Image, parent: Image) -> bool:
+    """Return whether the child's own data turns the parent's checksums into the child's.
+
+    If so, merging them loses no good data. Raises StorageError (BUSY).
+    """
+
+    async def compare() -> bool:
+        expected = read_records(child.path, child.entry.size_bytes)
+        async with aclosing(_changed_records(child, parent)) as records:
+            async for record in records:
+                if record[1] != NO_DATA and record != next(expected, None):
+                    return False
+        return next(expected, None) is None and has_all_records(child)
+
+    try:
+        return not (parent.check and parent.check.is_damaged) and asyncio.run(compare())
+    except (StorageError, OSError) as error:
+        if isinstance(error, StorageError) and error.fault is StorageFault.BUSY:
+            raise
+        return False
+
+
+async def _changed_records(child: Image, parent: Image) -> AsyncGenerator[tuple[int, bytes], None]:
+    """Yield the parent's records, updated with the digests of the child's own data."""
+    size_bytes = child.entry.size_bytes
+    old = Records(read_records(parent.path, size_bytes))
+    block, digests = -1, bytearray(NO_DATA)
+    async with open_backup_image(child) as store:
+        if not isinstance(store, VhdxDisk) or not store.parent or store.size_bytes != size_bytes:
+            raise StorageError(StorageFault.INVALID, f"{child.path}: does not match its manifest")
+        with closing(_Medium(store.file.name)) as medium:
+            async for offset, piece in store.own_pieces(0, size_bytes):
+                end = offset + piece.length_bytes
+                if offset % CHUNK_BYTES or (end % CHUNK_BYTES and end != size_bytes):
+                    raise StorageError(StorageFault.INVALID, f"{child.path}: has a partial chunk")
+                data = memoryview(medium.read(piece))
+                for at in range(offset, end, CHUNK_BYTES):
+                    if at // BLOCK_BYTES != block:
+                        yield block, bytes(digests)
+                        for record in old.before(block := at // BLOCK_BYTES):
+                            yield record
+                        digests = bytearray(old.take(block))
+                    first = at % BLOCK_BYTES // CHUNK_BYTES * DIGEST_BYTES
+                    digests[first : first + DIGEST_BYTES] = digest_of(data[:CHUNK_BYTES])
+                    data = data[CHUNK_BYTES:]
+    yield block, bytes(digests)
+    for record in old.before(size_bytes):
+        yield record
 
 
 def unshare(image: Path, reserve_bytes: int) -> None:
@@ -68,13 +153,7 @@ def merge(parent: Path, child: Image, reserve_bytes: int) -> None:
     earlier file of that name, or else rsync and similar tools would not copy it.
     """
     parent.chmod(0o600)
-    folders = (child.backup.path.parent,)
-    asyncio.run(merge_image(child.path, lambda *_: None, adopts=True, parent_folders=folders))
-    with open(parent, "rb") as file:
-        drop_cache(file.fileno())
-    changed = asyncio.run(_read_back(parent, child))
-    if parent_of(parent) is None and has_all_records(child):
-        asyncio.run(_free_empty_blocks(parent, child, changed))
+    asyncio.run(_merge(parent, child))
     fill_ntfs_holes(parent, reserve_bytes)
     seal(parent, max(time.time(), child.path.stat().st_mtime + _TIME_STEP_S))
     replace_file(parent, child.path)
@@ -82,30 +161,65 @@ def merge(parent: Path, child: Image, reserve_bytes: int) -> None:
     sync_directory(parent.parent)
 
 
-async def _read_back(parent: Path, child: Image) -> DirtyBitmap:
-    """Raise StorageError unless the medium has the child's data in the parent. Returns where."""
-    changed = DirtyBitmap()
-    async with open_backup_image(child) as store:
-        assert isinstance(store, VhdxDisk)
-        assert store.parent is not None
-        async for offset, length, _ in store.own_runs(0, store.size_bytes):
-            expected, found = bytearray(length), bytearray(length)
-            await read_into(store, offset, memoryview(expected))
-            await read_into(store.parent, offset, memoryview(found))
-            if found != expected:
-                raise unreliable(parent)
-            changed.mark(offset, length)
+async def _merge(path: Path, child: Image) -> None:
+    """Like `merge_image`, but reads the result back, and opens the child only for reading."""
+    parent = open_image(path, read_only=False, parent_folders=(child.backup.path.parent,))
+    try:
+        source = open_image(child.path, read_only=True, parent=parent)
+    except BaseException:
+        parent.close_blocking()
+        raise
+    async with source:
+        assert isinstance(parent, VhdxDisk)
+        assert isinstance(source, VhdxDisk)
+        if parent.size_bytes != source.size_bytes:  # damage that the child hides
+            await merge_into_parent(source, lambda *_: None, adopts=True)
+            return
+        await parent.begin_merge()  # keeps its DataWriteGuid, so the child stays valid
+        changed = await _copy(source, parent)
+        if parent.parent is None and has_all_records(child):
+            await _free_empty_blocks(parent, child, changed)
+            await parent.flush()
+        await parent.adopt(source)
+
+
+async def _copy(child: VhdxDisk, parent: VhdxDisk) -> DirtyBitmap:
+    """Write the child's own data to the parent durably, and return where that is."""
+    changed, crc = DirtyBitmap(), 0
+    unchecked: list[tuple[int, int]] = []
+    with closing(_Medium(child.file.name, is_cached=True)) as medium:
+        async for offset, piece in child.own_pieces(0, child.size_bytes):
+            data = medium.read(piece)
+            if piece.source is Source.ZEROES:
+                await parent.deallocate(offset, len(data))
+            elif not parent.write_now(offset, (data,)):
+                await parent.write(offset, (data,))
+            changed.mark(offset, len(data))
+            unchecked.append((offset, offset + len(data)))
+            crc = crc32c(data, crc)
+            if len(unchecked) == _WINDOW_PIECES:
+                await _read_back(parent, unchecked, crc)
+                unchecked, crc = [], 0
+    await _read_back(parent, unchecked, crc)
     return changed
 
 
-async def _free_empty_blocks(full: Path, child: Image, changed: DirtyBitmap) -> None:
+async def _read_back(disk: VhdxDisk, ranges: Ranges, expected_crc: int) -> None:
+    """Flush, and raise StorageError unless the medium has what was written to the ranges."""
+    await disk.flush()
+    crc = 0
+    with closing(_Medium(disk.file.name)) as medium:
+        for start, end in ranges:
+            async for _, piece in disk.own_pieces(start, end):
+                crc = crc32c(medium.read(piece), crc)
+    if crc != expected_crc:
+        raise unreliable(Path(disk.file.name))
+
+
+async def _free_empty_blocks(full: VhdxDisk, child: Image, changed: DirtyBitmap) -> None:
     """Deallocate the blocks that have become zero, or a full image would never shrink."""
     records = Records(read_records(child.path, child.entry.size_bytes))
-    if not (empty := [block for block in changed.blocks() if records.take(block) == NO_DATA]):
-        return
-    async with open_image(full, read_only=False) as disk:
-        assert isinstance(disk, VhdxDisk)
-        await disk.begin_merge()  # keeps its DataWriteGuid
-        for block in empty:
+    for block in changed.blocks():
+        if records.take(block) == NO_DATA:
             offset = block * BLOCK_BYTES
-            await disk.deallocate(offset, min(BLOCK_BYTES, disk.size_bytes - offset))
+            await full.deallocate(offset, min(BLOCK_BYTES, full.size_bytes - offset))

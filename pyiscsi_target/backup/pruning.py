@@ -25,14 +25,14 @@ from .destination import (
     Backup,
     Image,
     directories_in,
-    images_by_disk,
     locked,
     remove_tree,
 )
 from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_verification
-from .merging import merge, unshare
+from .merging import has_intact_changes, merge, unshare
 from .output_file import require_space
-from .verification import Inform, Progress, has_intact_changes, verify_images
+from .verification import Inform, Progress, verify_images
+from .writing import seeds_in
 
 Merges = dict[Path, Image]
 """The images of a backup that must be merged, with their children."""
@@ -77,10 +77,22 @@ def expired(
     """
     readable = [backup for backup in backups if backup.manifest is not None]
     kept = set(readable[: keep - (coming is not None)])
-    for disk, images in images_by_disk(readable).items():
+    for disk, images in _by_current_name(readable).items():
         ranked = sorted(images, key=lambda image: not image.is_good)
         kept.update(image.backup for image in ranked[: keep - (disk in (coming or ()))])
     return [backup for backup in readable if backup not in kept]
+
+
+def _by_current_name(backups: Sequence[Backup]) -> dict[str, list[Image]]:
+    """Return the images of each disk, newest first, including those from before a rename."""
+    names: dict[str, str] = {}  # by identity
+    found: dict[str, list[Image]] = {}
+    for backup in backups:
+        seeds = seeds_in(backup)
+        for name, image in backup.images.items():
+            current = names.setdefault(seeds[name], name) if name in seeds else name
+            found.setdefault(current, []).append(image)
+    return found
 
 
 def interrupted_removals(destination: Path) -> list[Path]:

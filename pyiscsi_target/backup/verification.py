@@ -68,18 +68,6 @@ async def _verify(images: Sequence[Image], inform: Inform, progress: Progress) -
         _store(unrecorded, inform)
 
 
-def has_intact_changes(child: Image, parent: Image) -> bool:
-    """Verify only what a VHDX image adds to its parent. Raises StorageError (BUSY)."""
-    check = Check(time_s=time.time())
-
-    async def read() -> None:
-        async for _ in read_image(child, check, parent):
-            pass
-
-    asyncio.run(read())
-    return not check.is_damaged
-
-
 def record(image: Image, check: Check, inform: Inform) -> None:
     """Store the result for an image. Warns if that fails and there is damage to remember."""
     image.backup.verification.disks[image.disk] = check

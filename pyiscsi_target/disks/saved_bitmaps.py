@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from ..state.state_file import give_to_owner_of
-from ..storage.dirty_bitmap import DirtyBitmap
+from ..storage.dirty_bitmap import PAGE_BYTES, DirtyBitmap
 from ..storage.file.durability import sync_directory
 from ..util.regular_file import open_regular
 
@@ -93,6 +93,10 @@ def _read(path: Path) -> SavedBitmaps:
         version, files, guids, counts = json.loads(stream.readline(_MAX_HEADER_BYTES))
         if version != _FORMAT:
             raise ValueError(version)
+        # gzip would skip any amount of trailing zeroes, one at a time.
+        page_count = sum(count for *_, count in counts)
+        if os.fstat(file.fileno()).st_size > _MAX_HEADER_BYTES + 2 * page_count * PAGE_BYTES:
+            raise ValueError("too large")
         bitmaps: Bitmaps = {}
         for destination, backup, count in counts:
             bitmaps.setdefault(destination, {})[backup] = DirtyBitmap.unpacked(count, stream.read)

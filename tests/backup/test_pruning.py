@@ -3,11 +3,14 @@
 import copy
 import itertools
 import os
+import shutil
 import stat
+import subprocess
 
 import pytest
 
-from pyiscsi_target.backup import merging, pruning
+from pyiscsi_target.backup import merging, pruning, reading
+from pyiscsi_target.backup.checksums import digest_of
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from tests.support.storage.backups import content, damage, flip_bit, run
@@ -119,3 +122,111 @@ def test_a_merge_survives_a_crash(lab, monkeypatch, step):
     assert len(lab.backups()) == 2
     run("backups", "verify", lab.destination)
     assert lab.restored() == lab.disks
+
+
+def chain(lab, length):
+    """Write VHDX backups that all differ, and return each with the content of its disks."""
+    expected = []
+    for night in range(length):
+        lab.disks["a"][night * 40_000] += 1
+        change(lab, night)
+        lab.back_up("--format", "vhdx", "--disk", "a")
+        expected.append({"a": lab.disks["a"].copy()})
+    return dict(zip(lab.backups(), expected, strict=True))
+
+
+def interrupt(*_):
+    raise KeyboardInterrupt
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("then", [[0], [1, 0]], ids=["oldest", "again"])
+def test_deleting_after_an_interrupted_deletion_keeps_the_chain(lab, monkeypatch, then):
+    expected = chain(lab, 3)
+    backups = [*expected]
+    with monkeypatch.context() as patch:
+        patch.setattr(VhdxDisk, "adopt", interrupt)
+        run("backups", "delete", lab.config, backups[1], status=None)
+    assert backups[1].exists()
+    for index in then:
+        run("backups", "delete", lab.config, backups[index])
+    assert lab.backups() == backups[2:]
+    assert lab.restored("--disk", "a") == expected[backups[2]]
+
+
+def test_list_shows_a_backup_without_its_parent_as_damaged(lab):
+    first, *_ = chain(lab, 3)
+    first.rename(first.with_name("moved"))
+    assert [backup["status"] for backup in lab.listed()] == ["damaged", "damaged"]
+    assert all(str(first) in backup["problems"][0] for backup in lab.listed())
+    first.with_name("moved").rename(first)
+    assert {backup["status"] for backup in lab.listed()} == {"ok"}
+
+
+def test_merging_alters_neither_a_hard_linked_copy_nor_a_renamed_backup(lab, tmp_path):
+    expected = chain(lab, 3)
+    first, second, third = expected
+    linked = shutil.copytree(lab.destination, tmp_path / "linked", copy_function=os.link)
+    renamed = third.rename(third.with_name("before the upgrade"))
+    (lab.destination / "latest").symlink_to(second.name)
+    change(lab, 9)
+    assert renamed.name in lab.back_up("--keep", 1, "--disk", "a")
+    assert not first.exists()
+    assert lab.restored("--disk", "a", source=renamed) == expected[third]
+    assert lab.restored("--disk", "a", source=linked / first.name) == expected[first]
+    shutil.rmtree(renamed)
+    lab.back_up("--keep", 1, "--disk", "a")
+    assert len(lab.backups()) == 1
+    assert lab.restored("--disk", "a") == {"a": lab.disks["a"]}
+
+
+@pytest.mark.slow
+def test_an_rsync_mirror_receives_merged_images(lab, tmp_path):
+    """A merge of two differencing images that changed the same blocks keeps the file's size."""
+    expected = chain(lab, 4)
+    backups, mirror = [*expected], tmp_path / "mirror"
+    for deleted in (None, backups[2], backups[1], backups[0]):
+        if deleted:
+            run("backups", "delete", lab.config, deleted)
+        subprocess.run(["rsync", "-a", "--delete", f"{lab.destination}/", mirror], check=True)
+        assert lab.restored("--disk", "a", source=mirror / backups[3].name) == expected[backups[3]]
+
+
+@pytest.mark.slow
+def test_the_parent_of_an_image_with_damaged_headers_stays(lab):
+    parent, child = chain(lab, 2)
+    for offset in (64 << 10, 128 << 10):
+        flip_bit(child / "config.disks" / "a.vhdx", offset)
+    run("backups", "delete", lab.config, parent, status=1)
+    assert parent.exists()
+
+
+def test_a_merge_reads_only_the_changes(lab, monkeypatch):
+    chain(lab, 2)
+    digests = []
+    for module in (merging, reading):
+        monkeypatch.setattr(module, "digest_of", lambda data: digests.append(1) or digest_of(data))
+    for _ in range(2):  # the second builds on a merged image, which must not look modified
+        digests.clear()
+        change(lab, len(lab.disks["a"]) + lab.disks["a"][MIB])
+        lab.back_up("--keep", 2, "--disk", "a")
+        assert 1 <= len(digests) <= 2
+    assert len(lab.backups()) == 2
+
+
+@pytest.mark.slow
+def test_a_merge_that_does_not_reach_the_medium_keeps_the_child(lab, monkeypatch):
+    expected = chain(lab, 2)
+    parent, child = expected
+    with monkeypatch.context() as patch:
+        patch.setattr(VhdxDisk, "write_now", lambda *_: True)
+        run("backups", "delete", lab.config, parent, status=1)
+    assert lab.restored("--disk", "a") == expected[child]
+
+
+@pytest.mark.slow
+def test_copies_from_before_a_disk_was_renamed_expire(lab):
+    lab.back_up()
+    run("disk", "rename", "a", "c", "--config", lab.config)
+    lab.back_up("--keep", 1)
+    assert [[disk["name"] for disk in one["disks"]] for one in lab.listed()] == [["b", "c"]]

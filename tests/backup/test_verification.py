@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from pyiscsi_target.backup import manifest
+from pyiscsi_target.backup import manifest, verification
 from tests.support.servers.server import ROOT
 from tests.support.storage.backups import damage, flip_bit, run
 from tests.support.storage.images import KIB, MIB
@@ -170,3 +170,12 @@ def test_a_backup_of_the_first_format_loses_only_its_damaged_disk(lab, tmp_path)
         file.write("# a comment\n")
     assert lab.restored(source=backup, status=1) == {one.stem: one.read_bytes() for one in others}
     assert f'disk "{damaged.stem}" is damaged' in lab.output
+
+
+def test_the_results_for_all_disks_of_a_backup_are_written_together(lab, monkeypatch):
+    lab.back_up()
+    written = []
+    monkeypatch.setattr(verification, "_RECORD_EVERY_S", float("inf"))
+    monkeypatch.setattr(verification, "write_verification", lambda _, one: written.append(one))
+    run("backups", "verify", lab.destination)
+    assert [[*one.disks] for one in written] == [["a", "b"]]

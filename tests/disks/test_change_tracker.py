@@ -1,8 +1,12 @@
 """A backup reads only the changes, unless the dirty bitmap cannot be trusted."""
 
+import gzip
+import os
+
 import pytest
 
-from tests.support.storage.backups import Lab, run
+from pyiscsi_target.storage.images.children import create_child
+from tests.support.storage.backups import Lab, damage, read_image, run
 from tests.support.storage.images import MIB
 
 FULL_READ = "its changes were not tracked"
@@ -71,3 +75,41 @@ def test_a_bitmap_that_cannot_be_trusted_causes_a_full_read(lab, event):
     assert f'"a": {FULL_READ}' in output
     assert lab.listed()[0]["written_bytes"] <= 16 << 10
     assert lab.restored() == lab.disks
+
+
+def test_an_offline_change_to_a_parent_image_reaches_the_next_backup(tmp_path):
+    lab = Lab(tmp_path, {"a": {"path": "child.vhdx"}})
+    (lab.directory / "base.img").write_bytes(b"base" * (MIB // 4))
+    base, child = lab.directory / "base.vhdx", lab.directory / "child.vhdx"
+    run("disk", "convert", lab.directory / "base.img", base)
+    create_child(child, base)
+    lab.back_up("--format", "vhdx")
+    assert FULL_READ not in lab.back_up()
+    damage(base, b"basebase")  # keeps the modification time and the DataWriteGuid
+    lab.back_up()
+    assert lab.restored() == {"a": read_image(child)}
+
+
+def huge(path):
+    os.truncate(path, 1 << 42)
+
+
+def wrong_structure(path):
+    path.write_bytes(gzip.compress(b"5\n"))
+
+
+def flipped_bit(path):
+    damage(path, path.read_bytes()[-8:])
+
+
+def pipe(path):
+    path.unlink()
+    os.mkfifo(path)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("spoil", [huge, wrong_structure, flipped_bit, pipe])
+def test_a_damaged_bitmap_file_is_discarded(lab, spoil):
+    spoil(lab.state_dir / "a.changes")
+    assert f'"a": {FULL_READ}' in lab.back_up()
+    assert FULL_READ not in lab.back_up()

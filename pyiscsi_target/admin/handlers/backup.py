@@ -137,7 +137,7 @@ class BackupRequests:
         named = {disk.name: copy for disk, copy in copies.items()}
         self._running = transfer = _Transfer(answer, named, request.bitmaps)
         yields_in = state.directory if request.yields else None
-        self._disks.end(transfer.supervise(scratch, yields_in))
+        self._disks.run_in_background(transfer.supervise(scratch, yields_in))
         return transfer
 
     def _selected(self, request: BackupRequest) -> list[ServedDisk]:

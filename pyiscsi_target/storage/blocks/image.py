@@ -453,11 +453,15 @@ class BlockImage(BackingStore):
         self, start_bytes: int, end_bytes: int
     ) -> AsyncIterator[tuple[int, int, Source]]:
         """Yield (offset, length, FILE or ZEROES) for the runs that do not come from the parent."""
-        offset = start_bytes
+        async for offset, piece in self.own_pieces(start_bytes, end_bytes):
+            yield offset, piece.length_bytes, piece.source
+
+    async def own_pieces(self, offset: int, end_bytes: int) -> AsyncIterator[tuple[int, Piece]]:
+        """Like `own_runs`, with the positions in the file. The image must not be in use."""
         while offset < end_bytes:
             for piece in await self._next_pieces(offset, end_bytes):
                 if piece.source is not Source.PARENT:
-                    yield offset, piece.length_bytes, piece.source
+                    yield offset, piece
                 offset += piece.length_bytes
 
     # The file

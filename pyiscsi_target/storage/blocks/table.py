@@ -45,6 +45,12 @@ class BlockTable:
         page[block & PAGE_MASK] = value
         self._touched[block >> _GROUP_SHIFT] = 1
 
+    def load(self, block: int, value: int) -> None:
+        """Store a value that was read from the file, without changing what `filler_run` returns."""
+        touched = self._touched[block >> _GROUP_SHIFT]
+        self[block] = value
+        self._touched[block >> _GROUP_SHIFT] = touched
+
     def touch(self, block: int) -> None:
         """Exclude a block from `filler_run` without setting it, as for one that is not loaded."""
         self._touched[block >> _GROUP_SHIFT] = 1

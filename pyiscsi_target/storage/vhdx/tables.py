@@ -76,11 +76,11 @@ class SectorBitmaps:
 
     def bits(self, block: int, first: int, last: int) -> int:
         """Return the block's bits [first, last), which must be in memory."""
-        place, value, shift = self._place(block), 0, 0
-        for at in range(first // 8, -(-last // 8)):
-            sector, within = divmod(place + at, LOG_SECTOR_BYTES)
-            value |= self._sectors[sector * LOG_SECTOR_BYTES][within] << shift
-            shift += 8
+        place = self._place(block)
+        start, end = place + first // 8, place + -(-last // 8)
+        sectors = range(start - start % LOG_SECTOR_BYTES, end, LOG_SECTOR_BYTES)
+        parts = [self._sectors[at][max(0, start - at) : end - at] for at in sectors]
+        value = int.from_bytes(b"".join(parts), "little")
         return value >> first % 8 & (1 << (last - first)) - 1
 
     def changed(self, block: int, first: int, last: int, bits: int) -> dict[int, bytes]:
@@ -205,7 +205,7 @@ class Tables:
             number = at - chunk
             is_other = within == ratio or number >= len(self.blocks)
             if not is_other and self.blocks[number] == UNKNOWN:  # it may have changed
-                self.blocks[number] = self.bat.payload(at, entry)
+                self.blocks.load(number, self.bat.payload(at, entry))
 
     async def blocks_with_space(self, first: int) -> AsyncIterator[int]:
         """Yield the allocated blocks in order, starting at `first`.

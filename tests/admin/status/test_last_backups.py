@@ -62,3 +62,8 @@ def test_backups_by_hand_are_no_habit(store):
     for second in range(20):
         note(backups, "/srv/backups", None, second)
     assert not kinds(store, DAY_S)
+
+
+def test_a_failure_without_text_raises_an_alert(store):
+    note(LastBackups(store), "/srv/backups", "", 0)
+    assert kinds(store, 1) == ["backup_failed"]
