@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from threading import Thread
 from typing import Annotated, Literal, Self
 
 from pydantic import Field
@@ -52,11 +51,11 @@ from ...util.errors import ExpectedError, UsageError
 from ..backup_client import ServerStarting, point_in_time_of
 from ..backup_report import known_destinations
 from ..command_line import command_line
-from ..control import ControlError
 from ..status.last_backups import running_backup, try_report
 from .action import Action, Button, FormField, Text
 from .backup_removal import remove_backups
 from .context import ActionContext, Outcome, change
+from .web_backups import is_permitted, outside_config
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +88,7 @@ class BackUp(Action):
     command = "backup"
     summary = "Back up the disks, the config and the state."
     button = Button("backups", "Back up now", "Back up all disks", "Back up")
+    cancellable = True
 
     action: Literal["backup"] = "backup"
     folder: Annotated[Text, FormField("Destination", choices="backup folder")]
@@ -126,23 +126,11 @@ class BackUp(Action):
             require_unused(folder)
             file_system = self._check_destination(context, config, folder)
             return self._preview(context, self._plan(context, config, folder, file_system))
-        if context.web_state_dir is None:
-            return self._run_and_report(context, config, folder)
-
-        def run_quietly() -> None:
-            with suppress(ExpectedError):  # the server raises an alert
-                self._run_and_report(context, config, folder)
-
-        Thread(target=run_quietly, name="backup", daemon=True).start()  # it may take hours
-        return Outcome((f"Started a backup to {folder}. An alert will appear if it fails.",))
+        return self._run_and_report(context, config, folder)
 
     def for_web_ui(self, context: ActionContext) -> Self:
-        allowed = context.load().server.backup_folder
-        if allowed is None or Path(self.folder) != allowed:
-            raise ControlError(
-                f"{self.folder}: the web UI backs up only to the config's backup_folder; for other"
-                " destinations, run `pyiscsi-target backup` on the server"
-            )
+        if not is_permitted(context.load(), Path(self.folder)):
+            raise outside_config(self.folder, self.command)
         return self
 
     def _run_and_report(self, context: ActionContext, config: Config, folder: Path) -> Outcome:

@@ -58,8 +58,10 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
     if context.dry_run:
         require_unused(destination)
         pruner, interrupted = prepare()
-        with context.progress("verifying") as progress:
-            pruner.verify(merges := pruner.plan(path, gone=interrupted), progress)
+        merges = pruner.plan(path, gone=interrupted)
+        if context.web_state_dir is None:  # the web UI cannot wait; the real run verifies anyway
+            with context.progress("verifying") as progress:
+                pruner.verify(merges, progress)
         details = [Predicate(f"will be merged into {child.path}") for child in merges.values()]
         changes = [change("removed", f"the rest of backup {other}") for other in interrupted]
         return Outcome(changes=(*changes, change("removed", f"backup {path}", details)))

@@ -16,9 +16,8 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.admin.actions.backup import BackUp
-from pyiscsi_target.admin.actions.backups import DeleteBackup, VerifyBackups
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.control import ControlError, ask
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.handlers import backup as handler
 from pyiscsi_target.backup import writing
 from pyiscsi_target.backup.destination import backups_in, directories_in
@@ -177,23 +176,6 @@ def test_a_server_can_start_during_an_offline_backup(tmp_path, monkeypatch):
         finally:
             serving_now.set()
     assert lab.restored() == lab.disks
-
-
-async def test_the_web_ui_uses_only_known_destinations(tmp_path):
-    backups = tmp_path / "backups"
-    config = config_of(tmp_path, server={"backup_folder": str(backups)})
-    async with serving(config, tmp_path):
-        context = ActionContext(tmp_path / "config.toml", config.server.state_dir)
-        for action in (BackUp, VerifyBackups, DeleteBackup):
-            with pytest.raises(ControlError):
-                action(folder=str(tmp_path / "other")).for_web_ui(context)
-        for action in (BackUp, VerifyBackups):
-            allowed = action(folder=str(backups)).for_web_ui(context)
-            assert "Started" in (await asyncio.to_thread(allowed.run, context)).lines[0]
-            for thread in threading.enumerate():
-                if thread.name == "backup":
-                    await asyncio.to_thread(thread.join)
-        assert (directories_in(backups)[0] / "verified.json").exists()
 
 
 ONE = {"disk": {"path": "disk.img"}}
