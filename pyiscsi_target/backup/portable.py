@@ -34,7 +34,15 @@ _IMAGE_KEYS = (
     "space_limit",
     "ignore_children",
 )
-_SERVER_KEYS = ("ceph_conf", "ceph_user", "ceph_object", "parent_folders", "backup_folder")
+_SERVER_KEYS = (
+    "ceph_conf",
+    "ceph_user",
+    "ceph_object",
+    "parent_folders",
+    "backup_folder",
+    "web_certificate",
+    "web_private_key",
+)
 
 _OLD_FILE_KEYS = ("image", "parent_folders", "served_bytes", RECORD_KEY)  # in a disk's record
 # Documents about the old server itself. With "place", a restored server would warn of a clone.
