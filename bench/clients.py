@@ -138,6 +138,3 @@ def generator_client(*options: str) -> Client:
         return generator_result(run_tool(command, timeout_s=timeout_s, env=GENERATOR_ENV).stdout)
 
     return run
-
-
-own_client = generator_client

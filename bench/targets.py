@@ -38,10 +38,6 @@ class TargetUnderTest:
     directory: Path = Path()  # for temporary images
 
     @property
-    def home(self) -> Path:
-        return self.directory  # the former name, which `bench.backup` still uses
-
-    @property
     def pid(self) -> int:
         return self.server.process.pid
 

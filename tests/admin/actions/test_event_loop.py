@@ -17,6 +17,7 @@ import pytest
 from pyiscsi_target.admin.actions.all import ACTIONS, action_of
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.control import Json, ask
+from pyiscsi_target.admin.schedule import process
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
 from pyiscsi_target.storage.file import file_system
 from pyiscsi_target.util.errors import ExpectedError
@@ -46,6 +47,7 @@ class Lab:
     live: Live
     directory: Path
     devices: FakeDevices
+    monkeypatch: pytest.MonkeyPatch
 
     async def run(self, action: str, *, dry_run: bool = False, **fields: object) -> None:
         context = ActionContext(self.directory / "config.toml", dry_run=dry_run)
@@ -101,6 +103,18 @@ async def existing_job(lab):
     return [{"name": "nightly"}]
 
 
+async def changed_job(lab):
+    return [{**fields, "keep": 3} for fields in await existing_job(lab)]
+
+
+async def running_job(lab):
+    # This worker reads its input until it is killed, so the job cannot finish first.
+    lab.monkeypatch.setattr(process, "_WORKER", "json.tool")
+    jobs = await existing_job(lab)
+    await lab.ask("run_backup_job", name="nightly")
+    return jobs
+
+
 async def denied_login(lab):
     with pytest.raises(LoginRefused):
         await Session.connect(Portal(*lab.live.address()), TARGET, Initiator(NODE))
@@ -147,7 +161,9 @@ CASES: dict[str, Case] = {
     "delete-backup": oldest_backup,
     "forget-destination": after_backup({}),
     "add-backup-job": new_job,
+    "change-backup-job": changed_job,
     "run-backup-job": existing_job,
+    "cancel-backup-job": running_job,
     "remove-backup-job": existing_job,
 }
 REJECTED_WHILE_RUNNING = {"rename"}
@@ -176,7 +192,7 @@ async def lab(tmp_path, monkeypatch):
         peer = await live.log_in()
         await reserve_out(peer, REGISTER, 0, 1)
         await peer.log_out()
-        yield Lab(live, tmp_path, devices)
+        yield Lab(live, tmp_path, devices, monkeypatch)
 
 
 @contextmanager
