@@ -1,4 +1,4 @@
-"""Attacks on the web page and the control socket."""
+"""Attacks on the web UI and the control socket."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from tests.hostile.attacks import attack
 SCRAPE = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 
 
-async def say(family, address, data, *, reads):
+async def send(family, address, data, *, reads):
     """Connect and send. With `reads`, read everything before closing."""
     loop = asyncio.get_running_loop()
     with socket.socket(family, socket.SOCK_STREAM) as connection:
@@ -25,15 +25,15 @@ async def say(family, address, data, *, reads):
 @attack
 async def web_clients(siege):
     """Many scrapes, and requests that are not HTTP, too long or incomplete."""
-    said = [SCRAPE, SCRAPE[:9], b"X" * 70000 + b"\r\n\r\n", siege.random.randbytes(300)]
-    for data in said * 2:
-        await say(socket.AF_INET, siege.place.web, data, reads=data is SCRAPE)
+    requests = [SCRAPE, SCRAPE[:9], b"X" * 70000 + b"\r\n\r\n", siege.random.randbytes(300)]
+    for data in requests * 2:
+        await send(socket.AF_INET, siege.place.web, data, reads=data is SCRAPE)
 
 
 @attack
 async def control_clients(siege):
     """Requests that are not JSON, too long, too deep or incomplete."""
-    said = [
+    requests = [
         b'{"request": "reservations"}\n',
         b'{"request": "resize", "disk": "bad", "size_bytes": ' + b"9" * 5000 + b"}\n",
         b"[" * 60000 + b"\n",
@@ -42,5 +42,5 @@ async def control_clients(siege):
         b'{"request"',
     ]
     path = str(siege.place.state_dir / SOCKET_NAME)
-    for data in said * 2:
-        await say(socket.AF_UNIX, path, data, reads=data.endswith(b"\n"))
+    for data in requests * 2:
+        await send(socket.AF_UNIX, path, data, reads=data.endswith(b"\n"))

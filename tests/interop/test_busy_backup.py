@@ -1,4 +1,4 @@
-"""Backups of a busy server, restored, and compared with what its hosts had written by then."""
+"""Backups of a busy server, restored and compared with what the hosts had written by then."""
 
 import asyncio
 import struct
@@ -19,20 +19,20 @@ from tests.support.storage.images import KIB, MIB
 from tests.support.system.loop_device import loop_device
 
 SIZE = 16 * MIB
-PART = 96 * KIB  # of one host; the blocks that a backup keeps belong to two
+PART = 96 * KIB  # per host; each backup block spans the parts of two hosts
 HOSTS = 3
 
-Step = tuple[str, int, bytes]  # the disk, the offset and what is there then
+Step = tuple[str, int, bytes]  # the disk, the offset and the new content
 
 
 @dataclass
 class Host:
-    """Writes one thing after the other, to all disks in turn. `disks`: what was there before."""
+    """Writes sequentially to each disk in turn. `disks` has their initial content."""
 
     number: int
     disks: dict[str, bytearray]
     steps: list[Step] = field(default_factory=list)
-    ended: int = 0  # of the steps
+    ended: int = 0  # number of completed steps
 
     async def write(self, portal, stopped):
         random = Random(self.number)
@@ -58,7 +58,7 @@ class Host:
                 self.ended += 1
 
     def matches(self, copy, least, most):
-        """Whether the copy has the first of its steps, and nothing of the others."""
+        """Return whether the copy contains a prefix of this host's steps, and no later ones."""
         state = {name: bytearray(content) for name, content in self.disks.items()}
         for disk, offset, data in self.steps[:least]:
             state[disk][offset : offset + len(data)] = data
@@ -92,7 +92,7 @@ def make_images(folder):
 
 
 @pytest.mark.slow
-def test_each_backup_has_one_instant(tmp_path, ceph):
+def test_each_backup_is_a_consistent_point_in_time(tmp_path, ceph):
     make_images(tmp_path)
     ceph.rbd("create", "busy", "--size", "16M")
     with loop_device(tmp_path) as device:

@@ -97,7 +97,7 @@ async def read_back(portal):
         return await session.read(0, 7, 1), held
 
 
-def test_the_life_of_a_service(installation, tmp_path):
+def test_service_installs_serves_restarts_and_uninstalls(installation, tmp_path):
     home, windows = installation
     lab = tmp_path / "Büro 1"
     lab.mkdir()

@@ -31,7 +31,7 @@ async def write(path):
         await disk.write(0, (b"\1" * 4096,))
 
 
-def test_a_snapshot_with_a_child_that_somebody_made(image):
+def test_snapshot_with_a_user_created_child_cannot_be_deleted(image):
     change_snapshots("snapshot", [image], "one")
     change_snapshots("snapshot", [image], "two")
     snapshot, child = (image.with_stem(stem) for stem in ("data@one", "lab"))
@@ -47,8 +47,8 @@ def test_a_snapshot_with_a_child_that_somebody_made(image):
     assert list(image.parent.iterdir()) == [image]
 
 
-def test_a_child_beside_another_disk_of_the_config(image):
-    """Its name may say another format than the config."""
+def test_children_next_to_other_configured_disks_are_found(image):
+    """A disk's format comes from the config, even if its suffix suggests another."""
     change_snapshots("snapshot", [image], "one")
     snapshot, folder = image.with_stem("data@one"), image.parent / "others"
     folder.mkdir()
@@ -65,20 +65,21 @@ def test_a_child_beside_another_disk_of_the_config(image):
         DELETE.check(image, "one", disks)
 
 
-async def test_an_image_with_a_child_is_not_restored_until_that_is_useless(image):
+async def test_image_is_not_restored_while_a_valid_child_depends_on_it(image):
     change_snapshots("snapshot", [image], "one")
     child = image.with_stem("lab")
     create_child(child, image)
     with pytest.raises(StorageError, match=f"{image}: is the parent of {child};"):
         change_snapshots("restore", [image], "one")
-    await asyncio.sleep(1.1 if image.suffix == ".vhd" else 0)  # a VHD's time stamp has seconds
+    # A VHD's time stamp has a resolution of one second.
+    await asyncio.sleep(1.1 if image.suffix == ".vhd" else 0)
     await write(image)
     with pytest.raises(StorageError, match=r"was (modified|changed)"):
         open_image(child, read_only=True)
     change_snapshots("restore", [image], "one")
 
 
-async def test_a_merge_keeps_the_parents_of_others(image):
+async def test_merge_is_rejected_if_another_image_needs_either_file(image):
     one, two, grandchild = (image.with_stem(stem) for stem in ("one", "two", "grandchild"))
     create_child(one, image)
     create_child(two, image)
@@ -92,7 +93,7 @@ async def test_a_merge_keeps_the_parents_of_others(image):
     assert await merge_image(grandchild, lambda done, total: None) == two
 
 
-async def test_a_compacted_parent_still_fits(image):
+async def test_compacted_parent_still_matches_its_child(image):
     await write(image)
     child = image.with_stem("lab")
     create_child(child, image)
@@ -100,7 +101,7 @@ async def test_a_compacted_parent_still_fits(image):
     open_image(child, read_only=True).close_blocking()
 
 
-def test_foreign_files_are_nobodys_children(image):
+def test_unrelated_files_are_not_reported_as_children(image):
     change_snapshots("snapshot", [image], "one")
     snapshot = image.with_stem("data@one")
     whole = image.read_bytes()
@@ -116,7 +117,7 @@ def test_foreign_files_are_nobodys_children(image):
     image.with_stem("loop").symlink_to(image.with_stem("loop").name)
     if hasattr(os, "mkfifo"):
         os.mkfifo(image.with_stem("pipe"))
-    replacement_for(image).write_bytes(whole)  # a crash left it there
+    replacement_for(image).write_bytes(whole)  # left by a crash
     copy = image.with_stem("copy")
     copy.write_bytes(whole)
     found = children_of(snapshot)

@@ -1,4 +1,4 @@
-"""Snapshots: their names, what they keep, and what a failure leaves behind."""
+"""Snapshots: their names, their content, and the state after a failure."""
 
 import asyncio
 import errno
@@ -45,7 +45,7 @@ def names(image):
     return [snapshot.name for snapshot in list_snapshots(image)]
 
 
-def test_a_snapshot_keeps_what_there_was(image):
+def test_restore_returns_to_the_content_of_the_snapshot(image):
     taken = take_snapshot(image, "one")
     assert taken.path == image.with_name("data@one.img")
     write(image, b"later")
@@ -63,7 +63,7 @@ def test_a_snapshot_keeps_what_there_was(image):
 
 @pytest.fixture(params=["real", "simulated"])
 def without_modes(request, tmp_path, monkeypatch):
-    """A folder whose file system keeps no permissions."""
+    """A directory on a file system that does not store permissions."""
     if request.param == "real":
         with small_file_system(tmp_path, "ntfs") as mounted:
             yield mounted
@@ -74,8 +74,8 @@ def without_modes(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
-def test_a_file_system_without_permissions(without_modes, suffix):
-    """The name makes a snapshot, also if the image does not descend from it any more."""
+def test_snapshots_work_on_a_file_system_without_permissions(without_modes, suffix):
+    """The name alone identifies a snapshot, even if the image no longer descends from it."""
     image = without_modes / f"data{suffix}"
     create_image(image, NewImage(format_of(image), ImageKind.DYNAMIC, MIB))
     for name in ("one", "two", "three"):
@@ -90,26 +90,25 @@ def test_a_file_system_without_permissions(without_modes, suffix):
     assert not [path for path in without_modes.iterdir() if "@" in path.name]
 
 
-def test_a_disk_with_the_name_of_a_snapshot(without_modes):
-    """It is not deleted while somebody writes it."""
+def test_served_disk_with_a_snapshot_name_is_not_deleted(without_modes):
     image, other = without_modes / "data.img", without_modes / "data@home.img"
     image.write_bytes(b"first")
     other.write_bytes(b"other")
     with open(other, "r+b") as served:
         lock_image(served.fileno(), str(other), shared=False)
-        with pytest.raises(StorageError) as refused:
+        with pytest.raises(StorageError) as raised:
             delete_snapshot(image, "home")
-    assert refused.value.fault is StorageFault.BUSY
+    assert raised.value.fault is StorageFault.BUSY
     assert other.read_bytes() == b"other"
 
 
-def test_a_file_that_is_no_snapshot(image):
-    """Its name is not enough where a file system keeps permissions."""
+def test_writable_file_with_a_snapshot_name_is_not_a_snapshot(image):
+    """The name is not enough on a file system that stores permissions."""
     image.with_name("data@home.img").write_bytes(b"other")
     assert names(image) == []
 
 
-def test_a_file_system_without_links(tmp_path, monkeypatch):
+def test_snapshot_fails_without_hard_links(tmp_path, monkeypatch):
     def link(*arguments, **more):
         raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 
@@ -121,24 +120,24 @@ def test_a_file_system_without_links(tmp_path, monkeypatch):
     assert list(tmp_path.iterdir()) == [image]
 
 
-def test_a_name_is_used_once(image):
+def test_duplicate_snapshot_name_is_rejected(image):
     take_snapshot(image, "one")
     write(image, b"later")
-    with pytest.raises(StorageError, match="this snapshot already exists") as refused:
+    with pytest.raises(StorageError, match="this snapshot already exists") as raised:
         take_snapshot(image, "one")
-    assert refused.value.fault is StorageFault.INVALID
+    assert raised.value.fault is StorageFault.INVALID
     restore_snapshot(image, "one")
     assert image.read_bytes().startswith(b"first")
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "..", ".", "-x", "a b", "é", "x" * 65, "a\n"])
-def test_what_cannot_be_a_name(image, name):
+def test_invalid_snapshot_name_is_rejected(image, name):
     with pytest.raises(StorageError, match="not a valid snapshot name"):
         take_snapshot(image, name)
     assert list(image.parent.iterdir()) == [image]
 
 
-def test_a_snapshot_that_is_not_there(image):
+def test_restoring_a_missing_snapshot_lists_the_existing_ones(image):
     take_snapshot(image, "one")
     with pytest.raises(
         StorageError, match=r"no such snapshot of data.img; existing snapshots: one"
@@ -148,7 +147,7 @@ def test_a_snapshot_that_is_not_there(image):
     assert image.read_bytes().startswith(b"first")
 
 
-def test_a_snapshot_is_deleted(image):
+def test_deleting_a_snapshot_keeps_the_image_and_other_snapshots(image):
     for name in ("one", "two"):
         take_snapshot(image, name)
     delete_snapshot(image, "one")
@@ -158,14 +157,14 @@ def test_a_snapshot_is_deleted(image):
         delete_snapshot(image, "one")
 
 
-def test_other_files_are_no_snapshots(image):
+def test_files_with_other_names_are_not_snapshots(image):
     for name in ("data@.img", "data@a b.img", "data@x.img.tmp", "other@x.img", "data.img.1"):
         (image.parent / name).touch()
     assert names(image) == []
     assert names(image.with_name("else.img")) == []
 
 
-def test_too_much_to_copy(image, monkeypatch):
+def test_raw_snapshot_above_the_copy_limit_is_rejected(image, monkeypatch):
     monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", 4096)
     monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
     with pytest.raises(StorageError, match="too many to copy"):
@@ -173,7 +172,7 @@ def test_too_much_to_copy(image, monkeypatch):
     assert list(image.parent.iterdir()) == [image]
 
 
-def test_no_such_image(tmp_path):
+def test_snapshot_of_a_missing_image_fails(tmp_path):
     with pytest.raises(StorageError) as error:
         take_snapshot(tmp_path / "data.img", "one")
     assert error.value.fault is StorageFault.MISSING
@@ -182,11 +181,11 @@ def test_no_such_image(tmp_path):
         snapshot_path(tmp_path / "data.img", "")
 
 
-# Formats that know differencing
+# Formats with differencing images
 
 
 @pytest.fixture(params=[".vhd", ".vhdx"])
-def growing(request, tmp_path):
+def dynamic_image(request, tmp_path):
     """A dynamic image of 64 MiB."""
     path = tmp_path / f"data{request.param}"
     create_image(path, NewImage(format_of(path), ImageKind.DYNAMIC, 64 * MIB))
@@ -207,60 +206,62 @@ async def content(image, offset_bytes=0):
     return bytes(into).rstrip(b"\0")
 
 
-async def test_a_chain_of_snapshots(growing):
-    """Each is the parent of what came after it; going back starts another branch."""
-    await change(growing, b"first")
-    await change(growing, b"elsewhere", 40 * MIB)
-    take_snapshot(growing, "one")
-    await change(growing, b"second")
-    take_snapshot(growing, "two")
-    await change(growing, b"third", 8 * MIB)
-    assert [await content(growing, at) for at in (0, 8 * MIB, 40 * MIB)] == [
+async def test_each_snapshot_in_a_chain_can_be_restored(dynamic_image):
+    """Each is the parent of the next one, and a restore starts a new branch."""
+    await change(dynamic_image, b"first")
+    await change(dynamic_image, b"elsewhere", 40 * MIB)
+    take_snapshot(dynamic_image, "one")
+    await change(dynamic_image, b"second")
+    take_snapshot(dynamic_image, "two")
+    await change(dynamic_image, b"third", 8 * MIB)
+    assert [await content(dynamic_image, at) for at in (0, 8 * MIB, 40 * MIB)] == [
         b"second",
         b"third",
         b"elsewhere",
     ]
-    restore_snapshot(growing, "one")
-    assert [await content(growing, at) for at in (0, 8 * MIB)] == [b"first", b""]
-    await change(growing, b"branch")
-    restore_snapshot(growing, "two")
-    assert [await content(growing, at) for at in (0, 8 * MIB)] == [b"second", b""]
-    assert sorted(names(growing)) == ["one", "two"]
-    assert len(list(growing.parent.iterdir())) == 3
+    restore_snapshot(dynamic_image, "one")
+    assert [await content(dynamic_image, at) for at in (0, 8 * MIB)] == [b"first", b""]
+    await change(dynamic_image, b"branch")
+    restore_snapshot(dynamic_image, "two")
+    assert [await content(dynamic_image, at) for at in (0, 8 * MIB)] == [b"second", b""]
+    assert sorted(names(dynamic_image)) == ["one", "two"]
+    assert len(list(dynamic_image.parent.iterdir())) == 3
 
 
-async def test_the_image_takes_the_place_of_its_snapshot(growing):
-    os.chmod(growing, 0o640)
-    await change(growing, b"first")
-    await change(growing, b"elsewhere", 40 * MIB)
+async def test_deleting_all_snapshots_merges_them_into_the_image(dynamic_image):
+    os.chmod(dynamic_image, 0o640)
+    await change(dynamic_image, b"first")
+    await change(dynamic_image, b"elsewhere", 40 * MIB)
     for name in ("one", "two"):
-        take_snapshot(growing, name)
-        await change(growing, name.encode(), 8 * MIB)
+        take_snapshot(dynamic_image, name)
+        await change(dynamic_image, name.encode(), 8 * MIB)
     for name in ("two", "one"):
-        await asyncio.to_thread(delete_snapshot, growing, name)
-        places = (0, 8 * MIB, 40 * MIB)
-        assert [await content(growing, at) for at in places] == [b"first", b"two", b"elsewhere"]
-        await change(growing, b"again", 16 * MIB)
-    assert list(growing.parent.iterdir()) == [growing]
-    assert os.stat(growing).st_mode & 0o777 == 0o640
-    assert await content(growing, 16 * MIB) == b"again"
+        await asyncio.to_thread(delete_snapshot, dynamic_image, name)
+        offsets = (0, 8 * MIB, 40 * MIB)
+        assert [await content(dynamic_image, at) for at in offsets] == [
+            b"first",
+            b"two",
+            b"elsewhere",
+        ]
+        await change(dynamic_image, b"again", 16 * MIB)
+    assert list(dynamic_image.parent.iterdir()) == [dynamic_image]
+    assert os.stat(dynamic_image).st_mode & 0o777 == 0o640
+    assert await content(dynamic_image, 16 * MIB) == b"again"
 
 
-def test_where_no_snapshot_can_be_put(growing, monkeypatch):
-    """The message names the file that could not be made, not the image."""
+def test_link_error_names_the_snapshot_file(dynamic_image, monkeypatch):
 
-    def refuse(source, target):
+    def deny(source, target):
         raise OSError(errno.EACCES, os.strerror(errno.EACCES), source, None, target)
 
-    monkeypatch.setattr(os, "link", refuse)
-    with pytest.raises(StorageError) as refused:
-        take_snapshot(growing, "one")
-    assert str(refused.value) == f"{snapshot_path(growing, 'one')}: Permission denied"
+    monkeypatch.setattr(os, "link", deny)
+    with pytest.raises(StorageError) as raised:
+        take_snapshot(dynamic_image, "one")
+    assert str(raised.value) == f"{snapshot_path(dynamic_image, 'one')}: Permission denied"
 
 
-async def test_a_child_that_cannot_be_made(growing, monkeypatch):
-    """The image is what and where it was."""
-    await change(growing, b"first")
+async def test_failure_to_create_the_child_leaves_the_image_unchanged(dynamic_image, monkeypatch):
+    await change(dynamic_image, b"first")
 
     def fail(child, parent, **options):
         raise StorageError(StorageFault.OUT_OF_SPACE, "full")
@@ -268,51 +269,51 @@ async def test_a_child_that_cannot_be_made(growing, monkeypatch):
     with monkeypatch.context() as broken:
         broken.setattr(snapshots, "create_child", fail)
         with pytest.raises(StorageError, match="full"):
-            take_snapshot(growing, "one")
-    assert list(growing.parent.iterdir()) == [growing]
-    await change(growing, b"second")
-    take_snapshot(growing, "one")
-    await change(growing, b"third")
-    restore_snapshot(growing, "one")
-    assert await content(growing) == b"second"
+            take_snapshot(dynamic_image, "one")
+    assert list(dynamic_image.parent.iterdir()) == [dynamic_image]
+    await change(dynamic_image, b"second")
+    take_snapshot(dynamic_image, "one")
+    await change(dynamic_image, b"third")
+    restore_snapshot(dynamic_image, "one")
+    assert await content(dynamic_image) == b"second"
 
 
-async def test_a_crash_before_the_child_was_there(growing):
-    """The image has two names then, and the second is no snapshot: it would change."""
-    await change(growing, b"first")
-    os.link(growing, snapshot_path(growing, "one"))
-    growing.with_name(f".{growing.name}.tmp{growing.suffix}").touch()
-    assert names(growing) == []
-    take_snapshot(growing, "one")
-    await change(growing, b"second")
-    restore_snapshot(growing, "one")
-    assert await content(growing) == b"first"
-    assert len(list(growing.parent.iterdir())) == 2
+async def test_snapshot_can_be_retaken_after_a_crash_before_the_child_was_created(dynamic_image):
+    """The image then has a second name, which is not a snapshot because it would change."""
+    await change(dynamic_image, b"first")
+    os.link(dynamic_image, snapshot_path(dynamic_image, "one"))
+    dynamic_image.with_name(f".{dynamic_image.name}.tmp{dynamic_image.suffix}").touch()
+    assert names(dynamic_image) == []
+    take_snapshot(dynamic_image, "one")
+    await change(dynamic_image, b"second")
+    restore_snapshot(dynamic_image, "one")
+    assert await content(dynamic_image) == b"first"
+    assert len(list(dynamic_image.parent.iterdir())) == 2
 
 
-async def test_what_a_crash_left_never_passes_for_a_snapshot(growing):
-    """A second name of the image would, as soon as another file takes the image's place."""
-    await change(growing, b"first")
-    take_snapshot(growing, "zero")
-    unfinished = snapshot_path(growing, "one")
-    os.link(growing, unfinished)
-    await change(growing, b"second")
-    take_snapshot(growing, "two")
-    assert names(growing) == ["zero", "two"]
+async def test_hard_link_left_by_a_crash_never_becomes_a_snapshot(dynamic_image):
+    """It would look like one as soon as another file replaces the image."""
+    await change(dynamic_image, b"first")
+    take_snapshot(dynamic_image, "zero")
+    unfinished = snapshot_path(dynamic_image, "one")
+    os.link(dynamic_image, unfinished)
+    await change(dynamic_image, b"second")
+    take_snapshot(dynamic_image, "two")
+    assert names(dynamic_image) == ["zero", "two"]
     for step in (
-        lambda: restore_snapshot(growing, "two"),
-        lambda: delete_snapshot(growing, "two"),
+        lambda: restore_snapshot(dynamic_image, "two"),
+        lambda: delete_snapshot(dynamic_image, "two"),
     ):
-        os.link(growing, unfinished)
+        os.link(dynamic_image, unfinished)
         await asyncio.to_thread(step)
         assert not unfinished.exists()
-    assert await content(growing) == b"second"
-    assert names(growing) == ["zero"]
+    assert await content(dynamic_image) == b"second"
+    assert names(dynamic_image) == ["zero"]
 
 
-async def test_the_folder_cannot_be_synced(growing, monkeypatch):
-    """The snapshot is there, then, and nothing may take it from the child that is made of it."""
-    await change(growing, b"first")
+async def test_failed_directory_sync_keeps_the_snapshot(dynamic_image, monkeypatch):
+    """The new child already depends on it."""
+    await change(dynamic_image, b"first")
 
     def fail(directory):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
@@ -320,30 +321,30 @@ async def test_the_folder_cannot_be_synced(growing, monkeypatch):
     with monkeypatch.context() as broken:
         broken.setattr(snapshots, "sync_directory", fail)
         with pytest.raises(StorageError, match="Input/output error"):
-            take_snapshot(growing, "one")
-    assert await content(growing) == b"first"
-    await change(growing, b"second")
-    restore_snapshot(growing, "one")
-    assert await content(growing) == b"first"
+            take_snapshot(dynamic_image, "one")
+    assert await content(dynamic_image) == b"first"
+    await change(dynamic_image, b"second")
+    restore_snapshot(dynamic_image, "one")
+    assert await content(dynamic_image) == b"first"
 
 
 @pytest.mark.slow
-async def test_a_chain_ends_before_it_is_too_long(growing):
-    await change(growing, b"first")
+async def test_snapshot_beyond_the_maximum_chain_depth_is_rejected(dynamic_image):
+    await change(dynamic_image, b"first")
     for number in range(1, chain.MAX_DEPTH):
-        take_snapshot(growing, f"s{number}")
+        take_snapshot(dynamic_image, f"s{number}")
     for _ in range(2):
         with pytest.raises(StorageError, match="more than 64 files in the chain of parents"):
-            take_snapshot(growing, "one-more")
-    assert len(list(growing.parent.iterdir())) == chain.MAX_DEPTH
-    assert await content(growing) == b"first"
-    await asyncio.to_thread(delete_snapshot, growing, "s5")
-    take_snapshot(growing, "one-more")
-    assert await content(growing) == b"first"
+            take_snapshot(dynamic_image, "one-more")
+    assert len(list(dynamic_image.parent.iterdir())) == chain.MAX_DEPTH
+    assert await content(dynamic_image) == b"first"
+    await asyncio.to_thread(delete_snapshot, dynamic_image, "s5")
+    take_snapshot(dynamic_image, "one-more")
+    assert await content(dynamic_image) == b"first"
 
 
-async def test_a_name_that_means_a_folder_to_others(tmp_path):
-    """Parents' paths are spelt as Windows does: the child would not find its parent again."""
+async def test_snapshot_fails_if_the_image_name_has_a_backslash(tmp_path):
+    """Parent paths use Windows syntax, so the child could not find its parent."""
     image = tmp_path / "a\\b.vhd"
     create_image(image, NewImage(format_of(image), ImageKind.DYNAMIC, MIB))
     await change(image, b"first")
@@ -354,8 +355,8 @@ async def test_a_name_that_means_a_folder_to_others(tmp_path):
 
 
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
-async def test_a_file_of_such_a_name_need_not_be_a_snapshot(tmp_path, suffix):
-    """Somebody's own disk, which is never overwritten, restored from, or deleted."""
+async def test_unrelated_image_with_a_snapshot_name_is_never_touched(tmp_path, suffix):
+    """It is never overwritten, restored from, or deleted."""
     image, other = tmp_path / f"data{suffix}", tmp_path / f"data@old{suffix}"
     for path, text in ((image, b"data"), (other, b"other")):
         create_image(path, NewImage(format_of(path), ImageKind.DYNAMIC, 4 * MIB))
@@ -371,38 +372,38 @@ async def test_a_file_of_such_a_name_need_not_be_a_snapshot(tmp_path, suffix):
     assert names(image) == ["new"]
 
 
-async def test_a_crash_before_the_snapshot_was_protected(growing):
-    await change(growing, b"first")
-    snapshot = take_snapshot(growing, "one")
+async def test_snapshot_that_a_crash_left_writable_can_be_restored(dynamic_image):
+    await change(dynamic_image, b"first")
+    snapshot = take_snapshot(dynamic_image, "one")
     os.chmod(snapshot.path, 0o600)
-    assert names(growing) == ["one"]
-    await change(growing, b"second")
-    restore_snapshot(growing, "one")
-    assert await content(growing) == b"first"
+    assert names(dynamic_image) == ["one"]
+    await change(dynamic_image, b"second")
+    restore_snapshot(dynamic_image, "one")
+    assert await content(dynamic_image) == b"first"
 
 
-def test_when_it_was_taken(growing):
-    """Not when the disk was last written."""
-    os.utime(growing, (1e9, 1e9))
+def test_snapshot_time_is_when_it_was_taken(dynamic_image):
+    """It is not the time of the disk's last write."""
+    os.utime(dynamic_image, (1e9, 1e9))
     before_s = time.time()
-    snapshot = take_snapshot(growing, "one")
+    snapshot = take_snapshot(dynamic_image, "one")
     assert before_s - 2 <= snapshot.taken_s <= time.time() + 2
 
 
-async def test_nobody_takes_the_snapshot_away_that_is_being_taken(growing, monkeypatch):
-    """Another process would take the second name of the image for one that a crash left."""
-    await change(growing, b"first")
-    take_snapshot(growing, "zero")
-    await change(growing, b"second")
+async def test_image_is_locked_while_a_snapshot_is_being_taken(dynamic_image, monkeypatch):
+    """Another process would mistake the image's second name for a crash leftover."""
+    await change(dynamic_image, b"first")
+    take_snapshot(dynamic_image, "zero")
+    await change(dynamic_image, b"second")
 
     def meanwhile(child, parent, **options):
         with pytest.raises(StorageError, match="in use by another process"):
-            delete_snapshot(growing, "zero")
+            delete_snapshot(dynamic_image, "zero")
         with pytest.raises(StorageError, match="in use by another process"):
-            open_image(growing, read_only=False)
+            open_image(dynamic_image, read_only=False)
         create_child(child, parent)
 
     monkeypatch.setattr(snapshots, "create_child", meanwhile)
-    await asyncio.to_thread(take_snapshot, growing, "one")
-    assert names(growing) == ["zero", "one"]
-    assert await content(growing) == b"second"
+    await asyncio.to_thread(take_snapshot, dynamic_image, "one")
+    assert names(dynamic_image) == ["zero", "one"]
+    assert await content(dynamic_image) == b"second"

@@ -32,6 +32,8 @@ CASES = [
 @pytest.mark.parametrize("breakage", CASES)
 async def test_check_fails_on_a_broken_target(live, breaker, breakage):
     await assert_fails(live, breaker, breakage, allow_writes=breakage in WRITING)
+    # A defect that crashes the server would fail the check for the wrong reason.
+    assert not live.events("internal_error")
 
 
 def test_every_check_can_fail():
