@@ -1,4 +1,4 @@
-# Serves /config/config.toml. How to run it: docs/installation.md
+# Serves /config/config.toml, which is created if the volume is empty. How to run it: docs/installation.md
 
 # The version comes from Git. Restore the files that .dockerignore omits, or it would be marked as
 # modified.
@@ -23,16 +23,16 @@ COPY --from=build /wheel /wheel
 RUN pip install --no-cache-dir --root-user-action=ignore --no-deps /wheel/*.whl \
     && ln -s /usr/local /opt/pyiscsi-target
 
-# Root owns this directory, so that disks cannot end up in the container's writable layer by mistake.
-# A derived image that contains its config can write there.
+# A new named volume inherits the owner and the mode of this directory, and the server then makes the
+# volume writable (see cli/container.py). The directory itself stays read-only, so that disks cannot
+# end up in the container's writable layer by mistake. A derived image that contains its config can
+# write there.
+RUN install -d -o 1000 -g 1000 -m 515 /config
 WORKDIR /config
-ONBUILD USER root
-ONBUILD RUN chown 1000:1000 /config
-ONBUILD USER 1000:1000
+ONBUILD RUN chmod 755 /config
 ENV PYISCSI_TARGET_VOLUME=/config
 USER 1000:1000
-EXPOSE 3260
-# Queries the control socket in the state directory. A standby gateway also responds.
-HEALTHCHECK --start-period=30s CMD ["python", "-c", "import glob, os, pathlib; from pyiscsi_target.admin.control import ask; ask(pathlib.Path(max(glob.glob('*/control'), key=os.path.getmtime)).parent, 'status')"]
+EXPOSE 3260 9860
+HEALTHCHECK --start-period=30s CMD ["pyiscsi-target", "health"]
 ENTRYPOINT ["pyiscsi-target"]
 CMD ["serve", "config.toml"]

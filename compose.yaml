@@ -1,4 +1,5 @@
-# `docker compose up --detach` serves configs/lab.toml.
+# `docker compose up --detach` serves configs/lab.toml. For an empty server that you set up in a
+# browser, use examples/docker/compose.yaml.
 services:
   iscsi:
     build: .

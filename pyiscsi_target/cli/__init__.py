@@ -17,6 +17,7 @@ import click
 from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
+from .container import unlock_new_volume
 from .group import Group, add_related
 from .output import inform, prepare_output
 
@@ -43,6 +44,7 @@ _COMMANDS = {
     },
     "Monitoring Commands": {
         "status": "Show sessions, disks, reservations and alerts.",
+        "health": "Check that the server responds, for container health checks.",
         "web": "Print the URL of the web UI, with its access token.",
         "events": "Show the server's recent log events.",
         "notify": "Send a test notification.",
@@ -83,6 +85,7 @@ class _Main(Group):
         from ..admin.control.client import on_delay  # --help does not need it
 
         prepare_output()
+        unlock_new_volume()
         token = on_delay.set(partial(inform, WARNING))
         try:
             return super().invoke(ctx)

@@ -4,6 +4,7 @@ import errno
 import os
 import sys
 from pathlib import Path
+from shlex import quote
 
 from .similar_names import SimilarNames
 
@@ -33,7 +34,13 @@ def _other_owner(filename: str | bytes) -> str:
     own, owner = os.getuid(), nearest.stat().st_uid
     if own == owner:
         return ""
-    return (
-        f"; {nearest} belongs to user {owner}, but this program runs as user {own}:"
-        f" run it as user {owner}, or change the owner"
-    )
+    text = f"; {nearest} belongs to user {owner}, but this program runs as user {own}:"
+    if VOLUME not in os.environ:
+        return f"{text} run it as user {owner}, or change the owner"
+    mount = next(one for one in (nearest, *nearest.parents) if os.path.ismount(one))
+    chown = f"sudo chown {own}:{os.getgid()} {quote(str('DIRECTORY' / nearest.relative_to(mount)))}"
+    remedy = f"on the Docker host, run `{chown}`, where DIRECTORY is what you mounted at {mount}"
+    if owner == 0:  # as when Docker has created the directory; the server must not run as root
+        return f"{text} {remedy}"
+    user = f"{owner}:{nearest.stat().st_gid}"
+    return f'{text} use `docker run --user {user}` (in Compose, `user: "{user}"`), or {remedy}'

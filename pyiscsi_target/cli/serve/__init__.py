@@ -9,9 +9,11 @@ import click
 
 from ... import log
 from ...admin.config_detection import is_config
+from ...config.load import load_config
 from ..config_file import config_option, environment_config, given_config
+from ..container import record_state_dir, volume
 from ..options import DISK_SIZE, WEB, allow_option, portal_option
-from .images import Options, config_for, default_or_empty_config
+from .images import Options, config_for, default_or_empty_config, set_up_empty_volume
 from .server import ServerOptions, Supervisor, run_server
 
 _IN_OVERVIEW = ("listening", "ready", "web")  # on a terminal, the overview replaces these events
@@ -71,7 +73,8 @@ def serve(
     """Serve disk images, or the targets of a config file, until SIGTERM or Ctrl-C.
 
     Without arguments, serve $PYISCSI_TARGET_CONFIG, or else ./config.toml. If config.toml does not
-    exist, an empty one is created, and you can add targets and disks in the web UI.
+    exist, an empty one is created, and you can add targets and disks in the web UI. In the
+    container image, that config's web UI listens on the network, with HTTPS.
 
     Images are served as LUN 0, 1 and so on. Their config is saved next to the first image and
     reused at the next start. --size and --allow apply to images only. --portal and --web are saved
@@ -91,6 +94,8 @@ def serve(
         with contextlib.suppress(OSError):  # then writing it fails too, which is reported
             ready.unlink()  # left behind by a killed server
     config = _config(paths, Options(size_bytes, allow, portals, web))
+    if volume() is not None:
+        record_state_dir(load_config(config).server.state_dir)
     options = ServerOptions(log_format, ready, allow_faults, create_missing, require_disks)
     sys.exit(run_server(config, options, Supervisor()))
 
@@ -110,4 +115,5 @@ def _config(paths: Sequence[Path], options: Options) -> Path:
         raise click.UsageError(
             f"--size, --allow, --portal and --web cannot be used with a config; edit {config}"
         )
+    set_up_empty_volume(config, options)
     return config

@@ -7,6 +7,7 @@ could destroy its data.
 """
 
 import contextlib
+import errno
 import logging
 import os
 import re
@@ -24,9 +25,15 @@ from ...admin.command_line import command_line
 from ...admin.config_detection import configs_with, disks_by_file, server_configs
 from ...admin.control import ControlError, NotRunning, ask
 from ...admin.names import DEFAULT_AUTHORITY
-from ...config.create import NewDisk, create_config, create_empty_config, state_dir_for
+from ...config.create import (
+    NewDisk,
+    create_appliance_config,
+    create_config,
+    create_empty_config,
+    state_dir_for,
+)
 from ...config.edit import ConfigEdit, add_disk, add_lun, edit_config, set_portals, set_web
-from ...config.load import config_error, load_config
+from ...config.load import ConfigError, config_error, load_config
 from ...config.model import Config, InitiatorRule
 from ...config.values import parse_endpoint
 from ...disks.images import KnownDisks
@@ -34,7 +41,9 @@ from ...iscsi.constants import ISCSI_PORT
 from ...server.local_addresses import in_container, private_networks
 from ...state.store import is_in_use
 from ...storage.schemes import image_path
+from ...util.os_errors import reason
 from ..config_file import DEFAULT_CONFIG
+from ..container import volume
 from ..output import inform
 
 
@@ -59,6 +68,7 @@ def default_or_empty_config(options: Options) -> Path:
     if options.size_bytes is not None or options.allow:
         raise click.UsageError("--size and --allow require an IMAGE")
     path = DEFAULT_CONFIG
+    set_up_empty_volume(path, options)
     if not os.path.lexists(path):
         for other in server_configs(Path()):
             inform(
@@ -78,6 +88,31 @@ def default_or_empty_config(options: Options) -> Path:
                 edit.write()
                 inform(logging.INFO, f"Saved the new addresses in {path}.")
     return path
+
+
+def set_up_empty_volume(path: Path, options: Options) -> None:
+    """In the container image, create the default config if the volume has no config yet.
+
+    Does nothing for any other `path`. Raises ConfigError if no volume is mounted, and StorageError
+    if the volume is not writable.
+    """
+    directory = volume()
+    if directory is None or path.absolute() != directory / DEFAULT_CONFIG:
+        return
+    if os.path.lexists(path) or server_configs(directory):
+        return
+    if not os.path.ismount(directory):
+        raise _volume_error(path, errno.ENOENT)
+    if options.web is None:
+        create_appliance_config(path, portals=options.portals)
+    else:
+        create_appliance_config(path, portals=options.portals, web=options.web)
+    inform(logging.INFO, f"Created {path} without targets or disks.")
+
+
+def _volume_error(path: Path, number: int) -> ConfigError:
+    """Return an error that explains how to mount the volume, or how to get access to it."""
+    return config_error(path, (), reason(OSError(number, os.strerror(number), str(path))))
 
 
 def _set_addresses(edit: ConfigEdit, options: Options) -> None:
@@ -159,12 +194,14 @@ def _new_disks(
 
 
 def _require_config_directory(images: Sequence[Path]) -> None:
-    """Raise UsageError if a config cannot be saved next to the first image."""
+    """Raise UsageError or ConfigError if a config cannot be saved next to the first image."""
     directory = images[0].absolute().parent
     if not directory.is_dir():
         raise click.UsageError(f"{directory}: no such directory")
     in_memory = any(image_path(str(image), Path()) is None for image in images)
     writable = os.access(directory, os.W_OK)
+    if not writable and directory == volume():
+        raise _volume_error(directory, errno.EACCES)
     if in_memory or directory.is_relative_to("/dev") or not writable:
         disks = [part for image in images for part in ("--disk", str(image))]
         command = shlex.join(["pyiscsi-target", "init", "config.toml", *disks])

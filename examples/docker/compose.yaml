@@ -1,0 +1,19 @@
+# An empty server that you set up in a browser. In this directory, run:
+#
+#   docker compose up --detach
+#   docker compose logs             # shows the link to the web UI
+name: pyiscsi-target
+services:
+  iscsi:
+    build: ../..
+    image: pyiscsi-target
+    volumes: ["data:/config"]         # the config, its state, its disks and its backups
+    environment: {TZ: UTC}            # the time zone of backup schedules
+    network_mode: host                # other hosts cannot reach the address of a container
+    restart: unless-stopped
+    stop_grace_period: 70s            # more than drain_timeout_s
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+volumes:
+  data:                               # `docker compose down --volumes` deletes the disks
