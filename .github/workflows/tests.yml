@@ -1,4 +1,5 @@
-# NEVER RUN YET on GitHub. Its commands, `make test` and `.ci/run`, have run elsewhere.
+# NEVER RUN YET on GitHub. `make test` and `.ci/run` have run elsewhere, and the container tests have
+# run with buildah instead of Docker.
 name: Tests
 
 on:
@@ -47,3 +48,27 @@ jobs:
           python-version: "3.13"
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run
+
+  docker:
+    name: The container image, with Docker
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make dev && scripts/install-test-tools
+      - run: .venv/bin/python -m pytest --require-tools tests/container/test_image.py
+        env:
+          PYISCSI_TEST_ENGINE: docker
+      - name: Both Compose files start a healthy server
+        run: |
+          sudo chown 1000:1000 configs
+          for file in compose.yaml examples/docker/compose.yaml; do
+            docker compose --file "$file" up --detach --wait --wait-timeout 120
+            docker compose --file "$file" down --volumes
+          done

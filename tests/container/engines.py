@@ -132,7 +132,7 @@ class Buildah:
             *(tool("buildah"), "--root", directory / "images", "--runroot", directory / "run"),
             *("--storage-driver=overlay", "--storage-opt=overlay.skip_mount_home=true"),
         ]
-        tool("crun")
+        self._runtime = f"--runtime={tool('runc')}"  # crun does not support hybrid cgroups
 
     def _buildah(self, *arguments):
         return run_tool([*self._command, *arguments], timeout_s=TIMEOUT_S).stdout.strip()
@@ -153,8 +153,11 @@ class Buildah:
 
     def build(self, context=ROOT, image=IMAGE):
         # Only Docker's image format has HEALTHCHECK and ONBUILD.
-        options = ["--format=docker", "--pull-never", "--network=host", "--tag", image]
-        self._buildah("build", *options, f"--volume={CERTIFICATES}:{CERTIFICATES}:ro", context)
+        options = ["--format=docker", "--pull-never", "--network=host", self._runtime]
+        options += [f"--volume={CERTIFICATES}:{CERTIFICATES}:ro", f"--tag={image}"]
+        self._buildah("build", *options, context)
+        # Unlike `docker run`, `buildah from` executes ONBUILD, so containers use a copy without it.
+        self._buildah("push", "--format=oci", image, f"containers-storage:{image}:oci")
 
     @contextmanager
     def named_volume(self) -> Iterator[Path]:
@@ -173,8 +176,8 @@ class Buildah:
         config = json.loads(self._buildah("inspect", "--type=image", image))["Docker"]["config"]
         with ExitStack() as stack:
             name = stack.enter_context(self._container(image))
-            command = [*self._command, "run", *RUN_OPTIONS, *_volume_option(volume), name, "--"]
-            command += [*config["Entrypoint"], *(arguments or config["Cmd"])]
+            command = [*self._command, "run", self._runtime, *RUN_OPTIONS, *_volume_option(volume)]
+            command += [name, "--", *config["Entrypoint"], *(arguments or config["Cmd"])]
             process = stack.enter_context(child(command, merge=True))
             container = BuildahContainer(process, config)
             try:
@@ -185,7 +188,7 @@ class Buildah:
 
     @contextmanager
     def _container(self, image):
-        name = self._buildah("from", "--pull-never", "--name", _unique_name(), image)
+        name = self._buildah("from", "--pull-never", "--name", _unique_name(), f"{image}:oci")
         try:
             yield name
         finally:
