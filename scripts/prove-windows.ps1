@@ -1,20 +1,20 @@
 <#
 .SYNOPSIS
-Finds out whether this Windows machine works with disks of pyiscsi-target.
+Tests whether this Windows machine works with pyiscsi-target disks.
 
 .DESCRIPTION
-Installs the program into a temporary folder, serves three disks on this machine, and uses them as a
-host does: with Microsoft's initiator, NTFS and ReFS, under load, and after a killed server. On
-Windows Server, one of them also becomes the witness of a failover cluster, and one is used over two
+Installs the program into a temporary folder, serves three disks on this machine, and uses them with
+Microsoft's initiator, NTFS and ReFS, under load, and after the server is killed. On Windows
+Server, one disk also becomes the witness of a failover cluster, and one is used over two
 paths. Finally, it installs and tests the Windows service. Each step ends in "pass", "fail" or "not
 possible here". The results are written to one folder, without secrets, which you can attach to a
 bug report.
 
-The script uses only disks, sessions and portals of its own. Before it installs a Windows feature or
-changes a setting, it asks. At the end it undoes all that it has changed, and says so if something
-cannot be undone.
+The script uses only the disks, sessions and portals that it creates. It asks before it installs a
+Windows feature or changes a setting. At the end, it undoes its changes and reports any that cannot
+be undone.
 
-It has never run on a real Windows, only on stand-ins for Windows' commands.
+It has been tested only with mock cmdlets, not on a real Windows system.
 
 .EXAMPLE
 powershell -ExecutionPolicy Bypass -File scripts\prove-windows.ps1
@@ -23,18 +23,18 @@ powershell -ExecutionPolicy Bypass -File scripts\prove-windows.ps1
 #Requires -RunAsAdministrator
 [CmdletBinding()]
 param(
-    # For the results. It must not exist yet.
+    # The folder for the results. It must not exist yet.
     [string] $Folder = (Join-Path $PWD ('windows-proof-' + (Get-Date -Format 'yyyyMMdd-HHmmss'))),
     # Answer all questions with yes, for example in a workflow.
     [switch] $Yes,
-    # Leave out the steps with a failover cluster.
+    # Skip the failover cluster steps.
     [switch] $NoCluster,
     # Microsoft's diskspd.exe. Without it, the script downloads it.
     [string] $DiskSpd
 )
 
 $ErrorActionPreference = 'Stop'
-$ProgressPreference = 'SilentlyContinue'  # it makes downloads slow
+$ProgressPreference = 'SilentlyContinue'  # progress bars slow down downloads
 
 $parts = Join-Path $PSScriptRoot 'windows'
 . (Join-Path $parts 'run.ps1')
@@ -46,7 +46,7 @@ $parts = Join-Path $PSScriptRoot 'windows'
 . (Join-Path $parts 'end.ps1')
 . (Join-Path $parts 'service.ps1')
 
-if (Test-Path $Folder) { throw "$Folder exists already; name another -Folder" }
+if (Test-Path $Folder) { throw "$Folder already exists; specify another -Folder" }
 $null = New-Item -ItemType Directory $Folder
 $lab = New-Lab -Folder (Resolve-Path $Folder).Path -Yes:$Yes -DiskSpd $DiskSpd
 $steps = @($serverSteps) + $loginSteps + $diskSteps

@@ -1,7 +1,7 @@
-# The steps with a failover cluster of one node, whose witness is our disk.
+# The steps for a single-node failover cluster, with one of the served disks as its witness.
 
 function Get-Holder($Lab, [string] $Name) {
-    # Who has reserved a disk, as the server sees it.
+    # Return the reservation holder of a disk, as the server reports it.
     $report = Invoke-Target $Lab @('reservations', 'proof.toml', '--json') | ConvertFrom-Json
     $disk = $report.disks | Where-Object disk -EQ $Name
     $holder = $disk.registrations | Where-Object holder | Select-Object -First 1
@@ -15,7 +15,7 @@ $clusterSteps = @(
         Do = {
             param($lab)
             if (Get-Service ClusSvc -ErrorAction SilentlyContinue | Where-Object Status -EQ 'Running') {
-                Stop-Step 'this machine is a node of a cluster already'
+                Stop-Step 'this machine is already a cluster node'
             }
             Install-Feature $lab 'Failover-Clustering'
         }
@@ -28,8 +28,8 @@ $clusterSteps = @(
             $lab.Key = 'HKLM:\SOFTWARE\Microsoft\Windows\CurrentVersion\Policies\System'
             $value = @{ Path = $lab.Key; Name = 'LocalAccountTokenFilterPolicy' }
             $lab.Policy = (Get-ItemProperty @value -ErrorAction SilentlyContinue).LocalAccountTokenFilterPolicy
-            if ($lab.Policy -eq 1) { return 'was set already' }
-            Confirm-Change $lab 'Set LocalAccountTokenFilterPolicy in the registry to 1, and set it back at the end?'
+            if ($lab.Policy -eq 1) { return 'already set' }
+            Confirm-Change $lab 'Set LocalAccountTokenFilterPolicy in the registry to 1, and restore it at the end?'
             Add-Undo $lab 'LocalAccountTokenFilterPolicy' {
                 param($lab)
                 $value = @{ Path = $lab.Key; Name = 'LocalAccountTokenFilterPolicy' }
@@ -48,7 +48,7 @@ $clusterSteps = @(
             Set-Online $disk
             Initialize-Disk -Number $disk.Number -PartitionStyle GPT
             $null = New-Partition -DiskNumber $disk.Number -UseMaximumSize | Format-Volume -FileSystem NTFS -Confirm:$false
-            Set-Disk -Number $disk.Number -IsOffline $true  # clusters test and take only offline disks
+            Set-Disk -Number $disk.Number -IsOffline $true  # clusters validate and add only offline disks
         }
     }
     @{
@@ -60,11 +60,11 @@ $clusterSteps = @(
             $test = @{ Node = $env:COMPUTERNAME; Disk = Find-OwnDisk $lab 'witness'; Include = 'Storage', 'Inventory' }
             $report = Test-Cluster @test -ReportName $name -WarningVariable warnings -WarningAction SilentlyContinue
             $warnings | Out-String | Set-Content (Join-Path $lab.Folder 'validation.txt') -Encoding UTF8
-            "this only says that the tests have run; their results are in $($report.Name) and validation.txt"
+            "the tests have run, but their results were not checked; see $($report.Name) and validation.txt"
         }
     }
     @{
-        Name = 'Create a cluster of one node'
+        Name = 'Create a single-node cluster'
         Needs = 'Let local administrators manage the cluster'
         Do = {
             param($lab)
@@ -73,49 +73,49 @@ $clusterSteps = @(
         }
     }
     @{
-        Name = 'Make our disk its witness'
-        Needs = 'Create a cluster of one node', 'Format the witness'
+        Name = 'Configure the disk witness'
+        Needs = 'Create a single-node cluster', 'Format the witness'
         Do = {
             param($lab)
             $witness = Get-ClusterAvailableDisk -Disk (Find-OwnDisk $lab 'witness') | Add-ClusterDisk
-            if (-not $witness) { throw 'The cluster does not offer our disk' }
+            if (-not $witness) { throw 'The cluster does not list the witness disk as available' }
             $null = Set-ClusterQuorum -DiskWitness $witness.Name
             $null = Wait-For 'the witness to go online' 60 { "$((Get-ClusterResource $witness.Name).State)" -eq 'Online' }
         }
     }
     @{
-        Name = 'The server sees who holds the witness'
-        Needs = 'Make our disk its witness'
+        Name = 'The server reports the witness reservation'
+        Needs = 'Configure the disk witness'
         Do = {
             param($lab)
             $holder = Get-Holder $lab 'witness'
-            if (-not $holder) { throw 'Nobody has reserved the witness' }
+            if (-not $holder) { throw 'The witness is not reserved' }
             if ($holder.initiator -ne $lab.Initiator) { throw "The witness is reserved by $($holder.initiator)" }
             "$($holder.type), key $($holder.key)"
         }
     }
     @{
-        Name = 'A stranger cannot write to the witness'
-        Needs = 'The server sees who holds the witness'
+        Name = 'An unregistered host cannot write to the witness'
+        Needs = 'The server reports the witness reservation'
         Do = {
             param($lab)
             Invoke-Initiator $lab 'refused' 1
         }
     }
     @{
-        Name = 'The cluster takes a lost witness back'
-        Needs = 'The server sees who holds the witness'
+        Name = 'The cluster reclaims a preempted witness'
+        Needs = 'The server reports the witness reservation'
         Do = {
             param($lab)
             $took = Invoke-Initiator $lab 'preempt' 1
             $since = Get-Date
             $null = Wait-For 'the cluster to reserve it again' 120 { Get-Holder $lab 'witness' | Where-Object initiator -EQ $lab.Initiator }
-            "another host $took; it was back after $([int] ((Get-Date) - $since).TotalSeconds) s"
+            "another host $took; the cluster reclaimed it after $([int] ((Get-Date) - $since).TotalSeconds) s"
         }
     }
     @{
         Name = 'Remove the cluster'
-        Needs = 'Create a cluster of one node'
+        Needs = 'Create a single-node cluster'
         Do = {
             param($lab)
             $null = Get-ClusterLog -Destination $lab.Folder -UseLocalTime

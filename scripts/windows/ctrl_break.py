@@ -17,7 +17,7 @@ def main(config: str) -> str | None:
     ready = Path("ready.json").resolve()
     ready.unlink(missing_ok=True)
     command = [sys.executable, "-m", "pyiscsi_target", "serve", config, "--ready-file", str(ready)]
-    # Ctrl-Break goes to a whole group of processes. Other systems have Ctrl-C for it.
+    # Ctrl-Break is sent to a whole process group. Other systems use Ctrl-C instead.
     own_group = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
     with subprocess.Popen(command, creationflags=own_group) as server:
         try:
@@ -28,9 +28,9 @@ def main(config: str) -> str | None:
                 time.sleep(0.1)
             server.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGINT))
             status = server.wait(STOP_S)
-            return f"Ctrl-Break ended the server with exit status {status}" if status else None
+            return f"the server exited with status {status} after Ctrl-Break" if status else None
         except subprocess.TimeoutExpired:
-            return f"the server still ran {STOP_S} s after Ctrl-Break"
+            return f"the server was still running {STOP_S} s after Ctrl-Break"
         finally:
             server.kill()
 

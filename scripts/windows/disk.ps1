@@ -1,7 +1,7 @@
-# The steps with a file system on our disk.
+# The steps that use a file system on the data disk.
 
 function Get-OwnDisks($Lab, [string] $Name) {
-    # Our disk, by its serial number: no other disk of the machine is ever touched.
+    # Select by serial number, so that no other disk of this machine is ever touched.
     Update-HostStorageCache
     Get-Disk | Where-Object { $_.SerialNumber -and $_.SerialNumber.Trim() -eq $Lab.Serials[$Name] }
 }
@@ -23,7 +23,7 @@ function Open-Volume($Lab) {
 }
 
 function Close-Volume($Lab) {
-    # Windows writes what it has cached, and forgets it.
+    # Taking the disk offline flushes and drops the cache.
     Set-Disk -Number (Find-OwnDisk $Lab 'data').Number -IsOffline $true
 }
 
@@ -53,7 +53,7 @@ function Reset-Cache($Lab) {
 }
 
 function Compare-Data($Lab, [string] $Name, [string] $Hash) {
-    if ((Get-FileHash (Join-Path $Lab.Drive $Name)).Hash -ne $Hash) { throw "$Name came back with other data" }
+    if ((Get-FileHash (Join-Path $Lab.Drive $Name)).Hash -ne $Hash) { throw "$Name does not match the data that was written" }
 }
 
 function Get-DiskSpd($Lab) {
@@ -61,12 +61,12 @@ function Get-DiskSpd($Lab) {
     $zip, $folder = (Join-Path $Lab.Work 'diskspd.zip'), (Join-Path $Lab.Work 'diskspd')
     try {
         $from = 'https://github.com/microsoft/diskspd/releases/latest/download/DiskSpd.zip'
-        # Older versions of .NET do not offer by themselves what GitHub asks for.
+        # GitHub requires TLS 1.2, which older versions of .NET do not enable by default.
         [Net.ServicePointManager]::SecurityProtocol = [Net.ServicePointManager]::SecurityProtocol -bor 'Tls12'
         Invoke-WebRequest $from -OutFile $zip -UseBasicParsing
         Expand-Archive $zip $folder
     }
-    catch { Stop-Step "DISKSPD cannot be downloaded: $($_.Exception.Message) Name its file with -DiskSpd." }
+    catch { Stop-Step "DISKSPD cannot be downloaded: $($_.Exception.Message) Specify its path with -DiskSpd." }
     $Lab.DiskSpd = (Get-ChildItem $folder -Recurse -Filter diskspd.exe | Where-Object FullName -Match 'amd64').FullName
     $Lab.DiskSpd
 }
@@ -93,7 +93,7 @@ $diskSteps = @(
         Do = { param($lab) Format-OwnDisk $lab 'NTFS' }
     }
     @{
-        Name = 'Write, and read it again from the server'
+        Name = 'Write data and read it back'
         Needs = 'Format with NTFS'
         Do = {
             param($lab)
@@ -103,7 +103,7 @@ $diskSteps = @(
         }
     }
     @{
-        Name = 'Measure it with DISKSPD'
+        Name = 'Benchmark with DISKSPD'
         Needs = 'Format with NTFS'
         Do = {
             param($lab)
@@ -115,8 +115,8 @@ $diskSteps = @(
         }
     }
     @{
-        Name = 'Return to a snapshot'
-        Needs = 'Write, and read it again from the server'
+        Name = 'Restore a snapshot'
+        Needs = 'Write data and read it back'
         Do = {
             param($lab)
             Close-Volume $lab  # a mounted file system would write its old cache
@@ -132,7 +132,7 @@ $diskSteps = @(
         }
     }
     @{
-        Name = 'Grow the disk while it is used'
+        Name = 'Expand the disk online'
         Needs = 'Format with NTFS'
         Do = {
             param($lab)
@@ -147,7 +147,7 @@ $diskSteps = @(
         }
     }
     @{
-        Name = 'Give free space back'
+        Name = 'Reclaim free space'
         Needs = 'Format with NTFS'
         Do = {
             param($lab)
@@ -166,12 +166,12 @@ $diskSteps = @(
     }
     @{
         Name = 'Kill the server under load'
-        Needs = 'Write, and read it again from the server'
+        Needs = 'Write data and read it back'
         Do = {
             param($lab)
             Open-Volume $lab
             $load = $null
-            if (Test-Passed $lab 'Measure it with DISKSPD') {
+            if (Test-Passed $lab 'Benchmark with DISKSPD') {
                 $file = '"' + (Join-Path $lab.Drive 'killed.dat') + '"'
                 $run = @{ FilePath = $lab.DiskSpd; ArgumentList = '-c256M', '-b4K', '-o8', '-r', '-w50', '-d30', '-Sh', $file }
                 $run.RedirectStandardOutput = Join-Path $lab.Folder 'killed.txt'
@@ -180,14 +180,14 @@ $diskSteps = @(
                 $null = $load.Handle  # without it, Windows PowerShell forgets the exit status
                 Start-Sleep -Seconds 10
             }
-            Stop-Killed $lab
+            Stop-ServerProcess $lab
             Start-Server $lab -NoWait
-            # Windows holds what it reads and writes until the server is back.
+            # Windows queues its I/O until the server is available again.
             $hash = Write-Data $lab 'killed.bin'
             $null = Get-Server $lab
             if ($load) {
                 Wait-Process -Id $load.Id -Timeout 120 -ErrorAction SilentlyContinue
-                if ($load.ExitCode -ne 0) { throw "DISKSPD saw errors (exit status $($load.ExitCode)); see killed.txt" }
+                if ($load.ExitCode -ne 0) { throw "DISKSPD reported errors (exit status $($load.ExitCode)); see killed.txt" }
             }
             Reset-Cache $lab
             Compare-Data $lab 'killed.bin' $hash

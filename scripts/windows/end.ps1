@@ -1,10 +1,10 @@
-# The last steps: logs, logout, and what the server does without Microsoft's initiator.
+# The final steps: logs, logout, and checks that do not use Microsoft's initiator.
 
 function Stop-Server($Lab) {
     $process = (Get-Server $Lab).pid
     $null = Invoke-Target $Lab @('stop', 'proof.toml')
     Wait-Process -Id $process -Timeout 60 -ErrorAction SilentlyContinue
-    if (Get-Process -Id $process -ErrorAction SilentlyContinue) { throw 'The server still runs after 60 s' }
+    if (Get-Process -Id $process -ErrorAction SilentlyContinue) { throw 'The server is still running after 60 s' }
 }
 
 $lastSteps = @(
@@ -14,14 +14,14 @@ $lastSteps = @(
         Do = {
             param($lab)
             $events = foreach ($source in 'iScsiPrt', 'disk', 'Ntfs', 'mpio') {
-                # Without events, or without such a source, it fails.
+                # Get-WinEvent fails if the source does not exist or has no events.
                 try { Get-WinEvent -FilterHashtable @{ LogName = 'System'; ProviderName = $source; StartTime = $lab.Started } }
                 catch { $null = $_ }
             }
             $events | Sort-Object TimeCreated | Format-List TimeCreated, ProviderName, Id, Message | Out-String |
                 Set-Content (Join-Path $lab.Folder 'events.txt') -Encoding UTF8
             Invoke-Target $lab @('status', 'proof.toml', '--json') | Set-Content (Join-Path $lab.Folder 'status.json') -Encoding UTF8
-            "$(@($events).Count) events of Windows"
+            "$(@($events).Count) Windows events"
         }
     }
     @{
@@ -30,17 +30,17 @@ $lastSteps = @(
         Do = { param($lab) Undo-All $lab -Until 'the portal' }
     }
     @{
-        Name = 'Serve many sessions at once'
+        Name = 'Serve many concurrent sessions'
         Needs = 'Serve disks'
         Do = { param($lab) Invoke-Initiator $lab 'sessions' 0 }
     }
     @{
-        Name = 'Nobody else can open a served image'
+        Name = 'A served image is locked'
         Needs = 'Serve disks'
         Do = {
             param($lab)
             $image = Join-Path $lab.Work 'witness.vhdx'
-            # As a virtual machine opens it.
+            # Open it read-write, as a virtual machine would.
             try { $null = Mount-DiskImage -ImagePath $image -Access ReadWrite -NoDriveLetter }
             catch { return $_.Exception.Message }
             $null = Dismount-DiskImage -ImagePath $image
@@ -53,13 +53,13 @@ $lastSteps = @(
         Do = { param($lab) Stop-Server $lab }
     }
     @{
-        Name = 'Windows reads the image itself'
+        Name = 'Mount the image in Windows'
         Needs = 'Stop the server cleanly', 'Format with NTFS'
         Do = {
             param($lab)
             $image = Join-Path $lab.Work 'data.vhdx'
             if (Get-Command Test-VHD -ErrorAction SilentlyContinue) {  # it comes with Hyper-V
-                if (-not (Test-VHD $image)) { throw 'Test-VHD calls the image invalid' }
+                if (-not (Test-VHD $image)) { throw 'Test-VHD reports that the image is invalid' }
             }
             Add-Undo $lab 'the mounted image' {
                 param($lab)

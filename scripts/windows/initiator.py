@@ -1,13 +1,12 @@
-"""Another initiator on the same machine, for what Windows' own cannot show.
+"""A second initiator on the same machine, for checks that the Windows initiator cannot run.
 
-python initiator.py WHAT URL: prints what it has found out, and exits with 0 if that is as it should
-be. WHAT:
+python initiator.py WHAT URL prints its result, and exits with 0 if the check passes. WHAT is:
 
 - refused: a host that has not registered cannot write to the reserved disk. It tries to write back
-  the block that it has read, so the disk keeps its content even if the write is not refused.
-- preempt: takes the disk away from the host that has reserved it, and leaves.
-- mapped: how many bytes of the disk take space.
-- sessions: 300 sessions at once.
+  the block that it has read, so the disk keeps its content even if the write succeeds.
+- preempt: preempts the reservation holder, and then unregisters.
+- mapped: prints how many bytes of the disk are allocated.
+- sessions: opens 300 concurrent sessions.
 """
 
 import asyncio
@@ -42,9 +41,9 @@ async def refused(disk: TargetUrl, lun: int) -> str:
             await session.write(lun, 0, block)
         except CommandFailed as error:
             if error.result.status == Status.RESERVATION_CONFLICT:
-                return "refused with RESERVATION CONFLICT"
-            sys.exit(f"the write was refused for another reason: {error}")
-    sys.exit("the write was not refused")
+                return "rejected with RESERVATION CONFLICT"
+            sys.exit(f"the write failed for another reason: {error}")
+    sys.exit("the write was not rejected")
 
 
 async def preempt(disk: TargetUrl, lun: int) -> str:
@@ -53,15 +52,15 @@ async def preempt(disk: TargetUrl, lun: int) -> str:
         reservations = Reservations(session, lun)
         held = await reservations.read_reservation()
         if held is None:
-            sys.exit("nobody has reserved the disk")
+            sys.exit("the disk is not reserved")
         await reservations.register(KEY)
         await reservations.preempt(KEY, held.key, held.type)
         await reservations.register(0, existing=KEY)
-        return f"took it from key {held.key:#x}"
+        return f"preempted key {held.key:#x}"
 
 
 async def mapped(disk: TargetUrl, lun: int) -> str:
-    """Ask with GET LBA STATUS, one extent at a time."""
+    """Add up the mapped extents that GET LBA STATUS reports."""
     async with log_in(disk) as session:
         await session.ready(lun)
         capacity = await session.capacity(lun)
@@ -81,7 +80,7 @@ async def sessions(disk: TargetUrl, lun: int) -> str:
             session = await stack.enter_async_context(log_in(disk, f"{NAME}{number}"))
             await session.ready(lun)
         await session.read(lun, 0, 1)
-    return f"{SESSIONS} sessions at once"
+    return f"{SESSIONS} concurrent sessions"
 
 
 async def main(what: str, url: str) -> None:

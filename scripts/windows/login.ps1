@@ -1,26 +1,26 @@
 # The steps that log in with Microsoft's initiator.
 
-function Connect-Locked($Lab, [string] $Kind, [string] $Secret) {
-    # Log in to the target that wants a password. Returns whether it was possible.
+function Connect-ChapTarget($Lab, [string] $Kind, [string] $Secret) {
+    # Log in to the target that requires CHAP, and return whether the login succeeded.
     $portal = $Lab.Portal
-    $login = @{ NodeAddress = $lockedTarget; IsPersistent = $false; ChapUsername = 'lab'; ChapSecret = $Secret }
-    try { $null = Connect-IscsiTarget @login @portal -AuthenticationType $Kind }  # it must be in capitals
+    $login = @{ NodeAddress = $chapTarget; IsPersistent = $false; ChapUsername = 'lab'; ChapSecret = $Secret }
+    try { $null = Connect-IscsiTarget @login @portal -AuthenticationType $Kind }  # it must be uppercase
     catch {
-        $Lab.Refusal = $_.Exception.Message
+        $Lab.LoginError = $_.Exception.Message
         return $false
     }
     $true
 }
 
-function Disconnect-Locked {
-    Disconnect-IscsiTarget -NodeAddress $lockedTarget -Confirm:$false
+function Disconnect-ChapTarget {
+    Disconnect-IscsiTarget -NodeAddress $chapTarget -Confirm:$false
 }
 
-function Test-Password($Lab, [string] $Kind) {
-    # Log in with the right password, and look for the disk.
-    if (-not (Connect-Locked $Lab $Kind $Lab.Secret)) { throw "The right password was refused: $($Lab.Refusal)" }
+function Test-ChapLogin($Lab, [string] $Kind) {
+    # Log in with the correct secret, and check that the disk appears.
+    if (-not (Connect-ChapTarget $Lab $Kind $Lab.Secret)) { throw "The correct CHAP secret was rejected: $($Lab.LoginError)" }
     try { $null = Find-OwnDisk $Lab 'locked' }
-    finally { Disconnect-Locked }
+    finally { Disconnect-ChapTarget }
 }
 
 function Connect-Paths($Lab, [object[]] $Portals, [switch] $Multipath) {
@@ -31,7 +31,7 @@ function Connect-Paths($Lab, [object[]] $Portals, [switch] $Multipath) {
 }
 
 function Disconnect-Disks($Lab) {
-    # Log out everywhere. Windows should write what it has cached before, so the disks go offline first.
+    # Close all sessions. The disks go offline first, so that Windows flushes its cache.
     try {
         $serials = $Lab.Serials.data, $Lab.Serials.witness
         Get-Disk | Where-Object { $_.SerialNumber -and $serials -contains $_.SerialNumber.Trim() -and -not $_.IsOffline } |
@@ -48,7 +48,7 @@ $loginSteps = @(
             param($lab)
             Add-Undo $lab 'the portal' {
                 param($lab)
-                # With a port number, Remove-IscsiTargetPortal fails; the portal itself works.
+                # Remove-IscsiTargetPortal fails with a port number, but accepts the portal object.
                 Get-IscsiTargetPortal |
                     Where-Object { $lab.Addresses -contains $_.TargetPortalAddress -and $_.TargetPortalPortNumber -eq $lab.Port } |
                     Remove-IscsiTargetPortal -Confirm:$false
@@ -63,9 +63,9 @@ $loginSteps = @(
                 $lab.Portal = $portal
                 break
             }
-            if (-not $lab.Portal) { throw "Windows does not reach the server. $why" }
+            if (-not $lab.Portal) { throw "Windows cannot reach the server. $why" }
             $names = @(Get-IscsiTarget | ForEach-Object NodeAddress)
-            foreach ($name in $target, $lockedTarget) {
+            foreach ($name in $target, $chapTarget) {
                 if ($names -notcontains $name) { throw "Windows does not list $name" }
             }
             "through $($lab.Portal.TargetPortalAddress)"
@@ -94,31 +94,31 @@ $loginSteps = @(
         }
     }
     @{
-        Name = 'Log in with a password (CHAP)'
+        Name = 'Log in with CHAP'
         Needs = 'Discover the targets'
         Do = {
             param($lab)
-            if (Connect-Locked $lab 'ONEWAYCHAP' 'wrong-password') {
-                Disconnect-Locked
-                throw 'The server admitted a wrong password'
+            if (Connect-ChapTarget $lab 'ONEWAYCHAP' 'wrong-password') {
+                Disconnect-ChapTarget
+                throw 'The server accepted a wrong CHAP secret'
             }
-            Test-Password $lab 'ONEWAYCHAP'
+            Test-ChapLogin $lab 'ONEWAYCHAP'
         }
     }
     @{
-        Name = 'Log in with passwords of both sides (mutual CHAP)'
-        Needs = 'Log in with a password (CHAP)'
+        Name = 'Log in with mutual CHAP'
+        Needs = 'Log in with CHAP'
         Do = {
             param($lab)
-            Confirm-Change $lab ('Set the password by which this machine recognizes targets? Windows cannot give the old ' +
-                'one back. Say no if you use mutual CHAP.')
+            Confirm-Change $lab ('Set the mutual CHAP secret of this machine? The current secret cannot be ' +
+                'restored. Answer no if you use mutual CHAP.')
             Set-IscsiChapSecret -ChapSecret (New-Secret)
-            if (Connect-Locked $lab 'MUTUALCHAP' $lab.Secret) {
-                Disconnect-Locked
-                throw 'Windows accepted a server with a wrong password'
+            if (Connect-ChapTarget $lab 'MUTUALCHAP' $lab.Secret) {
+                Disconnect-ChapTarget
+                throw 'Windows accepted a server with a wrong CHAP secret'
             }
             Set-IscsiChapSecret -ChapSecret $lab.TargetSecret
-            Test-Password $lab 'MUTUALCHAP'
+            Test-ChapLogin $lab 'MUTUALCHAP'
         }
     }
 )

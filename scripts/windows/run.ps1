@@ -6,7 +6,7 @@
 $impossible = 'not possible here: '
 
 function New-Lab([string] $Folder, [switch] $Yes, [string] $DiskSpd) {
-    # What the steps know of each other.
+    # The state that the steps share.
     @{
         Folder = $Folder
         Work = Join-Path ([IO.Path]::GetTempPath()) ('windows-proof-' + [guid]::NewGuid().ToString('N'))
@@ -23,7 +23,7 @@ function Test-Passed($Lab, [string] $Name) {
 }
 
 function Stop-Step([string] $Why) {
-    # End a step that this machine does not allow.
+    # Skip a step that cannot run on this machine.
     throw ($impossible + $Why)
 }
 
@@ -82,7 +82,7 @@ function Undo-All($Lab, [string] $Until) {
             $remark = @(& $undo.Do $Lab $undo.Name) | Where-Object { $_ -is [string] }
             if ($remark) { Add-UndoResult $Lab $undo 'pass' $remark }
         }
-        catch { Add-UndoResult $Lab $undo 'fail' "$($_.Exception.Message.TrimEnd('.')). Please undo this by hand." }
+        catch { Add-UndoResult $Lab $undo 'fail' "$($_.Exception.Message.TrimEnd('.')). Undo this manually." }
         if ($undo.Name -eq $Until) { return }
     }
 }
@@ -90,13 +90,13 @@ function Undo-All($Lab, [string] $Until) {
 function Install-Feature($Lab, [string] $Name) {
     # Install a feature of Windows Server, and remove it at the end. Returns a remark if it is there.
     if (-not $Lab.IsServer) { Stop-Step "only Windows Server has $Name" }
-    if ((Get-WindowsFeature $Name).Installed) { return 'was installed already' }
+    if ((Get-WindowsFeature $Name).Installed) { return 'already installed' }
     Confirm-Change $Lab "Install the Windows feature $Name, and remove it at the end?"
     $result = Install-WindowsFeature $Name -IncludeManagementTools
     Add-Undo $Lab $Name {
         param($lab, $name)
         $removed = Uninstall-WindowsFeature $name -IncludeManagementTools
-        if ("$($removed.RestartNeeded)" -ne 'No') { 'The feature is gone after the next restart of Windows.' }
+        if ("$($removed.RestartNeeded)" -ne 'No') { 'The feature will be removed at the next restart.' }
     }
     if ("$($result.RestartNeeded)" -ne 'No') { Stop-Step 'Windows must be restarted first' }
 }
@@ -108,7 +108,7 @@ function Wait-For([string] $What, [int] $Seconds, [scriptblock] $Condition) {
         if ($value) { return $value }
         Start-Sleep -Seconds 1
     }
-    throw "Waited $Seconds s for $What, in vain"
+    throw "Timed out after $Seconds s waiting for $What"
 }
 
 function Write-Report($Lab) {

@@ -1,11 +1,11 @@
 # The steps that install the program and serve disks with it.
 
 $target = 'iqn.2026-11.org.pyiscsi-target:proof'
-$lockedTarget = 'iqn.2026-11.org.pyiscsi-target:proof-password'
+$chapTarget = 'iqn.2026-11.org.pyiscsi-target:proof-password'
 
 function Invoke-Program($Lab, [string] $Program, [string[]] $Arguments) {
     # Run a program and return what it prints. Throws, with its last error, if it fails. Windows
-    # PowerShell would take each line on stderr for an error of its own, so they go to files.
+    # PowerShell would treat each line on stderr as an error, so the output goes to files.
     $out, $log = (Join-Path $Lab.Work 'out.txt'), (Join-Path $Lab.Work 'err.txt')
     $quoted = $Arguments | ForEach-Object { '"' + $_ + '"' }
     $run = @{ FilePath = $Program; ArgumentList = $quoted; WorkingDirectory = $Lab.Work }
@@ -13,7 +13,7 @@ function Invoke-Program($Lab, [string] $Program, [string[]] $Arguments) {
     if ($process.ExitCode) {
         $all = @(Get-Content $out) + @(Get-Content $log)
         Add-Content (Join-Path $Lab.Folder 'errors.txt') (@("$Program $Arguments") + $all)
-        throw "$([IO.Path]::GetFileNameWithoutExtension($Program)) ended with exit status $($process.ExitCode): $(Get-LastLine $all)"
+        throw "$([IO.Path]::GetFileNameWithoutExtension($Program)) exited with status $($process.ExitCode): $(Get-LastLine $all)"
     }
     Get-Content $out -Raw
 }
@@ -28,7 +28,7 @@ function Invoke-Target($Lab, [string[]] $Arguments) {
 }
 
 function Invoke-Initiator($Lab, [string] $What, [int] $Lun) {
-    # Another initiator than that of Windows: see initiator.py.
+    # Run a check with a second initiator: see initiator.py.
     $url = "iscsi://$($Lab.Addresses[0]):$($Lab.Port)/$target/$Lun"
     (Invoke-Program $Lab $Lab.Python @((Join-Path $PSScriptRoot 'initiator.py'), $What, $url)).Trim()
 }
@@ -48,7 +48,7 @@ function Find-Python($Lab) {
 }
 
 function New-Secret {
-    # Windows takes secrets of 12 to 16 characters.
+    # Windows accepts secrets of 12 to 16 characters.
     -join (1..14 | ForEach-Object { [char[]] 'abcdefghijkmnpqrstuvwxyz23456789' | Get-Random })
 }
 
@@ -64,15 +64,15 @@ function Start-Server($Lab, [switch] $NoWait) {
 }
 
 function Get-Server($Lab) {
-    # What the server says of itself, when it is ready. Its pid is not that of the launcher.
+    # Wait for the server's ready file, and return its content. The pid differs from the launcher's.
     $ready = Join-Path $Lab.Work 'ready.json'
     Wait-For 'the server' 60 {
         if (Test-Path $ready) { Get-Content $ready -Raw | ConvertFrom-Json }
-        elseif ($Lab.Server.HasExited) { throw "The server has ended: $(Get-LastLine (Get-Content $Lab.Log))" }
+        elseif ($Lab.Server.HasExited) { throw "The server exited: $(Get-LastLine (Get-Content $Lab.Log))" }
     }
 }
 
-function Stop-Killed($Lab) {
+function Stop-ServerProcess($Lab) {
     # Kill the server, and wait until Windows has closed its files.
     $process = (Get-Server $Lab).pid
     Stop-Process -Id $process -Force
@@ -136,7 +136,7 @@ $serverSteps = @(
         Needs = 'Install the program', "Start Microsoft's initiator"
         Do = {
             param($lab)
-            # Loopback, and for a second path the first address of the machine. Only these two are admitted.
+            # Loopback, and for a second path the first address of the machine. Only these two are allowed.
             $own = Get-NetIPAddress -AddressFamily IPv4 |
                 Where-Object { "$($_.AddressState)" -eq 'Preferred' -and $_.IPAddress -notmatch '^(127\.0\.0\.1$|169\.254\.)' } |
                 Select-Object -First 1
@@ -146,7 +146,7 @@ $serverSteps = @(
             $lab.Port = $listener.LocalEndpoint.Port
             $listener.Stop()
             $lab.Secret, $lab.TargetSecret = (New-Secret), (New-Secret)
-            # Without a line end: what PowerShell 5.1 adds is not part of a secret.
+            # WriteAllText avoids the line ending that PowerShell 5.1 would add to the secret.
             [IO.File]::WriteAllText((Join-Path $lab.Work 'secret'), $lab.Secret)
             [IO.File]::WriteAllText((Join-Path $lab.Work 'target-secret'), $lab.TargetSecret)
             $lab.Serials = @{}
@@ -154,7 +154,7 @@ $serverSteps = @(
                 $lab.Serials[$disk] = $disk + [guid]::NewGuid().ToString('N').Substring(0, 12)
             }
             $portals = ($lab.Addresses | ForEach-Object { "`"${_}:$($lab.Port)`"" }) -join ', '
-            $admitted = ($lab.Addresses | ForEach-Object { "`"$_`"" }) -join ', '
+            $allowed = ($lab.Addresses | ForEach-Object { "`"$_`"" }) -join ', '
             $config = @"
 [server]
 portals = [$portals]
@@ -177,19 +177,19 @@ serial = "$($lab.Serials.locked)"
 
 [targets."$target"]
 luns = { 0 = "data", 1 = "witness" }
-initiators = [$admitted]
+initiators = [$allowed]
 limits = { max_sessions = 384 }
 
-[targets."$lockedTarget"]
+[targets."$chapTarget"]
 luns = { 0 = "locked" }
-initiators = [$admitted]
+initiators = [$allowed]
 chap = { user = "lab", secret_file = "secret" }
 mutual_chap = { user = "target", secret_file = "target-secret" }
 "@
             [IO.File]::WriteAllText((Join-Path $lab.Work 'proof.toml'), $config)
             Add-Undo $lab 'the server' {
                 param($lab)
-                # Normally it has stopped already; a lost step must not leave it running.
+                # It has normally stopped by now, but a failed step must not leave it running.
                 $ready = Join-Path $lab.Work 'ready.json'
                 if (Test-Path $ready) {
                     $left = (Get-Content $ready -Raw | ConvertFrom-Json).pid

@@ -1,6 +1,6 @@
-"""scripts/prove-windows.ps1 runs to its end on stand-ins for Windows, whatever fails there.
+"""scripts/prove-windows.ps1 runs to completion with mock cmdlets, whichever of them fails.
 
-`windows.ps1` has the stand-ins. No real Windows takes part.
+`windows.ps1` has the mocks. No real Windows system is involved.
 """
 
 import json
@@ -14,7 +14,7 @@ from tests.support.system.process import run_tool
 
 POWERSHELL = "pwsh"
 
-TIMEOUT_S = 600  # the longest run takes 30 s; other tests may need the processors, too
+TIMEOUT_S = 600  # the longest run takes 30 s; a busy machine takes much longer
 
 pytestmark = [
     pytest.mark.slow,
@@ -25,7 +25,7 @@ BLOCKS = re.compile(r"^```powershell\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 CLUSTER = "Let local administrators manage the cluster"
 
-# What is broken in Windows, the step that must fail, and one that must then say that it needs it.
+# The broken mock, the step that must fail, and a dependent step that must be skipped.
 FAULTS = [
     ("pyiscsi-target serve", "Serve disks", "Discover the targets"),
     ("Connect-IscsiTarget", "Log in", "Find the disk"),
@@ -34,38 +34,38 @@ FAULTS = [
     ("Get-InitiatorPort", "Start Microsoft's initiator", "Serve disks"),
     ("New-IscsiTargetPortal", "Discover the targets", "Log in"),
     ("Get-Disk", "Find the disk", "Format with NTFS"),
-    ("the password", "Log in with a password (CHAP)", None),
-    ("the password of the target", "Log in with passwords of both sides (mutual CHAP)", None),
+    ("the password", "Log in with CHAP", None),
+    ("the password of the target", "Log in with mutual CHAP", None),
     ("Format-Volume ReFS", "Format with ReFS", None),
-    ("Format-Volume NTFS", "Format with NTFS", "Grow the disk while it is used"),
-    ("the data", "Write, and read it again from the server", "Return to a snapshot"),
-    ("diskspd -c1G", "Measure it with DISKSPD", None),
-    ("disk restore", "Return to a snapshot", None),
-    ("Resize-Partition", "Grow the disk while it is used", None),
-    ("initiator mapped", "Give free space back", None),
+    ("Format-Volume NTFS", "Format with NTFS", "Expand the disk online"),
+    ("the data", "Write data and read it back", "Restore a snapshot"),
+    ("diskspd -c1G", "Benchmark with DISKSPD", None),
+    ("disk restore", "Restore a snapshot", None),
+    ("Resize-Partition", "Expand the disk online", None),
+    ("initiator mapped", "Reclaim free space", None),
     ("diskspd -c256M", "Kill the server under load", None),
     ("Install-WindowsFeature", "Install Failover Clustering", CLUSTER),
-    ("New-ItemProperty", CLUSTER, "Create a cluster of one node"),
-    ("New-Partition", "Format the witness", "Make our disk its witness"),
+    ("New-ItemProperty", CLUSTER, "Create a single-node cluster"),
+    ("New-Partition", "Format the witness", "Configure the disk witness"),
     ("Test-Cluster", "Validate the storage (Test-Cluster)", None),
-    ("New-Cluster", "Create a cluster of one node", "Make our disk its witness"),
-    ("the witness", "Make our disk its witness", "The server sees who holds the witness"),
+    ("New-Cluster", "Create a single-node cluster", "Configure the disk witness"),
+    ("the witness", "Configure the disk witness", "The server reports the witness reservation"),
     (
         "pyiscsi-target reservations",
-        "The server sees who holds the witness",
-        "A stranger cannot write to the witness",
+        "The server reports the witness reservation",
+        "An unregistered host cannot write to the witness",
     ),
-    ("initiator refused", "A stranger cannot write to the witness", None),
-    ("initiator preempt", "The cluster takes a lost witness back", None),
+    ("initiator refused", "An unregistered host cannot write to the witness", None),
+    ("initiator preempt", "The cluster reclaims a preempted witness", None),
     ("Get-ClusterLog", "Remove the cluster", None),
     ("Enable-MSDSMAutomaticClaim", "Install Multipath I/O", "Use one disk over two paths"),
     ("the second path", "Use one disk over two paths", None),
     ("pyiscsi-target status", "Collect the logs", None),
     ("Disconnect-IscsiTarget", "Use one disk over two paths", None),
-    ("initiator sessions", "Serve many sessions at once", None),
-    ("the lock", "Nobody else can open a served image", None),
-    ("pyiscsi-target stop", "Stop the server cleanly", "Windows reads the image itself"),
-    ("Test-VHD", "Windows reads the image itself", None),
+    ("initiator sessions", "Serve many concurrent sessions", None),
+    ("the lock", "A served image is locked", None),
+    ("pyiscsi-target stop", "Stop the server cleanly", "Mount the image in Windows"),
+    ("Test-VHD", "Mount the image in Windows", None),
     ("ctrl_break", "Stop the server with Ctrl-Break", None),
     ("Get-NetFirewallRule", "Install the service", "Manage the running service"),
     (
@@ -77,21 +77,21 @@ FAULTS = [
     ("the event", "Report a failed start in the Event Log", None),
 ]
 
-# What the report says where not just a command fails.
-WORDS = {
-    "the password": "The server admitted a wrong password",
-    "the password of the target": "Windows accepted a server with a wrong password",
-    "the data": "data.bin came back with other data",
-    "diskspd -c256M": "DISKSPD saw errors (exit status 1); see killed.txt",
-    "the witness": "Waited 60 s for the witness to go online, in vain",
+# The expected remark for faults other than a failing command.
+REMARKS = {
+    "the password": "The server accepted a wrong CHAP secret",
+    "the password of the target": "Windows accepted a server with a wrong CHAP secret",
+    "the data": "data.bin does not match the data that was written",
+    "diskspd -c256M": "DISKSPD reported errors (exit status 1); see killed.txt",
+    "the witness": "Timed out after 60 s waiting for the witness to go online",
     "the lock": "Windows mounted it, so a virtual machine could damage it",
-    "the recovery": "Waited 90 s for the service to restart, in vain",
+    "the recovery": "Timed out after 90 s waiting for the service to restart",
     "the event": "The event does not give the reason",
-    "Test-VHD": "Test-VHD calls the image invalid",
+    "Test-VHD": "Test-VHD reports that the image is invalid",
 }
 
-# What a machine lacks, the step that is not possible there, and what it says.
-LACKS = [
+# A missing prerequisite, the step that is skipped without it, and the expected remark.
+PREREQUISITES = [
     ("-c", "Install the program", "Python 3.13 or newer is missing; install it from python.org"),
     (
         "Windows Server",
@@ -103,7 +103,7 @@ LACKS = [
     (
         "mpclaim",
         "Use one disk over two paths",
-        "Windows sees two disks; it may want a restart first",
+        "Windows sees two disks; it may need a restart first",
     ),
 ]
 
@@ -132,7 +132,7 @@ class Proof:
 
 
 def test_all_powershell_parses(tmp_path):
-    """Scripts, and blocks of the documentation."""
+    """This covers the scripts and the code blocks in the manual."""
     files = [*ROOT.glob("scripts/**/*.ps1"), *ROOT.glob("tests/scripts/*.ps1")]
     for page in ROOT.glob("docs/*.md"):
         for number, block in enumerate(BLOCKS.findall(page.read_text(encoding="utf-8"))):
@@ -166,7 +166,7 @@ def test_every_step_passes_and_is_undone(tmp_path):
 
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize(("broken", "step", "next_step"), FAULTS)
-def test_a_step_fails(tmp_path, broken, step, next_step):
+def test_failed_step_is_reported_and_its_dependents_are_skipped(tmp_path, broken, step, next_step):
     proof = Proof(tmp_path, broken)
     failed = [name for name, outcome in proof.outcomes.items() if outcome == "fail"]
     assert failed[0] == step
@@ -174,7 +174,7 @@ def test_a_step_fails(tmp_path, broken, step, next_step):
     if next_step is None and not is_needed_again:
         assert failed == [step]
     assert f"| {step} | fail | {proof.remarks[step]} |" in proof.report
-    assert proof.remarks[step].endswith(WORDS.get(broken, f"{broken} is broken"))
+    assert proof.remarks[step].endswith(REMARKS.get(broken, f"{broken} is broken"))
     if next_step:
         assert proof.outcomes[next_step] == "not possible here"
         assert proof.remarks[next_step] == f"it needs the step '{step}', which did not pass"
@@ -183,9 +183,9 @@ def test_a_step_fails(tmp_path, broken, step, next_step):
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize(("lack", "step", "why"), LACKS)
-def test_a_step_is_not_possible(tmp_path, lack, step, why):
-    proof = Proof(tmp_path, lack)
+@pytest.mark.parametrize(("missing", "step", "why"), PREREQUISITES)
+def test_step_without_its_prerequisite_is_skipped(tmp_path, missing, step, why):
+    proof = Proof(tmp_path, missing)
     assert proof.outcomes[step] == "not possible here"
     assert proof.remarks[step] == why
     assert "fail" not in proof.outcomes.values(), proof.report
@@ -196,14 +196,14 @@ def test_windows_is_not_changed_without_permission(tmp_path):
     proof = Proof(tmp_path, "Invoke-WebRequest", ANSWER="no")
     assert proof.outcomes["Install Failover Clustering"] == "not possible here"
     assert proof.remarks["Install Failover Clustering"] == "you did not allow it"
-    assert proof.outcomes["Measure it with DISKSPD"] == "not possible here"
+    assert proof.outcomes["Benchmark with DISKSPD"] == "not possible here"
     assert "fail" not in proof.outcomes.values()
     assert proof.exit_status == 0
     assert proof.left == ""
 
 
 @pytest.mark.slow
-def test_it_drives_the_real_program(tmp_path):
+def test_every_step_passes_with_the_real_program(tmp_path):
     """The commands, the config, the log and the JSON are those of this version."""
     proof = Proof(tmp_path, PYTHON=sys.executable)
     assert set(proof.outcomes.values()) == {"pass"}, proof.report

@@ -1,4 +1,4 @@
-# What `run` does on each of the two guests. NEVER RUN YET.
+# The steps that `run` executes on each guest. This script has not been run yet.
 param(
     [ValidateSet('prepare', 'connect', 'validate')] [string] $Step,
     [int] $Number,
@@ -10,8 +10,8 @@ $ProgressPreference = 'SilentlyContinue'
 $addresses = @{ node1 = '10.9.9.1'; node2 = '10.9.9.2' }
 
 if ($Step -eq 'prepare') {
-    # A cluster without a domain: names that both know, one suffix, and administrators who may come
-    # over the network.
+    # A workgroup cluster needs host names that both nodes resolve, a common DNS suffix, and remote
+    # access for local administrators.
     $lan = Get-NetAdapter | Where-Object MacAddress -EQ "52-54-00-00-02-0$Number"
     $null = New-NetIPAddress -InterfaceIndex $lan.ifIndex -IPAddress $addresses["node$Number"] -PrefixLength 24
     $hosts = foreach ($name in $addresses.Keys) { "$($addresses[$name]) $name $name.lab.example" }
@@ -24,11 +24,11 @@ if ($Step -eq 'prepare') {
     $null = Install-WindowsFeature Failover-Clustering -IncludeManagementTools
     Set-Service MSiSCSI -StartupType Automatic
     Rename-Computer "node$Number" -Force
-    shutdown.exe /r /t 5  # not at once, so that this command can end well
+    shutdown.exe /r /t 5  # delayed, so that the SSH command can return
 }
 
 if ($Step -eq 'connect') {
-    $null = New-IscsiTargetPortal -TargetPortalAddress 10.0.10.2  # the machine below this guest
+    $null = New-IscsiTargetPortal -TargetPortalAddress 10.0.10.2  # the machine that runs QEMU
     $null = Connect-IscsiTarget -NodeAddress $Target -IsPersistent $true
     Start-Sleep 5
     if ($Number -ne 1) { return }
