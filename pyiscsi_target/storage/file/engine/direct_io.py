@@ -21,6 +21,7 @@ from .route import Handler, Parts, Route
 STALL_S = 0.02  # above this latency, a queue below the file's device may be full
 BLOCKED_WRITES = 8  # after this many, the range that is being written is probably cached or a hole
 SKIPPED_ATTEMPTS = 64
+DEEP_BATCHES = 32  # how long a queue counts as deep; it is briefly short after each burst
 
 # EAGAIN: cached pages, holes and contended locks. The others: no support for RWF_NOWAIT.
 _WOULD_BLOCK = -errno.EAGAIN, -errno.EOPNOTSUPP, REJECTED
@@ -36,6 +37,7 @@ class DirectIo(Route):
         super().__init__(parts, aio, complete, repeat)
         self.alignment_bytes = parts.file.direct_alignment_bytes
         self._late = LateCompletions()
+        self._deep_batches = 0  # left; a deep queue has more requests than there are threads
         self._blocked_writes = 0  # consecutive ones that the event loop could not submit
         self._skipped_attempts = 0  # the number of requests that go straight to threads next
 
@@ -43,11 +45,15 @@ class DirectIo(Route):
         """Start requests that have a buffer. The writes must be in `WriteExclusion.direct`."""
         inline, in_flight = self._inline, self._in_flight
         has_writes = bool(self._exclusion.direct)
+        if len(in_flight.requests) > THREADS_PER_STORE:
+            self._deep_batches = DEEP_BATCHES
+        elif self._deep_batches:
+            self._deep_batches -= 1
         if skips := has_writes and self._skipped_attempts > 0:
             self._skipped_attempts -= len(requests)
         if (
             has_writes
-            and len(in_flight.requests) <= THREADS_PER_STORE
+            and not self._deep_batches
             and (skips or self._late.prefers_thread())
             and self._workers.has_thread()
             and self._file.has_full_length()
@@ -125,7 +131,7 @@ class DirectIo(Route):
             self._submitted_ended(requests)
 
     def _submitted_ended(self, requests: list[Request]) -> None:
-        if requests[0].durable and len(self._in_flight.requests) <= THREADS_PER_STORE:
+        if requests[0].durable and not self._deep_batches:
             self._late.record(monotonic() - requests[0].started_s)
         self._ended(requests)
 
