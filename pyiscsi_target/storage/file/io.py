@@ -1,5 +1,0 @@
-"""Moved to `engine`."""
-
-from .engine import FileIo
-
-__all__ = ["FileIo"]
