@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from unittest import mock
 
-from pyiscsi_target.storage.file.engine import flushes
+from pyiscsi_target.storage.file.engine import direct_io, flushes
 from pyiscsi_target.storage.file.engine.aio import AioContext
 from pyiscsi_target.storage.file.engine.late_completions import LateCompletions
 from pyiscsi_target.storage.file.freeze import probe
@@ -32,6 +32,7 @@ def _with_fallbacks():
     with (
         mock.patch.object(probe, "io_uring_probe", side_effect=OSError(errno.EPERM, "denied")),
         mock.patch.object(LateCompletions, "prefers_thread", lambda _: True),
+        mock.patch.object(direct_io, "DEEP_BATCHES", 0),
         mock.patch.object(flushes, "LITTLE_BYTES", 0),
     ):
         yield

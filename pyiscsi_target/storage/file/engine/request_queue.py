@@ -23,7 +23,7 @@ from .buffered_reads import BufferedReads
 from .buffered_writes import BufferedWrites
 from .device_queue import SPLIT_BYTES
 from .direct_io import DirectIo
-from .in_flight import Request
+from .in_flight import QUEUE_DEPTH, Request
 from .page_cache import shares_folio
 from .route import Parts, as_storage_error
 
@@ -107,12 +107,14 @@ class RequestQueue:
         """Return whether a durable write should bypass the page cache."""
         alignment = self._direct_io.alignment_bytes if self._direct_io else 0
         buffered = self._threaded.exclusion.buffered
+        # A slow disk serves one shared sync faster than the overlapping syncs of direct writes.
+        prefers_group = self._cache.keeps_writes or self._in_flight.depth < QUEUE_DEPTH
         return (
             alignment > 0
             and not (offset_bytes | length_bytes) % alignment
             and offset_bytes + length_bytes <= self._length.minimum_size_bytes
             and not (buffered and shares_folio(buffered, offset_bytes, length_bytes))
-            and (not self._cache.keeps_writes or self._threaded.prefers_range_sync(depth))
+            and (not prefers_group or self._threaded.prefers_range_sync(depth))
         )
 
     def _enqueue(self, waiting: list[Request], request: Request) -> None:
