@@ -6,10 +6,10 @@ from contextlib import suppress
 
 import pytest
 
-from pyiscsi_target.client import CommandFailed
+from pyiscsi_target.client import CommandFailed, Portal, Session
 from pyiscsi_target.storage.file.engine import blocking
-from tests.support.protocol.session import logged_in
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 from tests.support.system.small_file_system import fill_up, small_file_system
 
 BLOCK = 512
@@ -34,7 +34,7 @@ async def test_flushes_succeed_after_space_was_freed_during_fua_writes(
         disks = {"disk": {"path": str(mounted / "disk.img"), "size": 16 * MIB, "space_warning": 0}}
         async with (
             serving(config_of(tmp_path, disks=disks), tmp_path) as live,
-            logged_in(live.address()) as session,
+            Session.connect(Portal(*live.address()), TARGET) as session,
         ):
             await session.ready(0)
             for lba in range(0, 4096, 256):  # so much dirty data that each write syncs on its own

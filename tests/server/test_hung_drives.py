@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.storage.file.engine import blocking_budget, direct_io
 from pyiscsi_target.util.memory import page_aligned
 from pyiscsi_target.util.mount_table import mount_table
-from tests.support.protocol.session import logged_in
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
 from tests.support.storage.cold_file import PAGE, evict
 from tests.support.system.small_file_system import LONGEST_FREEZE_S, frozen, small_file_system
 
@@ -117,7 +118,7 @@ async def test_a_second_command_for_a_hung_drive_stalls_no_other_disk(
         }
         async with (
             serving(config_of(tmp_path, disks=disks), tmp_path) as live,
-            logged_in(live.address()) as session,
+            Session.connect(Portal(*live.address()), TARGET) as session,
         ):
             for lun in (HUNG, OTHER):
                 await session.ready(lun)

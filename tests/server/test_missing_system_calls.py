@@ -7,8 +7,8 @@ import struct
 
 import pytest
 
-from tests.support.protocol.session import logged_in
-from tests.support.servers.server import Setup, serving
+from pyiscsi_target.client import Portal, Session
+from tests.support.servers.server import TARGET, Setup, serving
 from tests.support.storage.cold_file import evict
 from tests.support.storage.images import MIB
 from tests.support.system.seccomp import MACHINES, denying
@@ -64,7 +64,7 @@ def test_reads_writes_and_flushes_succeed(tmp_path, calls, error):
     setup = Setup({f"disk{lun}": {"path": path, "size": 4 * MIB} for lun, path in enumerate(paths)})
 
     async def use_disks(server):
-        async with logged_in(server.address) as session:
+        async with Session.connect(Portal(*server.address), TARGET) as session:
             for lun, path in enumerate(paths):
                 await use_disk(session, lun, None if path == "ram:" else tmp_path / path)
 
