@@ -20,14 +20,14 @@ from tests.support.system.process import run_tool
 
 PAGE = ROOT / "docs" / "validator.md"
 MARK = "<!-- What follows is written by: python -m tests.scoreboard -->\n"
-WORDS = {"pass": "pass", "fail": "**FAIL**", "warn": "warn", "skip": "skip"}
+VERDICT_LABELS = {"pass": "pass", "fail": "**FAIL**", "warn": "warn", "skip": "skip"}
 SIZE_BYTES = 64 * MIB
 
-Report = Mapping[str, Any]  # that of `validate --json`
+Report = Mapping[str, Any]  # the output of `validate --json`
 
 
 def validate(server, enter=()):
-    """Validate a target with the command that the page names."""
+    """Validate a target with the command that the page documents."""
     url = f"iscsi://{server.portal}/{TARGET}"
     command = [*enter, sys.executable, "-m", PROGRAM, "validate", url, "--allow-writes", "--json"]
     report: Report = json.loads(run_tool(command, timeout_s=1800, check=False).stdout)
@@ -35,7 +35,7 @@ def validate(server, enter=()):
 
 
 def reports(directory):
-    """Validate each target, one after the other."""
+    """Return the validation report of each target."""
     found = {}
     with serving(
         Setup({"shared": {"path": "shared.img", "size": SIZE_BYTES}}), directory
@@ -53,29 +53,29 @@ def reports(directory):
 
 
 def verdicts(found):
-    """Make the table: a row for each check, a column for each target."""
+    """Return a table with a row for each check and a column for each target."""
     rows = []
     columns = [report["checks"] for report in found.values()]
     for area, checks in groupby(zip(*columns, strict=True), lambda row: row[0]["area"]):
         rows.append([f"**{area}**", "", *("" for _ in found)])
         for row in checks:
-            words = (WORDS[check["verdict"]] for check in row)
+            words = (VERDICT_LABELS[check["verdict"]] for check in row)
             rows.append([row[0]["title"], f"`{row[0]['id']}`", *words])
     return table(["Check", "ID", *found], rows)
 
 
 def reasons(name, report):
-    """Say what was seen where a target failed."""
-    wrong = [
+    """Return a section that lists the failures and warnings of a target."""
+    problems = [
         f"- `{check['id']}`: {check['seen']}. Expected: {check['expected']}."
         for check in report["checks"]
         if check["verdict"] in ("fail", "warn")
     ]
-    return "\n".join([f"### {name}", "", f"{report['headline']}.", "", *wrong]).rstrip()
+    return "\n".join([f"### {name}", "", f"{report['headline']}.", "", *problems]).rstrip()
 
 
 def main():
-    """Write the page's generated part."""
+    """Regenerate the results in docs/validator.md."""
     with tempfile.TemporaryDirectory() as directory:
         found = reports(Path(directory))
     head, mark, _ = PAGE.read_text(encoding="utf-8").partition(MARK)

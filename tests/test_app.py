@@ -1,4 +1,4 @@
-"""The whole server in one event loop: start, timeouts of connections, drain."""
+"""The whole server in one event loop: startup, connection timeouts and draining."""
 
 import asyncio
 import base64
@@ -41,11 +41,11 @@ from tests.support.servers.server import TARGET
 
 BLOCK = 512
 
-# Starting, and undoing it
+# Startup and its rollback
 
 
 @contextlib.contextmanager
-def port_taken():
+def occupied_port():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         yield f"127.0.0.1:{taken.getsockname()[1]}"
 
@@ -60,8 +60,8 @@ def _is_open(fd):
     return os.path.lexists(f"/proc/self/fd/{fd}")
 
 
-async def refuses_to_start(tmp_path, **tables):
-    """The error of a failed start, after which nothing may be left."""
+async def start_error(tmp_path, **tables):
+    """Return the error of a failed start, and check that it leaked nothing."""
     threads, tasks = set(threading.enumerate()), asyncio.all_tasks()
     before = descriptors()
     app = Application(config_of(tmp_path, **tables), tmp_path)
@@ -73,24 +73,24 @@ async def refuses_to_start(tmp_path, **tables):
     return str(refused.value)
 
 
-async def starts(tmp_path):
-    """The disks and the state are not locked any more."""
+async def assert_can_start(tmp_path):
+    """Check that a server can start, so the disks and the state are no longer locked."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         assert (await live.log_in()).finished
 
 
-async def test_damaged_or_newer_state_stops_the_start(tmp_path):
-    """Without it, disks would get new identities or old reservations."""
+async def test_damaged_or_newer_state_prevents_startup(tmp_path):
+    """Otherwise disks would get new identities or outdated reservations."""
     async with serving(config_of(tmp_path), tmp_path):
         pass
     files = [tmp_path / "state" / name for name in ("identities.json", "identities.json.1")]
     content = files[0].read_bytes()
     for file in files:
         file.write_bytes(content[:100])
-    said = await refuses_to_start(tmp_path)
-    assert '"identities" cannot be read' in said
-    assert all(str(file) in said for file in files)
-    assert "restore its files from a backup" in said
+    error = await start_error(tmp_path)
+    assert '"identities" cannot be read' in error
+    assert all(str(file) in error for file in files)
+    assert "restore its files from a backup" in error
 
     files[0].write_bytes(content)
     name = document_name("disk")
@@ -98,32 +98,32 @@ async def test_damaged_or_newer_state_stops_the_start(tmp_path):
         patch.setattr(state_file, "FORMAT", 3)
         newer = state_file.encode(9, {})
     (tmp_path / "state" / f"{name}.json").write_bytes(newer)
-    said = await refuses_to_start(tmp_path)
-    assert f"{name}.json: was written in format 3 by a newer version" in said
+    error = await start_error(tmp_path)
+    assert f"{name}.json: was written in format 3 by a newer version" in error
 
 
-async def test_a_port_in_use(tmp_path):
-    with port_taken() as portal:
+async def test_port_in_use_fails_startup_and_releases_everything(tmp_path):
+    with occupied_port() as portal:
         server = {"portals": ["127.0.0.1:0", portal]}
-        assert portal in await refuses_to_start(tmp_path, server=server)
-    await starts(tmp_path)
+        assert portal in await start_error(tmp_path, server=server)
+    await assert_can_start(tmp_path)
 
 
-async def test_a_state_directory_in_use(tmp_path):
+async def test_state_directory_in_use_fails_startup(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         (tmp_path / "other").mkdir()
         server = {"state_dir": tmp_path / "state"}
         disks = {"other": {"path": "other.img", "size": MIB}}
-        message = await refuses_to_start(tmp_path / "other", server=server, disks=disks)
+        message = await start_error(tmp_path / "other", server=server, disks=disks)
         assert str(tmp_path / "state") in message
 
 
-async def test_a_state_directory_that_is_not_mounted(tmp_path):
+async def test_unmounted_state_directory_fails_startup(tmp_path):
     """With a new directory, existing disks would get new identities."""
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / "disk.img").write_bytes(bytes(64 * MIB))
     state = tmp_path / "mounted" / "state"
-    message = await refuses_to_start(tmp_path / "etc", server={"state_dir": state})
+    message = await start_error(tmp_path / "etc", server={"state_dir": state})
     assert f"{state}: no such directory" in message
     assert not state.exists()
     state.mkdir(parents=True)
@@ -131,16 +131,16 @@ async def test_a_state_directory_that_is_not_mounted(tmp_path):
         pass
 
 
-async def test_a_new_config_may_have_its_state_elsewhere(tmp_path):
+async def test_state_directory_of_a_new_config_is_created_anywhere(tmp_path):
     (tmp_path / "etc").mkdir()
     state = tmp_path / "lib" / "iscsi" / "state"
     async with serving(config_of(tmp_path / "etc", server={"state_dir": state}), tmp_path / "etc"):
         assert state.is_dir()
 
 
-async def test_a_state_directory_that_cannot_be_created(tmp_path):
+async def test_startup_fails_if_the_state_directory_cannot_be_created(tmp_path):
     (tmp_path / "state").write_text("in the way")
-    assert "state" in await refuses_to_start(tmp_path)
+    assert "state" in await start_error(tmp_path)
 
 
 async def test_identities_survive_a_restart(tmp_path):
@@ -166,7 +166,7 @@ async def test_signals_stop_the_server(tmp_path, number, monkeypatch):
         await running
 
 
-async def test_the_hangup_signal_reloads_without_a_terminal(tmp_path, monkeypatch):
+async def test_sighup_reloads_the_config_without_a_terminal(tmp_path, monkeypatch):
     monkeypatch.setattr(app_module, "_has_terminal", lambda: False)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` ignores it
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -179,7 +179,7 @@ async def test_the_hangup_signal_reloads_without_a_terminal(tmp_path, monkeypatc
         assert (await live.log_in()).finished
 
 
-async def test_many_hangup_signals_leave_room_for_other_requests(tmp_path):
+async def test_many_sighups_do_not_block_other_requests(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         async with live.app._disks.locks.hold(EVERYTHING, "testing"):
             for _ in range(20):
@@ -189,7 +189,7 @@ async def test_many_hangup_signals_leave_room_for_other_requests(tmp_path):
         assert len(live.events("reloaded")) == 1
 
 
-async def test_nohup_ignores_the_hangup_signal(tmp_path):
+async def test_sighup_stays_ignored_under_nohup(tmp_path):
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         async with serving(config_of(tmp_path), tmp_path) as live:
@@ -204,13 +204,13 @@ async def test_nohup_ignores_the_hangup_signal(tmp_path):
         signal.signal(signal.SIGHUP, before)
 
 
-# Watching
+# Timeouts
 
 SHORT = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
 
 
 @pytest.mark.parametrize("sent", [b"", b"\x43\x87", b"GET / HTTP/1.1\r\n\r\n"])
-async def test_the_login_timeout(tmp_path, sent):
+async def test_incomplete_login_times_out(tmp_path, sent):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.connect()
         await peer.send(sent)
@@ -222,7 +222,7 @@ async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.connect()
         request = bytearray(peer.login_request())
-        request[1] &= 0x7F  # T=0: the login goes on
+        request[1] &= 0x7F  # T=0: the login continues
         await peer.send(bytes(request))
         response, _ = await peer.receive()
         assert response.status == 0
@@ -233,12 +233,12 @@ async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
 async def test_the_login_timeout_does_not_end_sessions(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         session = await live.log_in()
-        stranger = await live.connect()
-        await stranger.ended()  # later than the session's own deadline
+        silent = await live.connect()
+        await silent.ended()  # by now, the session's login deadline has passed too
         assert (await session.command(bytes(6))).status == 0
 
 
-async def test_an_initiator_that_answers_pings_stays(tmp_path):
+async def test_initiator_that_answers_pings_stays_connected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
         while len(peer.pings) < 5:
@@ -247,7 +247,7 @@ async def test_an_initiator_that_answers_pings_stays(tmp_path):
         assert not live.events("connection_lost")
 
 
-async def test_an_initiator_that_does_not_answer_a_ping(tmp_path):
+async def test_initiator_that_misses_a_ping_is_disconnected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
         peer.answers_pings = False
@@ -266,7 +266,7 @@ async def test_an_idle_discovery_session_is_closed(tmp_path):
         assert not peer.pings
 
 
-async def test_an_initiator_that_disappears_with_running_commands(tmp_path):
+async def test_silent_initiator_with_running_commands_is_disconnected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold()
@@ -278,7 +278,7 @@ async def test_an_initiator_that_disappears_with_running_commands(tmp_path):
         await live.until(lambda: not live.app.connections.open)
 
 
-async def test_a_wrong_answer_to_a_ping_does_not_count(tmp_path):
+async def test_ping_response_with_the_wrong_tag_is_ignored(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
         peer.answers_pings = False
@@ -293,7 +293,7 @@ async def test_a_wrong_answer_to_a_ping_does_not_count(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_ping_answer_that_the_server_has_not_read_yet(tmp_path, monkeypatch):
+async def test_unread_ping_response_prevents_a_timeout(tmp_path, monkeypatch):
     """A slow disk keeps the server from reading, so the initiator is not silent."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
@@ -305,14 +305,14 @@ async def test_a_ping_answer_that_the_server_has_not_read_yet(tmp_path, monkeypa
         await store.begun.get()
         answering = asyncio.gather(*[peer.finish(reads[0][0])])
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(0.8):  # several times what a dead peer is given
+            async with asyncio.timeout(0.8):  # several times the ping timeout
                 await live.until(lambda: bool(live.events("connection_lost")))
         store.gate.set()
         await answering
         assert (await peer.finish(reads[1][0])).status == 0
 
 
-async def test_an_initiator_that_does_not_send_the_data_of_a_write(tmp_path, monkeypatch):
+async def test_initiator_that_withholds_write_data_is_disconnected(tmp_path, monkeypatch):
     """It is disconnected although it answers pings, because its command occupies memory."""
     monkeypatch.setattr(connections, "STALL_TIMEOUT_S", 0.2)
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
@@ -325,7 +325,7 @@ async def test_an_initiator_that_does_not_send_the_data_of_a_write(tmp_path, mon
         assert lost["reason"] == "the initiator does not send the data of its commands"
 
 
-async def test_a_connection_that_does_not_read_its_last_answer_is_closed(tmp_path):
+async def test_connection_that_does_not_read_its_logout_response_is_closed(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         for listener in live.app._portals.listeners.values():
             listener.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
@@ -338,8 +338,8 @@ async def test_a_connection_that_does_not_read_its_last_answer_is_closed(tmp_pat
         await live.until(lambda: not live.app.connections.open)
 
 
-async def test_an_initiator_that_never_reads(tmp_path):
-    """The ping waits behind megabytes of unread answers."""
+async def test_initiator_that_never_reads_is_disconnected(tmp_path):
+    """The ping is queued behind megabytes of unread responses."""
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         for listener in live.app._portals.listeners.values():
             listener.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
@@ -362,7 +362,7 @@ async def test_drain_asks_initiators_to_log_out(tmp_path):
             while not peer.messages:
                 await peer.take_one()
             assert peer.messages[0].event == AsyncEvent.LOGOUT_REQUESTED
-            assert peer.messages[0].parameter3 > 0, "how many seconds there are"
+            assert peer.messages[0].parameter3 > 0, "the time limit for the logout"
             assert not drain.done()
             await peer.log_out()
         await drain
@@ -394,11 +394,11 @@ async def test_drain_waits_for_running_commands(tmp_path):
     data = random.Random(1).randbytes(MIB)
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
-        moving, transfer = peer.scsi(write_16(0, 2048), data=data, serve=False)
+        in_transfer, transfer = peer.scsi(write_16(0, 2048), data=data, serve=False)
         await peer.send(transfer)
         r2t = await peer.r2t()
         store = live.hold(held_from=32 * MIB)
-        flying, write = peer.scsi(write_16(65536, 8), data=data[:4096], immediate_bytes=4096)
+        in_flight, write = peer.scsi(write_16(65536, 8), data=data[:4096], immediate_bytes=4096)
         await peer.send(write)
         await store.begun.get()
         drain = asyncio.create_task(live.drain())
@@ -406,8 +406,8 @@ async def test_drain_waits_for_running_commands(tmp_path):
             await peer.take_one()
         await peer.send(peer.data_out(r2t, data))
         store.gate.set()
-        assert (await peer.finish(moving)).status == 0
-        assert (await peer.finish(flying)).status == 0
+        assert (await peer.finish(in_transfer)).status == 0
+        assert (await peer.finish(in_flight)).status == 0
         assert not drain.done()
         await peer.log_out()
         await drain
@@ -416,7 +416,7 @@ async def test_drain_waits_for_running_commands(tmp_path):
     assert content[32 * MIB : 32 * MIB + 4096] == data[:4096]
 
 
-async def test_drain_closes_the_sessions_of_initiators_that_stay(tmp_path):
+async def test_drain_closes_sessions_that_do_not_log_out(tmp_path):
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 0.2}), tmp_path) as live:
         peer = await live.log_in()
         drain = asyncio.create_task(live.drain())
@@ -438,7 +438,7 @@ async def test_drain_does_not_wait_for_a_command_that_never_ends(tmp_path, monke
             await live.drain()
         store.held_from = 1 << 62
         store.gate.set()
-        live.allowed_error = "disk_error"  # it finds the image closed
+        live.allowed_error = "disk_error"  # the command finds the image closed
         await live.until(lambda: not live.app.connections.open)
 
 
@@ -468,11 +468,11 @@ def with_chap(tmp_path):
     }
 
 
-ADMITTED = [
+VALID_CREDENTIALS = [
     *[Credentials("host", SECRET, "disk", MUTUAL, algorithms=(algorithm,)) for algorithm in "5678"],
     Credentials("host", SECRET),
 ]
-REFUSED = [
+INVALID_CREDENTIALS = [
     Credentials("host", WRONG),
     Credentials("guest", SECRET),
     Credentials("disk", MUTUAL),
@@ -481,7 +481,7 @@ REFUSED = [
 
 
 async def log_in(live, target, credentials):
-    """Log in and out with the client, which speaks CHAP. `target` None is for discovery."""
+    """Log in and out with the client, which supports CHAP. A `target` of None means discovery."""
     portal, initiator = Portal(*live.address()), Initiator(INITIATOR, credentials=credentials)
     if target is None:
         await discover(portal, initiator)
@@ -490,7 +490,7 @@ async def log_in(live, target, credentials):
             pass
 
 
-def spellings(secret):
+def encodings(secret):
     return {
         secret.decode(),
         secret.hex(),
@@ -505,9 +505,9 @@ async def test_no_secret_is_logged(tmp_path, with_chap):
     with recording() as records:
         async with serving(config, tmp_path) as live:
             for target in (TARGET, None):
-                for credentials in ADMITTED:
+                for credentials in VALID_CREDENTIALS:
                     await log_in(live, target, credentials)
-                for wrong in REFUSED:
+                for wrong in INVALID_CREDENTIALS:
                     with pytest.raises(LoginRefused):
                         await log_in(live, target, wrong)
             assert len(live.events("login")) == 10
@@ -519,8 +519,8 @@ async def test_no_secret_is_logged(tmp_path, with_chap):
         shown.append(str(vars(record)))
     everything = "\n".join(shown)
     for secret in (SECRET, MUTUAL, WRONG):
-        for spelling in spellings(secret):
-            assert spelling not in everything
+        for encoded in encodings(secret):
+            assert encoded not in everything
 
 
 async def test_failed_logins_are_logged(tmp_path, with_chap):
@@ -539,10 +539,10 @@ async def test_logins_and_logouts_are_logged(tmp_path):
         for name in ("login", "logout"):
             (line,) = live.events(name)
             assert (line["initiator"], line["target"]) == (INITIATOR, TARGET)
-        await seen_in_discovery(live)
+        await assert_discovery_logout_is_logged(live)
 
 
-async def seen_in_discovery(live):
+async def assert_discovery_logout_is_logged(live):
     session = await live.log_in(None)
     await session.log_out()
     assert live.events("logout")[-1]["target"] == "discovery"
@@ -551,8 +551,8 @@ async def seen_in_discovery(live):
 # Space
 
 
-async def test_low_disk_space(tmp_path, monkeypatch):
-    """The initiator is told once, and the session continues."""
+async def test_low_space_raises_one_unit_attention(tmp_path, monkeypatch):
+    """The session continues afterwards."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
     disk = {"path": "disk.img", "size": MIB, "space_warning": 0}
     async with serving(config_of(tmp_path, disks={"disk": disk}), tmp_path) as live:
@@ -569,7 +569,7 @@ async def test_a_served_file_that_was_moved_is_logged(tmp_path, monkeypatch):
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
     disk = {"path": "disk.img", "size": MIB}
 
-    def heard(count):
+    def was_logged(count):
         return len(live.events("disk_file_lost")) == count
 
     async with serving(config_of(tmp_path, disks={"disk": disk}), tmp_path) as live:
@@ -577,7 +577,7 @@ async def test_a_served_file_that_was_moved_is_logged(tmp_path, monkeypatch):
         image = tmp_path / "disk.img"
         for count in (1, 2):
             image.rename(tmp_path / "elsewhere")
-            await live.until(partial(heard, count))
+            await live.until(partial(was_logged, count))
             assert live.events("disk_file_lost")[-1]["disk"] == "disk"
             assert "move it back" in str(live.events("disk_file_lost")[-1]["hint"])
             (tmp_path / "elsewhere").rename(image)
@@ -611,4 +611,4 @@ async def test_server_that_will_not_run_never_opens_its_port(tmp_path, monkeypat
     with pytest.raises(StartError):
         await app.start(require_disks=True)
     assert not bound
-    StateStore(tmp_path / "state").close()  # the directory is not locked any longer
+    StateStore(tmp_path / "state").close()  # the directory is no longer locked

@@ -12,7 +12,7 @@ from pyiscsi_target.storage.open import open_image
 from tests.support.servers.live import MIB, config_of, serving
 
 
-async def test_a_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatch):
+async def test_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatch):
     monkeypatch.setattr(app_module, "REPEAT_S", 0)
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 600}), tmp_path) as live:
         live.app.handle_signals()
@@ -27,7 +27,7 @@ async def test_a_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatc
         await drain
 
 
-async def test_a_signal_that_comes_twice_at_once_counts_once(tmp_path):
+async def test_two_signals_in_quick_succession_count_as_one(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         for _ in range(2):
@@ -40,7 +40,7 @@ async def test_a_signal_that_comes_twice_at_once_counts_once(tmp_path):
         await drain
 
 
-async def test_a_running_request_of_the_operator(tmp_path):
+async def test_running_control_request_does_not_delay_closing_the_disks(tmp_path):
     """A long request, such as a merge, ends after the disks are closed."""
     begun, gate = asyncio.Event(), asyncio.Event()
 
@@ -73,7 +73,7 @@ class SlowToClose(FilterStore):
         await super().close()
 
 
-async def test_a_slow_disk(tmp_path):
+async def test_slow_disk_does_not_delay_closing_the_others(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("slow", "other")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         disk = live.app._disks.by_name["slow"]

@@ -1,4 +1,4 @@
-"""`pyiscsi_target.serve`: a server in the event loop, or in a process of its own."""
+"""`pyiscsi_target.serve`: a server in the caller's event loop or in a child process."""
 
 import asyncio
 import logging
@@ -36,7 +36,7 @@ async def use(target, lun=0):
 
 
 def registered(target):
-    """The number of registrations on each disk."""
+    """Return the number of registrations on each disk."""
     return [len(disk["registrations"]) for disk in target.reservations()]
 
 
@@ -48,7 +48,7 @@ async def test_disks_are_served_during_the_block(tmp_path):
     assert image.read_bytes().startswith(BLOCK)
     with pytest.raises(ConnectionLost):
         await use(target)
-    async with serve(image) as target:  # which keeps its size
+    async with serve(image) as target:  # an existing image keeps its size
         assert await use(target) == MIB
     async with serve() as target:
         assert await use(target) == 1 << 30
@@ -57,7 +57,7 @@ async def test_disks_are_served_during_the_block(tmp_path):
             await use(target)
 
 
-def test_a_synchronous_program_can_wait_for_the_server(tmp_path):
+def test_serve_works_as_a_synchronous_context_manager(tmp_path):
     image = tmp_path / "disk.img"
     with serve("ram:", image, size=MIB) as target:
         assert asyncio.run(use(target, 1)) == MIB
@@ -75,7 +75,7 @@ def test_a_synchronous_program_can_wait_for_the_server(tmp_path):
         raise AssertionError("it must not start")
 
 
-async def test_dropped_connections():
+async def test_drop_closes_connections_and_allows_new_ones():
     async with serve() as target:
         url = parse_url(target.url)
         async with Session.connect(url.portal, url.target) as session:
@@ -85,7 +85,7 @@ async def test_dropped_connections():
         await use(target)
 
 
-async def test_a_wrong_data_digest():
+async def test_corrupt_affects_only_sessions_with_data_digests():
     async with serve() as target:
         url = parse_url(target.url)
         async with (
@@ -102,7 +102,7 @@ async def test_a_wrong_data_digest():
             assert await session.read(0, 0, 1) == bytes(512)
 
 
-async def test_a_frozen_node():
+async def test_freeze_stalls_only_the_given_initiator():
     async with serve() as target:
         url, node = parse_url(target.url), Initiator("iqn.2026-11.lab.example:node1")
         async with Session.connect(url.portal, url.target, node) as session:
@@ -114,8 +114,8 @@ async def test_a_frozen_node():
                 await answer
 
 
-async def test_a_host_program_stays_as_it_is(tmp_path, monkeypatch):
-    """Several servers start at once. They leave nothing but the image."""
+async def test_serve_leaves_the_global_state_of_its_caller_unchanged(tmp_path, monkeypatch):
+    """Several servers start concurrently, and leave only the image behind."""
 
     def state():
         umask = os.umask(0o022)
@@ -138,7 +138,7 @@ async def test_a_host_program_stays_as_it_is(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("rounds", [1, 5, 50])
 async def test_a_cancelled_block_unlocks_its_disks(tmp_path, rounds):
-    """After so many rounds of the event loop: in the start, or in the block."""
+    """`rounds` of the event loop decide whether it is cancelled during startup or afterwards."""
     image = tmp_path / "disk.img"
 
     async def run():
@@ -171,7 +171,7 @@ async def test_a_config_file_is_served(tmp_path):
 
 
 def test_a_server_with_a_fixed_port_keeps_its_state(tmp_path):
-    """Hosts that come back must find their reservations."""
+    """Hosts that reconnect must find their reservations."""
     path = tmp_path / "config.toml"
     path.write_text('[server]\nportals = ["127.0.0.1:3260"]')
     config = load_config(path)
@@ -193,8 +193,8 @@ async def test_a_disk_that_cannot_be_served_is_an_error(paths, message):
 
 
 @pytest.mark.slow
-def test_a_server_ends_with_a_killed_program(tmp_path):
-    """`run` returns when nobody has its output open any more: neither program nor server."""
+def test_server_exits_when_its_parent_is_killed(tmp_path):
+    """`run_tool` returns only after both the program and the server have closed the output."""
     program = """if True:
         import os, signal, pyiscsi_target
         with pyiscsi_target.serve():
@@ -216,8 +216,8 @@ def test_pytest_loads_only_the_fixture():
 
 
 @pytest.mark.slow
-def test_disks_change_while_a_program_serves_them(tmp_path):
-    """With the actions of the commands, in a process of its own and in the event loop."""
+def test_actions_attach_and_detach_disks_while_serving(tmp_path):
+    """This works with a server in a child process and in the event loop."""
     image = tmp_path / "new.img"
 
     def change(target):

@@ -37,7 +37,7 @@ def logged(stream, log_format, **fields):
     return line.rstrip("\n")
 
 
-def test_events_that_are_not_wanted(stream):
+def test_excluded_events_are_not_logged(stream):
     log.configure("kv", stream=stream, without=["ready"])
     for event in ("ready", "stopped"):
         log.log_event(LOGGER, logging.INFO, event)
@@ -46,7 +46,7 @@ def test_events_that_are_not_wanted(stream):
 
 
 @pytest.mark.parametrize("log_format", ["kv", "json"])
-def test_an_event_with_a_new_name_is_found_by_the_old_one(stream, log_format):
+def test_renamed_event_is_also_logged_under_its_old_name(stream, log_format):
     log.configure(log_format, stream=stream)
     log.log_event(LOGGER, logging.ERROR, "disk_not_ready", disk="data")
     new, old = stream.getvalue().splitlines()
@@ -55,7 +55,7 @@ def test_an_event_with_a_new_name_is_found_by_the_old_one(stream, log_format):
     assert re.search('disk(": "|=)data.*renamed_to(": "|=)disk_not_ready', old)
 
 
-def test_key_value_line(stream):
+def test_kv_format_has_time_level_event_and_fields(stream):
     line = logged(stream, "kv", initiator="iqn.2026-11.lab.example:a", count=3, ok=True, none=None)
     time, rest = line.split(" ", 1)
     assert time.startswith("time=20")
@@ -83,12 +83,12 @@ def test_key_value_line(stream):
         (Path("/a/b"), "/a/b"),
     ],
 )
-def test_line_breaks_are_quoted(stream, value, spelt):
+def test_special_characters_in_values_are_quoted(stream, value, quoted):
     line = logged(stream, "kv", key=value)
     assert line.partition("event=login ")[2] == f"key={spelt}"
 
 
-def test_json_line(stream):
+def test_json_format_has_time_level_event_and_fields(stream):
     fields = json.loads(logged(stream, "json", lun=0, name='a "b"\n', none=None, path=Path("/x")))
     assert list(fields)[:3] == ["time", "level", "event"]
     del fields["time"]
@@ -101,7 +101,7 @@ def test_an_exception_is_on_the_line_of_its_event(stream):
     assert "traceback=" in line
 
 
-def test_messages_of_libraries(stream):
+def test_library_messages_are_logged_as_events(stream):
     log.configure("kv", stream=stream)
     logging.getLogger("asyncio").warning("took %s", "long")
     assert stream.getvalue().endswith(
@@ -129,7 +129,7 @@ def test_lower_levels_are_not_logged(stream):
 
 
 def flood(stream, monkeypatch, *moments_s):
-    """The lines that are written for an event that is logged at these times."""
+    """Log an event at each of these times, and return the lines that were written."""
     log.configure("kv", stream=stream)
     for moment_s in moments_s:
         monkeypatch.setattr("time.time", lambda at=moment_s: 1.8e9 + at)
@@ -138,14 +138,14 @@ def flood(stream, monkeypatch, *moments_s):
     return [line.partition(" at=")[2] for line in stream.getvalue().splitlines()]
 
 
-def test_too_many_lines_are_counted(stream, monkeypatch):
+def test_lines_over_the_rate_limit_are_dropped_and_counted(stream, monkeypatch):
     many = [float(n) / 1000 for n in range(log.LINES_MAX + 7)]
     lines = flood(stream, monkeypatch, *many, 9.9, 10.0, 10.1)
     assert len(lines) == log.LINES_MAX + 2
     assert lines[-2:] == ["10 left_out=8", "10.1"]
 
 
-def test_a_clock_that_is_set_back(stream, monkeypatch):
+def test_rate_limit_resets_when_the_clock_is_set_back(stream, monkeypatch):
     assert len(flood(stream, monkeypatch, *[1000.0] * log.LINES_MAX, 5.0, 5.0)) == 102
 
 
@@ -154,14 +154,14 @@ def test_events_are_limited_separately(stream):
     for disk in ("quorum", "data"):
         for number in range(2 * log.LINES_MAX):
             LOGGER.error("storage of %s: %s", disk, f"no sector {number}")
-    for number in range(3000):  # of texts that never end nothing is kept
+    for number in range(3000):  # unique messages must not accumulate in memory
         LOGGER.error(f"one of many: {number}")
     assert stream.getvalue().count("storage of quorum") == log.LINES_MAX
     assert stream.getvalue().count("storage of data") == log.LINES_MAX
     assert stream.getvalue().count("one of many") == 3000
 
 
-def test_a_repeated_error_is_one_line(stream):
+def test_repeated_error_is_logged_once(stream):
     """Hosts repeat a command that fails, many times per second."""
     log.configure("kv", stream=stream)
     for disk in ("quorum", "data", "quorum"):
@@ -176,7 +176,7 @@ def test_a_repeated_error_is_one_line(stream):
     ]
 
 
-def test_a_repeated_message_is_one_line(stream):
+def test_repeated_message_is_logged_once(stream):
     log.configure("kv", stream=stream)
     for disk in ("quorum", "data", "quorum", "data", "quorum"):
         LOGGER.error("storage of %s: %s", disk, "full")
@@ -187,7 +187,7 @@ def test_a_repeated_message_is_one_line(stream):
 
 
 def log_of_peers(stream, *addresses):
-    """The addresses in the lines of an event that is logged once for each address."""
+    """Log an event for each address, and return the addresses that appear in the log."""
     log.configure("kv", stream=stream)
     portal = Portal(Endpoint("192.0.2.1", 3260), 1)
     for port, address in enumerate(addresses):
@@ -204,15 +204,15 @@ def test_a_peer_that_floods_the_log_does_not_hide_others(stream):
 @pytest.mark.slow
 def test_many_peers_that_flood_the_log_are_limited_together(stream, monkeypatch):
     monkeypatch.setattr(log, "WINDOW_S", 3600)  # however slow this machine is
-    crowd = [f"10.0.0.{n}" for n in range(50)]
-    lines = log_of_peers(stream, *crowd * 200, "10.0.1.1")
+    peers = [f"10.0.0.{n}" for n in range(50)]
+    lines = log_of_peers(stream, *peers * 200, "10.0.1.1")
     assert lines[-1] == "10.0.1.1"
     assert len(lines) < log.LINES_MAX_IN_ALL
-    strangers = [f"10.{n >> 8}.{n & 255}.1" for n in range(5000)]
-    assert len(log_of_peers(stream, *strangers)) - len(lines) == log.LINES_MAX_IN_ALL
+    unique_peers = [f"10.{n >> 8}.{n & 255}.1" for n in range(5000)]
+    assert len(log_of_peers(stream, *unique_peers)) - len(lines) == log.LINES_MAX_IN_ALL
 
 
-_LOGS_MUCH = """
+_NOISY_PROGRAM = """
 import logging
 from pyiscsi_target import log
 log.configure("kv")
@@ -224,17 +224,17 @@ with log.written_in_thread():
 """
 
 
-def test_a_reader_that_does_not_read_does_not_stop_the_server():
-    command = [sys.executable, "-c", _LOGS_MUCH]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as logging_much:
-        assert logging_much.stdout is not None
-        done = select.select([logging_much.stdout], [], [], PATIENCE_S)[0]
-        _, errors = logging_much.communicate()
+def test_blocked_log_reader_does_not_stall_the_server():
+    command = [sys.executable, "-c", _NOISY_PROGRAM]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        done = select.select([process.stdout], [], [], PATIENCE_S)[0]
+        _, errors = process.communicate()
     assert done
     assert [int(line.split()[3][7:]) for line in errors.splitlines()] == list(range(90))
 
 
-def test_a_log_that_nobody_reads_needs_limited_memory(monkeypatch):
+def test_blocked_log_has_a_bounded_queue(monkeypatch):
     monkeypatch.setattr(log, "WAITING_MAX", 10)
     root, reads, written = logging.getLogger(), threading.Event(), []
 

@@ -21,7 +21,7 @@ def git(folder, *arguments):
 
 
 def build(source, into):
-    """The wheel, made from the sdist."""
+    """Build the sdist, and return the wheel that is built from it."""
     command = [sys.executable, "-m", "build", "--no-isolation", "--outdir", into, source]
     subprocess.run(command, check=True, capture_output=True)
     (wheel,) = into.glob("*.whl")
@@ -30,7 +30,7 @@ def build(source, into):
 
 @pytest.fixture(scope="module")
 def archive(tmp_path_factory):
-    """The source without git, as a person downloads it."""
+    """The source without git metadata, as a user downloads it."""
     folder = tmp_path_factory.mktemp("source")
     run_tool(["git", "-C", ROOT, "archive", "HEAD", "-o", folder / "source.tar"])
     unpack(folder / "source.tar", folder / "source")
@@ -38,7 +38,7 @@ def archive(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_a_wheel_from_a_source_archive(archive, tmp_path):
+def test_source_archive_builds_a_complete_wheel(archive, tmp_path):
     wheel = build(archive, tmp_path)
     version = wheel.name.split("-")[1]
     assert re.match(r"\d+\.\d+\.\d+", version)
@@ -56,12 +56,12 @@ def test_a_wheel_from_a_source_archive(archive, tmp_path):
     } <= {*data}
     readme = str(metadata.get_payload())
     assert readme.lstrip().startswith("# pyiscsi-target")
-    assert not re.findall(r"\]\((?!https?:)", readme)  # an index has no other files
+    assert not re.findall(r"\]\((?!https?:)", readme)  # relative links break on a package index
 
 
 @pytest.mark.slow
-def test_the_version_of_a_checkout(tmp_path):
-    """It follows each commit without a new installation, and a build has the same."""
+def test_version_of_a_checkout_follows_commits_and_tags(tmp_path):
+    """No reinstallation is needed, and a build has the same version."""
     git(tmp_path, "init", "--quiet")
     for name in ("pyproject.toml", "README.md"):
         (tmp_path / name).write_bytes((ROOT / name).read_bytes())
@@ -76,7 +76,7 @@ def test_the_version_of_a_checkout(tmp_path):
 
 
 def _versions(checkout):
-    """As the program says it, and as a build does, without the commit."""
+    """Return the version that the program reports and that of a build, without the commit."""
     command = [sys.executable, "-m", "hatchling", "version"]
     built = subprocess.run(command, cwd=checkout, check=True, capture_output=True, text=True)
     return find_version(checkout).partition("+")[0], built.stdout.strip().partition("+")[0]

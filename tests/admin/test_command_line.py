@@ -23,14 +23,14 @@ WORDS = [
 
 
 @pytest.mark.parametrize("word", WORDS)
-def test_bash_reads_the_same_words(word):
+def test_bash_parses_the_quoted_words_unchanged(word):
     line = command_line("status", word)
     assert line.isprintable()
     shell = ["bash", "-c", f"pyiscsi-target() {{ printf '%s\\0' \"$@\"; }}; {line}"]
-    said = subprocess.run(shell, capture_output=True, check=True).stdout
-    assert said.split(b"\0")[:-1] == [b"status", word.encode(errors="surrogateescape")]
+    output = subprocess.run(shell, capture_output=True, check=True).stdout
+    assert output.split(b"\0")[:-1] == [b"status", word.encode(errors="surrogateescape")]
 
 
-def test_ordinary_words_stay_readable():
+def test_ordinary_words_are_not_quoted():
     assert shlex.split(command_line("a", "b c")) == ["pyiscsi-target", "a", "b c"]
     assert command_line("disk", "/srv/a.img") == "pyiscsi-target disk /srv/a.img"

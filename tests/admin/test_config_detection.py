@@ -31,7 +31,7 @@ SECTOR = 512
         ("lab", b"#" * ((4 << 20) + 1), False),
     ],
 )
-def test_name_and_content(tmp_path, name, content, expected):
+def test_config_is_recognized_by_name_and_content(tmp_path, name, content, expected):
     path = tmp_path / name
     path.write_bytes(content)
     assert is_config(path) == expected
@@ -48,7 +48,7 @@ def test_a_host_cannot_turn_its_disk_into_a_config(tmp_path, config, mistake):
     assert not is_config(disk)
 
 
-def test_a_config_comes_through_a_pipe(tmp_path, monkeypatch):
+def test_config_can_be_read_from_a_pipe(tmp_path, monkeypatch):
     """It can be read only once, but is used several times."""
     monkeypatch.chdir(tmp_path)
     reader, writer = os.pipe()
@@ -64,7 +64,7 @@ def test_a_config_comes_through_a_pipe(tmp_path, monkeypatch):
         os.close(reader)
 
 
-def test_a_pipe_to_which_nobody_writes(tmp_path, monkeypatch):
+def test_pipe_without_a_writer_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr("pyiscsi_target.config.pipe.TIMEOUT_S", 0)
     os.mkfifo(tmp_path / "lab")
     with pytest.raises(ConfigError, match="nothing was written to this pipe"):

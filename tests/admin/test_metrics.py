@@ -40,7 +40,7 @@ async def scrape(live, **options):
     return metrics_text(await asyncio.to_thread(ask, state_dir, "metrics", **options)).decode()
 
 
-async def test_an_idle_server(live):
+async def test_idle_server_reports_zero_counters(live):
     text = await scrape(live)
     for line in (
         f'pyiscsi_sessions{{target="{TARGET}"}} 0.0',
@@ -56,9 +56,11 @@ async def test_an_idle_server(live):
     assert "pyiscsi_reservation_holder{" not in text
 
 
-@pytest.mark.parametrize("live", ["ram:"], indirect=True)  # a file that is slow lets writes wait
-async def test_a_server_in_use(live):
-    """The disk is in two targets, and yet counted once."""
+@pytest.mark.parametrize(
+    "live", ["ram:"], indirect=True
+)  # writes to a slow file would count as waits
+async def test_counters_reflect_logins_io_and_reservations(live):
+    """The disk is mapped in two targets, but is counted once."""
     peer, other = await live.log_in(), await live.log_in(initiator=OTHER)
     await peer.command(read_16(0, 8), read_bytes=4096)
     await peer.command(write_16(0, 1), data=bytes(512), immediate_bytes=512)
@@ -84,8 +86,8 @@ async def test_a_server_in_use(live):
     assert 'pyiscsi_command_wait_seconds_count{disk="disk",operation="write"}' not in text
 
 
-async def test_the_labels_of_the_address_metrics(live):
-    """As the first version had them: each LUN of each target has values of its own."""
+async def test_per_lun_metrics_keep_their_released_labels(live):
+    """As in the first release, each LUN of each target has its own values."""
     peer = await live.log_in()
     await peer.command(read_16(0, 8), read_bytes=4096)
     text = await scrape(live, by_lun=True)
@@ -101,20 +103,20 @@ async def test_the_labels_of_the_address_metrics(live):
     assert 'pyiscsi_commands_total{disk="disk"}' not in text
 
 
-async def test_the_format(live, tmp_path):
+async def test_promtool_accepts_the_metrics(live, tmp_path):
     path = tmp_path / "metrics.txt"
     path.write_text(await scrape(live), encoding="utf-8")
     run_tool(["sh", "-c", '"$0" check metrics <"$1"', tool("promtool"), path])
 
 
 def queries():
-    """Those of the dashboard, as Grafana sends them."""
+    """Return the dashboard's queries as Grafana sends them."""
     panels = json.loads(DASHBOARD.read_text(encoding="utf-8"))["panels"]
     found = [target["expr"] for panel in panels for target in panel["targets"]]
     return [query.replace("$__rate_interval", "1m") for query in found]
 
 
-def test_the_rules_and_the_queries_of_the_dashboard(tmp_path):
+def test_promtool_accepts_the_alert_rules_and_dashboard_queries(tmp_path):
     rules = [{"record": f"query{n}", "expr": query} for n, query in enumerate(queries())]
     path = tmp_path / "queries.yml"
     path.write_text(json.dumps({"groups": [{"name": "x", "rules": rules}]}), encoding="utf-8")

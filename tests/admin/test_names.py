@@ -38,7 +38,7 @@ def test_every_displayed_name_expands_to_its_initiator():
         *((text, text) for text in ("192.0.2.1", "fe80::/64", "*", "iqn.*", DEBIAN)),
     ],
 )
-def test_initiators_as_people_type_them(typed, entry):
+def test_typed_initiator_expands_to_an_acl_entry(typed, entry):
     assert expand_initiator(typed, KNOWN) == entry
 
 
@@ -69,7 +69,7 @@ def test_typos_do_not_become_windows_nodes(typed, why):
         expand_initiator(typed, KNOWN)
 
 
-def test_short_target_names(monkeypatch):
+def test_short_target_name_expands_to_an_iqn(monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "Store_1.lab.example")
     assert new_target_name("SQL", []) == "iqn.2026-11.lab.example.store-1:sql"
     assert new_target_name("sql", ["iqn.2001-04.com.acme:files"]) == "iqn.2001-04.com.acme:sql"

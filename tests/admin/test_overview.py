@@ -1,4 +1,4 @@
-"""The overview of what a server serves."""
+"""The overview of a server's targets and portals."""
 
 import pytest
 
@@ -27,7 +27,7 @@ data_digest = "required"
 """
 
 
-def test_overview(tmp_path):
+def test_overview_lists_luns_access_rules_and_urls(tmp_path):
     (tmp_path / "secret").write_text("never-to-be-shown")
     (tmp_path / "config.toml").write_text(CONFIG)
     config = load_config(tmp_path / "config.toml")
@@ -62,7 +62,7 @@ def test_urls_have_an_address_to_connect_to(tmp_path, portal, host):
     assert overview.urls[0] == f"iscsi://{host}:4/iqn.2026-11.lab.example:a/0"
 
 
-def test_thousands_of_initiators_are_counted(tmp_path):
+def test_long_initiator_list_is_truncated_with_a_count(tmp_path):
     names = [f"iqn.2026-11.lab.example:host{number}" for number in range(1500)]
     (tmp_path / "config.toml").write_text(
         f'[targets."iqn.2026-11.lab.example:a"]\ninitiators = {names}\n'

@@ -1,4 +1,4 @@
-"""Without permissions on a file system, others still cannot control the server or see its token."""
+"""The control socket and the tokens stay private on a file system without permissions."""
 
 import asyncio
 import stat
@@ -26,8 +26,8 @@ async def echo(request):
     return {"answer": 42}
 
 
-async def asks(state_dir):
-    """What a command gets from a server on this state directory."""
+async def response_from(state_dir):
+    """Start a server on this state directory, and return its response to a request."""
     server = control_server(state_dir, {"status": echo})
     await server.start()
     try:
@@ -37,8 +37,8 @@ async def asks(state_dir):
         await server.finished()
 
 
-def everybody_may(path):
-    """What users besides the owner may do with a file, also by its folder."""
+def permissions_of_others(path):
+    """Return the permissions that other users have on both the file and its directory."""
     file, folder = (stat.S_IMODE(one.stat().st_mode) for one in (path, path.resolve().parent))
     return file & folder & 0o77
 
@@ -49,7 +49,7 @@ def names(folder, pattern):
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """The folder of this user for the state of programs."""
+    """This user's XDG state directory."""
     monkeypatch.setattr(private_folder, "in_container", lambda: False)
     monkeypatch.delenv("STATE_DIRECTORY", raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
@@ -58,21 +58,21 @@ def home(tmp_path, monkeypatch):
 
 @pytest.fixture
 def state_dir(tmp_path):
-    """On NTFS, which keeps no permissions with ntfs-3g."""
+    """A state directory on NTFS, where ntfs-3g stores no permissions."""
     with small_file_system(tmp_path, "ntfs") as mounted:
         folder = mounted / "state"
         folder.mkdir(mode=0o700)
         yield folder
 
 
-async def test_the_socket_moves(state_dir, home):
-    assert await asks(state_dir) == {"answer": 42}
+async def test_socket_moves_to_a_private_directory(state_dir, home):
+    assert await response_from(state_dir) == {"answer": 42}
     socket = state_dir / "control"
     assert socket.resolve().is_relative_to(home)
-    assert not everybody_may(socket)
+    assert not permissions_of_others(socket)
 
 
-async def test_commands_of_older_versions_find_it(state_dir, home):
+async def test_older_commands_find_the_moved_socket(state_dir, home):
     """They connect to `control` in the state directory, and the container looks for that name."""
     server = control_server(state_dir, {"status": echo})
     await server.start()
@@ -96,57 +96,57 @@ async def test_the_token_moves_and_stays_the_same(state_dir, home, monkeypatch, 
     file = state_dir / TOKEN_FILE
     file.parent.mkdir()
     file.write_text(TOKEN)
-    assert await asks(state_dir) == {"answer": 42}
+    assert await response_from(state_dir) == {"answer": 42}
     assert token_of(state_dir) == token_of(state_dir) == TOKEN
     assert file.exists() == links
     (found,) = names(home, "token")
-    assert not everybody_may(home / found)
+    assert not permissions_of_others(home / found)
     if links:
         file.unlink()
-        assert token_of(state_dir) != TOKEN  # that is how to change it
+        assert token_of(state_dir) != TOKEN  # deleting it rotates the token
 
 
-async def test_the_token_that_reads_is_not_the_one_that_acts(state_dir, home):
-    await asks(state_dir)
+async def test_read_only_and_admin_tokens_differ(state_dir, home):
+    await response_from(state_dir)
     tokens = {token_of(state_dir, name) for name in (TOKEN_FILE, ADMIN_TOKEN_FILE) * 2}
     assert len(tokens) == 2
     for name in (TOKEN_FILE, ADMIN_TOKEN_FILE):
-        assert not everybody_may((state_dir / name).resolve())
+        assert not permissions_of_others((state_dir / name).resolve())
 
 
-async def test_a_state_that_moves_back(state_dir, home, tmp_path):
-    """To a file system with permissions: copied with its links."""
-    await asks(state_dir)
+async def test_files_move_back_on_a_file_system_with_permissions(state_dir, home, tmp_path):
+    """The state directory is copied there with its symbolic links."""
+    await response_from(state_dir)
     token = token_of(state_dir)
     copy = tmp_path / "state"
     await asyncio.to_thread(subprocess.run, ["cp", "-a", state_dir, copy], check=True)
-    assert await asks(copy) == {"answer": 42}
+    assert await response_from(copy) == {"answer": 42}
     assert token_of(copy) == token
     for path in (copy / "control", copy / TOKEN_FILE):
         assert not path.is_symlink()
-        assert not everybody_may(path)
+        assert not permissions_of_others(path)
 
 
-async def test_without_a_home_it_warns_and_works(state_dir, home, monkeypatch):
+async def test_server_warns_and_works_without_a_private_directory(state_dir, home, monkeypatch):
     monkeypatch.setattr(private_folder, "in_container", lambda: True)
     with recording() as records:
-        assert await asks(state_dir) == {"answer": 42}
+        assert await response_from(state_dir) == {"answer": 42}
     (event,) = [one for one in records if one.getMessage() == "control_not_private"]
     assert "umask=077" in event.event_fields["hint"]
     assert not (state_dir / "control").is_symlink()
 
 
-async def test_elsewhere_nothing_moves(tmp_path, home):
-    """Also in a folder that others may read."""
+async def test_nothing_moves_on_a_file_system_with_permissions(tmp_path, home):
+    """This holds even in a directory that others can read."""
     folder = tmp_path / "state"
     folder.mkdir()
     folder.chmod(0o755)
-    assert await asks(folder) == {"answer": 42}
+    assert await response_from(folder) == {"answer": 42}
     assert not (folder / "control").is_symlink()
     assert names(tmp_path, "*") == ["state", "state/control"]
 
 
-_STRANGER = """
+_AS_OTHER_USER = """
 import os, socket, sys
 os.chdir(sys.argv[1])
 os.setgid(65534), os.setuid(65534)
@@ -158,21 +158,21 @@ except PermissionError:
 """
 
 
-async def test_another_user_is_kept_out(state_dir, home):
-    """Tried as that user, in the state directory and in the folder with the real files."""
+async def test_other_user_cannot_open_the_socket_or_the_token(state_dir, home):
+    """Both the state directory and the directory with the real files are tried."""
     server = control_server(state_dir, {"status": echo})
     await server.start()
     token_of(state_dir)
     for folder in (state_dir, private_folder.folder_of(state_dir)):
-        command = [sys.executable, "-c", _STRANGER, str(folder)]
+        command = [sys.executable, "-c", _AS_OTHER_USER, str(folder)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
         assert done.stdout == "refused\n", done
     server.close()
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="its files have no modes")
+@pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX file modes")
 def test_a_new_token_is_not_written_to_an_old_file(tmp_path):
-    """Others could read that one, or have it open."""
+    """Other users might be able to read that file, or have it open."""
     file = tmp_path / TOKEN_FILE
     file.parent.mkdir()
     file.write_text("cut")

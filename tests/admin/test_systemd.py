@@ -1,4 +1,4 @@
-"""The notice to systemd."""
+"""The readiness notification for systemd."""
 
 import socket
 
@@ -7,7 +7,7 @@ from tests.support.servers.server import ROOT, Setup, serve_command
 from tests.support.system.process import child
 
 
-def test_it_comes_when_the_server_is_ready(tmp_path):
+def test_systemd_is_notified_when_the_server_is_ready(tmp_path):
     address = tmp_path / "notify"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.settimeout(30)

@@ -1,4 +1,4 @@
-"""`backups restore` brings one disk back, even while the server runs."""
+"""`backups restore` restores one disk, even while the server is running."""
 
 import asyncio
 import shutil
@@ -72,7 +72,7 @@ def test_a_disk_in_use_needs_an_option_and_keeps_its_reservation(lab):
 
 
 @pytest.mark.slow
-def test_without_a_server_the_size_is_restored_too(lab):
+def test_offline_restore_also_restores_the_size(lab):
     run("disk", "resize", "a", "8MiB", "--config", lab.config)
     (lab.directory / "a.img").write_bytes(b"x" * 8 * MIB)
     restore(lab)
@@ -215,7 +215,7 @@ def test_the_marker_follows_the_record_of_the_disk_to_another_gateway(lab, monke
 
 
 @pytest.mark.slow
-def test_deleting_the_marker_serves_the_disk_as_it_is(lab):
+def test_deleting_the_marker_serves_the_partly_restored_disk(lab):
     interrupt_restore(lab)
     assert not can_be_opened(lab)
     (lab.state_dir / "a.restoring").unlink()

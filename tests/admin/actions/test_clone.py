@@ -26,7 +26,7 @@ OLD, NEW = b"o" * 8192, b"n" * 8192
     ],
     ids=lambda disk: disk["path"],
 )
-async def test_a_clone_has_the_data_but_its_own_identity(tmp_path, disk):
+async def test_clone_has_the_data_but_a_new_identity(tmp_path, disk):
     config = config_of(tmp_path, disks={"data": {**disk, "size": 8 * MIB, "serial": "ORIGINAL"}})
     file, block_size = tmp_path / "config.toml", disk.get("block_size", 512)
     last = (8 * MIB - len(OLD)) // block_size

@@ -19,7 +19,7 @@ async def assert_both_fail(*words, message):
 
 
 @pytest.mark.parametrize("how", ["served", "stopped", "file"])
-async def test_shrinking(tmp_path, how):
+async def test_dry_run_rejects_or_previews_shrinking(tmp_path, how):
     image, file = tmp_path / "data.img", tmp_path / "config.toml"
     image.write_bytes(b"x" * 2 * MIB)
     config = config_of(tmp_path, disks={"data": {"path": "data.img"}})
@@ -33,7 +33,7 @@ async def test_shrinking(tmp_path, how):
     assert image.stat().st_size == 4 * MIB
 
 
-async def test_an_image_that_is_in_use_and_a_name_that_was_used(tmp_path):
+async def test_dry_run_rejects_an_image_in_use_and_a_previously_used_name(tmp_path):
     file = tmp_path / "config.toml"
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("a", "b")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path):

@@ -1,4 +1,4 @@
-"""Snapshots of several images at once."""
+"""Snapshots of several images in one operation."""
 
 import pytest
 
@@ -23,15 +23,15 @@ def names(images):
 
 def test_a_snapshot_is_taken_of_all_images_or_of_none(images):
     last = images[1]
-    in_the_way = [
+    obstacles = [
         last.with_name(f".{name}.tmp{last.suffix}") for name in (last.name, f"b@one{last.suffix}")
     ]
-    for directory in in_the_way:
+    for directory in obstacles:
         directory.mkdir()
     with pytest.raises(ControlError):
         change_snapshots("snapshot", images, "one")
     assert names(images) == [[], []]
-    for directory in in_the_way:
+    for directory in obstacles:
         directory.rmdir()
     change_snapshots("snapshot", images, "one")
     assert names(images) == [["one"], ["one"]]

@@ -1,4 +1,4 @@
-"""A disk gets another name, and stays the same disk for its hosts."""
+"""`disk rename`: hosts see the same disk under its new name."""
 
 import errno
 import os
@@ -16,17 +16,17 @@ from tests.support.servers.server import TARGET
 DISKS = {name: {"path": f"{name}.img", "size": MIB} for name in ("data", "other")}
 
 
-def what_hosts_know(live, name):
+def host_visible_state(live, name):
     unit = live.app._units[name]
     return unit.identity, unit.reservations.registrations, unit.reservations.reservation
 
 
-def what_is_stored(folder, name):
+def stored_state(folder, name):
     state = StateReader(folder / "state")
     return seeds_of(state)[name], KnownReservations(state, read_boot_id()).load(name)
 
 
-async def test_hosts_find_the_same_disk(tmp_path):
+async def test_renamed_disk_keeps_its_identity_and_reservations(tmp_path):
     config_of(tmp_path, disks=DISKS)
     config = tmp_path / "config.toml"
     text = config.read_text()
@@ -34,30 +34,30 @@ async def test_hosts_find_the_same_disk(tmp_path):
         peer = await live.log_in()
         await reserve_out(peer, REGISTER, 0, 1)
         await reserve_out(peer, RESERVE, 1)
-        before = what_hosts_know(live, "data")
-        other = what_hosts_know(live, "other")
+        before = host_visible_state(live, "data")
+        other = host_visible_state(live, "other")
     assert "name: data -> sql" in done("rename", "data", "sql", "--config", config, "--dry-run")
     assert config.read_text() == text
-    for old, new in (("data", "sql"), ("sql", "data"), ("data", "sql")):  # also back again
+    for old, new in (("data", "sql"), ("sql", "data"), ("data", "sql")):  # and back again
         assert f'disk "{old}" to "{new}"' in done("rename", old, new, "--config", config)
         assert config.read_text().startswith(text.partition("[disks.")[0] + f"[disks.{new}]\n")
         assert load_config(config).targets[TARGET].luns == {0: new, 1: "other"}
         async with serving(load_config(config), tmp_path) as live:
-            assert what_hosts_know(live, new) == before
+            assert host_visible_state(live, new) == before
             assert not live.events("lun_exchanged")
-            assert what_hosts_know(live, "other") == other
+            assert host_visible_state(live, "other") == other
     again = ("attach", tmp_path / "new.img", "--size", "1M", "--name", "data", "--config", config)
     assert done(*again).startswith('Attached disk "data"')  # a new disk, without a warning
     assert "already exists" in refused("rename", "data", "sql", "--config", config, status=2)
 
 
-async def test_a_full_disk(tmp_path, monkeypatch):
-    """Whenever it becomes full, the name in the config has the identity and the reservations."""
+async def test_rename_is_atomic_when_the_file_system_fills_up(tmp_path, monkeypatch):
+    """Whichever sync fails, the name in the config keeps the identity and the reservations."""
     config_of(tmp_path, disks=DISKS)
     config = tmp_path / "config.toml"
     async with serving(load_config(config), tmp_path) as live:
         await reserve_out(await live.log_in(), REGISTER, 0, 1)
-    before = what_is_stored(tmp_path, "data")
+    before = stored_state(tmp_path, "data")
     fsync, left = os.fsync, 0
 
     def full(descriptor):
@@ -75,7 +75,7 @@ async def test_a_full_disk(tmp_path, monkeypatch):
             patched.setattr(os, "fsync", full)
             result = disk("rename", "data", "sql", "--config", copy / config.name)
         (name,) = load_config(copy / config.name).disks.keys() - {"other"}
-        assert what_is_stored(copy, name) == before
+        assert stored_state(copy, name) == before
         if not result.exit_code:
             return
-    raise AssertionError("the disk is never large enough")
+    raise AssertionError("the rename never succeeded")

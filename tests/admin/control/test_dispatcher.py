@@ -85,7 +85,7 @@ async def test_file_name_need_not_be_valid_text(live, tmp_path):
     assert response["problems"] == []
 
 
-async def test_request_waits_for_its_disk_and_says_why(live, tmp_path):
+async def test_request_waits_for_its_disk_and_reports_why(live, tmp_path):
     async with contextlib.AsyncExitStack() as stack:
         async with restoring_a(tmp_path):
             waiting = sent(tmp_path, "snapshot", notices=True, **SNAPSHOT_A)

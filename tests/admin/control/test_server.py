@@ -1,4 +1,4 @@
-"""Commands and the server: both sides, over both kinds of sockets, and clients that misbehave."""
+"""The control socket's client and server, over Unix and loopback sockets, with faulty clients."""
 
 import asyncio
 import contextlib
@@ -46,8 +46,8 @@ HANDLERS: dict[str, Callable[..., Awaitable[Json]]] = {
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch):
-    """On a busy machine, nobody is frozen or silent after 5 s."""
+def long_timeouts(monkeypatch):
+    """Raise the timeouts, so that a busy machine does not look like a frozen peer."""
     monkeypatch.setattr(server_module, "REQUEST_TIMEOUT_S", 60.0)
     monkeypatch.setattr(streams, "RESPONSE_TIMEOUT_S", 60.0)
     monkeypatch.setattr(client, "FROZEN_S", 60.0)
@@ -61,7 +61,7 @@ def no_unix_sockets(monkeypatch):
 
 @pytest.fixture(params=["short", "long" * 40, "loopback"])
 async def directory(request, tmp_path):
-    """A state directory with a server; the path of the second is too long for a socket address."""
+    """A state directory with a running server. The long path does not fit in a socket address."""
     if request.param == "loopback":
         request.getfixturevalue("no_unix_sockets")
     directory = tmp_path / request.param
@@ -92,31 +92,31 @@ async def connect(directory):
     return reader, writer
 
 
-async def say(directory, line, *, end=False):
-    """Send any bytes, and return the answer."""
+async def send_raw(directory, line, *, end=False):
+    """Send raw bytes, and return the response."""
     reader, writer = await connect(directory)
     writer.write(line)
     if end:
         writer.write_eof()
     answer = await reader.readline()
-    assert not await reader.read()  # one answer, and the connection ends
+    assert not await reader.read()  # the connection closes after one response
     writer.close()
     await writer.wait_closed()
     decoded: Json = json.loads(answer)
     return decoded
 
 
-async def test_a_request_and_its_answer(directory):
+async def test_request_gets_its_response(directory):
     answer = await asyncio.to_thread(ask, directory, "drop", initiator="ü")
     assert answer == {"echo": {"initiator": "ü"}}
 
 
-async def test_nobody_else_may_connect(directory):
+async def test_only_the_owner_can_connect(directory):
     name = "loopback/control.json" if directory.name == "loopback" else channel.SOCKET_NAME
     assert stat.S_IMODE((directory / name).stat().st_mode) == 0o600
 
 
-async def test_a_refusal_has_the_reason(directory):
+async def test_rejection_includes_the_reason(directory):
     with pytest.raises(ControlError, match=r"^not today$"):
         await asyncio.to_thread(ask, directory, "move")
 
@@ -141,15 +141,15 @@ async def test_an_internal_error_does_not_show_details(directory, caplog):
         b"[" * (LINE_LENGTH_MAXIMUM - 1) + b"\n",
     ],
 )
-async def test_invalid_requests(directory, line):
-    assert set(await say(directory, line)) == {"error"}
+async def test_invalid_request_gets_an_error(directory, line):
+    assert set(await send_raw(directory, line)) == {"error"}
 
 
-async def test_an_unfinished_line(directory):
-    assert set(await say(directory, b'{"request', end=True)) == {"error"}
+async def test_truncated_request_gets_an_error(directory):
+    assert set(await send_raw(directory, b'{"request', end=True)) == {"error"}
 
 
-async def test_a_line_without_end(directory):
+async def test_overlong_request_gets_an_error(directory):
     reader, writer = await connect(directory)
     writer.write(b"x" * (3 * LINE_LENGTH_MAXIMUM))
     assert b"error" in await reader.readline()
@@ -158,16 +158,16 @@ async def test_a_line_without_end(directory):
 
 async def test_a_silent_client_gets_an_error(directory, monkeypatch):
     monkeypatch.setattr(server_module, "REQUEST_TIMEOUT_S", 0.01)
-    assert set(await say(directory, b"")) == {"error"}
+    assert set(await send_raw(directory, b"")) == {"error"}
 
 
-async def test_too_many_connections(directory, monkeypatch):
+async def test_connections_over_the_limit_are_closed(directory, monkeypatch):
     monkeypatch.setattr(server_module, "CONNECTIONS_MAXIMUM", 0)
     with pytest.raises(ControlError, match=r"without a complete response|no server is running"):
         await asyncio.to_thread(ask, directory, "drop")
 
 
-async def test_an_old_socket_is_replaced(tmp_path):
+async def test_stale_socket_is_replaced(tmp_path):
     with socket.socket(socket.AF_UNIX) as leftover, channel.short_path(tmp_path) as path:
         leftover.bind(path)
     with pytest.raises(NotRunning):
@@ -198,7 +198,7 @@ async def test_running_requests_are_answered_before_the_server_stops(tmp_path):
     await server.finished()
 
 
-async def test_silent_clients_are_replaced(directory):
+async def test_silent_clients_are_evicted_for_new_ones(directory):
     silent = []
     for _ in range(2 * CONNECTIONS_MAXIMUM):
         _, writer = await connect(directory)
@@ -220,16 +220,16 @@ async def test_a_client_that_does_not_read_does_not_delay_the_stop(tmp_path, mon
 
     server = control_server(tmp_path, {"status": much})
     await server.start()
-    with socket.socket(socket.AF_UNIX) as deaf:
+    with socket.socket(socket.AF_UNIX) as non_reader:
         with channel.short_path(tmp_path) as path:
-            deaf.connect(path)
-        deaf.sendall(b'{"request": "status"}\n')
+            non_reader.connect(path)
+        non_reader.sendall(b'{"request": "status"}\n')
         await begun.wait()
         server.close()
         await server.finished()
 
 
-async def test_an_answer_that_was_cut_short_is_an_error(tmp_path):
+async def test_truncated_response_is_an_error(tmp_path):
     async def cut(reader, writer):
         await reader.readline()
         writer.write(b'{"echo": {')
@@ -245,14 +245,14 @@ async def test_an_answer_that_was_cut_short_is_an_error(tmp_path):
 
 
 @pytest.mark.parametrize("directory", ["absent", "a file"])
-def test_no_server(tmp_path, directory):
+def test_missing_server_raises_not_running(tmp_path, directory):
     (tmp_path / "a file").touch()
     with pytest.raises(NotRunning, match="no server is running"):
         ask(tmp_path / directory, "drop")
 
 
-async def test_closing_on_a_frozen_file_system(tmp_path):
-    """It must not block, because other disks are still in use."""
+async def test_close_does_not_block_on_a_frozen_file_system(tmp_path):
+    """Other disks are still in use at that time."""
     with small_file_system(tmp_path) as mounted:
         server = control_server(mounted, {})
         await server.start()
@@ -266,15 +266,15 @@ async def test_closing_on_a_frozen_file_system(tmp_path):
 
 
 @pytest.mark.parametrize("others", [0, 150])
-async def test_a_frozen_server_gets_no_request(directory, monkeypatch, others):
-    """It would carry it out when it wakes. `others` have asked it before, and have given up."""
+async def test_request_is_not_sent_to_a_frozen_server(directory, monkeypatch, others):
+    """It would run when the server resumes. `others` is the number of abandoned connections."""
     asked: list[Json] = []
 
-    async def note(request):
+    async def record(request):
         asked.append(request)
         return {}
 
-    monkeypatch.setitem(HANDLERS, "stop", note)
+    monkeypatch.setitem(HANDLERS, "stop", record)
     for _ in range(others):
         with contextlib.suppress(OSError), channel.connect(directory, 0.001):
             pass
@@ -282,22 +282,22 @@ async def test_a_frozen_server_gets_no_request(directory, monkeypatch, others):
         with monkeypatch.context() as patch:
             patch.setattr(client, "FROZEN_S", 0.01)
             with pytest.raises(ControlError, match=r"has not responded .*SIGCONT"):
-                ask(directory, "stop")  # in the event loop, so that the server stands still
-        while "echo" not in await asyncio.to_thread(ask_patiently, directory):
+                ask(directory, "stop")  # called in the event loop, so that the server stalls
+        while "echo" not in await asyncio.to_thread(ask_or_return_error, directory):
             pass
     assert not asked
 
 
-def ask_patiently(directory):
-    """Ask a server that first has to drop the connections of others."""
+def ask_or_return_error(directory):
+    """Send a request to a server that may still be closing abandoned connections."""
     try:
         return ask(directory, "drop")
     except ControlError as error:
         return {"error": str(error)}
 
 
-async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
-    """A request that takes long is no sign of that, because the server answers others meanwhile."""
+async def test_client_detects_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
+    """A slow request is not a sign of that, because the server still responds to others."""
     monkeypatch.setattr(client, "FROZEN_S", 0.2)
     thawed = threading.Event()
     questions = 0
@@ -305,7 +305,7 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     async def slow(request):
         while questions < 4:  # noqa: ASYNC110 - one question after each silence
             await asyncio.sleep(0.001)
-        thawed.wait()  # the whole event loop stands still
+        thawed.wait()  # stalls the whole event loop
         return {}
 
     hello = client._hello
@@ -331,12 +331,12 @@ async def test_a_server_that_freezes_during_a_request(tmp_path, monkeypatch):
     assert questions >= 4
     await asyncio.to_thread(
         client._require_responsive, tmp_path
-    )  # all that came before it have left
+    )  # all earlier connections have closed
     server.close()
     await server.finished()
 
 
-# On a loopback port, which everybody on the host can reach
+# On a loopback port, which every local user can reach
 
 
 @pytest.fixture
@@ -349,10 +349,10 @@ async def loopback(no_unix_sockets, tmp_path):
 
 
 @pytest.mark.parametrize("said", ["", "the server's token", "half a token"])
-async def test_there_is_no_answer_without_the_token(loopback, said):
+async def test_request_without_the_token_gets_no_response(loopback, sent):
     port, client_token, server = port_and_tokens(loopback)
     token = {"the server's token": server, "half a token": client_token[:16] + server[:16]}.get(
-        said, b""
+        sent, b""
     )
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(token + b'{"request": "drop", "padding": "%s"}\n' % bytes(32).hex().encode())
@@ -361,22 +361,20 @@ async def test_there_is_no_answer_without_the_token(loopback, said):
     writer.transport.abort()
 
 
-async def test_strangers_do_not_keep_the_operator_out(loopback):
+async def test_unauthenticated_connections_do_not_lock_out_the_operator(loopback):
     port, *_ = port_and_tokens(loopback)
-    strangers = [
+    idle_clients = [
         await asyncio.open_connection("127.0.0.1", port) for _ in range(2 * CONNECTIONS_MAXIMUM)
     ]
     assert await asyncio.to_thread(ask, loopback, "drop")
-    for _, writer in strangers:
+    for _, writer in idle_clients:
         writer.transport.abort()
 
 
 @pytest.mark.parametrize("answer", [b"", b'{"purged": {}}\n' * 10])
-async def test_another_program_on_the_port_of_a_killed_server_is_not_believed(
+async def test_other_program_on_the_port_of_a_killed_server_is_not_trusted(
     no_unix_sockets, tmp_path, answer
 ):
-    """What it answers is not believed."""
-
     async def impostor(reader, writer):
         await reader.read(1)
         writer.write(answer)
@@ -394,7 +392,7 @@ async def test_another_program_on_the_port_of_a_killed_server_is_not_believed(
         ask(tmp_path, "drop")
 
 
-def test_a_server_that_does_not_answer_counts_as_running(tmp_path):
+def test_unreachable_server_counts_as_running(tmp_path):
     store = StateStore(tmp_path)
     with pytest.raises(ControlError, match="cannot be reached") as raised:
         ask(tmp_path, "drop")

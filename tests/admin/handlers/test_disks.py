@@ -1,7 +1,4 @@
-"""Requests to a running server that has sessions.
-
-Those about reservations are in tests/cli/test_reservations.py.
-"""
+"""Disk requests to a server with sessions. See tests/cli/test_reservations.py for reservations."""
 
 import asyncio
 from typing import Any
@@ -24,7 +21,7 @@ async def request(live, name, **arguments):
     return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
 
 
-async def test_a_disk_grows_under_a_session(tmp_path):
+async def test_disk_expands_while_sessions_are_connected(tmp_path):
     disks = {"disk": DISKS["disk"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         one, two = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
@@ -57,7 +54,7 @@ async def test_a_disk_shrinks_if_its_end_is_empty(tmp_path):
         assert (await peer.command(read_16(gone, 1), read_bytes=512)).asc == (0x21, 0x00)
 
 
-async def test_sizes_that_are_refused(tmp_path):
+async def test_invalid_resize_is_rejected(tmp_path):
     (tmp_path / "fixed.img").write_bytes(bytes(SIZE))
     refused: list[tuple[dict[str, Any], str]] = [
         ({"disk": "dusk", "size_bytes": SIZE}, 'no disk "dusk"; the server has: disk, fixed'),

@@ -1,4 +1,4 @@
-"""Faults on purpose: which commands they hit, what initiators get, and that no data is harmed."""
+"""Fault injection: which commands it affects, how they fail, and that no data is damaged."""
 
 import asyncio
 
@@ -47,7 +47,7 @@ def faults_of(lu):
         ("task-set-full", "read", Status.TASK_SET_FULL),
     ],
 )
-def test_a_command_that_fails_has_changed_nothing(error, command, answer):
+def test_injected_error_fails_the_command_without_changing_data(error, command, answer):
     lu = attached_disk(ONE)
     faults = faults_of(lu)
     faults.add({"error": error, "command": command})
@@ -73,7 +73,7 @@ def test_a_command_that_fails_has_changed_nothing(error, command, answer):
         ({"lba": "3-7"}, [(ONE, READ_6), (ONE, read_16(0, 4))], [(ONE, read_16(0, 3))]),
     ],
 )
-def test_which_commands_are_hit(options, hit, spared):
+def test_fault_affects_only_matching_commands(options, hit, spared):
     lu = attached_disk(ONE, TWO)
     faults = faults_of(lu)
     faults.add({"error": "busy", **options})
@@ -83,7 +83,7 @@ def test_which_commands_are_hit(options, hit, spared):
 
 
 @pytest.mark.parametrize("command", ["write atomic", "WRITE ATOMIC(16)"])
-def test_a_fault_can_name_a_command_that_earlier_versions_had(command):
+def test_fault_accepts_a_command_that_only_earlier_versions_supported(command):
     lu = attached_disk(ONE)
     faults = faults_of(lu)
     faults.add({"error": "medium", "command": command, "lba": "0-7"})
@@ -91,15 +91,15 @@ def test_a_fault_can_name_a_command_that_earlier_versions_had(command):
     assert faults.report()[0]["commands"] == 0
 
 
-def test_every_third_command():
+def test_every_option_fails_each_nth_command():
     lu = attached_disk(ONE)
     faults_of(lu).add({"error": "busy", "every": 3})
     answers = [run(lu, ONE, TEST_UNIT_READY).status for _ in range(6)]
     assert answers == [0, 0, Status.BUSY] * 2
 
 
-async def test_a_disk_that_hangs_still_says_that_it_is_ready(tmp_path):
-    """Linux asks when it has aborted a command. Until the answer, all disks of the host wait."""
+async def test_stalled_disk_still_answers_test_unit_ready(tmp_path):
+    """Linux sends it after aborting a command, and blocks all disks until the response."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         live.app.faults.add({"stall": True})
@@ -118,8 +118,8 @@ async def test_a_disk_that_hangs_still_says_that_it_is_ready(tmp_path):
         assert not (await writing).status
 
 
-async def test_a_preempted_node_cannot_write_when_its_stall_is_over(tmp_path):
-    """The PREEMPT does not wait for the stalled write, which has not begun."""
+async def test_stalled_write_of_a_preempted_node_never_runs(tmp_path):
+    """The PREEMPT does not wait for the stalled write, which has not started."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         one, two = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
         await reserve_out(one, REGISTER, 0, 1)
@@ -135,8 +135,7 @@ async def test_a_preempted_node_cannot_write_when_its_stall_is_over(tmp_path):
         assert (await two.command(read_16(0, 1), read_bytes=512)).data == bytes(512)
 
 
-async def test_reservations_that_cannot_be_changed(tmp_path):
-    """Only a fault that names the command concerns them."""
+async def test_fault_affects_reservation_commands_only_if_it_names_them(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         one, two = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
         faults = live.app.faults
@@ -154,8 +153,7 @@ async def test_reservations_that_cannot_be_changed(tmp_path):
         await reserving
 
 
-async def test_a_stalled_write_is_done_later_or_never(tmp_path):
-    """Later when the fault ends by itself, and never if its connection is lost before."""
+async def test_stalled_write_runs_later_unless_its_connection_is_lost(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer, lost = await live.log_in(), await live.log_in(isid=bytes.fromhex("400001370001"))
         number = live.app.faults.add({"stall": True, "command": "write"})
@@ -173,7 +171,7 @@ async def test_a_stalled_write_is_done_later_or_never(tmp_path):
         assert (await peer.command(read_16(0, 2), read_bytes=1024)).data == BLOCK + bytes(512)
 
 
-async def test_a_server_with_a_stalled_disk_stops(tmp_path):
+async def test_server_with_a_stalled_disk_can_stop(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         live.app.faults.add({"stall": True})
@@ -204,7 +202,7 @@ async def test_a_server_with_a_stalled_disk_stops(tmp_path):
         ([], "options: must be an object"),
     ],
 )
-def test_faults_that_are_refused(options, message):
+def test_invalid_fault_is_rejected(options, message):
     lu = attached_disk(ONE)
     with pytest.raises(ControlError, match=message):
         faults_of(lu).add(options)

@@ -49,7 +49,7 @@ async def ready(peer):
             pass
 
 
-async def test_two_disks_at_one_instant(tmp_path):
+async def test_snapshot_of_two_disks_is_crash_consistent(tmp_path):
     """Meanwhile a host writes records, each to one disk and then to the other."""
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
@@ -85,7 +85,7 @@ async def test_two_disks_at_one_instant(tmp_path):
         assert len(list_snapshots(tmp_path / "data.img")) == 4
 
 
-async def test_who_has_reserved_a_disk_is_named_first(tmp_path):
+async def test_restore_error_names_the_reservation_holder_first(tmp_path):
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         await live.log_in(initiator="iqn.2000-01.lab.example:another")
         peer = await live.log_in()
@@ -96,7 +96,7 @@ async def test_who_has_reserved_a_disk_is_named_first(tmp_path):
             await request(live, "restore", disks=["quorum"], snapshot="start")
 
 
-async def test_restore(tmp_path):
+async def test_restore_reverts_the_data_and_needs_force_with_sessions(tmp_path):
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
         await ready(peer)
@@ -124,12 +124,12 @@ async def test_restore(tmp_path):
 async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content(
     tmp_path, monkeypatch
 ):
-    """Some wait with their data, and the data of one comes after the restore."""
-    copying, go_on = Event(), Event()
+    """Some are queued with their data, and the data of one arrives after the restore."""
+    copying, resume = Event(), Event()
 
     def copy_file(*arguments, **options):
         copying.set()
-        assert go_on.wait(10)
+        assert resume.wait(10)
         new_file.copy_file(*arguments, **options)
 
     async with serving(config_of(tmp_path, disks={"data": BOTH["data"]}), tmp_path) as live:
@@ -152,10 +152,10 @@ async def test_writes_that_wait_for_a_restore_do_not_change_the_restored_content
         r2t = await peer.r2t()
         tasks = live.app._units["data"].tasks
         await live.until(lambda: len(tasks.unfinished) == 4)
-        go_on.set()
+        resume.set()
         await restore
         await peer.send(peer.data_out(r2t, old))
-        for one in (*waiting, tag):  # neither host nor multipath driver repeats them
+        for one in (*waiting, tag):  # neither the host nor its multipath driver retries them
             assert (await peer.finish(one)).asc == (0x27, 0x00)
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(4)] == [0, 0, 0, 0]
@@ -176,7 +176,7 @@ async def test_a_restore_also_restores_the_size(tmp_path):
         assert (await peer.command(read_16(MIB // 512, 1), read_bytes=512)).asc == (0x21, 0x00)
 
 
-async def test_requests_that_are_refused(tmp_path):
+async def test_invalid_snapshot_request_is_rejected(tmp_path):
     disks = {**BOTH, "memory": {"path": "ram:", "size": MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         await request(live, "snapshot", disks=["data"], snapshot="one")
@@ -205,18 +205,18 @@ async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)
-        in_the_way = [
+        obstacles = [
             tmp_path / f".data{suffix}.tmp{suffix}",
             tmp_path / f".data@one{suffix}.tmp{suffix}",
         ]
-        for directory in in_the_way:
+        for directory in obstacles:
             directory.mkdir()
         with pytest.raises(ControlError, match='disk "data": '):
             await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
         assert not (tmp_path / f"quorum@one{suffix}").exists()
         await write(peer, 2)
         assert [await read(peer, lun) for lun in (0, 1)] == [2, 2]
-        for directory in in_the_way:
+        for directory in obstacles:
             directory.rmdir()
         await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
 
@@ -236,7 +236,7 @@ async def test_a_disk_works_after_a_failed_snapshot(tmp_path, monkeypatch):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
-async def test_snapshots_of_vhd_and_vhdx_under_load(tmp_path, suffix):
+async def test_vhd_and_vhdx_snapshots_preserve_data_under_load(tmp_path, suffix):
     """A session keeps writing. The image becomes a child of each snapshot."""
     disks = {"data": {"path": f"data{suffix}", "size": 64 * MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -247,22 +247,21 @@ async def test_snapshots_of_vhd_and_vhdx_under_load(tmp_path, suffix):
             assert not (await peer.command(write_16(0, 1), data=data)).status
             await request(live, "snapshot", disks=["data"], snapshot=f"s{number}")
         assert [await read(peer, 0, lba) for lba in range(6)] == [5, 1, 2, 3, 4, 5]
-        await request(live, "delete-snapshot", disks=["data"], snapshot="s1")  # s2 is made of it
+        await request(live, "delete-snapshot", disks=["data"], snapshot="s1")  # the parent of s2
         assert [await read(peer, 0, lba) for lba in range(6)] == [5, 1, 2, 3, 4, 5]
         await request(live, "restore", disks=["data"], snapshot="s2", force=True)
         assert (await peer.command(bytes(6))).asc == (0x28, 0x00)
         assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
         with pytest.raises(ControlError, match=r"has several: .*delete the other snapshots"):
             await request(live, "delete-snapshot", disks=["data"], snapshot="s2")
-        for name in ("s5", "s4", "s3", "s2"):  # of the last one the image is made
+        for name in ("s5", "s4", "s3", "s2"):  # the last is the image's parent
             await request(live, "delete-snapshot", disks=["data"], snapshot=name)
             assert [await read(peer, 0, lba) for lba in range(6)] == [2, 1, 2, 0, 0, 0]
 
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
-async def test_a_disk_that_grew_since_its_snapshots(tmp_path, suffix):
-    """Both snapshots are deleted while a session uses the disk."""
+async def test_snapshots_of_an_expanded_disk_can_be_deleted_online(tmp_path, suffix):
     disks = {"data": {"path": f"data{suffix}", "size": 8 * MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         peer = await live.log_in()
@@ -281,11 +280,11 @@ async def test_a_disk_that_grew_since_its_snapshots(tmp_path, suffix):
 
 
 @pytest.mark.parametrize(("suffix", "becomes"), [(".vhdx", "replaced"), (".img", "gone")])
-async def test_a_file_that_was_replaced_is_refused(tmp_path, suffix, becomes):
-    """It would be another disk, without a warning to any host."""
+async def test_request_for_a_replaced_file_is_rejected(tmp_path, suffix, becomes):
+    """Otherwise hosts would silently get a different disk."""
     disks = {name: {"path": f"{name}{suffix}", "size": 64 * MIB} for name in BOTH}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
-        live.allowed_error = "disk_file_lost"  # if the server looks at its files meanwhile
+        live.allowed_error = "disk_file_lost"  # if a periodic probe runs meanwhile
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)
@@ -309,16 +308,16 @@ async def test_a_file_that_was_replaced_is_refused(tmp_path, suffix, becomes):
 async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, monkeypatch):
     back, came_back = Event(), []
 
-    def look(path):
+    def hanging_file_id(path):
         came_back.append(back.wait(10))
 
-    # The server looks at its files from time to time, too.
+    # Disable the periodic probe, which would call `file_id` too.
     monkeypatch.setattr(ServedDisk, "check_file", lambda disk: None)
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
         await ready(peer)
         with monkeypatch.context() as patch:
-            patch.setattr(disk_file, "file_id", look)
+            patch.setattr(disk_file, "file_id", hanging_file_id)
             asked = asyncio.ensure_future(request(live, "snapshot", disks=["data"], snapshot="x"))
             await write(peer, 1)
             await reserve_out(peer, REGISTER, action_key=1)
@@ -328,25 +327,25 @@ async def test_a_request_for_a_disk_that_hangs_does_not_block_others(tmp_path, m
         assert came_back == [True]
 
 
-async def test_state_files_that_disappear_while_disks_are_served(tmp_path):
-    """The server has read them before, so a snapshot still works."""
+async def test_snapshot_works_after_the_state_files_are_lost(tmp_path):
+    """The server has already read them."""
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)
         files = [*live.app.service.config.server.state_dir.glob("identities*")]
-        for harm in (lambda file: file.write_bytes(b"damaged"), Path.unlink):
+        for damage in (lambda file: file.write_bytes(b"damaged"), Path.unlink):
             for file in files:
-                harm(file)
+                damage(file)
             await request(live, "snapshot", disks=["data"], snapshot="one")
             await request(live, "delete-snapshot", disks=["data"], snapshot="one")
         assert await read(peer, 1) == 1
 
 
-async def test_a_file_that_is_replaced_while_a_request_waits(tmp_path):
+async def test_request_fails_if_the_file_is_replaced_while_it_waits(tmp_path):
     """The new file does not have the latest writes, so the request must fail."""
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
-        live.allowed_error = "disk_file_lost"  # if the server looks at its files meanwhile
+        live.allowed_error = "disk_file_lost"  # if a periodic probe runs meanwhile
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)

@@ -1,4 +1,4 @@
-"""Hosts that come back again and again, and large packets that do not arrive."""
+"""Detection of hosts that keep reconnecting, and of paths that drop large packets."""
 
 import asyncio
 import os
@@ -16,7 +16,7 @@ from tests.support.system.network import enter, ip, needs_root, own_network
 
 
 class Host:
-    """A host whose sessions are looked at every second."""
+    """A host whose session is sampled every second."""
 
     def __init__(self, address="192.0.2.2", local_address="192.0.2.1"):
         self.hosts = FlappingPaths()
@@ -43,7 +43,7 @@ class Host:
         return [host.ping for host in self.hosts]
 
 
-def test_a_host_that_talks_but_gets_no_data():
+def test_host_that_sends_but_receives_no_data_raises_an_alert():
     host = Host("fe80::2", "fe80::1%eth1")
     for timeouts in range(5):
         host.update(timeouts=timeouts, received=100)
@@ -58,8 +58,8 @@ def test_a_host_that_talks_but_gets_no_data():
     assert not host.problems(), "it gets its data now"
 
 
-def test_a_host_that_gets_only_the_last_packet():
-    """Which is smaller than the others."""
+def test_host_that_receives_only_the_last_packet_raises_an_alert():
+    """That packet is smaller than the others."""
     host = Host()
     for timeouts in (1, 2, 3):
         assert not host.problems()
@@ -70,7 +70,7 @@ def test_a_host_that_gets_only_the_last_packet():
 @pytest.mark.parametrize(
     "reason", ["no answer to a ping", "connection lost: No route to host", "reinstated"]
 )
-def test_a_host_that_is_gone_again_and_again(reason):
+def test_host_that_repeatedly_loses_its_connection_raises_an_alert(reason):
     host = Host()
     for _ in range(3):
         assert not host.problems()
@@ -84,8 +84,8 @@ def test_a_host_that_is_gone_again_and_again(reason):
 
 
 @pytest.mark.parametrize("reason", ["closed by the initiator", "dropped on purpose", "reinstated"])
-def test_programs_that_end_their_connections(reason):
-    """Many do so without a logout."""
+def test_closed_connections_raise_no_alert(reason):
+    """Many programs close their connection without a logout."""
     host = Host()
     for number in range(20):
         host.update(received=number)
@@ -94,8 +94,8 @@ def test_programs_that_end_their_connections(reason):
 
 
 @pytest.mark.slow
-async def test_a_host_that_answers_no_ping(tmp_path):
-    """Unless its cable is cut on purpose."""
+async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
+    """A timeout that is caused by fault injection does not count."""
     pings = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
     async with serving(config_of(tmp_path, server=pings), tmp_path) as live:
         for is_cut in (True, False, False, False):
@@ -115,7 +115,7 @@ async def test_a_host_that_answers_no_ping(tmp_path):
 
 @pytest.fixture
 def narrow(request):
-    """A bridge that loses large packets, between the networks of a server and of a host."""
+    """A bridge that drops large packets, between the network namespaces of a server and a host."""
     mtu, bridge_mtu, version = request.param
     addresses = ("192.0.2.1/24", "192.0.2.2/24")
     if version == 6:
@@ -145,7 +145,7 @@ def narrow(request):
     ],
     indirect=["narrow"],
 )
-async def test_a_wrong_mtu(tmp_path, narrow, portal, command):
+async def test_mtu_mismatch_raises_an_alert_with_a_ping_command(tmp_path, narrow, portal, command):
     server, host = narrow
     async with serving(config_of(tmp_path, server={"portals": [portal]}), tmp_path) as live:
         enter(host)
@@ -158,8 +158,8 @@ async def test_a_wrong_mtu(tmp_path, narrow, portal, command):
 
 
 async def _problem(live, peer):
-    """Wait for one, while the host goes on talking."""
+    """Wait for an alert while the host keeps sending."""
     while not (found := live.app.status.problems.find()):
         await peer.send(peer.nop_out()[1])
-        await asyncio.sleep(0.1)  # the kernel repeats the lost packets
+        await asyncio.sleep(0.1)  # the kernel retransmits the lost packets
     return found[0]

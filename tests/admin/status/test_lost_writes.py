@@ -1,4 +1,4 @@
-"""Hosts that may have lost writes are found after a power failure of the server, and only then."""
+"""The alert for hosts that may have lost writes when the server lost power."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ Start = Callable[..., AbstractAsyncContextManager[Live]]
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):
-    """Run a server after a start of the machine with this boot id. `killed`: it does not end."""
+    """Run a server with the given boot ID. With `killed`, simulate an unclean shutdown."""
 
     @asynccontextmanager
     async def started(boot_id, *, killed=False, **disk):
@@ -40,7 +40,7 @@ def start(tmp_path, monkeypatch):
 
 
 async def connect(live):
-    """Log in, and wait until that is stored, if it is."""
+    """Log in, and wait until the server has recorded the host, if it records hosts."""
     await live.log_in()
     live.app.status.measure(0)
     wanted = live.app._lost_writes._document
@@ -48,8 +48,8 @@ async def connect(live):
     await live.until(lambda: not wanted["hosts"] or store.load(DOCUMENT) == wanted)
 
 
-async def test_a_host_that_goes_on_after_a_power_failure(start):
-    """It is a problem when it is back, until somebody says that it was checked."""
+async def test_host_that_reconnects_after_a_power_failure_raises_an_alert(start):
+    """The alert remains until the operator clears it."""
     async with start("first", killed=True) as live:
         await connect(live)
     async with start("second") as live:
@@ -59,7 +59,7 @@ async def test_a_host_that_goes_on_after_a_power_failure(start):
         (problem,) = await problems(live)
         assert (problem["kind"], problem["initiator"]) == ("writes_lost", INITIATOR)
         assert [event["kind"] for event in live.events("problem")] == ["writes_lost"]
-    async with start("third") as live:  # after a normal end
+    async with start("third") as live:  # after a clean shutdown
         await connect(live)
         (problem,) = await problems(live)
         assert "Cleared the lost-writes alert" in await run(problem)
@@ -79,7 +79,7 @@ async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, nam
         assert await problems(live) == []
 
 
-async def test_it_ends_after_a_day(start, monkeypatch):
+async def test_alert_expires_after_a_day(start, monkeypatch):
     async with start("first", killed=True) as live:
         await connect(live)
     async with start("second") as live:
@@ -94,9 +94,11 @@ async def test_it_ends_after_a_day(start, monkeypatch):
 @pytest.mark.parametrize(
     ("killed", "boot_id", "write_cache"),
     [(False, "second", True), (True, "first", True), (True, "second", False)],
-    ids=["normal end", "killed server", "no write cache"],
+    ids=["clean shutdown", "killed server", "no write cache"],
 )
-async def test_a_host_that_has_lost_nothing(start, killed, boot_id, write_cache):
+async def test_no_alert_is_raised_if_no_write_can_have_been_lost(
+    start, killed, boot_id, write_cache
+):
     async with start("first", killed=killed, write_cache=write_cache) as live:
         await connect(live)
     async with start(boot_id, write_cache=write_cache) as live:

@@ -22,7 +22,7 @@ from pyiscsi_target.server.reload.change import Difference, compare
 from pyiscsi_target.util.printable import one_line
 from tests.support.servers.live import config_of, serving
 
-# Keeps what it gets, and prints a word
+# Saves its input, and prints a word
 PROGRAM = """
 import os, pathlib, sys
 folder = pathlib.Path(sys.argv[1])
@@ -43,14 +43,14 @@ def gone(disk):
 
 
 async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
-    """Names of hosts are data."""
+    """Shell syntax in an initiator name is not interpreted."""
     program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
-    took: Any = {"event": "failover", "from": "a", "to": "b", "disk": "data"}
+    failover: Any = {"event": "failover", "from": "a", "to": "b", "disk": "data"}
     full = Problem("disk_full", "No space.", "Free some.", disk="data")
     async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
-        news = live.app.status.problems.notifier
-        news.add([gone("one"), gone("two")], [full], [took])
-        await live.until(lambda: (tmp_path / "mail").exists() and not news._processes)
+        sender = live.app.status.problems.notifier
+        sender.add([gone("one"), gone("two")], [full], [failover])
+        await live.until(lambda: (tmp_path / "mail").exists() and not sender._processes)
     mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
     text = mail.get_content().strip().replace("\r", "")
     assert mail["Subject"].endswith('b has taken over disk "data" from a.')

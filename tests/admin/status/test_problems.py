@@ -1,4 +1,4 @@
-"""The list of problems: what is in it, and that `status`, the metrics and the log agree."""
+"""Alerts: when they are raised, and that `status`, the metrics and the log agree."""
 
 import asyncio
 import shlex
@@ -54,7 +54,7 @@ async def metrics(live):
 
 
 async def run(problem):
-    """Run the command that a problem comes with."""
+    """Run the command that an alert suggests."""
     program, *words = shlex.split(problem["command"])
     assert program == "pyiscsi-target"
     done = await asyncio.to_thread(CliRunner().invoke, main, words)
@@ -62,7 +62,7 @@ async def run(problem):
     return done.stdout
 
 
-async def test_all_is_well(live):
+async def test_healthy_server_has_no_alerts(live):
     await live.log_in()
     assert await problems(live) == []
     lines = await metrics(live)
@@ -71,8 +71,8 @@ async def test_all_is_well(live):
 
 
 @pytest.mark.slow
-async def test_the_file_system_of_a_disk_is_full(tmp_path):
-    """The report, the metrics and the log say so, and that it has ended."""
+async def test_full_file_system_raises_an_alert_until_space_is_freed(tmp_path):
+    """The status, the metrics and the log all report it."""
     with small_file_system(tmp_path) as mounted:
         data = {"path": str(mounted / "data.vhdx"), "size": 64 * MIB, "space_warning": 0}
         disks = {"data": data}
@@ -97,10 +97,9 @@ async def test_the_file_system_of_a_disk_is_full(tmp_path):
             assert await problems(live) == []
 
 
-async def test_space_is_short(live):
-    """Not if the file has all its space already."""
+async def test_low_space_raises_an_alert_unless_the_file_is_fully_allocated(live):
     disk = live.app._disks.by_name["disk"]
-    await live.until(lambda: disk.available_bytes is not None)  # the next look is in 10 s
+    await live.until(lambda: disk.available_bytes is not None)  # the next probe is in 10 s
     disk.available_bytes, disk.own_bytes = FULL_BYTES, MIB
     (problem,) = await problems(live)
     assert problem["kind"] == "disk_nearly_full"
@@ -109,7 +108,7 @@ async def test_space_is_short(live):
     assert await problems(live) == []
 
 
-async def test_space_is_a_problem_as_soon_as_hosts_are_warned(tmp_path):
+async def test_low_space_alert_is_raised_when_hosts_are_warned(tmp_path):
     disks = {"disk": {"path": "disk.img", "size": 64 * MIB, "space_warning": "1000 TiB"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         await live.until(lambda: bool(live.events("disk_space_low")))
@@ -117,7 +116,7 @@ async def test_space_is_a_problem_as_soon_as_hosts_are_warned(tmp_path):
         assert problem["kind"] == "disk_nearly_full"
 
 
-async def test_a_disk_that_is_missing(tmp_path):
+async def test_missing_disk_raises_an_alert(tmp_path):
     disks = {"disk": {"path": "missing.img"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
@@ -128,8 +127,8 @@ async def test_a_disk_that_is_missing(tmp_path):
         assert not found["disks"][0]["ready"]
 
 
-async def test_a_holder_that_is_gone(live):
-    """Its command frees the disk. Another path of the same host is no problem."""
+async def test_disconnected_reservation_holder_raises_an_alert(live):
+    """Its command releases the disk. There is no alert while the host has another path."""
     peer = await live.log_in()
     await reserve_out(peer, REGISTER, 0, 1)
     await reserve_out(peer, RESERVE, 1)
@@ -143,8 +142,8 @@ async def test_a_holder_that_is_gone(live):
     assert await problems(live) == []
 
 
-async def test_one_host_that_has_many_disks(tmp_path):
-    """Is one entry for people, with one command. Each disk keeps its own for programs."""
+async def test_alerts_for_the_disks_of_one_host_are_summarized(tmp_path):
+    """The summary has one entry with one command, and the full list has one for each disk."""
     names = [f"disk{number}" for number in range(8)]
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in names}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -163,8 +162,7 @@ async def test_one_host_that_has_many_disks(tmp_path):
         assert await problems(live) == []
 
 
-async def test_two_hosts_that_write(live):
-    """Until one of them has gone."""
+async def test_two_writers_raise_an_alert_until_one_disconnects(live):
     first, second = await live.log_in(), await live.log_in(initiator=OTHER, isid=ISID)
     for peer in (first, second):
         assert not (await peer.command(write_16(0, 1), data=bytes(512))).status
@@ -178,7 +176,7 @@ async def test_two_hosts_that_write(live):
     assert await problems(live) == []
 
 
-async def test_a_registration_that_was_left_behind(live):
+async def test_stale_registration_raises_an_alert_with_a_purge_command(live):
     peer = await live.log_in(isid=ISID)
     await reserve_out(peer, REGISTER, 0, 1)
     await reserve_out(peer, RESERVE, 1)
@@ -191,8 +189,7 @@ async def test_a_registration_that_was_left_behind(live):
     assert await problems(live) == []
 
 
-async def test_a_refused_initiator(tmp_path):
-    """Its command admits it, and then it is no problem any more."""
+async def test_denied_initiator_raises_an_alert_until_it_is_allowed(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}})
     async with serving(config, tmp_path) as live:
         with pytest.raises(LoginRefused):
@@ -206,8 +203,7 @@ async def test_a_refused_initiator(tmp_path):
         assert await problems(live) == []
 
 
-async def test_a_host_that_a_limit_keeps_out(tmp_path):
-    """Until there is room."""
+async def test_session_limit_raises_an_alert_until_a_session_closes(tmp_path):
     targets = {TARGET: {"limits": {"max_sessions": 1}}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         peer = await live.log_in()
@@ -221,8 +217,8 @@ async def test_a_host_that_a_limit_keeps_out(tmp_path):
         assert await problems(live) == []
 
 
-async def test_a_name_that_nobody_can_admit(tmp_path):
-    """It gets no command: `*` would admit everybody."""
+async def test_invalid_initiator_name_gets_no_allow_command(tmp_path):
+    """Allowing `*` would allow everyone."""
     config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}})
     async with serving(config, tmp_path) as live:
         with pytest.raises(LoginRefused):
@@ -231,8 +227,7 @@ async def test_a_name_that_nobody_can_admit(tmp_path):
         assert problem["command"] is None
 
 
-async def test_a_missing_password(tmp_path):
-    """Until the target needs none any more."""
+async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_path):
     (tmp_path / "secret").write_text("a-secret-of-16-b")
     chap = {"user": "host", "secret_file": "secret"}
     async with serving(config_of(tmp_path, targets={TARGET: {"chap": chap}}), tmp_path) as live:
@@ -248,7 +243,7 @@ async def test_a_missing_password(tmp_path):
         assert await problems(live) == []
 
 
-async def test_a_wrong_password(tmp_path):
+async def test_wrong_chap_secret_raises_an_alert_without_a_command(tmp_path):
     (tmp_path / "secret").write_text("a-secret-of-16-b")
     chap = {"user": "host", "secret_file": "secret"}
     async with serving(config_of(tmp_path, targets={TARGET: {"chap": chap}}), tmp_path) as live:
@@ -262,15 +257,14 @@ async def test_a_wrong_password(tmp_path):
 
 
 def logged(change):
-    """The events that the log gets, with the kinds of their problems."""
+    """Return the events that `change` logs, each with the kind of its alert."""
     with recording() as records:
         change(ProblemLog())
     fields = [(record.getMessage(), getattr(record, "event_fields", {})) for record in records]
-    return [(event, its["kind"]) for event, its in fields]
+    return [(event, values["kind"]) for event, values in fields]
 
 
-def test_each_problem_is_logged_once():
-    """When it begins and when it ends."""
+def test_alert_is_logged_once_when_raised_and_once_when_cleared():
     full = Problem("disk_full", "No space.", "Free some.", disk="data")
 
     def change(log):
@@ -282,7 +276,7 @@ def test_each_problem_is_logged_once():
     assert logged(change) == [("problem", "disk_full"), ("problem_ended", "disk_full")]
 
 
-def test_space_that_comes_and_goes():
+def test_fluctuating_free_space_is_logged_once():
     low = Problem("disk_nearly_full", "Little space.", "Free some.", disk="data")
 
     def change(log):
@@ -311,7 +305,7 @@ def test_a_host_that_restarts_is_not_logged():
     ]
 
 
-def test_events_of_their_own_are_not_repeated():
+def test_alert_with_a_dedicated_event_is_not_logged_again():
     missing = Problem("disk_not_ready", "It is missing.", "Bring it.", disk="data")
 
     def change(log):
@@ -321,8 +315,8 @@ def test_events_of_their_own_are_not_repeated():
     assert logged(change) == []
 
 
-async def test_a_file_that_comes_back_is_logged(live, tmp_path):
-    """Its loss has an event of its own."""
+async def test_return_of_a_lost_file_is_logged(live, tmp_path):
+    """Its loss has a dedicated event."""
     live.allowed_error = "disk_file_lost"
     file, elsewhere = tmp_path / "disk.img", tmp_path / "moved.img"
     for old, new, event in (
@@ -331,7 +325,7 @@ async def test_a_file_that_comes_back_is_logged(live, tmp_path):
     ):
         assert not live.events("problem_ended")
         old.rename(new)
-        live.app._disks.probe_requested.set()  # the next look at the files is now
+        live.app._disks.probe_requested.set()  # probe the files now
         await live.until(lambda event=event: bool(live.events(event)))
         live.app.status.measure(0)
     assert len(live.events("disk_file_lost")) == 1
@@ -340,9 +334,8 @@ async def test_a_file_that_comes_back_is_logged(live, tmp_path):
     assert (ended["kind"], ended["disk"]) == ("disk_file_lost", "disk")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="others do not show open files")
-async def test_a_deleted_image_is_rescued(live, tmp_path):
-    """The printed line does it, as it stands."""
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+async def test_suggested_command_recovers_a_deleted_image(live, tmp_path):
     live.allowed_error = "disk_file_lost"
     peer, disk = await live.log_in(), live.app._disks.by_name["disk"]
     assert not (await peer.command(write_16(7, 1), data=b"z" * 512)).status
@@ -365,7 +358,7 @@ async def test_a_deleted_image_is_rescued(live, tmp_path):
         ("server.web", False, "in server.web.", None),
     ],
 )
-async def test_gateways_whose_configs_differ(live, key, is_harmful, harm, silent):
+async def test_gateways_with_different_configs_raise_an_alert(live, key, is_harmful, harm, silent):
     states = {"a": "standby", "b": "silent"}
     state = PairState(states, {}, differs=Difference(key, is_harmful=is_harmful))
     gateway: Any = SimpleNamespace(
@@ -380,18 +373,18 @@ async def test_gateways_whose_configs_differ(live, key, is_harmful, harm, silent
     assert (silent or "") in (gone.command or "")
 
 
-async def test_an_image_that_could_not_be_opened_again(live):
-    place: Any = SimpleNamespace(harm="it was cut short; make it longer")
+async def test_image_that_cannot_be_reopened_raises_an_alert(live):
+    damaged_backend: Any = SimpleNamespace(harm="it was cut short; make it longer")
     disk = live.app._disks.by_name["disk"]
-    before, disk.backend = disk.backend, place
+    before, disk.backend = disk.backend, damaged_backend
     (problem,) = live.app.status.problems.find()
     disk.backend = before
     assert (problem.kind, problem.disk) == ("image_harmed", "disk")
     assert "it was cut short; make it longer" in problem.text
 
 
-async def test_an_address_that_the_host_does_not_have(tmp_path):
-    """The commands to connect name the others, and so does discovery."""
+async def test_unavailable_portal_raises_an_alert_and_is_not_advertised(tmp_path):
+    """The connection commands and discovery list only the other portals."""
     portals = ["192.0.2.1:3260", "127.0.0.1:0"]
     async with serving(config_of(tmp_path, server={"portals": portals}), tmp_path) as live:
         (problem,) = await problems(live)
@@ -402,7 +395,7 @@ async def test_an_address_that_the_host_does_not_have(tmp_path):
         peer = await (await live.connect()).log_in(None)
         assert await peer.discover() == [("TargetName", TARGET), ("TargetAddress", f"{portal},2")]
         assert (await reload(live, tmp_path, portals=portals))["errors"] == []
-        for name in (portal, "192.0.2.1"):  # the second, when the host has lost all
+        for name in (portal, "192.0.2.1"):  # the second, if no portal is available
             lines = (await live.app.handlers["connect"](ConnectRequest(target=TARGET)))["lines"]
             assert any(name in line for line in lines)
             live.app.service.portals = []
@@ -417,7 +410,7 @@ async def reload(live, directory, *, portals):
     return await asyncio.to_thread(ask, config.server.state_dir, "reload")
 
 
-async def test_an_image_that_is_mounted_while_it_is_served(live, tmp_path, monkeypatch):
+async def test_image_that_is_mounted_while_served_raises_an_alert(live, tmp_path, monkeypatch):
     """Loop devices take no lock, so nothing prevents that."""
     monkeypatch.setattr(writers, "_RECENT_S", 0.0)
     disk = live.app._disks.by_name["disk"]

@@ -1,4 +1,4 @@
-"""Rates of counters, at times that the tests choose."""
+"""Rates of counters, with a controlled clock."""
 
 from pyiscsi_target.admin.status.rates import INTERVAL_S, Rates
 
@@ -18,7 +18,7 @@ def test_rates_are_over_the_last_two_samples():
     assert found["latency_s"] == 0.5 / 30
 
 
-def test_what_is_new_has_counted_from_zero():
+def test_new_counter_starts_from_zero():
     rates = Rates(dict, START_S)
     found = rates.describe("new", {"commands": 8, "waited_s": 0}, START_S)
     assert found["per_second"] == {"commands": 8 / INTERVAL_S, "waited_s": 0}

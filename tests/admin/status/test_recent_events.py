@@ -1,4 +1,4 @@
-"""The events that the server remembers, and how somebody follows them."""
+"""The server's recent events, and how a client follows them."""
 
 import logging
 
@@ -23,7 +23,7 @@ def log(*numbers):
         log_event(LOGGER, logging.WARNING, f"event{number % 10}", disk=f"disk{number}")
 
 
-async def test_each_event_is_given_once(events):
+async def test_each_event_is_returned_once(events):
     log(1, 2)
     first = (await events.answer({}))["events"]
     assert [(one["number"], one["event"], one["disk"]) for one in first] == [
@@ -36,7 +36,7 @@ async def test_each_event_is_given_once(events):
     assert [one["disk"] for one in events.last(2)] == ["disk2", "disk3"]
 
 
-def test_only_the_last_ones_are_kept(events):
+def test_only_the_newest_events_are_kept(events):
     log(*range(EVENTS_MAX + 10))
     kept = events.later_than(1)
     assert [kept[0]["disk"], kept[-1]["disk"]] == ["disk10", f"disk{EVENTS_MAX + 9}"]

@@ -1,4 +1,4 @@
-"""Samples for graphs, at times that the tests choose."""
+"""Samples for graphs, with a controlled clock."""
 
 from types import SimpleNamespace
 
@@ -15,7 +15,7 @@ def units(*names):
     return {name: SimpleNamespace(statistics=Statistics()) for name in names}
 
 
-def test_a_sample_has_what_disks_did_since_the_last_one():
+def test_sample_has_the_activity_since_the_previous_one():
     disks = units("busy", "idle")
     samples = Samples(disks, START_S)
     busy = disks["busy"].statistics
@@ -31,7 +31,7 @@ def test_a_sample_has_what_disks_did_since_the_last_one():
     assert [one["time"] for one in samples.later_than(5000.0)] == [5001.0]
 
 
-def test_a_clock_that_is_set_back():
+def test_samples_continue_after_the_clock_is_set_back():
     samples = Samples({}, START_S)
     for second, time_s in enumerate((5000.0, 5001.0, 1400.0, 1401.0), start=1):
         samples.add(START_S + second, time_s)
@@ -48,7 +48,7 @@ def test_a_disk_that_is_added_begins_with_the_next_sample():
 
 
 @pytest.mark.slow
-def test_an_answer_is_limited_to_the_newest_samples():
+def test_response_is_limited_to_the_newest_samples():
     disks = units(*map(str, range(SENT_VALUES_MAX // 10)))
     samples = Samples(disks, START_S)
     for second in range(1, KEPT + 1):
@@ -61,7 +61,7 @@ def test_an_answer_is_limited_to_the_newest_samples():
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("name", SPANS)
 def test_a_span_is_sampled_in_its_steps(name):
-    """It keeps the newest ones, each with the average of its step."""
+    """The newest samples are kept, each with the average of its step."""
     span, disks = SPANS[name], units("busy", "idle")
     samples = Samples(disks, START_S)
     busy = disks["busy"].statistics
@@ -80,7 +80,7 @@ def test_a_span_is_sampled_in_its_steps(name):
 
 
 def test_many_busy_disks_take_no_more_memory(monkeypatch):
-    """The graphs go back less far instead."""
+    """The history gets shorter instead."""
     monkeypatch.setattr(module, "KEPT_VALUES_MAX", 1000)
     disks = units(*map(str, range(100)))
     samples = Samples(disks, START_S)

@@ -16,7 +16,7 @@ async def status(live):
     return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, "status")
 
 
-async def test_it_reports_disks_sessions_and_who_is_missing(tmp_path):
+async def test_status_lists_disks_sessions_and_missing_initiators(tmp_path):
     disks = {"quorum": {"path": "quorum.img", "size": MIB}, "memory": {"path": "ram:", "size": MIB}}
     config = config_of(tmp_path, disks=disks, targets={TARGET: {"initiators": ["*", ABSENT]}})
     async with serving(config, tmp_path) as live:
@@ -47,7 +47,7 @@ async def test_it_reports_disks_sessions_and_who_is_missing(tmp_path):
     assert "login" in [event["event"] for event in report["events"]]
 
 
-async def test_a_command_that_waits_is_in_flight(tmp_path):
+async def test_waiting_command_counts_as_in_flight(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold()
@@ -63,7 +63,7 @@ async def test_a_command_that_waits_is_in_flight(tmp_path):
     assert session["total"]["waited_s"] == disk["total"]["waited_s"] > 0
 
 
-async def test_it_reports_a_failover(tmp_path):
+async def test_status_reports_the_steps_of_a_failover(tmp_path):
     names = [f"iqn.2026-11.lab.example:node{number}" for number in (1, 2)]
     async with serving(config_of(tmp_path), tmp_path) as live:
         old, new = [await live.log_in(initiator=name) for name in names]
@@ -84,8 +84,8 @@ async def test_it_reports_a_failover(tmp_path):
     assert failover["steps"][:2] == begun["steps"]
 
 
-async def test_it_reports_registrations_that_were_left_behind(tmp_path):
-    """It is named in the log with the command that removes it, whichever session ends first."""
+async def test_stale_registration_is_reported_and_logged(tmp_path):
+    """The log includes the command that removes it, whichever session closes first."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         old = await live.log_in(isid=ISID)
         await reserve_out(old, REGISTER, 0, 1)
@@ -100,6 +100,6 @@ async def test_it_reports_registrations_that_were_left_behind(tmp_path):
         assert f"reservations CONFIG --purge {port}" in event["hint"]
         assert (await status(live))["disks"][0]["left_registrations"] == [port]
         await new.log_out()
-        await live.log_in(isid=ISID)  # it is back as it was
+        await live.log_in(isid=ISID)  # the original port reconnects
         assert len(live.events("registration_left")) == 1
         assert (await status(live))["disks"][0]["left_registrations"] == []
