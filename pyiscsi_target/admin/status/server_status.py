@@ -252,7 +252,11 @@ class ServerStatus:
 
     def _failovers(self) -> list[FailoverReport]:
         found = [
-            (one, name) for name, unit in self._disks.units.items() for one in unit.failovers()
+            (one, name)
+            for name, unit in self._disks.units.items()
+            for one in unit.failovers()
+            # The initiators of a disabled target log out one by one, which looks like a failover.
+            if one.gap_s is not None or name not in self._running.offline
         ]
         found.sort(key=lambda one: one[0].steps[-1].time_s)
         return [_describe(failover, name) for failover, name in found[-KEPT:]]
