@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.schedule.process import Run, run_in_process
 from pyiscsi_target.backup.destination import backups_in, locked
 from pyiscsi_target.cli import main
 from tests.support.ceph.pair import ACTIVE, Pair
@@ -108,6 +109,30 @@ def test_killed_job_raises_an_alert_that_survives_a_restart(tmp_path):
     with child(serve_command(tmp_path / "config.toml")) as process:
         process.wait_for_line(r"event=ready\b")
         assert alerts(tmp_path) == ["backup_failed"]
+
+
+def test_cancelled_job_ends_its_process_and_waits_for_its_next_time(tmp_path):
+    config = tmp_path / "config.toml"
+    with waiting_job(tmp_path) as (_, _, worker):
+        run("schedule", "cancel", config, "nightly", "--dry-run")
+        assert ask(tmp_path / "state", "status")["backup_jobs"][0]["running"]
+        run("schedule", "cancel", config, "nightly")
+        until(lambda: stat_of(worker)[:1] in ([], ["Z"]))
+        assert alerts(tmp_path) == ["backup_failed"]
+        run("schedule", "cancel", config, "nightly", status=1)
+        run("schedule", "change", config, "nightly", "--keep", "3", "--day", "monday")
+        (job,) = ask(tmp_path / "state", "status")["backup_jobs"]
+        assert (job["running"], job["keep"], job["day"]) == (False, 3, "monday")
+        assert job["next_run"] is not None
+
+
+async def test_job_process_reports_its_progress_before_its_result(tmp_path):
+    config, reports = SETUP.write(tmp_path), []
+    (tmp_path / "data.img").write_bytes(bytes(8 << 20))
+    paths = {"state_dir": str(tmp_path / "state"), "destination": str(tmp_path / "backups")}
+    job = Run(config_file=str(config), format=None, keep=None, verify=True, **paths)
+    assert (await run_in_process(job, reports.append)).errors == []
+    assert {"backing up", "verifying"} == {report["step"] for report in reports}
 
 
 def test_job_moves_to_the_gateway_that_becomes_active(ceph, tmp_path):
