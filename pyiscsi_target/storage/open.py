@@ -29,9 +29,9 @@ from .file.allocation import (
     physical_block_bytes,
     set_length,
 )
+from .file.engine import FileIo
 from .file.errors import open_error
 from .file.file_system import is_copy_on_write
-from .file.engine import FileIo
 from .file.locks import Locks, open_locked, require_no_writer
 from .filters import filtered
 from .overlay import OverlayStore

@@ -245,6 +245,7 @@ def _windows() -> ModuleType:
     _put(module, "OverlappedFile", OverlappedFile)
     _put(module, "stored_bytes", lambda path: os.stat(path).st_blocks * 512)
     _put(module, "set_sparse", lambda fd: True)
+    _put(module, "change_time", lambda fd: os.fstat(fd).st_ctime_ns)
     _put(module, "has_acls", lambda fd: True)
     _put(module, "set_end_of_file", os.ftruncate)
     _put(module, "path_of", lambda fd: os.readlink(f"/proc/self/fd/{fd}"))

@@ -31,7 +31,7 @@ def without_aio():
 def _with_fallbacks():
     with (
         mock.patch.object(probe, "io_uring_probe", side_effect=OSError(errno.EPERM, "denied")),
-        mock.patch.object(LateCompletions, "prefers_thread", lambda _: True),
+        mock.patch.object(LateCompletions, "prefers_thread", return_value=True),
         mock.patch.object(direct_io, "DEEP_BATCHES", 0),
         mock.patch.object(flushes, "LITTLE_BYTES", 0),
     ):
