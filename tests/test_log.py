@@ -64,7 +64,7 @@ def test_kv_format_has_time_level_event_and_fields(stream):
 
 
 @pytest.mark.parametrize(
-    ("value", "spelt"),
+    ("value", "quoted"),
     [
         ("", '""'),
         ("two words", '"two words"'),
@@ -85,7 +85,7 @@ def test_kv_format_has_time_level_event_and_fields(stream):
 )
 def test_special_characters_in_values_are_quoted(stream, value, quoted):
     line = logged(stream, "kv", key=value)
-    assert line.partition("event=login ")[2] == f"key={spelt}"
+    assert line.partition("event=login ")[2] == f"key={quoted}"
 
 
 def test_json_format_has_time_level_event_and_fields(stream):

@@ -348,7 +348,7 @@ async def loopback(no_unix_sockets, tmp_path):
     await server.finished()
 
 
-@pytest.mark.parametrize("said", ["", "the server's token", "half a token"])
+@pytest.mark.parametrize("sent", ["", "the server's token", "half a token"])
 async def test_request_without_the_token_gets_no_response(loopback, sent):
     port, client_token, server = port_and_tokens(loopback)
     token = {"the server's token": server, "half a token": client_token[:16] + server[:16]}.get(
