@@ -4,6 +4,7 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from ipaddress import ip_address
 
 from ..config.model import ChapConfig, TargetConfig, is_pattern
 from ..config.values import Endpoint
@@ -17,6 +18,7 @@ _WILDCARDS = ("0.0.0.0", "::")
 _UNKNOWN = "ADDRESS"
 _QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 
+_DNS_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
 _PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
 # PowerShell takes other words for parameters, numbers or expressions.
 _POWERSHELL_WORD = re.compile(r"[A-Za-z][A-Za-z0-9._:-]*")
@@ -58,16 +60,33 @@ async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Jso
         raise ControlError(f'target "{name}" does not exist; available targets: {known}')
     bound = [portal.endpoint for portal in running.portals]
     portals = config.server.advertise or bound or config.server.portals
-    instructions = _instructions(name, config.targets[name], portals, bool(config.gateways))
+    target, host = config.targets[name], _usable_host(request.host or "")
+    instructions = _instructions(name, target, portals, bool(config.gateways), host)
     return {"lines": [*instructions.lines()], **asdict(instructions)}
 
 
+def _usable_host(host: str) -> str | None:
+    """Return the host of a URL if it is safe in a command and other machines can use it."""
+    try:
+        found = ip_address(host.removeprefix("[").removesuffix("]").partition("%")[0])
+    except ValueError:
+        is_local = f".{host}".lower().removesuffix(".").endswith(".localhost")
+        return host if _DNS_NAME.fullmatch(host) and not is_local else None
+    return None if found.is_loopback or found.is_unspecified else str(found)
+
+
 def _instructions(
-    name: str, target: TargetConfig, portals: Sequence[Endpoint], has_two_gateways: bool
+    name: str,
+    target: TargetConfig,
+    portals: Sequence[Endpoint],
+    has_two_gateways: bool,
+    outer_host: str | None = None,
 ) -> _Instructions:
+    """`outer_host` is an address of the machine that runs the container, if that is known."""
     portal = min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
+    is_guess = portal.host in _WILDCARDS and in_container()
     if portal.host in _WILDCARDS:
-        portal = Endpoint(_UNKNOWN if in_container() else address(portal.host), portal.port)
+        portal = Endpoint(outer_host or _UNKNOWN if is_guess else address(portal.host), portal.port)
     is_short = portal.port == ISCSI_PORT and ":" not in portal.host
     location = portal.host if is_short else str(portal)
     # If only individual initiators have CHAP secrets, the commands are for the first of them.
@@ -77,7 +96,12 @@ def _instructions(
     notes = []
     if chap:
         notes.append(f"SECRET is in {chap.secret.path}" + (f", for {rule}" if rule else ""))
-    if portal.host == _UNKNOWN:
+    if is_guess and outer_host:
+        notes.append(
+            f"{outer_host} is the address that your browser connected to; replace it if the nodes"
+            " reach the machine that runs this container at another one"
+        )
+    elif is_guess:
         notes.append(f"{_UNKNOWN} is the address of the machine that runs this container")
     allows_qemu = any(
         one.address or is_pattern(one.name or "") or one.name == _QEMU for one in target.initiators

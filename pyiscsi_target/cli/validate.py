@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from ..admin.own_target import find_access
 from ..client import ConnectionLost, TargetUrl
 from ..validate import (
     CHECKS,
@@ -33,7 +34,6 @@ from . import completion
 from .config_file import ConfigPath, config_option, default_config, given_config, names_config
 from .login_options import chap_file_option, credentials_of, target_url, timeout_option
 from .output import echo
-from .own_target import find_access
 
 EXIT_READY, EXIT_NOT_READY, EXIT_USAGE, EXIT_INTERRUPTED = 0, 1, 2, 130
 
@@ -137,8 +137,8 @@ def validate(
     if isinstance(url, Path):
         access = find_access(url, target, initiators, may_rename=not names)
         url, credentials = access.url, credentials or access.credentials
-        if not names:  # nodes that share a name are told apart by their ISIDs
-            initiators = tuple(itertools.islice(itertools.cycle(access.names), len(initiators)))
+        if not names:
+            initiators = access.names_for(len(initiators))
         echo(f"Validating {url} as {', '.join(dict.fromkeys(initiators))}", err=True)
     elif target is not None:
         raise click.UsageError("--target can only be used with CONFIG; a URL contains the target")

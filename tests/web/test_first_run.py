@@ -21,7 +21,7 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.frontends.browser import confirm, go_to, press, showing
+from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -55,6 +55,13 @@ async def connect(powershell, node, *, has_secret=True):
     return await Session.connect(portal, given["NodeAddress"], initiator)
 
 
+async def submit(page, name, fields):
+    form = page.get_by_role("form", name=name)
+    for label, text in fields.items():
+        await form.get_by_label(label).fill(text)
+    await press(form, name)
+
+
 async def continue_after(event, route):
     await event.wait()
     await route.continue_()
@@ -63,27 +70,27 @@ async def continue_after(event, route):
 async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
     with serving_in_a_terminal(tmp_path) as url:
         async with showing(browser, url, permissions=["clipboard-read"]) as page:
-            await press(page, "Create target")
-            await confirm(page, {"Name": "sql"})
-            await press(page, "Close")
+            await submit(page, "Create target", {"Name": "sql"})
+            await submit(page, "Create disk", {"Name": "../up", "Size": "64 MiB"})
+            await expect(page.locator(".setup .complaint")).to_contain_text("../up")
             for name, size in (("quorum", "64 MiB"), ("data", "1 GiB")):
-                await press(page, "Create disk")
-                await confirm(page, {"Name": name, "Size": size})
-                await press(page, "Close")
-            await press(page, "Add initiator")
-            await confirm(page, {"IQN": "\n".join(NODES)})
-            await press(page, "Close")
-            await press(page, "Enable CHAP")
+                await submit(page, "Create disk", {"Name": name, "Size": size})
+                await expect(page.get_by_label("Size")).to_be_empty()
+            await submit(page, "Allow nodes", {"IQN": "\n".join(NODES)})
+            await expect(page.locator(".connect")).to_be_visible()
             # While the new commands are loading, the cached ones without CHAP must not be shown.
             respond = asyncio.Event()
             await page.route("**/api/connect?*", partial(continue_after, respond))
-            await confirm(page, {})
-            await expect(page.get_by_role("dialog")).to_contain_text("Loading…")
+            await press(page, "Enable CHAP")
+            await expect(page.locator(".secret")).to_be_visible()
             await expect(page.locator(".connect")).to_have_count(0)
             respond.set()
-            await page.get_by_role("dialog").get_by_role("button", name="Copy: Set-Service").click()
+            await page.get_by_role("button", name="Copy: Set-Service").click()
             powershell = await page.evaluate("navigator.clipboard.readText()")
-            await press(page, "Close")
+            await press(page, "Validate")
+            await expect(page.locator(".verdict.good")).to_be_visible()
+            await expect(page.get_by_role("dialog")).to_have_count(0)
+            assert await barriers(page) == []
 
             with pytest.raises(LoginRefused):
                 await connect(powershell, NODES[0], has_secret=False)

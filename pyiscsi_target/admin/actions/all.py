@@ -20,6 +20,7 @@ from .resize import Resize
 from .schedule import AddJob, CancelJob, ChangeJob, RemoveJob, RunJob
 from .snapshots import DeleteSnapshot, Restore, TakeSnapshot
 from .targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
+from .validate import Validate
 
 AnyAction = Annotated[
     CreateDisk
@@ -39,6 +40,7 @@ AnyAction = Annotated[
     | PurgeRegistrations
     | SetChapSecret
     | AddTarget
+    | Validate
     | DisableTarget
     | EnableTarget
     | RemoveTarget

@@ -13,6 +13,7 @@ from pyiscsi_target.admin.actions.all import ACTIONS, action_of
 from pyiscsi_target.admin.actions.backup import BackUp
 from pyiscsi_target.admin.actions.disks import AcceptDevice
 from pyiscsi_target.admin.actions.rename import Rename
+from pyiscsi_target.admin.actions.validate import Validate
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
@@ -89,7 +90,7 @@ def test_no_action_is_forgotten():
     """Some have their own tests, because they need a device, a backup or a denied login."""
     tested = {type(action_of(actions[-1])) for actions in DONE}
     backups = {one for one in ACTIONS if one.command.startswith((BackUp.command, "schedule"))}
-    assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin} == {*ACTIONS}
+    assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin, Validate} == {*ACTIONS}
 
 
 @pytest.mark.slow

@@ -42,8 +42,18 @@ export function actionsFor(subject, { main, except = [] } = {}) {
 
 // `about`: the fields of the request that are already known. `label` and `title` override the form's.
 export function actionButton(action, about, { isMain = false, label, title } = {}) {
-  const form = canChange() && forms.find((one) => one.action === action);
+  const form = formOf(action);
   return form ? button({ ...form, label: label ?? form.label, fixedTitle: title }, about, {}, isMain) : null;
+}
+
+export function formOf(action) {
+  return canChange() && forms.find((one) => one.action === action);
+}
+
+// Show the preview of a request whose `values` the user has already entered.
+export function continueInDialog(form, values) {
+  const given = Object.entries(values).filter(([, value]) => value !== undefined);
+  openDialog({ ...form, fields: [] }, {}, Object.fromEntries(given));
 }
 
 function button(form, about, subject, isMain) {

@@ -25,6 +25,8 @@ const CHOICES = {
     placeholder: "node1.example.com\nnode2.example.com",
   }),
 
+  "luns": ({ luns }) => luns.length > 1 && { options: luns.map(({ lun, disk }) => [String(lun), `LUN ${lun}: ${disk}`]) },
+
   "snapshots": (_, { snapshots }) => ({
     options: snapshots.map(({ name, taken }) => [name, `${name}, ${dateTime(taken)}`]),
     none: "This disk has no snapshots.",
@@ -88,10 +90,10 @@ export function valuesOf(element, fields) {
   }));
 }
 
-// The first field gets the focus.
-export function drawField({ name, label, hint, options, suggestions, multiple, none, value, ...rest }, index) {
-  const id = `field-${name}`;
-  const common = { id, name, autofocus: !index, "aria-describedby": hint && `${id}-hint` };
+// The field with `index` 0 gets the focus. `scope` distinguishes the forms that are shown together.
+export function drawField({ name, label, hint, options, suggestions, multiple, none, value, ...rest }, index, scope = "field") {
+  const id = `${scope}-${name}`;
+  const common = { id, name, autofocus: index === 0, "aria-describedby": hint && `${id}-hint` };
   const text = { ...common, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...rest };
   const control = () => {
     if (options) return h("select", common, options.map(([key, title]) => h("option", { value: key, key, selected: key === value }, title)));

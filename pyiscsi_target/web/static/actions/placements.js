@@ -22,6 +22,7 @@ export const PLACEMENTS = {
   "backups": ({ kind }) => kind === "backups" && {},
   "target": (it) => isTarget(it) && { target: it.name },
   "target name": (it) => isTarget(it) && { name: it.name },
+  "target with disks": (it) => isTarget(it) && it.enabled && it.luns.length > 0 && { target: it.name },
   "enabled target": (it) => isTarget(it) && it.enabled && { name: it.name },
   "disabled target": (it) => isTarget(it) && !it.enabled && { name: it.name },
   "allowed initiator": ({ kind, target, initiator }) => kind === "rule" && { target, initiator },

@@ -22,7 +22,7 @@ let selected = "Windows";
 
 // `secret`: a CHAP secret to insert into the commands.
 export function connectCommands(status, target, { secret } = {}) {
-  const { value, error, isOutdated } = resource(`api/connect?${new URLSearchParams({ target })}`, configVersion(status));
+  const { value, error, isOutdated } = resource(`api/connect?${new URLSearchParams({ target, host: location.hostname })}`, configVersion(status));
   // Commands from before a change, such as enabling CHAP, would be copied and then fail.
   if (isOutdated) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
   const { title, commands } = value.systems.find(({ name }) => name === selected);

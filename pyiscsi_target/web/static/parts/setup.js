@@ -1,65 +1,112 @@
-// The first-run checklist, which leads from an empty server to connected initiators.
+// The first-run checklist, which leads from an empty server to a validated target with connected nodes.
 
-import { actionButton, canChange } from "../actions/buttons.js";
+import { canChange } from "../actions/buttons.js";
+import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
-import { count } from "../format.js";
+import { list } from "../format.js";
 import { nameOf } from "../names.js";
 import { icon, link, links, panel } from "../widgets.js";
 import { connectCommands } from "./connect.js";
-import { addInitiatorButton } from "./lists.js";
+import { forgetRuns, lastRun, setupForm } from "./setup_form.js";
+import { drawValidation } from "./validation.js";
 
 // "open" from when the server is first seen unconfigured, until the user closes the checklist.
 const STATE = "pyiscsi-target setup";
 
-export function drawSetup({ status, targets, disks, initiators }) {
-  const [target] = targets.values();
-  const isUnconfigured = !target || (targets.size === 1 && (!target.luns.length || target.initiators?.length === 0));
+// Each takes the model and the first target. In its result, `form` has the arguments of `setupForm`.
+const STEPS = [targetStep, disksStep, nodesStep, chapStep, connectStep, validateStep];
+
+export function drawSetup(model) {
+  const [target] = model.targets.values();
+  const isUnconfigured = !target || (model.targets.size === 1 && (!target.luns.length || target.initiators?.length === 0));
   if (!target || (isUnconfigured && !sessionStorage.getItem(STATE))) sessionStorage.setItem(STATE, "open");
   if (!canChange() || sessionStorage.getItem(STATE) !== "open") return null;
-  const about = { target: target?.name };
-  const rules = target?.initiators ?? [];
-  const connected = [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
-  const hasChap = target?.chap_users.length > 0;
-  const steps = [
-    {
-      title: "Create a target",
-      isDone: Boolean(target),
-      text: target ? link("targets", target.name) : "A target is the group of disks that your nodes connect to.",
-      button: (isNext) => !target && actionButton("add-target", {}, { isMain: isNext }),
-    },
-    {
-      title: "Add disks",
-      isDone: target?.luns.length > 0,
-      text: disks.size ? links("disks", disks.keys(), 6) : "A failover cluster needs a small quorum disk and one or more data disks.",
-      button: (isNext) => target && actionButton("create-disk", about, { isMain: isNext }),
-    },
-    {
-      title: "Allow your nodes",
-      isDone: rules.length > 0,
-      text: rules.length ? `${count(rules.length, "initiator")} allowed.` : "Access is denied by default. Enter each node's IQN, or the DNS name of a Windows node.",
-      button: (isNext) => target && addInitiatorButton(target, isNext),
-    },
-    {
-      title: "Enable CHAP (recommended)",
-      isDone: hasChap,
-      text: hasChap ? "Nodes must authenticate with the CHAP secret." : "Without CHAP, any host on the network can claim an allowed name.",
-      button: (isNext) => target && !hasChap && actionButton("password", about,
-        { label: "Enable CHAP", title: `Enable CHAP on target "${nameOf(target.name)}"`, isMain: isNext }),
-    },
-    {
-      title: "Connect the nodes",
-      isDone: connected.length > 0 && !status.missing.length,
-      text: connected.length ? ["Connected: ", links("initiators", connected, 6)] : "Run the connection commands on each node.",
-      more: rules.length > 0 && target.enabled && connectCommands(status, target.name),
-    },
-  ];
+  if (!target && lastRun("password").done) forgetRuns(); // they belong to a removed target
+  const steps = STEPS.map((step) => step(model, target));
   const next = steps.find(({ isDone }) => !isDone);
-  const close = () => { sessionStorage.setItem(STATE, "closed"); redraw(); };
+  const canFinish = steps.slice(-2).some(({ isDone }) => isDone);
+  const close = () => { sessionStorage.setItem(STATE, "closed"); forgetRuns(); redraw(); };
+  const drawForm = ([action, options], isMain) => setupForm(action, { ...options, isMain });
   return panel("Set up shared storage",
-    target && h("button", { onclick: close, class: steps.at(-1).isDone && "main" }, steps.at(-1).isDone ? "Finish setup" : "Hide"),
+    target && h("button", { onclick: close, class: steps.at(-1).isDone && "main" }, canFinish ? "Finish setup" : "Hide"),
     h("ol.setup", steps.map((step, index) => h("li", { class: step.isDone ? "done" : step === next && "next" },
       h("span.step", step.isDone ? [icon("check"), h("span.unseen", "Done:")] : index + 1),
       h("div", h("h3", step.title), h("p.soft", step.text)),
-      h("div.tools", step.button?.(step === next)),
+      step.form && drawForm(step.form, step === next),
       step.more))));
+}
+
+function targetStep(_, target) {
+  return {
+    title: "Create a target",
+    isDone: Boolean(target),
+    text: target ? link("targets", target.name) : "A target is the group of disks that your nodes connect to.",
+    form: !target && ["add-target", { omit: ["allow"] }],
+  };
+}
+
+function disksStep({ disks }, target) {
+  const advice = "A failover cluster needs a small quorum disk and one or more data disks.";
+  return {
+    title: "Add disks",
+    isDone: target?.luns.length > 0,
+    text: [disks.size > 0 && [links("disks", disks.keys(), 6), ". "], disks.size < 2 && advice],
+    form: target && ["create-disk", { about: { target: target.name } }],
+  };
+}
+
+function nodesStep(_, target) {
+  const rules = (target?.initiators ?? []).map(({ rule }) => nameOf(rule));
+  const shown = rules.length > 6 ? [...rules.slice(0, 5), `${rules.length - 5} more`] : rules;
+  return {
+    title: "Allow your nodes",
+    isDone: rules.length > 0,
+    text: rules.length ? `Allowed: ${list(shown)}.` : "Access is denied by default.",
+    form: target && ["allow", { about: { target: target.name }, label: "Allow nodes" }],
+  };
+}
+
+function chapStep(_, target) {
+  const hasChap = target?.chap_users.length > 0;
+  const { done, values } = lastRun("password");
+  return {
+    title: "Enable CHAP (recommended)",
+    isDone: hasChap,
+    text: hasChap ? "Nodes must authenticate with the CHAP secret." : "Without CHAP, any host on the network can claim an allowed name.",
+    form: target && !hasChap && ["password", { about: { target: target.name }, choices: { targets: {} }, omit: ["user"], label: "Enable CHAP" }],
+    more: hasChap && done?.password && !values.secret && drawSecret(done.password),
+  };
+}
+
+function drawSecret({ user, secret, file }) {
+  return h("div.secret", { key: "secret" }, secret
+    ? [lines(secret), h("p.soft", `This is the secret of user "${user}". It is shown only until you close or reload this checklist. The server stores it in ${file}.`)]
+    : h("p.soft", `The secret of user "${user}" is in ${file} on the server. It is not sent to remote browsers over HTTP.`));
+}
+
+function connectStep({ status, initiators }, target) {
+  // The validator's simulated nodes use the names of the real ones.
+  const connected = lastRun("validate").isBusy ? [] : [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
+  const { done, values } = lastRun("password");
+  return {
+    title: "Connect the nodes",
+    isDone: connected.length > 0 && !status.missing.length,
+    text: connected.length ? ["Connected: ", links("initiators", connected, 6)] : "Run the connection commands on each node.",
+    more: isUsable(target) && connectCommands(status, target.name, { secret: values?.secret ?? done?.password?.secret }),
+  };
+}
+
+function validateStep(_, target) {
+  const report = lastRun("validate").done?.result;
+  return {
+    title: "Validate",
+    isDone: report?.conclusion === "ready",
+    text: "Simulated nodes test what a failover cluster requires. They write nothing, and reserve only an empty disk that no node has registered on, so validate before you format the disk.",
+    form: isUsable(target) && target.luns.length > 0 && ["validate", { about: { target: target.name }, subject: target }],
+    more: report?.checks && drawValidation(report),
+  };
+}
+
+function isUsable(target) {
+  return Boolean(target?.enabled && target.initiators?.length);
 }

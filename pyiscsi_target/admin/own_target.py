@@ -1,5 +1,6 @@
 """Works out from a config how a client on the server can log in to one of its targets."""
 
+import itertools
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -7,9 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..admin.actions.configs import require_target
-from ..admin.command_line import command_line
-from ..admin.inventory import current_status
 from ..client import Credentials, Portal, TargetUrl
 from ..config.iscsi_names import check_name
 from ..config.load import load_config
@@ -18,6 +16,9 @@ from ..config.values import parse_endpoint
 from ..server.access.acl import ConfiguredTargets, credentials
 from ..server.local_addresses import address
 from ..util.errors import UsageError
+from .actions.configs import require_target
+from .command_line import command_line
+from .inventory import current_status
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
@@ -29,6 +30,10 @@ class TargetAccess:
     url: TargetUrl
     names: tuple[str, ...]
     credentials: Credentials | None
+
+    def names_for(self, node_count: int) -> tuple[str, ...]:
+        """Return a name for each node. Nodes that share a name are told apart by their ISIDs."""
+        return tuple(itertools.islice(itertools.cycle(self.names), node_count))
 
 
 def find_access(

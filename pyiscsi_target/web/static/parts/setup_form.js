@@ -1,0 +1,70 @@
+// An action's form inside the setup checklist, which applies it without a dialog.
+//
+// A change that affects sessions, requires force or a sign-in, or would also apply pending edits of the
+// config file, continues in the action's dialog.
+
+import { continueInDialog, formOf } from "../actions/buttons.js";
+import { drawField, fieldsOf, valuesOf } from "../actions/fields.js";
+import { h, redraw } from "../dom.js";
+import { Unauthorized, send } from "../feed.js";
+import { sentence } from "../format.js";
+import { invalidate } from "../resources.js";
+
+const PATH = "api/actions";
+
+const runs = new Map(); // by action: `isBusy`, and the last `error` or `done` (the response)
+
+export function lastRun(action) {
+  return runs.get(action) ?? {};
+}
+
+export function forgetRuns() {
+  runs.clear();
+}
+
+// `about`: the known fields of the request. `subject` and `choices`: see fields.js. `omit`: fields that
+// keep their defaults. `mustConfirm`: whether to continue in the dialog in any case.
+export function setupForm(action, { about = {}, subject = {}, choices = {}, omit = [], label, isMain, mustConfirm }) {
+  const form = formOf(action);
+  if (!form) return null;
+  const fields = fieldsOf(form, about, { ...subject, ...about }, choices).filter(({ name }) => !omit.includes(name));
+  const { isBusy, error, done } = lastRun(action);
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    const element = event.target;
+    if (lastRun(action).isBusy) return;
+    if (!await run(form, { ...about, ...valuesOf(element, fields) }, mustConfirm)) return;
+    element.reset();
+    element.elements[0].focus();
+  };
+  const notes = [error, ...done?.warnings ?? []].filter(Boolean);
+  return h("form.inline", { key: action, onsubmit, "aria-label": label ?? form.verb },
+    fields.map((field) => drawField(field, null, action)),
+    h("div.tools", { key: "tools" },
+      h("button", { class: isMain && "main", "aria-disabled": isBusy && "true" }, label ?? form.verb),
+      isBusy && h("span.soft", { role: "status" }, "Working…")),
+    notes.map((text) => h("p", { class: text === error ? "complaint" : "soft", role: "alert" }, sentence(text))));
+}
+
+// Return whether the form's content has been dealt with.
+async function run(form, values, mustConfirm) {
+  const { action } = form;
+  let result = {};
+  runs.set(action, { isBusy: true });
+  redraw();
+  try {
+    const { id, changes } = await send("POST", PATH, { action, ...values });
+    if (mustConfirm || !id || changes.some(({ sessions }) => sessions.length)) {
+      continueInDialog(form, values);
+    } else {
+      const done = await send("POST", `${PATH}/${id}`, {});
+      result = { done, values, error: done.result?.checks ? null : done.errors.join("; ") };
+    }
+  } catch (error) {
+    if (error instanceof Unauthorized) continueInDialog(form, values);
+    else result = { error: error instanceof TypeError ? "The server is not responding." : error.message };
+  }
+  runs.set(action, result);
+  invalidate();
+  return !result.error;
+}
