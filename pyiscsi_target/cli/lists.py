@@ -1,11 +1,18 @@
-"""`target list`, `disk list` and `initiator list`. They work with or without a running server."""
+"""`target list`, `disk list` and `initiator list`.
 
+They show what the server is running, or what the config file contains if it is stopped.
+"""
+
+import logging
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
 
+from ..admin.actions.detached_images import DetachedImageInfo, DetachedImages
 from ..admin.command_line import command_line
+from ..admin.control import Json
 from ..admin.inventory import (
     AccessRuleInfo,
     DiskInfo,
@@ -17,10 +24,13 @@ from ..admin.inventory import (
     list_targets,
 )
 from ..admin.names import short_names
+from ..admin.running_config import PendingEditsCheck, running_config
+from ..admin.schema import StatusReport
 from ..config.load import load_config
+from ..config.model import Config
 from ..config.values import format_size
 from .config_file import config_argument
-from .output import echo, echo_json, json_option, local_time, print_table
+from .output import echo, echo_json, inform, json_option, local_time, print_table
 
 Row = Sequence[str | Sequence[str]]
 
@@ -40,6 +50,24 @@ def _list_command(summary: str) -> Callable[[Callable[[Path, bool], None]], clic
     return decorate
 
 
+def _served(file: Path, as_json: bool) -> tuple[Config, StatusReport | None, Json]:
+    """Return what the server is running, or else the file's config, and the common JSON keys.
+
+    Warns if the file has edits that the server has not applied.
+    """
+    loaded = load_config(file)
+    state_dir, status = loaded.server.state_dir, current_status(loaded)
+    served_file = status and status["server"]["config"]
+    if not served_file or os.path.realpath(served_file) != os.path.realpath(file):
+        return loaded, status, {"running": status is not None, "pending": None}
+    pending = PendingEditsCheck(file, state_dir).run()
+    if not as_json and (pending["changes"] or pending["problems"]):
+        command = command_line("reload", str(file), "--dry-run")
+        message = f"{file} has edits that the server has not applied, so this list omits them"
+        inform(logging.WARNING, f"{message}; to see them, run: {command}")
+    return running_config(file, state_dir, loaded), status, {"running": True, "pending": pending}
+
+
 def _print(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running: bool) -> None:
     if rows:
         print_table(titles, rows)
@@ -52,11 +80,10 @@ def _print(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running
 @_list_command("List targets with their LUNs and allowed initiators.")
 def target_list(file: Path, as_json: bool) -> None:
     """List the targets in CONFIG with their LUNs, allowed initiators and CHAP users."""
-    config = load_config(file)
-    status = current_status(config)
+    config, status, common = _served(file, as_json)
     targets = list_targets(config, status)
     if as_json:
-        echo_json({"running": status is not None, "targets": targets})
+        echo_json({**common, "targets": targets})
         return
     titles = ("Target", "State", "LUNs", "Allowed initiators", "CHAP")
     hint = f"No targets. To create one, run: {command_line('target', 'add', str(file), 'NAME')}"
@@ -93,19 +120,22 @@ def disk_list(file: Path, as_json: bool) -> None:
     """List the disks in CONFIG with their sizes, LUNs, serial numbers and WWNs.
 
     Used includes the disk's snapshots. A disk gets its serial number and WWN when it is first
-    served.
+    served. The images of detached disks are listed below the disks.
     """
-    config = load_config(file)
-    status = current_status(config)
+    config, status, common = _served(file, as_json)
     disks = list_disks(config, file, status)
+    detached = DetachedImages(config, file).report()
     if as_json:
-        echo_json({"running": status is not None, "disks": disks})
+        echo_json({**common, "disks": disks, "detached": detached})
         return
     targets = short_names(config.targets)
     titles = ("Disk", "Size", "Used", "Format", "LUNs", "Snapshots", "Serial", "WWN", "Path")
     command = command_line("disk", "add", "NAME", "SIZE", "--config", str(file))
     rows = [_disk_row(disk, targets) for disk in disks]
     _print(titles, rows, f"No disks. To create one, run: {command}", running=status is not None)
+    if detached:
+        echo("")
+        print_table(("Detached disk", "Used", "Path", "Deletable"), [*map(_detached_row, detached)])
     for disk in disks:
         if disk["problem"] is not None:
             echo(f'Disk "{disk["name"]}": {disk["problem"]}', err=True)
@@ -126,6 +156,11 @@ def _disk_row(disk: DiskInfo, targets: dict[str, str]) -> Row:
     )
 
 
+def _detached_row(image: DetachedImageInfo) -> Row:
+    deletable = "yes" if image["why_kept"] is None else f"no: {image['why_kept']}"
+    return image["name"], _size(image["allocated_bytes"]), image["path"], deletable
+
+
 def _size(size_bytes: int | None) -> str:
     return "-" if size_bytes is None else format_size(size_bytes)
 
@@ -136,11 +171,10 @@ def initiator_list(file: Path, as_json: bool) -> None:
 
     Other commands accept the short names. `target list` also shows patterns and networks.
     """
-    config = load_config(file)
-    status = current_status(config)
+    config, status, common = _served(file, as_json)
     initiators = list_initiators(config, status)
     if as_json:
-        echo_json({"running": status is not None, "initiators": initiators})
+        echo_json({**common, "initiators": initiators})
         return
     targets = short_names(config.targets)
     titles = ("Initiator", "Short name", "State", "Addresses", "Targets")

@@ -55,6 +55,7 @@ class LoadContext:
 
     base_dir: Path
     disk_names: frozenset[str] = frozenset()
+    reads_secrets: bool = True  # otherwise, each secret is a random placeholder
     one_way_secrets: set[bytes] = field(default_factory=set)
     mutual_secrets: set[bytes] = field(default_factory=set)
 
@@ -141,7 +142,7 @@ def _as_path(value: object) -> str:
 
 def _read_secret_file(value: object, info: ValidationInfo) -> Secret:
     path = _read_path(value, info)
-    return Secret(read_secret(path), path)
+    return Secret(read_secret(path) if context_of(info).reads_secrets else os.urandom(16), path)
 
 
 def _read_web_address(value: object) -> Endpoint | None:

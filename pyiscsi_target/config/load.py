@@ -78,7 +78,7 @@ def config_error(path: Path, key: KeyPath, message: str) -> ConfigError:
 
 def load_config(path: Path) -> Config:
     """Load a config file. Raises ConfigError with all of its errors."""
-    text = _read_text(path)
+    text = read_text(path)
     try:
         return _load(path, text)
     except RecursionError:
@@ -87,12 +87,18 @@ def load_config(path: Path) -> Config:
         ) from None
 
 
-def _load(path: Path, text: str) -> Config:
+def config_from_text(path: Path, text: str) -> Config:
+    """Parse an earlier content of a config file, without reading secrets. Raises ConfigError."""
+    return _load(path, text, reads_secrets=False)
+
+
+def _load(path: Path, text: str, *, reads_secrets: bool = True) -> Config:
     data = _parse(path, text)
     disks = data.get("disks")
     context = LoadContext(
         base_dir=folder_of(path),
         disk_names=frozenset(disks if isinstance(disks, dict) else ()),
+        reads_secrets=reads_secrets,
     )
     messages = list(_check_duplicates(data, context.base_dir))
     try:
@@ -119,7 +125,7 @@ def _causes(errors: Sequence[ErrorDetails]) -> Iterator[ErrorDetails]:
 
 def disk_files(path: Path) -> set[str]:
     """Return the disk files of a config, even if it has invalid keys. Raises ConfigError."""
-    disks = _tables(_parse(path, _read_text(path)).get("disks"))
+    disks = _tables(_parse(path, read_text(path)).get("disks"))
     files = (_file_of(disk.get("path"), folder_of(path)) for _, disk in disks)
     return {file for file in files if file is not None}
 
@@ -131,7 +137,7 @@ def warnings_of(
 
     By default, these are the warnings about its settings and about how values are written.
     """
-    text = _read_text(path)
+    text = read_text(path)
     data = _parse(path, text)
     found = (*advise(config), *advise_values(data)) if advisor is None else advisor(config)
     written = {iscsi_names.normalise(name): name for name in data.get("targets", {})}
@@ -164,7 +170,8 @@ def read_content(path: Path) -> bytes:
         return file.read(MAX_CONFIG_BYTES + 1)
 
 
-def _read_text(path: Path) -> str:
+def read_text(path: Path) -> str:
+    """Return the text of a config file. Raises ConfigError."""
     try:
         content = read_content(path)
         if len(content) > MAX_CONFIG_BYTES:

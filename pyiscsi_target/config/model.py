@@ -98,6 +98,12 @@ class ServerConfig(Section):
         " reservations of its images. Only one server can own it at a time, so servers that use"
         " different images in the same pool need different names.",
     )
+    disk_folders: tuple[ConfigPath, ...] = Field(
+        default=(),
+        examples=[["/srv/ssd", "/srv/hdd"]],
+        description="Directories in which the web UI and the API may create and attach images, in"
+        " addition to those of the configured images. The first one is the default for new disks.",
+    )
     parent_folders: tuple[ConfigPath, ...] = Field(
         default=(),
         description="Additional directories that may contain the parents of `.vhd` and `.vhdx`"

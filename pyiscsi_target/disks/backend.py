@@ -108,6 +108,9 @@ class Backend(ABC):
     def accept_device(self) -> None:  # noqa: B027
         """Record the device that is now at the path as the disk's own. Blocking."""
 
+    def record_detachment(self) -> None:  # noqa: B027
+        """Record that the closed disk was removed from the config. Blocking."""
+
     async def remember_size(self, size_bytes: int) -> None:  # noqa: B027
         """Record the disk's new size. Raises StorageError."""
 

@@ -191,6 +191,7 @@ class DiskChanges:
             await disk.unit.tasks.ended(list(disk.unit.tasks.unfinished))
             await disk.stop_opening()
             await disk.close()
+            await run_in_thread(disk.backend.record_detachment)
             self._disks.removed.remove(disk)
 
     async def grow(self) -> list[str]:

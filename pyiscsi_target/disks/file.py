@@ -14,6 +14,7 @@ from pathlib import Path
 
 from ..config.model import Config, DiskConfig
 from ..log import log_event
+from ..state.store import StateError
 from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.devices.writers import recent_writers
@@ -29,6 +30,7 @@ from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
 from ..util.threads import run_in_thread
 from .backend import Backend, NewDevice, OpenOptions, ProbeResult
+from .detached import CREATED, DETACHED, detachment_of, is_same_file, take_announcement
 from .file_checks import (
     file_for_snapshots,
     require_configured_size,
@@ -81,9 +83,12 @@ class File(Backend):
             raise open_error(error, str(self._path)) from error
 
     def _open_known(self, opening: OpenOptions) -> BackingStore:
-        store = self._open(self._last_served(), opening)
+        served = self._last_served()
+        is_new = served is None and not os.path.lexists(self._path)
+        store = self._open(served, opening)
         try:  # before an initiator can write data that looks like another format
-            self._remember(store.size_bytes, store, must_save=opening.is_first)
+            origin = self._origin(served, is_new=is_new, is_exchanged=opening.is_exchanged)
+            self._remember(store.size_bytes, store, origin, must_save=opening.is_first)
             if opening.is_first:
                 self._mark_snapshots()
         except BaseException:
@@ -245,11 +250,32 @@ class File(Backend):
             self._knows_served = True
         return self._served
 
+    def _origin(self, served: DiskRecord | None, *, is_new: bool, is_exchanged: bool) -> Entry:
+        """Return the changes to `CREATED` and `DETACHED` for the file that was just opened."""
+        entry = self._entry() or {}
+        if served is None:
+            is_created = is_new or take_announcement(self._path, self.records.store.directory)
+        else:
+            is_created = bool(entry.get(CREATED)) and (
+                is_exchanged or is_same_file(served.image, self._image())
+            )
+        changes = {CREATED: is_created} if is_created != entry.get(CREATED, False) else {}
+        return {**changes, DETACHED: None} if entry.get(DETACHED) else changes
+
+    def record_detachment(self) -> None:
+        with suppress(StateError):  # without the record, the image only cannot be deleted
+            self.records.change(self.name, {DETACHED: detachment_of(self._path)})
+
     async def remember_size(self, size_bytes: int) -> None:
         await run_in_thread(partial(self._remember, size_bytes))
 
     def _remember(
-        self, size_bytes: int, opened: BackingStore | None = None, *, must_save: bool = False
+        self,
+        size_bytes: int,
+        opened: BackingStore | None = None,
+        origin: Entry | None = None,
+        *,
+        must_save: bool = False,
     ) -> None:
         """Record how the disk is served. Pass `opened` if it has just been opened. Blocking.
 
@@ -261,7 +287,7 @@ class File(Backend):
         if opened is not None or image is None:  # later, the path may lead to another file
             image = _with_known_serials(self._image(), image)
         served = DiskRecord(image_format, size, image)
-        more: dict[str, object] = {}
+        more: dict[str, object] = dict(origin or {})
         if opened is not None and image_format is not ImageFormat.RAW:
             entry = self._entry()
             more |= legacy_keys(opened, legacy_settings(entry))

@@ -22,6 +22,7 @@ from ..scsi.identifiers import (
     seed_of_new_disk,
 )
 from ..state.store import StateError, StateReader, StateStore, is_in_use
+from .detached import CREATED, DETACHED, detachment_of, is_same_file
 from .images import DOCUMENT, assign_images, describe_image, mark_image
 
 _NEVER_SERVED: Mapping[str, str | None] = {"format": None}
@@ -72,7 +73,7 @@ def _require_unique_wwns(
 
 
 def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
-    """Record a disk's image before the disk is removed from the config.
+    """Record a disk's image as detached, before the disk is removed from the config.
 
     Does nothing if a server is running, because it has already done this. Raises StateError.
     """
@@ -85,11 +86,17 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
         recorded = disks.get(name, {}).get("image") or {}
         if recorded.get("device") and recorded.get("path") == image.get("path"):
             return  # the path may lead to another device by now
-        if name in disks and recorded != image:
+        if name not in disks:
+            return
+        if recorded != image:
             if "image" not in disks[name]:  # last served by an older version: see `legacy_settings`
                 disks[name].setdefault("served_bytes", 0)
+            if not is_same_file(recorded, image):
+                disks[name].pop(CREATED, None)
             assign_images(disks, {name: image})
-            store.save(DOCUMENT, {"disks": disks})
+        if image.get("file"):
+            disks[name][DETACHED] = detachment_of(Path(image["path"]))
+        store.save(DOCUMENT, {"disks": disks})
     finally:
         store.close()
 

@@ -3,17 +3,21 @@
 import asyncio
 import json
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TypeVar, get_args
 
 from fastapi import APIRouter
+from typing_extensions import TypedDict
 
 from ..admin.actions.context import ActionContext
+from ..admin.actions.detached_images import DetachedImageInfo, DetachedImages
 from ..admin.actions.web_backups import device_of, disks_by_device, is_permitted
+from ..admin.actions.web_images import DirectoryInfo, list_directories
 from ..admin.backup_report import BackupReport, backup_report
 from ..admin.inventory import Inventory, read_inventory
 from ..admin.names import OperatingSystem, rescan_command
+from ..admin.running_config import PendingEdits, PendingEditsCheck, running_config
 from ..util.threads import run_in_thread
 from .actions.previews import read_timeout
 from .feed import Feed
@@ -25,6 +29,13 @@ class InventoryReport(Inventory):
     """The inventory. `rescan_commands` has the rescan command of each initiator `os`, if any."""
 
     rescan_commands: dict[str, str | None]
+
+
+class ImageList(TypedDict):
+    """The `directories` for new disks, with the default first, and the `detached` images."""
+
+    directories: list[DirectoryInfo]
+    detached: list[DetachedImageInfo]
 
 
 class BackupList(BackupReport):
@@ -42,12 +53,23 @@ class BackupList(BackupReport):
 def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
     """Return the read-only routes that require a config file."""
     router = APIRouter()
-    images, backup_folders = _Reader(), _Reader()
+    images, backup_folders, directories, config_file = (_Reader() for _ in range(4))
+    edits = cache(lambda: PendingEditsCheck(context.file, _state_dir(context)))
 
     @router.get("/api/inventory")
     async def inventory() -> InventoryReport:
-        """List the targets, disks and initiators, as `target list --json` and the like do."""
+        """List the running targets, disks and initiators, like `target list --json`."""
         return await images.read(partial(_list_inventory, context, await feed.status()))
+
+    @router.get("/api/pending")
+    async def pending_edits() -> PendingEdits:
+        """List the edits of the config file that the server has not applied."""
+        return await config_file.read(lambda: edits().run())
+
+    @router.get("/api/images")
+    async def stored_images() -> ImageList:
+        """List the directories for new disks, and the images of detached disks."""
+        return await directories.read(partial(_list_images, context))
 
     @router.get("/api/backups")
     async def backups() -> BackupList:
@@ -58,9 +80,22 @@ def inventory_routes(feed: Feed, context: ActionContext) -> APIRouter:
 
 
 def _list_inventory(context: ActionContext, status: bytes) -> InventoryReport:
-    inventory = read_inventory(context.load(), context.file, json.loads(status))
+    config = running_config(context.file, _state_dir(context))
+    inventory = read_inventory(config, context.file, json.loads(status))
     commands = {system: rescan_command(system) for system in get_args(OperatingSystem)}
     return {**inventory, "rescan_commands": commands}
+
+
+def _state_dir(context: ActionContext) -> Path:
+    return context.web_state_dir or context.load().server.state_dir
+
+
+def _list_images(context: ActionContext) -> ImageList:
+    config = context.load()
+    return {
+        "directories": list_directories(config, context.file),
+        "detached": DetachedImages(config, context.file).report(),
+    }
 
 
 def _list_backups(context: ActionContext) -> BackupList:

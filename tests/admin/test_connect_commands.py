@@ -6,8 +6,10 @@ import pytest
 
 from pyiscsi_target.admin import connect_commands as module
 from pyiscsi_target.admin.connect_commands import connect_lines
-from pyiscsi_target.config.model import ChapConfig, TargetConfig
+from pyiscsi_target.admin.control.requests import ConnectRequest
+from pyiscsi_target.config.model import ChapConfig, Config, TargetConfig
 from pyiscsi_target.config.values import Endpoint
+from pyiscsi_target.server.running_config import RunningConfig
 
 NAME = "iqn.2026-11.lab.example:x"
 
@@ -99,3 +101,25 @@ def test_hosts_log_in_to_both_gateways_and_wait_for_a_takeover():
     assert f"iscsiadm -m node -T {NAME} --login" in lines
     assert any("-NewPDORemovePeriod 60" in line for line in lines)
     assert any("no_path_retry" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("is_container", "host", "suggested"),
+    [
+        (True, "nas.lab.example", "nas.lab.example"),
+        (True, "192.0.2.7", "192.0.2.7"),
+        (True, "[fd12::7]", "fd12::7"),
+        (True, "localhost", "ADDRESS"),
+        (True, "127.0.0.1", "ADDRESS"),
+        (True, "x; reboot", "ADDRESS"),
+        (True, None, "ADDRESS"),
+        (False, "proxy.lab.example", "10.1.2.3"),
+    ],
+)
+async def test_container_suggests_the_address_that_the_browser_used(
+    monkeypatch, is_container, host, suggested
+):
+    monkeypatch.setattr(module, "in_container", lambda: is_container)
+    running = RunningConfig(Config(targets={NAME: TargetConfig()}), {})
+    response = await module.answer_connect(running, ConnectRequest(target=NAME, host=host))
+    assert f"New-IscsiTargetPortal -TargetPortalAddress {suggested}" in response["lines"]

@@ -31,7 +31,7 @@ SERVE = ["serve", "--portal", "127.0.0.1:0", "--web", "127.0.0.1:0"]
 
 @contextlib.contextmanager
 def serving_in_a_terminal(directory):
-    """Yield the admin URL, which the server prints only to a terminal."""
+    """Yield the setup link that an empty server prints."""
     controller, terminal = pty.openpty()
     command = [sys.executable, "-m", "pyiscsi_target", *SERVE]
     with (
@@ -40,7 +40,7 @@ def serving_in_a_terminal(directory):
     ):
         os.close(terminal)
         try:
-            urls = (re.search(r"http://\S+#token=[\w-]+", line) for line in screen)
+            urls = (re.search(r"http://\S+#setup=[\w-]+", line) for line in screen)
             yield next(filter(None, urls))[0]
         finally:
             it.kill()
@@ -70,6 +70,9 @@ async def continue_after(event, route):
 async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
     with serving_in_a_terminal(tmp_path) as url:
         async with showing(browser, url, permissions=["clipboard-read"]) as page:
+            for label in ("New password", "Confirm password"):
+                await page.get_by_label(label).fill("correct horse battery")
+            await press(page, "Set password")
             await submit(page, "Create target", {"Name": "sql"})
             await submit(page, "Create disk", {"Name": "../up", "Size": "64 MiB"})
             await expect(page.locator(".setup .complaint")).to_contain_text("../up")

@@ -13,7 +13,9 @@ from .backup import BackUp
 from .backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
 from .chap import SetChapSecret
 from .clone import CloneDisk
+from .detached_images import DeleteImage
 from .disks import AcceptDevice, Attach, CreateDisk, Detach
+from .reload import Reload
 from .rename import Rename
 from .reservations import PurgeRegistrations
 from .resize import Resize
@@ -32,6 +34,7 @@ AnyAction = Annotated[
     | CloneDisk
     | Rename
     | Detach
+    | DeleteImage
     | AcceptDevice
     | Allow
     | AllowExactName
@@ -44,6 +47,7 @@ AnyAction = Annotated[
     | DisableTarget
     | EnableTarget
     | RemoveTarget
+    | Reload
     | BackUp
     | VerifyBackups
     | RestoreDisk

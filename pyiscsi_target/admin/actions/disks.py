@@ -26,7 +26,7 @@ from .configs import disk_path, find_disk, no_such_disk, relative_path, require_
 from .context import ActionContext, Outcome, change
 from .luns import free_lun
 from .new_disk import new_disk, new_image_path, require_creatable, unused_name, warn_of_known_name
-from .web_images import usable_image
+from .web_images import usable_directory, usable_image
 
 Lun = Annotated[
     int | None,
@@ -50,8 +50,8 @@ def _explain_rescan(outcome: Outcome, context: ActionContext) -> None:
 class CreateDisk(Action):
     """Create an empty disk called NAME, of the given SIZE, and map it to a target.
 
-    The image file is created next to the other images, or in the directory `disks` if there are
-    none. If the server is not running, it creates the file when it starts.
+    The image file is created in the first of `disk_folders`, next to the other images, or else in
+    the directory `disks`. If the server is not running, it creates the file when it starts.
     """
 
     command = "disk add"
@@ -74,12 +74,24 @@ class CreateDisk(Action):
     format: Annotated[
         Literal["vhdx", "vhd", "raw"], Field(description="Image format.  [default: vhdx]")
     ] = "vhdx"
+    directory: Annotated[
+        Text | None,
+        Field(description="Create the image file in this directory instead."),
+        FormField("Directory", choices="directories"),
+    ] = None
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        if self.directory is None:
+            return self
+        directory = usable_directory(context.load(), context.file, self.directory)
+        return self.model_copy(update={"directory": str(directory)})
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             config, name = edit.config, self.name
             target = require_target(config, context.file, self.target)
-            image = new_image_path(config, context.file, name, FORMATS[self.format])
+            directory = Path(os.path.abspath(self.directory)) if self.directory else None
+            image = new_image_path(config, context.file, name, FORMATS[self.format], directory)
             size = requested_size(self.size, context)
             lun = free_lun(config, context.file, target, name, self.lun, context.inform)
             path = relative_path(image, context.file)
@@ -196,8 +208,8 @@ class Attach(Action):
 class Detach(Action):
     """Remove DISK, given by name or by image file, from the config and from all targets.
 
-    A running server closes the image immediately. The file is not deleted, and can be attached
-    again.
+    A running server closes the image immediately. The file is kept: attach it again, or remove it
+    with `disk delete-image`.
     """
 
     command = "disk detach"

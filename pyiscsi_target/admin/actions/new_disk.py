@@ -32,6 +32,8 @@ from ..config_detection import configs_with
 from .configs import relative_path
 from .context import Inform
 
+DEFAULT_DIRECTORY = "disks"  # for new images, next to the config
+
 _BLOCK_BYTES = 512
 _DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -157,7 +159,18 @@ def require_creatable(disk: DiskConfig, config: Path) -> None:
 # Names
 
 
-def new_image_path(config: Config, file: Path, name: str, image_format: ImageFormat) -> Path:
+def image_directories(config: Config, file: Path) -> list[Path]:
+    """Return `disk_folders` and the directories of the writable images, with the default first."""
+    writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
+    images = reversed([image_path(disk.path, Path()) for disk in writable])
+    in_use = (one.parent for one in images if one and not one.is_relative_to("/dev"))
+    directories = dict.fromkeys((*config.server.disk_folders, *in_use))
+    return [*directories] or [file.absolute().parent / DEFAULT_DIRECTORY]
+
+
+def new_image_path(
+    config: Config, file: Path, name: str, image_format: ImageFormat, directory: Path | None = None
+) -> Path:
     """Return the image path for a brand-new disk called `name`. Raises ExpectedError.
 
     The name must never have been used, because identities and reservations are stored by name.
@@ -169,10 +182,7 @@ def new_image_path(config: Config, file: Path, name: str, image_format: ImageFor
         )
     if name in config.disks:
         raise config_error(file, ("disks", name), "already exists; choose a different name")
-    writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
-    images = reversed([image_path(disk.path, Path()) for disk in writable])
-    directories = (one.parent for one in images if one and not one.is_relative_to("/dev"))
-    directory = next(directories, file.absolute().parent / "disks")
+    directory = directory or image_directories(config, file)[0]
     image = directory / f"{name}{image_format.value}"
     if os.path.lexists(image) or any(disk.path == str(image) for disk in config.disks.values()):
         raise UsageError(f"{image}: already exists; attach it, or choose a different name")

@@ -26,6 +26,7 @@ _SECTIONS = {
         "resize",
         "rename",
         "detach",
+        "delete-image",
         "accept-device",
         "new-identity",
     ),

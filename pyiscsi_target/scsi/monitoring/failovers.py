@@ -118,15 +118,16 @@ class FailoverWatch:
     def current(self, state: State, connected: Collection[str]) -> Failover | None:
         """Return the failover in progress, whose new host has not written yet, or None.
 
-        A failover also starts when the holder is no longer `connected` while other hosts are
-        registered. If several other hosts may write, the new host is not yet known.
+        A failover also starts when the holder is no longer `connected`. It needs another host that
+        is registered and connected, so shutting down a whole cluster is not one. If several other
+        hosts may write, the new host is not yet known.
         """
         old, holder, steps = self._writer, _holder(state), self._steps_since_last_write()
         if old is None or holder is None:
             return None
         hosts = {device_name(port) for port, _ in state.registrations}
-        in_progress = _has_lost(steps) if holder != old else old not in connected and len(hosts) > 1
-        if not in_progress:
+        has_left = _has_lost(steps) if holder != old else old not in connected
+        if not has_left or not any(host != old and host in connected for host in hosts):
             return None
         may_write = filter(state.has_full_access, state.registrations)
         others = {device_name(port) for port, _ in may_write} - {old}

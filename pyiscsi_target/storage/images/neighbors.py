@@ -1,6 +1,6 @@
 """Finds the children and snapshots that are in the same directory as an image."""
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
@@ -22,12 +22,17 @@ class Neighbors:
         self._locks: dict[Hashable, Lock] = {}
         self._results: dict[Hashable, Any] = {}
 
-    def children(self, image: Path, image_format: ImageFormat) -> list[Path]:
-        """Return the images that have this file, unmodified, as their parent."""
+    def children(
+        self, image: Path, image_format: ImageFormat, more: Iterable[Path] = ()
+    ) -> list[Path]:
+        """Return the images that have this file, unmodified, as their parent.
+
+        `more` are other directories to search.
+        """
         if image_format is ImageFormat.RAW or not image.is_file():
             return []
         found: set[Path] = set()
-        for directory in {image.parent.resolve(), image.resolve().parent}:
+        for directory in {image.parent.resolve(), image.resolve().parent, *more}:
             index: dict[FileId, list[Path]] = self._once(
                 children_by_parent, directory, image_format
             )

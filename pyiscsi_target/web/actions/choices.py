@@ -4,7 +4,7 @@ from typing_extensions import TypedDict
 
 from ...admin.actions.context import ActionContext
 from ...admin.actions.snapshots import images_with_snapshots
-from ...admin.actions.web_images import free_images
+from ...admin.actions.web_images import DirectoryInfo, free_images, list_directories
 from ...log import iso_time
 from ...storage.images.snapshots import list_snapshots
 
@@ -22,11 +22,12 @@ class Choices(TypedDict):
 
     `targets` has the number of CHAP secrets of each target. `images` lists image files that are not
     attached. `snapshots` lists those of the requested disk, newest first. `backup_folder` is the
-    directory to which the web UI may write backups.
+    directory to which the web UI may write backups, and `directories` are those for new images.
     """
 
     targets: dict[str, int]
     images: list[str]
+    directories: list[DirectoryInfo]
     snapshots: list[SnapshotReport]
     backup_folder: str | None
 
@@ -39,6 +40,7 @@ def choices_of(context: ActionContext, disk: str | None) -> Choices:
         return {
             "targets": {name: len(target.chap) for name, target in config.targets.items()},
             "images": free_images(config, context.file),
+            "directories": list_directories(config, context.file),
             "snapshots": [],
             "backup_folder": None if folder is None else str(folder),
         }
@@ -48,4 +50,10 @@ def choices_of(context: ActionContext, disk: str | None) -> Choices:
         {"name": one.name, "taken": iso_time(one.taken_s), "file_bytes": one.file_bytes}
         for one in found
     ]
-    return {"targets": {}, "images": [], "snapshots": snapshots, "backup_folder": None}
+    return {
+        "targets": {},
+        "images": [],
+        "directories": [],
+        "snapshots": snapshots,
+        "backup_folder": None,
+    }

@@ -12,6 +12,7 @@ from pyiscsi_target.admin.actions.access import DismissDeniedLogin
 from pyiscsi_target.admin.actions.all import ACTIONS, action_of
 from pyiscsi_target.admin.actions.backup import BackUp
 from pyiscsi_target.admin.actions.disks import AcceptDevice
+from pyiscsi_target.admin.actions.reload import Reload
 from pyiscsi_target.admin.actions.rename import Rename
 from pyiscsi_target.admin.actions.validate import Validate
 from pyiscsi_target.cli import main
@@ -63,6 +64,10 @@ DONE: list[list[dict[str, Any]]] = [  # the last one is the subject of the test
     [{"action": "attach", "image": "disks/it's $HOME.img", "size": "1 MiB", "lun": 7}],
     [{"action": "attach", "image": "new.vhdx", "size": "1 GiB", "target": TARGET, "name": "mine"}],
     [{"action": "detach", "disk": "raw"}],
+    [
+        {"action": "detach", "disk": "raw"},
+        {"action": "delete-image", "name": "raw", "confirm": "raw"},
+    ],
     [{**SNAPSHOT, "disk": ["data", "raw"]}],
     [
         SNAPSHOT,
@@ -90,7 +95,9 @@ def test_no_action_is_forgotten():
     """Some have their own tests, because they need a device, a backup or a denied login."""
     tested = {type(action_of(actions[-1])) for actions in DONE}
     backups = {one for one in ACTIONS if one.command.startswith((BackUp.command, "schedule"))}
-    assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin, Validate} == {*ACTIONS}
+    assert tested | backups | {AcceptDevice, Rename, DismissDeniedLogin, Reload, Validate} == {
+        *ACTIONS
+    }
 
 
 @pytest.mark.slow
@@ -162,6 +169,9 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"action": "attach", "image": "disks/free.img", "name": "a b"}, "is not a valid name"),
     ({"action": "attach", "image": "disks/free.img", "lun": 0}, 'is in use by disk "data"'),
     ({"action": "detach", "disk": "dota"}, "disks.dota: no such disk; the config has: data"),
+    ({"action": "delete-image", "name": "data", "confirm": "data"}, "detach it first"),
+    ({"action": "delete-image", "name": "free", "confirm": "free"}, "no detached image"),
+    ({"action": "delete-image", "name": "data"}, "to confirm, repeat the name"),
     ({"action": "accept-device", "disk": "data"}, "is not a block device"),
     ({"action": "rename", "disk": "data", "name": "new"}, "while the server runs; stop it"),
     ({"action": "add-target", "name": "s q l"}, "is not a valid target name"),

@@ -9,7 +9,7 @@ import { openDialog } from "./dialog.js";
 import { PLACEMENTS } from "./placements.js";
 
 const DESTRUCTIVE = new Set(["detach", "remove-target", "disable-target", "restore", "delete-snapshot", "deny", "free",
-  "restore-disk", "delete-backup", "cancel-backup-job", "remove-backup-job"]);
+  "delete-image", "restore-disk", "delete-backup", "cancel-backup-job", "remove-backup-job"]);
 
 let config = null; // the config file; null in the demo, or if the config came from a pipe
 let forms = null;

@@ -6,8 +6,9 @@ import { nameOf } from "../names.js";
 import { BACKUP_CHOICES } from "./backup_fields.js";
 
 const IS_LOCAL = /^(localhost|127\.[\d.]+|\[::1\])$/.test(location.hostname);
-const REMOTE_SECRET = " A generated secret is not shown to remote browsers, so you would have to read it on the server."
-  + (location.protocol === "http:" ? " A secret that you enter is sent unencrypted." : "");
+const IS_PRIVATE = IS_LOCAL || location.protocol === "https:";
+const REMOTE_SECRET = " Over HTTP, a generated secret is not shown to remote browsers, so you would have to read it on the server."
+  + " A secret that you enter is sent unencrypted.";
 
 // One row for each value of `FormField.choices` in `admin/actions`. A row takes the object that the
 // action is about and the response of GET /api/actions. It returns more properties for the field, or
@@ -24,6 +25,12 @@ const CHOICES = {
     hint: "One per line: an IQN, the DNS name of a Windows node, an IP address or a network.",
     placeholder: "node1.example.com\nnode2.example.com",
   }),
+
+  "directories": (_, { directories }) => directories?.length > 0 && {
+    options: directories.map(({ path, free_bytes: free }) => [path, `${path} (${free === null ? "unavailable" : `${bytes(free)} free`})`]),
+  },
+
+  "confirmation": ({ name }) => ({ required: true, hint: `All data on disk "${name}" will be lost. This cannot be undone.` }),
 
   "luns": ({ luns }) => luns.length > 1 && { options: luns.map(({ lun, disk }) => [String(lun), `LUN ${lun}: ${disk}`]) },
 
@@ -44,7 +51,7 @@ const CHOICES = {
     type: "password",
     autocomplete: "new-password",
     placeholder: null,
-    hint: `Windows requires 12 to 16 characters.${IS_LOCAL ? "" : REMOTE_SECRET}`,
+    hint: `Windows requires 12 to 16 characters.${IS_PRIVATE ? "" : REMOTE_SECRET}`,
   }),
 
   "passwords": ({ target }, { targets }) => {
@@ -57,7 +64,7 @@ const CHOICES = {
     return many > 0 && { label: "Change", options };
   },
 };
-const FROM_SERVER = ["images", "targets", "passwords", "backup folder", "job destination"];
+const FROM_SERVER = ["images", "directories", "targets", "passwords", "backup folder", "job destination"];
 
 // Return the query for GET /api/actions that this form needs, or null if it needs none.
 export function neededChoices({ fields }, about) {

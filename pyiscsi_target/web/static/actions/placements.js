@@ -5,6 +5,8 @@
 //
 //   targets, disks, backups   a list view
 //   target, disk, backup      one of its objects
+//   detached image            the image of a disk that is no longer in the config
+//   pending edits             the banner for edits of the config file
 //   job                       a backup job
 //   destination               a backup directory
 //   rule                      an entry in a target's access list
@@ -29,6 +31,8 @@ export const PLACEMENTS = {
   "disk": (it) => isDisk(it) && { disk: it.name },
   "image": (it) => isDisk(it) && it.supports_snapshots && { disk: it.name },
   "writable disk": (it) => isDisk(it) && it.path !== "ram:" && !it.read_only && { disk: it.name },
+  "deletable image": ({ kind, name, why_kept: why }) => kind === "detached image" && !why && { name },
+  "pending edits": ({ kind }) => kind === "pending edits" && {},
   "backup": ({ kind, path }) => kind === "backup" && { folder: path },
   "backup job": ({ kind, name }) => kind === "job" && { name },
   "idle backup job": ({ kind, name, running }) => kind === "job" && !running && { name },

@@ -7,6 +7,7 @@ import { list } from "../format.js";
 import { nameOf } from "../names.js";
 import { icon, link, links, panel } from "../widgets.js";
 import { connectCommands } from "./connect.js";
+import { storedImages } from "./detached.js";
 import { forgetRuns, lastRun, setupForm } from "./setup_form.js";
 import { drawValidation } from "./validation.js";
 
@@ -45,13 +46,13 @@ function targetStep(_, target) {
   };
 }
 
-function disksStep({ disks }, target) {
+function disksStep({ status, disks }, target) {
   const advice = "A failover cluster needs a small quorum disk and one or more data disks.";
   return {
     title: "Add disks",
     isDone: target?.luns.length > 0,
     text: [disks.size > 0 && [links("disks", disks.keys(), 6), ". "], disks.size < 2 && advice],
-    form: target && ["create-disk", { about: { target: target.name } }],
+    form: target && ["create-disk", { about: { target: target.name }, choices: storedImages(status) ?? {} }],
   };
 }
 
@@ -68,31 +69,30 @@ function nodesStep(_, target) {
 
 function chapStep(_, target) {
   const hasChap = target?.chap_users.length > 0;
-  const { done, values } = lastRun("password");
+  const { done } = lastRun("password");
   return {
     title: "Enable CHAP (recommended)",
     isDone: hasChap,
     text: hasChap ? "Nodes must authenticate with the CHAP secret." : "Without CHAP, any host on the network can claim an allowed name.",
-    form: target && !hasChap && ["password", { about: { target: target.name }, choices: { targets: {} }, omit: ["user"], label: "Enable CHAP" }],
-    more: hasChap && done?.password && !values.secret && drawSecret(done.password),
+    form: target && !hasChap && ["password", { about: { target: target.name }, choices: { targets: {} }, omit: ["user", "secret"], label: "Enable CHAP" }],
+    more: hasChap && done?.password && drawSecret(done.password),
   };
 }
 
 function drawSecret({ user, secret, file }) {
   return h("div.secret", { key: "secret" }, secret
     ? [lines(secret), h("p.soft", `This is the secret of user "${user}". It is shown only until you close or reload this checklist. The server stores it in ${file}.`)]
-    : h("p.soft", `The secret of user "${user}" is in ${file} on the server. It is not sent to remote browsers over HTTP.`));
+    : h("p.soft", `The secret of user "${user}" is in ${file} on the server. It is not sent to remote browsers over HTTP. To enter your own, use "CHAP secret" in the target's view.`));
 }
 
 function connectStep({ status, initiators }, target) {
   // The validator's simulated nodes use the names of the real ones.
   const connected = lastRun("validate").isBusy ? [] : [...initiators.values()].filter((one) => one.sessions.length).map((one) => one.name);
-  const { done, values } = lastRun("password");
   return {
     title: "Connect the nodes",
     isDone: connected.length > 0 && !status.missing.length,
     text: connected.length ? ["Connected: ", links("initiators", connected, 6)] : "Run the connection commands on each node.",
-    more: isUsable(target) && connectCommands(status, target.name, { secret: values?.secret ?? done?.password?.secret }),
+    more: isUsable(target) && connectCommands(status, target.name, { secret: lastRun("password").done?.password?.secret }),
   };
 }
 

@@ -23,8 +23,8 @@ export function forgetRuns() {
 }
 
 // `about`: the known fields of the request. `subject` and `choices`: see fields.js. `omit`: fields that
-// keep their defaults. `mustConfirm`: whether to continue in the dialog in any case.
-export function setupForm(action, { about = {}, subject = {}, choices = {}, omit = [], label, isMain, mustConfirm }) {
+// keep their defaults.
+export function setupForm(action, { about = {}, subject = {}, choices = {}, omit = [], label, isMain }) {
   const form = formOf(action);
   if (!form) return null;
   const fields = fieldsOf(form, about, { ...subject, ...about }, choices).filter(({ name }) => !omit.includes(name));
@@ -33,7 +33,7 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
     event.preventDefault();
     const element = event.target;
     if (lastRun(action).isBusy) return;
-    if (!await run(form, { ...about, ...valuesOf(element, fields) }, mustConfirm)) return;
+    if (!await run(form, { ...about, ...valuesOf(element, fields) })) return;
     element.reset();
     element.elements[0].focus();
   };
@@ -47,18 +47,19 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
 }
 
 // Return whether the form's content has been dealt with.
-async function run(form, values, mustConfirm) {
+async function run(form, values) {
   const { action } = form;
   let result = {};
   runs.set(action, { isBusy: true });
   redraw();
   try {
     const { id, changes } = await send("POST", PATH, { action, ...values });
-    if (mustConfirm || !id || changes.some(({ sessions }) => sessions.length)) {
+    const pending = await send("GET", "api/pending");
+    if (!id || pending.changes.length || changes.some(({ sessions }) => sessions.length)) {
       continueInDialog(form, values);
     } else {
       const done = await send("POST", `${PATH}/${id}`, {});
-      result = { done, values, error: done.result?.checks ? null : done.errors.join("; ") };
+      result = { done, error: done.result?.checks ? null : done.errors.join("; ") };
     }
   } catch (error) {
     if (error instanceof Unauthorized) continueInDialog(form, values);

@@ -5,6 +5,7 @@ import { h, redraw } from "../dom.js";
 import { bytes, list, number } from "../format.js";
 import { choose, samplesOf, spans } from "../history.js";
 import { drawAlerts } from "../parts/alerts.js";
+import { drawStorage } from "../parts/detached.js";
 import { graphs } from "../parts/graph.js";
 import { DISK, actionsColumn, diskState, diskType } from "../parts/lists.js";
 import { allSnapshots, diskSnapshots } from "../parts/snapshots.js";
@@ -21,7 +22,8 @@ export function disksView(context, name) {
   const actions = actionsFor({ kind: "disks" }, { main: "create-disk" });
   if (!disks.size) {
     return [viewTitle("Disks"), targets.size ? emptyState("disks", "No disks", "Create a disk, or attach an existing image file.", actions)
-      : emptyState("disks", "No disks", "Disks belong to a target, so create a target first.", h("a.button", { href: href("targets") }, "Go to Targets"))];
+      : emptyState("disks", "No disks", "Disks belong to a target, so create a target first.", h("a.button", { href: href("targets") }, "Go to Targets")),
+    drawStorage(context)];
   }
   const search = (disk) => [disk.name, disk.path, disk.serial, disk.wwn, ...disk.users, ...disk.luns.map((one) => one.target),
     ...disk.reservations.registrations.map((one) => one.initiator)];
@@ -29,6 +31,7 @@ export function disksView(context, name) {
     viewTitle("Disks", { actions }),
     h("div.card", { key: "list" }, table("disks", COLUMNS, [...disks.values()], { search, searchLabel: "Search by name, path, serial or initiator" })),
     allSnapshots(disks),
+    drawStorage(context),
   ];
 }
 

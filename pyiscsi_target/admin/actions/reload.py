@@ -1,0 +1,27 @@
+"""The action that applies edits of the config file to the running server."""
+
+from typing import Literal
+
+from ..control import ControlError
+from .action import Action, Button, Force
+from .context import ActionContext, Outcome
+
+
+class Reload(Action):
+    """Apply the changes in the config file to the running server: all of them, or none."""
+
+    command = "reload"
+    summary = "Apply config changes to the running server."
+    button = Button("pending edits", "Apply edits", "Apply the edits of the config file", "Apply")
+
+    action: Literal["reload"] = "reload"
+    force: Force = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            if context.dry_run:
+                return context.apply(edit, "", force=self.force)
+            errors = context.reload(edit.config, force=self.force)
+        if errors is None:
+            raise ControlError("the server is not running; it will read the file when it starts")
+        return Outcome((f"The server has applied {context.file}.",), tuple(errors))

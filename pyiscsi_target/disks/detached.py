@@ -1,0 +1,99 @@
+"""Records which images this server has created, and which of them it has detached.
+
+Both facts are keys in a disk's entry in the identities document, and together they decide whether
+an image may be deleted. In case of doubt they are dropped, which only prevents the deletion.
+"""
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ..state.store import StateReader
+from ..storage.file.file_mark import file_mark
+from .images import DOCUMENT, Image, has_same_path
+
+CREATED = "created"  # true if this server created the image, and has served no other file since
+DETACHED = "detached"  # when the disk was removed from the config; null once it is served again
+
+
+@dataclass(frozen=True, slots=True)
+class DetachedImage:
+    """An image file that was last served as the disk `name`."""
+
+    name: str
+    path: Path
+    detached_s: float | None
+    """None if no detachment was recorded, as when the config of a stopped server was edited."""
+    is_created: bool
+    is_modified: bool
+    """Whether something has written to it since it was detached."""
+
+
+def detachment_of(image: Path) -> dict[str, Any] | None:
+    """Return the value of `DETACHED` for a closed image, or None if it is missing. Blocking."""
+    try:
+        return {"time_s": time.time(), "modified_ns": image.stat().st_mtime_ns}
+    except OSError:
+        return None
+
+
+def is_same_file(stored: Image | None, now: Image) -> bool:
+    """Return whether both describe the same file at the same path, and not a copy of it."""
+    if stored is None or not stored.get("file"):
+        return False
+    return stored["file"] == now.get("file") and has_same_path(stored, now)
+
+
+def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
+    """Yield the image files that are still where they were last served, even if they still are.
+
+    Blocking. Raises StateError.
+    """
+    disks: Mapping[str, Any] = (StateReader(state_dir).load(DOCUMENT) or {}).get("disks", {})
+    for name, entry in disks.items():
+        image, detached = entry.get("image") or {}, entry.get(DETACHED) or {}
+        if not image.get("file") or (path := _locate(image, state_dir)) is None:
+            continue
+        now = detachment_of(path) or {}
+        yield DetachedImage(
+            name,
+            path,
+            detached.get("time_s"),
+            is_created=entry.get(CREATED) is True,
+            is_modified=detached.get("modified_ns") != now.get("modified_ns"),
+        )
+
+
+def _locate(image: Image, state_dir: Path) -> Path | None:
+    """Return the path of the recorded file, which may have moved with the state directory."""
+    paths = [Path(image["path"])]
+    if image.get("relative"):
+        paths.append((state_dir / image["relative"]).resolve())
+    return next((path for path in paths if file_mark(path) == image["file"]), None)
+
+
+# Images that a command creates for the server, which has locked the document
+
+
+def announce_new_image(image: Path, state_dir: Path) -> None:
+    """Leave a note for the server that it may count this image as its own. Blocking."""
+    with suppress(OSError):
+        _note_for(image, state_dir).touch()
+
+
+def take_announcement(image: Path, state_dir: Path) -> bool:
+    """Remove the note of `announce_new_image`, and return whether there was one. Blocking."""
+    try:
+        _note_for(image, state_dir).unlink()
+    except OSError:
+        return False
+    return True
+
+
+def _note_for(image: Path, state_dir: Path) -> Path:
+    if (mark := file_mark(image)) is None:
+        raise FileNotFoundError(image)
+    return state_dir / f"new-image-{mark}"
