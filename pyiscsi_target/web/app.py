@@ -183,12 +183,13 @@ def _reading(feed: Feed) -> APIRouter:
         return forms()
 
     @router.get("/api/connect")
-    async def connect(target: str) -> Json:
+    async def connect(target: str, host: str | None = None) -> Json:
         """Get the commands that connect an initiator to a target.
 
         `lines` is a script with comments. `systems` and `notes` are the same content, structured.
+        In a container, `host` is suggested as the server's address.
         """
-        return await feed.ask("connect", target=target)
+        return await feed.ask("connect", target=target, **({"host": host} if host else {}))
 
     @router.get(METRICS, response_class=_Metrics)
     async def metrics() -> _Metrics:
