@@ -17,8 +17,8 @@ FREE_FAILURES = 3  # typing errors cost no delay
 FIRST_DELAY_S = 0.5  # doubles with each further failure
 DELAY_MAX_S = 5.0
 FORGET_S = 900.0  # without another failure
-WAITING_MAX = 8  # attempts per source
-WAITING_MAX_IN_ALL = 32  # attempts of all unknown browsers
+WAITING_MAX = 24  # attempts per source
+WAITING_MAX_IN_ALL = 64  # attempts of all unknown browsers
 SOURCES_MAX = 4096
 
 
@@ -64,7 +64,9 @@ class Throttle:
         """Wait until an attempt may run. `device` names a known browser. Raises TooManyAttempts."""
         source = self._source(device or _network(address))
         is_unknown = device is None
-        if source.waiting >= WAITING_MAX or (is_unknown and self._waiting >= WAITING_MAX_IN_ALL):
+        # Half of the queue is reserved for the first attempts of sources without failures.
+        limit = WAITING_MAX_IN_ALL // (2 if source.failures or source.waiting else 1)
+        if source.waiting >= WAITING_MAX or (is_unknown and self._waiting >= limit):
             raise TooManyAttempts
         source.waiting += 1
         self._waiting += is_unknown

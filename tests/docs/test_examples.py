@@ -25,7 +25,7 @@ TEXTS = {
     for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"))
 }
 PAGES = {name: BLOCK.findall(text) for name, text in TEXTS.items()}
-OTHER_LANGUAGES = {"dockerfile", "powershell", "python", "text", "toml", "yaml"}
+OTHER_LANGUAGES = {"nginx", "dockerfile", "powershell", "python", "text", "toml", "yaml"}
 OTHER_LANGUAGES |= {"{eval-rst}", "{toctree}"}
 ELSEWHERE = re.compile("# On (a|the|each) ")
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")

@@ -28,7 +28,6 @@ from ..output import echo, echo_json, print_table
 from .create_missing import create_missing_images
 from .ready_file import ready_file, require_writable
 from .web_ui import (
-    log_setup_link,
     print_first_steps,
     print_web_address,
     renew_setup_link,
@@ -113,7 +112,6 @@ async def _serve(
     with contextlib.suppress(OSError, SystemExit):
         if options.log_format == "json":
             echo_json(app.status.report(), indent=None)
-            log_setup_link(setup_link)
         else:
             _print_overview(config, file, app.overview(), web, setup_link)
     try:

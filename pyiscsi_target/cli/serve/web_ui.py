@@ -98,7 +98,7 @@ def _log_addresses(web: WebProcess) -> None:
 
 
 def renew_setup_link(config: Config, file: Path, web: WebProcess | None) -> str | None:
-    """Revoke the previous setup link. Return a new one if it may be logged.
+    """Revoke the previous setup link. Log and return a new one if the server is still empty.
 
     Whoever can read the log can use the link, so there must be nothing to take over yet.
     """
@@ -110,16 +110,13 @@ def renew_setup_link(config: Config, file: Path, web: WebProcess | None) -> str 
         url = url_for_passwords(web.url, config.server.web)
         if url is None or config.targets or store.has_password():
             return None
-        return store.new_setup_link(url)
+        link = store.new_setup_link(url)
     except OSError as error:
         log_event(_log, logging.ERROR, "sign_in_error", file=error.filename, reason=reason(error))
         return None
-
-
-def log_setup_link(link: str | None) -> None:
-    if link is not None:
-        hint = f"open it to set the administrator password; it {SETUP_LINK_LIMITS}"
-        log_event(_private_log, logging.INFO, "setup_link", url=link, hint=hint)
+    hint = f"open it to set the administrator password; it {SETUP_LINK_LIMITS}"
+    log_event(_private_log, logging.INFO, "setup_link", url=link, hint=hint)
+    return link
 
 
 def print_web_address(config: Config, web: WebProcess | None) -> None:

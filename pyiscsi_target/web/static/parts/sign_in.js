@@ -71,7 +71,8 @@ export function passwordForm(key, submit, content, verb, ...buttons) {
     content,
     error && h("p.complaint", { key: "error", role: "alert" },
       sentence(error).split("`").map((part, index) => (index % 2 ? h("code", part) : part))),
-    h("div.tools", { key: "buttons" }, h("button.main", { disabled: isBusy }, verb), buttons));
+    h("div.tools", { key: "buttons" }, h("button.main", { disabled: isBusy }, verb), buttons,
+      isBusy && h("p.busy.soft", { role: "status" }, "Working…")));
 }
 
 export function passwordField(name, label, index, more = { autocomplete: "current-password" }) {
@@ -138,7 +139,7 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
       hasSignIn() && h("p.soft", { key: "ended" }, "Your sign-in has expired or was ended."),
       passwordField("password", "Password", 0),
       h("details", { key: "forgotten" }, h("summary", "Can't sign in?"),
-        h("p", "Run this command on the server to reset the password:"), webCommand(config, "--reset-password")),
+        h("p", "To reset the password, run ", h("code", "pyiscsi-target web --reset-password"), " on the server.")),
     ], "Sign in", buttons);
   }
   const needsSetup = !isForChange && account?.is_secure && !account.has_password;
