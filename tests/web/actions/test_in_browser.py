@@ -189,23 +189,6 @@ async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_a_backup_is_run_listed_and_verified(tmp_path, browser):
-    with served(tmp_path) as (_, url):
-        async with showing(browser, url) as page:
-            await go_to(page, "Backups")
-            await expect(page.locator(".empty")).to_contain_text("No backups yet")
-            await press(page, "Back up now")
-            await confirm(page, {})
-            await press(page, "Close")
-            await expect(page.locator(".facts .badge")).to_have_text("Succeeded")
-            await expect(page.locator("tbody .badge")).to_have_text("Complete")
-            await press(page, "Verify")
-            await confirm(page)
-            await press(page, "Close")
-            await expect(page.locator("tbody .badge")).to_have_text("Verified")
-
-
-@pytest.mark.slow
 async def test_a_double_click_only_looks(tmp_path, browser):
     """Its second click meets the button that does it."""
     with served(tmp_path) as (_, url):

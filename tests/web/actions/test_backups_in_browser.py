@@ -1,0 +1,85 @@
+"""The Backups view and long operations in Chromium, on a real server."""
+
+import asyncio
+
+import pytest
+from playwright.async_api import expect
+
+from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.backup.destination import directories_in, locked
+from pyiscsi_target.config.edit import edit_config
+from pyiscsi_target.config.load import load_config
+from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.storage.backups import Lab, run
+from tests.support.storage.images import MIB
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+
+@pytest.fixture
+def lab(tmp_path):
+    settings = {"web": "127.0.0.1:0", "backup_folder": str(tmp_path / "backups")}
+    lab = Lab(tmp_path, {"data": {"path": "data.img", "size": 8 * MIB}}, server=settings)
+    with lab.serving() as server:
+        lab.url = url_with_token(f"http://{server.web()}/", lab.state_dir, ADMIN_TOKEN_FILE)
+        yield lab
+
+
+async def act(page, label, fields=None):
+    await press(page, label)
+    await confirm(page, fields)
+    await press(page, "Close")
+
+
+async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser):
+    async with showing(browser, lab.url) as page:
+        await go_to(page, "Backups")
+        await expect(page.locator(".caution")).to_contain_text(str(lab.destination))
+        await act(page, "Schedule backups", {"Time": "22:30"})
+        assert load_config(lab.config).backup_jobs["nightly"].keep == 7
+        await act(page, "Edit", {"Backups to keep": "2"})
+        job = load_config(lab.config).backup_jobs["nightly"]
+        assert (job.time, job.day, job.keep, job.verify) == ("22:30", None, 2, "weekly")
+        with locked(lab.destination):  # the job waits for this
+            await act(page, "Run now")
+            await expect(page.get_by_role("progressbar")).to_be_visible()
+            await act(page, "Cancel run")
+        await expect(page.locator("tbody .badge")).to_have_text("Failed")
+        await act(page, "Back up now", {})
+        await act(page, "Verify")
+        await expect(page.locator("tbody .badge").last).to_have_text("Verified")
+        await act(page, "Delete")
+        assert not directories_in(lab.destination)
+        await act(page, "Remove")
+        assert not load_config(lab.config).backup_jobs
+
+
+async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab, browser):
+    async def start_restore(page):
+        await go_to(page, "Backups")
+        await press(page, "Restore")
+        dialog = page.get_by_role("dialog")
+        await press(dialog, "Continue")
+        await press(dialog, "Restore")
+        await expect(dialog.get_by_role("progressbar", name="Restoring")).to_be_visible()
+
+    image = lab.directory / "data.img"
+    await asyncio.to_thread(run, "backup", lab.config, lab.destination)
+    await asyncio.to_thread(run, "disk", "resize", lab.config, "data", "4MiB")
+    async with showing(browser, lab.url) as page:
+        operations = page.get_by_role("region", name="Operations")
+        with edit_config(lab.config):  # the restore waits for this lock to expand the disk
+            async with showing(browser, lab.url) as first:
+                await start_restore(first)
+            await press(operations, "Cancel")
+            await expect(operations.get_by_role("button", name="Cancel")).to_be_disabled()
+            assert not await barriers(page)
+        await expect(operations.locator(".badge")).to_have_text("Cancelled")
+        assert image.stat().st_size == load_config(lab.config).disks["data"].size_bytes == 4 * MIB
+        await press(operations, "Dismiss")
+        with edit_config(lab.config):
+            await start_restore(page)
+        await expect(page.get_by_role("heading", name="Done")).to_be_visible()
+        await press(page, "Close")
+        await expect(operations).to_have_count(0)
+        assert image.stat().st_size == 8 * MIB
