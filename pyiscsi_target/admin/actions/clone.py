@@ -17,6 +17,7 @@ from ...config.edit import ConfigEdit, add_disk, add_lun
 from ...config.load import config_error
 from ...config.model import Config
 from ...config.values import format_size
+from ...disks.detached import announce_new_image, take_announcement
 from ...storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ...storage.blocks.buffers import all_zero
 from ...storage.create import ImageFormat, NewImage, fill_new, format_of
@@ -96,6 +97,7 @@ class CloneDisk(Action):
                 _copy_disk(context, config, source, image, progress)
             else:
                 asyncio.run(_copy_snapshot(context, config, source, snapshot, image, progress))
+        announce_new_image(image, config.server.state_dir)
         try:
             with context.edit() as edit:
                 target, lun = self._add_to_config(context, edit, source, image)
@@ -105,6 +107,7 @@ class CloneDisk(Action):
                 )
                 return context.apply(edit, message).with_result(**facts, target=target, lun=lun)
         except Exception:
+            take_announcement(image, config.server.state_dir)
             image.unlink()
             raise
 
