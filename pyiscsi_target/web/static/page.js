@@ -10,6 +10,7 @@ import { learn, namesSwitch } from "./names.js";
 import { followSeed } from "./parts/demo.js";
 import { anyInProgress } from "./parts/failovers.js";
 import { drawOperations } from "./parts/operations.js";
+import { drawPending } from "./parts/pending.js";
 import { hasSetupLink, loadAccount, setupForm, signInForm, takeSetupLink } from "./parts/sign_in.js";
 import { href, route } from "./router.js";
 import { themeSwitch } from "./theme.js";
@@ -70,6 +71,7 @@ function render() {
     outage && outageBanner(),
     !outage && model.inventoryError
       && h("p.banner", { key: "inventory" }, `Cannot read the configuration: ${sentence(model.inventoryError, false)}`),
+    !outage && drawPending(status),
     !outage && drawOperations(status),
     h("div.view", { key: href(view, name) }, drawView({ ...model, samples, now, request }, name)));
   if (hasNavigated) { // screen readers and the keyboard continue at the new heading
