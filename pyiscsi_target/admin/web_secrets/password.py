@@ -174,7 +174,7 @@ class PasswordStore:
     def sign_out(self, token: str) -> None:
         with self._lock:
             password, entries = _read(self._password, PasswordHash), self._unexpired()
-            if password is not None and entries.pop(password.sign(token), None):
+            if password is not None and entries.pop(password.sign(token), None) is not None:
                 _write(self._sign_ins, _SignIns(expiry_by_hash=entries))
 
     def sign_out_everywhere(self) -> None:

@@ -62,12 +62,14 @@ export function passwordForm(key, submit, content, verb, ...buttons) {
     } catch (failure) {
       const why = failure instanceof TypeError ? "the server is not responding" : failure.message;
       attempt = { form: key, error: why || "your sign-in has ended" };
-      form.querySelector("input")?.select();
+      form.querySelector("[type=password]")?.select();
       loadAccount();
     }
     redraw();
   };
   return h("form", { key, onsubmit },
+    // Password managers need a user name, and must not save a token as the password.
+    key !== "token" && h("input", { hidden: true, autocomplete: "username", value: "admin" }),
     content,
     error && h("p.complaint", { key: "error", role: "alert" },
       sentence(error).split("`").map((part, index) => (index % 2 ? h("code", part) : part))),
