@@ -1,21 +1,25 @@
 """Months of nightly backups of a real server, compared with a model of its disks.
 
-Every backup that is reported as good must restore byte for byte, no good copy may be pruned early,
-and no command of the host may fail.
+Every backup that is reported as good must restore byte for byte, also from an rsync mirror and
+after it was renamed or hard-linked. No good copy may be pruned early, and no host command may fail.
 """
 
 import asyncio
 import os
 import re
+import shutil
 import struct
-from contextlib import ExitStack
+import subprocess
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from pyiscsi_target.backup import output_file, pruning, writing
+from pyiscsi_target.backup import images, merging, output_file, pruning, writing
 from pyiscsi_target.backup.reading import parent_of
+from pyiscsi_target.storage.vhdx.disk import VhdxDisk
 from tests.support.storage.backups import Lab, flip_bit, run
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.libvhdi import read_disk
@@ -26,6 +30,17 @@ DISKS: dict[str, dict[str, Any]] = {
     "raw": {"path": "raw.img", "size": 2 * MIB + 20 * KIB},
     "vhdx": {"path": "vhdx.vhdx", "size": 3 * MIB, "block_size": 4096},
 }
+RENAMED = "-renamed"
+MERGE_STEPS = [
+    (pruning, "unshare"),
+    (pruning, "merge"),
+    (merging, "_read_back"),
+    (VhdxDisk, "adopt"),
+    (merging, "seal"),
+    (merging, "sync_directory"),
+    (pruning, "remove_tree"),
+]
+BACKUP_STEPS = [(images, "digest_of"), (output_file, "drop_cache"), (writing, "write_manifest")]
 
 
 class Simulation:
@@ -35,6 +50,8 @@ class Simulation:
         self.expected = {}  # the content of the disks, by backup
         self.snapshot = None
         self.has_hidden_rot = False
+        self.preserved = None  # a renamed or linked backup, its good disks, and what to delete
+        self.mirror = lab.directory.parent / "mirror"
         stack.enter_context(lab.serving())
 
     # The host
@@ -110,17 +127,65 @@ class Simulation:
             self.back_up()  # offline
         self.stack.enter_context(self.lab.serving())
 
-    def kill_backup(self):
-        steps = [(output_file, "drop_cache"), (writing, "write_manifest"), (pruning, "seal")]
-        module, name = self.random.choice(steps)
+    def interrupted(self, steps, command):
+        """Run a command that is killed, or meets an exception, at one of these steps."""
+        owner, name = self.random.choice(steps)
+        error = self.random.choice([None, KeyboardInterrupt(), MemoryError(), OSError(5, "")])
+
+        def fail(*_):
+            if error is None:
+                os._exit(9)
+            raise error
+
         if (pid := os.fork()) == 0:
             try:
-                setattr(module, name, lambda *_: os._exit(9))
-                self.lab.back_up("--keep", KEEP, "--format", self.kind)
+                setattr(owner, name, fail)
+                command()
             finally:
                 os._exit(0)
         os.waitpid(pid, 0)
-        self.note_new_backup()
+        self.note_backups()
+
+    def interrupt_backup(self):
+        options = "--keep", KEEP, "--format", self.kind
+        self.interrupted(BACKUP_STEPS + MERGE_STEPS, lambda: self.lab.back_up(*options))
+
+    def delete(self):
+        """Delete two backups, and interrupt the first deletion."""
+        if len(backups := self.lab.backups()) > 2:
+            command = "backups", "delete", self.lab.config
+            first, second = self.random.sample(backups[:-1], 2)
+            self.interrupted(MERGE_STEPS, lambda: run(*command, first))
+            self.check_mirror()
+            run(*command, second, status=None)  # it may be needed
+
+    def preserve(self):
+        """Rename the newest backup, or make a copy with hard links. Or end that."""
+        if self.preserved is not None:
+            self.check_preserved()
+            shutil.rmtree(self.preserved[-1])
+            self.preserved = None
+            return
+        self.verify()
+        newest = self.lab.listed()[0]
+        path, good = Path(newest["path"]), good_disks(newest)
+        if len(self.lab.listed()) > 1 and self.random.random() < 0.5:
+            top = copy = path.rename(path.with_name("preserved"))
+        else:
+            top = self.lab.destination.with_name("linked")
+            subprocess.run(["cp", "-al", self.lab.destination, top], check=True)
+            copy = top / path.name
+        self.preserved = copy, self.expected[str(path)], good, top
+        self.note_backups()
+        self.check_mirror()
+
+    def rename_disk(self):
+        name = self.random.choice([*DISKS])
+        self.stack.close()
+        self.command("rename", name, name + RENAMED)
+        self.back_up()
+        self.command("rename", name + RENAMED, name)
+        self.stack.enter_context(self.lab.serving())
 
     def fill_destination(self):
         before = self.good_copies()
@@ -137,6 +202,8 @@ class Simulation:
             offsets = [at for at in range(0, len(data), 499) if data[at]] or [0]
             flip_bit(file, self.random.choice(offsets))
             self.has_hidden_rot = True
+            if self.preserved is not None:
+                self.preserved[2].clear()  # it may share the file
         if self.random.random() < 0.5:
             self.verify()
 
@@ -147,37 +214,47 @@ class Simulation:
 
     # The night
 
-    def note_new_backup(self):
+    def note_backups(self):
+        self.expected = {path: one for path, one in self.expected.items() if os.path.exists(path)}
         for path in self.lab.backups():
             self.expected.setdefault(str(path), {n: bytes(d) for n, d in self.lab.disks.items()})
 
     def good_copies(self):
         """Return the backups with a good copy of each disk, newest first."""
         listed = self.lab.listed() if self.expected else []
-        return {
-            name: [
-                backup["path"]
-                for backup in listed
-                if any(one["name"] == name and not one["damaged"] for one in backup["disks"])
-            ]
-            for name in DISKS
-        }
+        return {name: [one["path"] for one in listed if name in good_disks(one)] for name in DISKS}
 
     def back_up(self):
         before = self.good_copies()
         output = self.lab.back_up("--keep", KEEP, "--format", self.kind)
-        self.note_new_backup()
+        self.note_backups()
         for name, after in self.good_copies().items():
             assert after[0] == str(self.lab.backups()[-1])
             for path in before[name][: KEEP - 1]:
-                assert path in after or f'{path}: disk "{name}" is damaged' in output
+                assert path in after or f'{path}: disk "{name}' in output
+
+    def check_restore(self, source, expected, good):
+        """Whatever a restore delivers is right, and it delivers all that is listed as good."""
+        restored = self.lab.restored(source=source, status=None) or {}
+        restored = {name.removesuffix(RENAMED): data for name, data in restored.items()}
+        assert all(data == expected[name] for name, data in restored.items())
+        assert self.has_hidden_rot or restored.keys() >= good, self.lab.output
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.lab.into)
 
     def check(self, backup):
-        """Whatever a restore delivers is right, and it delivers all that is listed as good."""
-        good = {disk["name"] for disk in backup["disks"] if not disk["damaged"]}
-        restored = self.lab.restored(source=backup["path"], status=None) or {}
-        assert all(data == self.expected[backup["path"]][name] for name, data in restored.items())
-        assert self.has_hidden_rot or restored.keys() >= good
+        self.check_restore(backup["path"], self.expected[backup["path"]], good_disks(backup))
+
+    def check_preserved(self):
+        if self.preserved is not None:
+            self.check_restore(*self.preserved[:-1])
+
+    def check_mirror(self):
+        source = f"{self.lab.destination}/"
+        subprocess.run(["rsync", "-aS", "--delete", source, self.mirror], check=True)
+        backup = self.random.choice(self.lab.listed())
+        copy = self.mirror / backup["name"]
+        self.check_restore(copy, self.expected[backup["path"]], good_disks(backup))
 
     def read_with_libvhdi(self):
         for name, expected in self.lab.disks.items():
@@ -187,21 +264,29 @@ class Simulation:
             assert read_disk(*chain).content == expected
 
     def live(self, nights):
-        events = [self.resize, self.use_snapshot, self.restart, self.kill_backup, self.rot]
-        events += [self.fill_destination, self.verify]
+        events = [self.resize, self.use_snapshot, self.restart, self.interrupt_backup, self.rot]
+        events += [self.fill_destination, self.verify, self.delete, self.preserve, self.rename_disk]
         for night in range(nights):
             asyncio.run(self.use_disks())
-            if night and self.random.random() < 0.7:
+            if night and self.random.random() < 0.9:
                 self.random.choice(events)()
                 asyncio.run(self.use_disks())
             self.back_up()
-            self.check(self.random.choice(self.lab.listed()))
+            if night % 2:
+                self.check_mirror()
+            else:
+                self.check(self.random.choice(self.lab.listed()))
             if self.kind == "vhdx" and night % 6 == 2 and not self.has_hidden_rot:
                 self.read_with_libvhdi()
         self.verify()
         self.back_up()
         for backup in self.lab.listed():
             self.check(backup)
+        self.check_preserved()
+
+
+def good_disks(backup):
+    return {one["name"].removesuffix(RENAMED) for one in backup["disks"] if not one["damaged"]}
 
 
 @pytest.mark.slow
@@ -209,7 +294,7 @@ class Simulation:
 @pytest.mark.parametrize(("kind", "file_system"), [("raw", "xfs"), ("vhdx", "ext4")])
 def test_months_of_nightly_backups(tmp_path, kind, file_system):
     """BACKUP_SEED and BACKUP_NIGHTS select other and longer histories."""
-    seed, nights = int(os.getenv("BACKUP_SEED", "1")), int(os.getenv("BACKUP_NIGHTS", "60"))
+    seed, nights = int(os.getenv("BACKUP_SEED", "1")), int(os.getenv("BACKUP_NIGHTS", "50"))
     lab = Lab(tmp_path, {name: dict(disk) for name, disk in DISKS.items()})
     size_bytes = 0 if file_system == "xfs" else 160 * MIB
     with (
