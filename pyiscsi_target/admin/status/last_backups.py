@@ -146,21 +146,23 @@ class LastBackups:
             again = command_line("backup", config_file, folder)
             forget = command_line("backups", "forget", config_file, folder)
             otherwise = f"If you no longer use this destination, run `{forget}`. Otherwise"
+            outdated = ""
+            if results.mismatch:
+                outdated = f" Earlier backups in {folder} may be outdated: {results.mismatch}."
             if results.error:
                 text = f"The last backup to {folder} failed: {results.error.removesuffix('.')}."
                 remedy = f"{otherwise} fix the cause and back up again:"
-                yield Problem("backup_failed", text, remedy, again, cause=folder)
+                yield Problem("backup_failed", text + outdated, remedy, again, cause=folder)
             elif results.damage:
                 text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
                 remedy = "Check the drive. The next backup will not inherit the damage:"
-                yield Problem("backup_failed", text, remedy, again, cause=folder)
-            elif results.mismatch:
-                text = f"Earlier backups in {folder} may be outdated: {results.mismatch}."
+                yield Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+            elif outdated:
                 remedy = (
                     "The last backup is correct. Find out whether another program writes to the"
                     " disk, or its drive is failing. The next backup clears this alert:"
                 )
-                yield Problem("backup_failed", text, remedy, again, cause=folder)
+                yield Problem("backup_failed", outdated.lstrip(), remedy, again, cause=folder)
             elif _is_late(results, now_s):
                 day = datetime.fromtimestamp(results.times_s[-1]).date()
                 text = f"The last backup to {folder} was on {day}, and the next is overdue."

@@ -289,6 +289,7 @@ async def test_the_weekly_full_read_corrects_an_untracked_change_and_alerts(tmp_
         assert not await alerts(live)
 
 
+@pytest.mark.slow
 def test_the_weekly_verification_keeps_a_backup_from_building_on_damage(tmp_path):
     lab = Lab(tmp_path)
     lab.back_up("--format", "vhdx")
@@ -298,6 +299,7 @@ def test_the_weekly_verification_keeps_a_backup_from_building_on_damage(tmp_path
     assert [disk["incremental"] for disk in lab.listed()[0]["disks"]] == [False, True]
 
 
+@pytest.mark.slow
 async def test_hosts_may_write_during_a_backup_with_less_than_the_reserve_free(
     tmp_path, monkeypatch
 ):
