@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 
 from bench import cached, report
-from bench.backup import BACKUP_FIGURES
 from bench.cluster import workloads as cluster
 from bench.cluster.runner import FORMATS, ClusterBenchmark
 from bench.measurements import (
@@ -27,6 +26,7 @@ from bench.measurements import (
     sessions,
     web_ui,
 )
+from bench.measurements.backup import BACKUP_FIGURES
 from bench.progress import Progress, log
 from bench.sampling import Figure, RunOptions
 from bench.targets import TargetUnderTest, checked_out, tgtd_server, this_server
