@@ -204,7 +204,7 @@ class RestoreDisk(Action):
 
     command = "backups restore"
     summary = "Overwrite one disk with its backup."
-    button = Button("backup", "Restore", 'Restore disk "{disk}" from {folder}', "Restore")
+    button = Button("backup", "Restore", 'Restore disk "{disk}" from a backup', "Restore")
     cancellable = True
 
     action: Literal["restore-disk"] = "restore-disk"

@@ -4,7 +4,7 @@ These are `backup_folder`, the directories directly inside it, and the destinati
 Otherwise, access to the web UI would be enough to copy the disks and the CHAP secrets to any
 directory, to read another server's backups into a disk, or to delete them.
 
-The config's own paths may be links, but no link below them is followed.
+The config's own paths may be links, but a requested path may not pass through a link below them.
 """
 
 import os

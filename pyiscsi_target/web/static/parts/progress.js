@@ -8,12 +8,13 @@ export function isActive({ state }) {
 }
 
 // A step without a total has an indeterminate bar.
-export function drawProgress({ state, progress }) {
+export function drawProgress({ action, state, progress }) {
   const { step = "working", done_bytes: done, total_bytes: total } = progress ?? {};
   const text = state === "cancelling" ? "Cancelling" : capitalized(step);
   return h("div.progress", { key: "progress" },
     h("progress", { "aria-label": text, max: 100, value: total > 0 && (100 * done) / total }),
-    h("p.soft", total > 0 ? `${text}: ${bytes(done)} of ${bytes(total)} (${Math.floor((100 * done) / total)}%)` : `${text}…`));
+    h("p.soft", total > 0 ? `${text}: ${bytes(done)} of ${bytes(total)} (${Math.floor((100 * done) / total)}%)` : `${text}…`),
+    action === "restore-disk" && step === "restoring" && h("p", "If you cancel now, the disk stays offline until you restore it again."));
 }
 
 export function drawMessages({ warnings, output, errors }) {
