@@ -108,8 +108,8 @@ def _sessions(sources: Sources) -> Iterable[Sample]:
 
 
 def _logins(sources: Sources) -> Iterable[Sample]:
-    refusals = [status.name.lower() for status in LoginStatus if status]
-    return (dict.fromkeys(["accepted", *refusals], 0) | dict(sources.connections.logins)).items()
+    denials = [status.name.lower() for status in LoginStatus if status]
+    return (dict.fromkeys(["accepted", *denials], 0) | dict(sources.connections.logins)).items()
 
 
 def _problems(sources: Sources) -> Iterable[Sample]:

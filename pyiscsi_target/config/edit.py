@@ -202,8 +202,8 @@ class EnteredSize(int):
 
 def size_warning(text: str) -> str | None:
     """Return a warning if a valid disk size is probably not what the user meant."""
-    doubt = disk_size_warning(text)
-    return decimal_size_note(text) if doubt is None else f"{text!r} {doubt} [warning]"
+    warning = disk_size_warning(text)
+    return decimal_size_note(text) if warning is None else f"{text!r} {warning} [warning]"
 
 
 def exact_size(size_bytes: int) -> str | int:

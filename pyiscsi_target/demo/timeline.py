@@ -80,14 +80,14 @@ class LiveTimeline:
             finally:
                 drawing.cancel()
                 await asyncio.gather(drawing, return_exceptions=True)
-                live.update(self.picture(simulation), refresh=True)
+                live.update(self.render(simulation), refresh=True)
 
     async def _draw(self, live: Live, simulation: Simulation) -> None:
         while True:
-            live.update(self.picture(simulation), refresh=True)
+            live.update(self.render(simulation), refresh=True)
             await asyncio.sleep(FRAME_S)
 
-    def picture(self, simulation: Simulation) -> RenderableType:
+    def render(self, simulation: Simulation) -> RenderableType:
         """Render the current state."""
         width = min(self._console.width, WIDTH_MAXIMUM)
         heads = _heads(simulation, width)

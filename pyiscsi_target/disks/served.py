@@ -145,9 +145,6 @@ class ServedDisks:
         disk.unit.rate_limits.change(None, None, of_initiators=False)
         self.removed.append(disk)
 
-    def end(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self.run_in_background(work)
-
     def run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run background work on disks, such as closing removed ones. `close` waits for it."""
         task = asyncio.create_task(work)

@@ -18,7 +18,7 @@ from ..config.values import Endpoint
 from ..iscsi.target.events import LoginHeld
 from ..log import log_event
 from ..server.portal import Peer
-from ..state.owned_object import PATIENCE_S, ObjectReader, Owner
+from ..state.owned_object import RESPONSE_TIMEOUT_S, ObjectReader, Owner
 from ..state.pools import Cluster, NoPool, PoolObjects
 from ..state.store import StateError
 from ..storage.schemes import pool_of
@@ -30,7 +30,7 @@ from .messages import UNKNOWN, Answer, difference, question
 from .rules import POLL_INTERVAL_S, RETURN_S, PollResult, Standby
 
 CLUSTER_RETRY_S = 1.0
-HEARD_S = 3.0  # the standby counts as present for this long after a poll
+STANDBY_TIMEOUT_S = 3.0  # the standby counts as present for this long after a poll
 CUT_OFF_S = 2.0  # without a response from the cluster
 STUCK_S = 10.0  # without the event loop running
 ALWAYS, IF_IDLE = "always", "if idle"  # conditions for a requested handover
@@ -72,7 +72,7 @@ class Gateway:
         self._updated = asyncio.Event()  # set after each poll, then replaced
         self._poll_requested = asyncio.Event()  # set when a login is waiting for a poll
         self._wants_disks: str | None = None  # ALWAYS or IF_IDLE
-        self._heard: Owner | None = None  # the active gateway whose `_last_served` is known
+        self._polled: Owner | None = None  # the active gateway whose `_last_served` is known
         self._last_served: LastServed | None = None
         self.use(config)
         # Used while active, including by librados threads.
@@ -131,14 +131,15 @@ class Gateway:
         shared, owner = self._find_owner()
         if owner is None or owner.is_successor:
             return PollResult(asked_s, owner, None, 0.0, self._differs_from_last(shared, None))
-        if owner != self._heard:
+        if owner != self._polled:
             self._compare_with(LastServed.load(shared))
-            self._heard = owner
-        known, wish, self._wants_disks = self._standby.differs, self._wants_disks, None
-        asked = question(self.name, self._digests, in_full=known is not None, hand_over=wish)
+            self._polled = owner
+        known, hand_over, self._wants_disks = self._standby.differs, self._wants_disks, None
+        asked = question(self.name, self._digests, in_full=known is not None, hand_over=hand_over)
         began_s = monotonic()
         message = shared.ask(owner, asked)
-        waited_s = min(PATIENCE_S, monotonic() - began_s)  # any excess was the cluster's delay
+        # Any excess was the cluster's delay.
+        waited_s = min(RESPONSE_TIMEOUT_S, monotonic() - began_s)
         if message is None:
             return PollResult(
                 asked_s, owner, None, waited_s, self._differs_from_last(shared, owner)
@@ -298,14 +299,14 @@ class Gateway:
         return monotonic() - self._answered_s > CUT_OFF_S
 
     @property
-    def hears_standby(self) -> bool:
-        return self._asked_s is not None and monotonic() - self._asked_s < HEARD_S
+    def standby_is_polling(self) -> bool:
+        return self._asked_s is not None and monotonic() - self._asked_s < STANDBY_TIMEOUT_S
 
     # Both
 
     def state(self) -> PairState:
         if self.is_active:
-            other = "standby" if self.hears_standby else "silent"
+            other = "standby" if self.standby_is_polling else "silent"
             states = {self.name: "active", self.other: other}
             return PairState(states, self._portals, differs=self._differs)
         last = self._standby.last

@@ -22,13 +22,13 @@ class Listener(Protocol):
     """The new active gateway, which hears from the old one once that is a standby."""
 
     @property
-    def hears_standby(self) -> bool: ...
+    def standby_is_polling(self) -> bool: ...
 
 
 async def notify_replaced(old: Owner, gateway: Listener) -> None:
     """Keep notifying the previous owner of the disks until it polls as a standby."""
     pause_s = _PAUSE_S
-    while not gateway.hears_standby:
+    while not gateway.standby_is_polling:
         for portal in map(parse_endpoint, old.portals):
             try:
                 session = await Session.connect(

@@ -404,13 +404,13 @@ class Connection:
     def _on_login_held(self, event: LoginHeld) -> None:
         self._owner.login_held(event, self)
 
-    def continue_login(self, refusal: LoginError | None = None) -> None:
-        """Continue a held login, or deny it with `refusal`."""
+    def continue_login(self, denial: LoginError | None = None) -> None:
+        """Continue a held login, or deny it with `denial`."""
         if self.closed or self.closing:
             return
         engine = self._engine
         try:
-            event = engine.resume_login() if refusal is None else engine.refuse_session(refusal)
+            event = engine.resume_login() if denial is None else engine.refuse_session(denial)
             if event is not None:
                 self._dispatch(event)
             self._advance()

@@ -117,22 +117,22 @@ class ConnectionLimits:
 class Connections:
     """All connections (a `ConnectionOwner`)."""
 
-    def __init__(self, service: RunningConfig) -> None:
-        self._service = service
+    def __init__(self, running: RunningConfig) -> None:
+        self._running = running
         self.open: set[Connection] = set()
         self._one_ended = asyncio.Event()
         self.limits = ConnectionLimits()
         self._update_limits()
         self.time_slices = TimeSlices()
         if available_processors() >= 2:  # otherwise polling delays what it is waiting for
-            running_reactor().set_polling(service.config.server.poll_us / 1e6)
+            running_reactor().set_polling(running.config.server.poll_us / 1e6)
         self.memory = MemoryBudget(
-            service.config.server.memory_limit or default_limit_bytes(available_bytes())
+            running.config.server.memory_limit or default_limit_bytes(available_bytes())
         )
         keep_heap()
         self._receive_buffers = BufferPool(RECEIVE_BUFFER_LENGTH)
         self._arenas = BufferPool(ARENA_LENGTH)
-        self.sessions = SessionRegistry(service)
+        self.sessions = SessionRegistry(running)
         self._held_logins = DeferredLogins()
         self._cut_cables: dict[str, CutCable] = {}  # by initiator
         self.logins: Counter[str] = Counter()  # by result
@@ -141,13 +141,13 @@ class Connections:
 
     def _update_limits(self) -> None:
         """Recompute the limits, reserving descriptors for the current disks and state files."""
-        server = self._service.config.server
+        server = self._running.config.server
         self.limits.per_address = server.max_connections_per_address
         wanted = server.max_connections or CONNECTIONS_MAX
         self.limits.total = min(wanted, room_for_connections(self.limits.count))
 
     def warn_of_few_descriptors(self) -> None:
-        configured = self._service.config.server.max_connections
+        configured = self._running.config.server.max_connections
         wanted = configured or FEW_CONNECTIONS
         if self.limits.total < wanted:
             log_event(
@@ -173,7 +173,7 @@ class Connections:
             )
             accepted.close()
             return
-        policy = PeerPolicy(self._service, peer)
+        policy = PeerPolicy(self._running, peer)
         engine = TargetConnection(policy, secrets.token_bytes, self._receive_buffers)
         connection = Connection(accepted, peer, engine, self, self._arenas, self.memory)
         self.open.add(connection)
@@ -199,7 +199,7 @@ class Connections:
         self.logins["accepted"] += 1
         if session.nexus is not None:  # discovery is open to everybody
             self.limits.keep(connection)
-            self._service.refusals.forget(
+            self._running.refusals.forget(
                 login_result.initiator_name,
                 connection.peer.address,
                 login_result.options.name or "",
@@ -208,7 +208,7 @@ class Connections:
         return session
 
     def login_held(self, event: LoginHeld, connection: Connection) -> None:
-        find_target = self._service.find_target
+        find_target = self._running.find_target
         assert find_target is not None
         self._held_logins.add(event, connection, find_target)
 
@@ -240,7 +240,7 @@ class Connections:
             hint=ALLOW_HINT if status == LoginStatus.AUTHORIZATION_FAILURE else None,
         )
         if status in STATUSES:
-            self._service.refusals.add(
+            self._running.refusals.add(
                 event.initiator_name, peer.address, event.target_name, str(event.error), status
             )
 
@@ -321,11 +321,11 @@ class Connections:
         )
 
     def _check_interval_s(self) -> float:
-        server = self._service.config.server
+        server = self._running.config.server
         return min(CHECK_INTERVAL_S, server.ping_timeout_s / 2, server.login_timeout_s / 2)
 
     def _check(self) -> None:
-        server = self._service.config.server
+        server = self._running.config.server
         stall_timeout_s = server.ping_timeout_s if self.memory.short else STALL_TIMEOUT_S
         now_s = asyncio.get_running_loop().time()
         for connection in list(self.open):

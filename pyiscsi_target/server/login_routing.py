@@ -31,7 +31,7 @@ class HeldConnection(Protocol):
 
     peer: Peer
 
-    def continue_login(self, refusal: LoginError | None = None) -> None: ...
+    def continue_login(self, denial: LoginError | None = None) -> None: ...
 
 
 class DeferredLogins:
@@ -53,16 +53,16 @@ class DeferredLogins:
     async def _answer(
         self, event: LoginHeld, connection: HeldConnection, find_target: FindTarget
     ) -> None:
-        refusal: LoginError | None = None
+        denial: LoginError | None = None
         try:
             endpoint = await find_target(event, connection.peer)
         except LoginError as error:
-            refusal = error
+            denial = error
         except Exception as error:
             log_event(_log, logging.ERROR, "internal_error", peer=connection.peer, exc=error)
-            refusal = LoginError(LoginStatus.TARGET_ERROR, "internal error")
+            denial = LoginError(LoginStatus.TARGET_ERROR, "internal error")
         else:
             if endpoint is not None:
-                refusal = TargetMoved(str(endpoint))
+                denial = TargetMoved(str(endpoint))
         del self._waiting[connection]  # so that closing the connection does not cancel this task
-        connection.continue_login(refusal)
+        connection.continue_login(denial)

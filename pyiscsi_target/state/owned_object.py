@@ -26,7 +26,7 @@ from ..storage.ceph.objects import Fenced, SharedObject, Watch, fenced
 from . import state_file
 from .state_file import Document, StateError
 
-PATIENCE_S = 1  # how long to wait for the owner's response
+RESPONSE_TIMEOUT_S = 1  # how long to wait for the owner's response
 MAX_MISSED_POLLS = 2  # missed polls before the owner is replaced
 WATCH_RETRY_S = 1.0
 
@@ -118,7 +118,7 @@ class ObjectReader:
     def ask(self, owner: Owner, question: Document) -> Document | None:
         """Poll the owner. Return its response, or None if there is none. Raises StateError."""
         with _state_errors():
-            for text in self._object.notify(json.dumps(question).encode(), PATIENCE_S):
+            for text in self._object.notify(json.dumps(question).encode(), RESPONSE_TIMEOUT_S):
                 answer: Document = json.loads(text)
                 if answer["address"] == owner.address:
                     return answer
@@ -232,12 +232,12 @@ class OwnedObject(ObjectReader):
         if not self._is_owned:
             return
         try:
-            is_heard = self.ask(Owner(self._server.name, self._address), {}) is not None
+            responded = self.ask(Owner(self._server.name, self._address), {}) is not None
         except StateError as error:
             if isinstance(error.__cause__, Fenced):
                 self._lose(str(error))
             raise
-        if not is_heard:
+        if not responded:
             self._watch_again()
 
     def _on_watch_error(self, error: StorageError) -> None:

@@ -151,36 +151,38 @@ class Operation(Enum):
     ALLOCATE = auto()  # deallocate, write_zeroes and anchor
 
 
-Judge = Callable[[Operation, int, int], StorageFault | None]
+FaultRule = Callable[[Operation, int, int], StorageFault | None]
 """(operation, offset_bytes, length_bytes) -> the fault to raise, or None."""
 
 
-def one_in(count: int, fault: StorageFault = StorageFault.MEDIUM) -> Judge:
-    """Return a judge that fails every `count`th read or write."""
+def one_in(count: int, fault: StorageFault = StorageFault.MEDIUM) -> FaultRule:
+    """Return a rule that fails every `count`th read or write."""
     seen = 0
 
-    def judge(operation: Operation, offset_bytes: int, length_bytes: int) -> StorageFault | None:
+    def fault_for(
+        operation: Operation, offset_bytes: int, length_bytes: int
+    ) -> StorageFault | None:
         nonlocal seen
         if operation not in (Operation.READ, Operation.WRITE):
             return None
         seen += 1
         return fault if seen % count == 0 else None
 
-    return judge
+    return fault_for
 
 
 class ErrorStore(FilterStore):
-    """A disk on which operations fail as `judge` decides. A failed operation changes nothing.
+    """A disk on which operations fail as `fault_for` decides. A failed operation changes nothing.
 
-    `read_now` and `write_now` always return False, so `judge` sees every operation exactly once.
+    `read_now` and `write_now` always return False, so `fault_for` sees every operation once.
     """
 
-    def __init__(self, inner: BackingStore, judge: Judge) -> None:
+    def __init__(self, inner: BackingStore, fault_for: FaultRule) -> None:
         super().__init__(inner)
-        self.judge = judge
+        self.fault_for = fault_for
 
     def _check(self, operation: Operation, offset_bytes: int, length_bytes: int) -> None:
-        fault = self.judge(operation, offset_bytes, length_bytes)
+        fault = self.fault_for(operation, offset_bytes, length_bytes)
         if fault is not None:
             message = f"{operation.name.lower()} at byte {offset_bytes}: {fault.name} (injected)"
             raise StorageError(fault, message, offset_bytes)

@@ -35,7 +35,7 @@ class OverlayStore(BlockImage):
             anchors=file.anchors,
         )
         block_count = -(-image.size_bytes // BLOCK_BYTES)
-        file.set_size_blocking(_place(block_count))
+        file.set_size_blocking(_file_offset(block_count))
         table = BlockTable(block_count, ABSENT)
         super().__init__(file, image.size_bytes, BLOCK_BYTES, capabilities, table, image)
         self._discarded: set[int] = set()  # blocks whose old data is still in the file
@@ -60,13 +60,13 @@ class OverlayStore(BlockImage):
             await self._empty(block)
             if self.table[block] == ABSENT and not self._is_whole(block, start, end):
                 await self._copy_from_image(block)
-            self.table[block] = _place(block)
-            return _place(block)
+            self.table[block] = _file_offset(block)
+            return _file_offset(block)
 
     async def _empty(self, block: int) -> None:
         """Remove old data of a discarded block from the file."""
         if block in self._discarded:
-            await self.file.punch(_place(block), BLOCK_BYTES)
+            await self.file.punch(_file_offset(block), BLOCK_BYTES)
             self._discarded.discard(block)
 
     async def _copy_from_image(self, block: int) -> None:
@@ -75,7 +75,7 @@ class OverlayStore(BlockImage):
         if not await parent_is_zero(self.parent, offset, length):
             data = bytearray(length)
             await read_parent(self.parent, offset, memoryview(data))
-            await self.file.write(_place(block), (data,))
+            await self.file.write(_file_offset(block), (data,))
 
     async def _discard(self, blocks: Sequence[int]) -> None:
         async with self.changing:
@@ -108,6 +108,6 @@ class OverlayStore(BlockImage):
         pass
 
 
-def _place(block: int) -> int:
+def _file_offset(block: int) -> int:
     """Return the block's file offset. The first block is unused, because 0 is not valid."""
     return (block + 1) * BLOCK_BYTES

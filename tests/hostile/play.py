@@ -27,7 +27,7 @@ async def play(siege, name, seconds=None):
     except TimeoutError:
         if not limit.expired():
             raise
-    await newcomer(siege.place)
+    await newcomer(siege.target)
 
 
 @dataclass(frozen=True)
@@ -38,11 +38,11 @@ class Sent:
     sent_bytes: int
 
 
-def play_alone(place, name, seconds, seed):
+def play_alone(target, name, seconds, seed):
     """Run an attack in a new event loop, for use in a separate process."""
 
     async def run():
-        siege = Siege(place, seed)
+        siege = Siege(target, seed)
         try:
             await play(siege, name, seconds)
         finally:

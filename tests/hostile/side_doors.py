@@ -27,7 +27,7 @@ async def web_clients(siege):
     """Many scrapes, and requests that are not HTTP, too long or incomplete."""
     requests = [SCRAPE, SCRAPE[:9], b"X" * 70000 + b"\r\n\r\n", siege.random.randbytes(300)]
     for data in requests * 2:
-        await send(socket.AF_INET, siege.place.web, data, reads=data is SCRAPE)
+        await send(socket.AF_INET, siege.target.web, data, reads=data is SCRAPE)
 
 
 @attack
@@ -41,6 +41,6 @@ async def control_clients(siege):
         siege.random.randbytes(300) + b"\n",
         b'{"request"',
     ]
-    path = str(siege.place.state_dir / SOCKET_NAME)
+    path = str(siege.target.state_dir / SOCKET_NAME)
     for data in requests * 2:
         await send(socket.AF_UNIX, path, data, reads=data.endswith(b"\n"))

@@ -123,11 +123,11 @@ async def test_every_third_operation_fails(inner):
 async def test_what_fails_is_judged_by_operation_and_range(inner):
     seen: list[tuple[Operation, int, int]] = []
 
-    def judge(operation, offset_bytes, length_bytes):
+    def fault_for(operation, offset_bytes, length_bytes):
         seen.append((operation, offset_bytes, length_bytes))
         return StorageFault.OUT_OF_SPACE if offset_bytes == 512 else None
 
-    store = ErrorStore(inner, judge)
+    store = ErrorStore(inner, fault_for)
     await store.write(0, [bytes(512)] * 2)
     assert not store.read_now(0, memoryview(bytearray(512)))
     assert not store.write_now(0, [bytes(512)])

@@ -57,7 +57,7 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest) -> Json:
         await _require_restorable(disk, request.size_bytes)
     response = {
         "users": initiators_of(disk.unit),
-        "harmful": _obstacle(disk, request),
+        "harmful": _why_not_restorable(disk, request),
         "size_bytes": disk.unit.store.size_bytes,
         "is_open": disk.unit.store.is_ready,
     }
@@ -65,8 +65,8 @@ async def _begin(disk: ServedDisk, request: RestoreDiskRequest) -> Json:
         return response
     try:
         async with disk.unit.tasks.quiesce():
-            if obstacle := _obstacle(disk, request):
-                raise ControlError(obstacle)
+            if reason := _why_not_restorable(disk, request):
+                raise ControlError(reason)
             store = await _take_offline(disk, request.size_bytes)
     except TimeoutError:
         raise ControlError(f'disk "{disk.name}" is not responding, and was not changed') from None
@@ -86,7 +86,7 @@ async def _require_restorable(disk: ServedDisk, size_bytes: int) -> None:
         )
 
 
-def _obstacle(disk: ServedDisk, request: RestoreDiskRequest) -> str | None:
+def _why_not_restorable(disk: ServedDisk, request: RestoreDiskRequest) -> str | None:
     """Return why the disk cannot be restored without another option, if that is so."""
     if request.force:
         return None

@@ -59,9 +59,9 @@ class _Traffic:
     """The TCP activity of a session as of the last update."""
 
     state: TcpState
-    heard_at_s: float
+    received_at_s: float
     received_bytes: int  # when packet loss began
-    heard_after: int | None = None  # the timeout count when data first arrived after that
+    timeouts_at_data: int | None = None  # the timeout count when data first arrived after that
 
 
 class FlappingPaths:
@@ -89,14 +89,14 @@ class FlappingPaths:
         self, session: Session, connection: Connection, traffic: _Traffic, state: TcpState
     ) -> None:
         if state.received_bytes != traffic.state.received_bytes:
-            traffic.heard_at_s = self._now_s
+            traffic.received_at_s = self._now_s
         if not traffic.state.timeouts:
-            traffic.received_bytes, traffic.heard_after = state.received_bytes, None
-        elif traffic.heard_after is None and state.received_bytes > traffic.received_bytes:
-            traffic.heard_after = state.timeouts
+            traffic.received_bytes, traffic.timeouts_at_data = state.received_bytes, None
+        elif traffic.timeouts_at_data is None and state.received_bytes > traffic.received_bytes:
+            traffic.timeouts_at_data = state.timeouts
         traffic.state = state
         is_there = state.overtaken > 0 or (  # small packets get through while others time out
-            traffic.heard_after is not None and state.timeouts > traffic.heard_after
+            traffic.timeouts_at_data is not None and state.timeouts > traffic.timeouts_at_data
         )
         if is_there and state.unacknowledged and state.timeouts >= TIMEOUTS_MIN:
             host = self._host(session, connection)
@@ -112,7 +112,7 @@ class FlappingPaths:
         is_replaced = (  # the initiator reconnected before the server noticed the failure
             reason == CloseReason.REINSTATED
             and traffic is not None
-            and self._now_s - traffic.heard_at_s >= SILENCE_S
+            and self._now_s - traffic.received_at_s >= SILENCE_S
         )
         if is_replaced or reason in PATH_FAILURES:
             host = self._host(session, connection)

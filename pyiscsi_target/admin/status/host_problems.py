@@ -36,8 +36,8 @@ _MORE_SESSIONS = (
 class HostProblems:
     """Detects the alerts about initiators. `config_file` appears in suggested commands."""
 
-    def __init__(self, service: RunningConfig, config_file: str) -> None:
-        self._service = service
+    def __init__(self, running: RunningConfig, config_file: str) -> None:
+        self._running = running
         # Takes a target, an initiator and an address. Returns the session limit that it would hit.
         self.why_full: Callable[[str, str, str], str | None] = lambda *_: None
         self._config_file = config_file
@@ -113,57 +113,56 @@ class HostProblems:
 
     def _refused(self) -> Iterator[Problem]:
         """Yield the recently denied logins that would still be denied."""
-        since, targets = iso_time(time.time() - REFUSED_S), self._service.config.targets
-        for refusal in self._service.refusals:
-            if refusal.time < since:
+        since, targets = iso_time(time.time() - REFUSED_S), self._running.config.targets
+        for login in self._running.refusals:
+            if login.time < since:
                 continue
-            remedy, command = self._denial_remedy(refusal)
+            remedy, command = self._denial_remedy(login)
             if remedy is not None:
                 yield Problem(
                     "initiator_refused",
-                    f"Access denied for {refusal.initiator} at {refusal.address}:"
-                    f" {refusal.reason}.",
+                    f"Access denied for {login.initiator} at {login.address}: {login.reason}.",
                     remedy,
                     command,
-                    initiator=refusal.initiator,
-                    address=refusal.address,
-                    target=refusal.target if refusal.target in targets else None,
-                    needs_password=refusal.reason == CHAP_REQUIRED,
+                    initiator=login.initiator,
+                    address=login.address,
+                    target=login.target if login.target in targets else None,
+                    needs_password=login.reason == CHAP_REQUIRED,
                 )
 
-    def _denial_remedy(self, refusal: DeniedLogin) -> tuple[str | None, str | None]:
+    def _denial_remedy(self, login: DeniedLogin) -> tuple[str | None, str | None]:
         """Return the remedy and command for a denied login, or two Nones if it is resolved."""
-        config = self._service.config
-        if refusal.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
-            target = normalise(refusal.target)
-            is_full = self.why_full(target, refusal.initiator, refusal.address) is not None
+        config = self._running.config
+        if login.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
+            target = normalise(login.target)
+            is_full = self.why_full(target, login.initiator, login.address) is not None
             return _MORE_SESSIONS if is_full else None, None
-        if refusal.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
-            return _chap_remedy(refusal, self._service.targets), None
-        if refusal.status == LoginStatus.NOT_FOUND.name.lower():
+        if login.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
+            return _chap_remedy(login, self._running.targets), None
+        if login.status == LoginStatus.NOT_FOUND.name.lower():
             if not config.targets:
                 return "This server has no targets yet. Create one first.", None
             return (
                 f"Configure the initiator with a valid target: {', '.join(config.targets)}.",
                 None,
             )
-        seen = self._service.targets.allowing_targets(refusal.initiator, refusal.address)
-        if refusal.target in seen or (seen and refusal.target not in config.targets):
+        seen = self._running.targets.allowing_targets(login.initiator, login.address)
+        if login.target in seen or (seen and login.target not in config.targets):
             return None, None
         try:
-            name = check_form(refusal.initiator)
+            name = check_form(login.initiator)
         except ValueError as error:
             return f"Change the initiator name on that host: it {error}.", None
         if not config.targets:
             return "Create a target first, then allow the initiator.", None
-        return "To allow it:", self._command("allow", name, *_target(config, refusal))
+        return "To allow it:", self._command("allow", name, *_target(config, login))
 
 
-def _chap_remedy(refusal: DeniedLogin, targets: ConfiguredTargets) -> str | None:
+def _chap_remedy(login: DeniedLogin, targets: ConfiguredTargets) -> str | None:
     """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
-    needed = targets.authentication(refusal.target, refusal.initiator, refusal.address)
+    needed = targets.authentication(login.target, login.initiator, login.address)
     chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
-    if refusal.reason == CHAP_NOT_CONFIGURED:
+    if login.reason == CHAP_NOT_CONFIGURED:
         return "Turn off CHAP for this target on the initiator." if chap is None else None
     if needed is None:
         return "Enter the CHAP user name and secret for discovery on the initiator."
@@ -175,8 +174,8 @@ def _chap_remedy(refusal: DeniedLogin, targets: ConfiguredTargets) -> str | None
     )
 
 
-def _target(config: Config, refusal: DeniedLogin) -> list[str]:
+def _target(config: Config, login: DeniedLogin) -> list[str]:
     """Return the `--target` option, which `allow` needs if there are several targets."""
     if len(config.targets) < 2:
         return []
-    return ["--target", refusal.target if refusal.target in config.targets else "TARGET"]
+    return ["--target", login.target if login.target in config.targets else "TARGET"]

@@ -48,8 +48,8 @@ class ProblemLog:
                     _log_beginning(problem)
         for key, seen in list(self._seen.items()):
             name, disk, initiator, _ = key
-            kind, away_s = KINDS[name], now_s - seen.last_s
-            if away_s == 0 or away_s < kind.settles_s:
+            kind, absent_s = KINDS[name], now_s - seen.last_s
+            if absent_s == 0 or absent_s < kind.settles_s:
                 continue
             del self._seen[key]
             if seen.is_logged:

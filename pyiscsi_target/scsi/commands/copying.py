@@ -156,7 +156,7 @@ class _Side(Task):
         lu.tasks.enter(self, executing=True)
         lu.tasks.queue(self)
 
-    def _aim(self, offset: int, length: int) -> None:
+    def _set_range(self, offset: int, length: int) -> None:
         """Set the CDB to a READ or WRITE of the blocks that hold this part of the range."""
         size, start = self.lu.block_size, self.first_byte + offset
         lba = start // size
@@ -165,7 +165,7 @@ class _Side(Task):
     async def do(self, offset: int, length: int, work: Callable[[], Awaitable[None]]) -> None:
         """Run `work` on a part of the range once admitted. Raises CopyFailed or TaskAborted."""
         lu, row = self.lu, self.row
-        self._aim(offset, length)
+        self._set_range(offset, length)
         self._work = work
         try:
             await run_later(lu, self, row, lu.faults.of(self, row.key, *decode_extent(self.cdb)))
@@ -180,10 +180,10 @@ class _Side(Task):
         """Run the work, unless the medium has changed while the copy was waiting."""
         lu = self.lu
         lba, blocks = decode_extent(self.cdb)
-        unheard = lu.attentions.pending.get(self.nexus, ())
+        attentions = lu.attentions.pending.get(self.nexus, ())
         if (
             lu.tasks.is_outdated(self)
-            or Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED in unheard
+            or Asc.NOT_READY_TO_READY_CHANGE_MEDIUM_MAY_HAVE_CHANGED in attentions
             or lba + blocks > lu.block_count
         ):
             raise copy_aborted(Asc.COPY_TARGET_DEVICE_NOT_REACHABLE)
@@ -203,7 +203,7 @@ class _Side(Task):
     def has_to_wait(self, offset: int, length: int) -> bool:
         """Return whether `do` might wait before it starts the work."""
         lu = self.lu
-        self._aim(offset, length)
+        self._set_range(offset, length)
         return (
             bool(lu.faults)
             or lu.ranges.exclusive_count > 0

@@ -48,11 +48,11 @@ class DeniedLogins:
     """The latest denied login of each initiator at each target, newest last."""
 
     def __init__(self) -> None:
-        self._refusals: dict[_Key, DeniedLogin] = {}
+        self._logins: dict[_Key, DeniedLogin] = {}
         self._dismissed: dict[_Key, tuple[str, float]] = {}  # the status, and the expiry time
 
     def __iter__(self) -> Iterator[DeniedLogin]:
-        return iter(self._refusals.values())
+        return iter(self._logins.values())
 
     def add(
         self,
@@ -67,20 +67,20 @@ class DeniedLogins:
         dismissed_status, until_s = self._dismissed.get(key, ("", 0.0))
         if name == dismissed_status and time.monotonic() < until_s:
             return
-        self._refusals.pop(key, None)
-        if len(self._refusals) >= DENIED_LOGINS_MAX:
+        self._logins.pop(key, None)
+        if len(self._logins) >= DENIED_LOGINS_MAX:
             ((busiest, _),) = Counter(one.address for one in self).most_common(1)
-            del self._refusals[next(key for key in self._refusals if key[1] == busiest)]
-        self._refusals[key] = DeniedLogin(
+            del self._logins[next(key for key in self._logins if key[1] == busiest)]
+        self._logins[key] = DeniedLogin(
             initiator, address, target, one_line(reason), iso_time(time.time()), name
         )
 
     def dismiss(self, initiator: str, *, dry_run: bool = False) -> int:
         """Remove an initiator's entries and ignore identical retries. Returns their number."""
-        keys = [key for key in self._refusals if normalise(key[0]) == normalise(initiator)]
+        keys = [key for key in self._logins if normalise(key[0]) == normalise(initiator)]
         if not dry_run:
             until_s = time.monotonic() + DISMISSED_S
-            new = {key: (self._refusals.pop(key).status, until_s) for key in keys}
+            new = {key: (self._logins.pop(key).status, until_s) for key in keys}
             kept = [item for item in self._dismissed.items() if item[0] not in new]
             self._dismissed = dict(kept[-DENIED_LOGINS_MAX:]) | new
         return len(keys)
@@ -91,9 +91,9 @@ class DeniedLogins:
         These include attempts with a wrong target name. Other targets may still deny access.
         """
         self._dismissed.pop((initiator, address, target), None)
-        for key, refusal in list(self._refusals.items()):
+        for key, login in list(self._logins.items()):
             is_solved = (
-                normalise(refusal.target) in (target, NO_TARGET, "") or refusal.status == _NOT_FOUND
+                normalise(login.target) in (target, NO_TARGET, "") or login.status == _NOT_FOUND
             )
             if key[:2] == (initiator, address) and is_solved:
-                del self._refusals[key]
+                del self._logins[key]

@@ -100,8 +100,8 @@ class Chain:
         """Return whether the file, with links resolved, is in an allowed directory."""
         if self._folders is None:
             return True
-        place = parent.resolve()
-        return any(place.is_relative_to(folder) for folder in self._folders)
+        resolved = parent.resolve()
+        return any(resolved.is_relative_to(folder) for folder in self._folders)
 
     def _forbidden(self, parent: Path) -> StorageError:
         folder = str(parent.resolve().parent)

@@ -107,10 +107,10 @@ class SharedObject:
         check(result, self.name)
         return True
 
-    def notify(self, message: bytes, patience_s: int) -> list[bytes]:
+    def notify(self, message: bytes, timeout_s: int) -> list[bytes]:
         """Notify all watchers of the object, and return the responses that arrive in time."""
         reply, length = c_void_p(), c_size_t()
-        timeout_ms = patience_s * 1000
+        timeout_ms = timeout_s * 1000
         with self._pool.used() as pool:
             result = self._rados.rados_notify2(
                 pool, self._name, message, len(message), timeout_ms, byref(reply), byref(length)

@@ -72,7 +72,7 @@ async def login(cluster: Cluster) -> str:
 
     The target accepts concurrent sessions from all nodes, so they can share the disk.
     """
-    refusals: list[LoginRefused] = []
+    denials: list[LoginRefused] = []
     for node in cluster.nodes:
         try:
             await node.nexus.connect()
@@ -82,10 +82,10 @@ async def login(cluster: Cluster) -> str:
             )
             if not isinstance(error, LoginRefused):
                 break
-            refusals.append(error)
-    if len(refusals) == len(cluster.nodes):
-        reasons = "; ".join(dict.fromkeys(map(str, refusals)))
-        fix = _advice(cluster, refusals[0].status)
+            denials.append(error)
+    if len(denials) == len(cluster.nodes):
+        reasons = "; ".join(dict.fromkeys(map(str, denials)))
+        fix = _advice(cluster, denials[0].status)
         cluster.refused = f"no node can log in to {cluster.options.url.target}: {reasons}; {fix}"
         raise Failed(cluster.login_error, _SESSIONS, fix=fix)
     if cluster.login_error:

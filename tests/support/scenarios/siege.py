@@ -56,8 +56,8 @@ class AttackTarget:
 class Siege:
     """What an attack needs: connections to the server, and a seeded random source."""
 
-    def __init__(self, place: AttackTarget, seed: int) -> None:
-        self.place = place
+    def __init__(self, target: AttackTarget, seed: int) -> None:
+        self.target = target
         self.random = random.Random(seed)
         self.peers: list[Peer] = []
         self.connections = 0
@@ -69,7 +69,7 @@ class Siege:
         number = self.connections
         host = number % ATTACKING_HOSTS
         peer = await Peer.connect(
-            self.place.address, source=f"127.0.0.{10 + host}", receive_buffer=receive_buffer
+            self.target.address, source=f"127.0.0.{10 + host}", receive_buffer=receive_buffer
         )
         peer.initiator = f"iqn.2026-11.example.test:host{host}"
         peer.isid = b"\x80" + number.to_bytes(5)
@@ -92,10 +92,10 @@ class Siege:
         self.peers.clear()
 
 
-async def newcomer(place: AttackTarget) -> None:
+async def newcomer(target: AttackTarget) -> None:
     """Log in as a new initiator, and read."""
     initiator = Initiator(name="iqn.2026-11.example.test:good-newcomer")
-    portal = Portal(*place.address)
+    portal = Portal(*target.address)
     async with Session.connect(portal, TARGET, initiator, timeout_s=PATIENCE_S) as session:
         await session.ready(0)
         await session.read(0, 0, 8)
@@ -140,8 +140,8 @@ async def besieged(
 @contextlib.asynccontextmanager
 async def under_siege(directory: Path, command: Sequence[str] = ()) -> AsyncIterator[Siege]:
     """Run a server, and attack it in the event loop of the correct client."""
-    async with besieged(directory, command) as (place, _):
-        siege = Siege(place, seed=1)
+    async with besieged(directory, command) as (target, _):
+        siege = Siege(target, seed=1)
         try:
             yield siege
         finally:

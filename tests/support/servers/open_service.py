@@ -18,7 +18,7 @@ def open_service(*targets: str) -> RunningConfig:
     }
     context = LoadContext(Path(), frozenset({"disk"}))
     config = Config.model_validate(tables, context=context)
-    service = RunningConfig(config, {"disk": make_disk()})
+    running = RunningConfig(config, {"disk": make_disk()})
     portals = [Portal(Endpoint("127.0.0.1", 3260), tag) for tag in (1, 2)]
-    service.change(config, portals, {(name, tag): tag for name in targets for tag in (1, 2)}, {})
-    return service
+    running.change(config, portals, {(name, tag): tag for name in targets for tag in (1, 2)}, {})
+    return running
