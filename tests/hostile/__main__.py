@@ -1,7 +1,7 @@
-"""`python -m tests.hostile`: run each attack for some time, and measure a correct client.
+"""`python -m tests.hostile`: run each attack for some time, and measure a well-behaved client.
 
-The correct client runs in this process and the attackers in another one at a low priority, so that
-the latencies are the server's. The exit status is 1 if a guarantee was violated.
+That client runs in this process and the attackers in another one at a low priority, so that the
+latencies are the server's. The exit status is 1 if a guarantee was violated.
 """
 
 import argparse
@@ -16,18 +16,18 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from tests.hostile.attacks import ATTACKS
-from tests.hostile.play import play_alone
+from tests.hostile.runner import run_in_new_loop
 from tests.support.markdown import table
 from tests.support.scenarios.siege import besieged
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB
 from tests.support.system.machine import machine
 
-WORST_S = 0.25  # the limit for a command of the correct client, on a machine without other load
+WORST_S = 0.25  # the latency limit for the well-behaved client, on an otherwise idle machine
 RESULTS = ROOT / "bench" / "ATTACKS.md"
 MARK = "<!-- What follows is written by: python -m tests.hostile --write -->\n"
-HEAD = ["attack", "connections", "MB sent", "commands of the good client"]
-HEAD += ["median ms", "99 % ms", "worst ms", "memory MiB over the start", "held"]
+HEAD = ["attack", "connections", "MB sent", "client commands"]
+HEAD += ["median ms", "p99 ms", "worst ms", "memory growth MiB", "passed"]
 
 
 def arguments(argv=None):
@@ -46,7 +46,7 @@ def log(text):
     print(text, file=sys.stderr, flush=True)
 
 
-def reason_of(error):
+def describe_error(error):
     """Return the first error of a group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -58,11 +58,11 @@ async def measure(name, seconds, seed, pool):
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory() as directory:
         async with besieged(Path(directory)) as (endpoint, outcome):
-            sent = await loop.run_in_executor(pool, play_alone, endpoint, name, seconds, seed)
+            sent = await loop.run_in_executor(pool, run_in_new_loop, endpoint, name, seconds, seed)
             latencies_s = sorted(outcome.good.latencies_s)
     worst_s = latencies_s[-1]
-    late = latencies_s[math.ceil(len(latencies_s) * 0.99) - 1]
-    times_s = (statistics.median(latencies_s), late, worst_s)
+    p99_s = latencies_s[math.ceil(len(latencies_s) * 0.99) - 1]
+    times_s = (statistics.median(latencies_s), p99_s, worst_s)
     return [
         name.replace("_", " "),
         str(sent.connections),
@@ -83,7 +83,7 @@ def main():
             try:
                 row = asyncio.run(measure(name, options.seconds, options.seed, pool))
             except Exception as error:
-                log(f"{name}: {reason_of(error)}")
+                log(f"{name}: {describe_error(error)}")
                 row = [name.replace("_", " "), *[""] * (len(HEAD) - 2), "**no**"]
         log("  ".join(row))
         rows.append(row)

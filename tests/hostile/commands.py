@@ -10,12 +10,12 @@ from tests.support.scenarios.siege import BAD_LUN, DISK_BYTES, SLOW_LUN
 from tests.support.storage.images import MIB
 
 BLOCKS = DISK_BYTES // 512
-LONGEST = 16 * MIB  # the maximum of one command
+MAX_TRANSFER_BYTES = 16 * MIB
 MANAGEMENT = list(TaskManagement)
 WARM, COLD = TaskManagement.TARGET_WARM_RESET, TaskManagement.TARGET_COLD_RESET
 
 
-async def all_of(peer, *commands):
+async def run_commands(peer, *commands):
     """Send commands together, and wait for all responses."""
     await peer.send(*[pdu for _, pdu in commands])
     for tag, _ in commands:
@@ -23,12 +23,14 @@ async def all_of(peer, *commands):
 
 
 @attack
-async def small_segments(siege):
-    """Reads of 16 MiB that must be sent in pieces of 512 bytes."""
+async def reads_in_small_segments(siege):
+    """Read 16 MiB at a time with a MaxRecvDataSegmentLength of 512 bytes."""
 
     async def read():
         peer = await siege.attacker(keys={"MaxRecvDataSegmentLength": "512"})
-        _, pdu = peer.scsi(read_16(0, LONGEST // 512), read_bytes=LONGEST, lun=BAD_LUN)
+        _, pdu = peer.scsi(
+            read_16(0, MAX_TRANSFER_BYTES // 512), read_bytes=MAX_TRANSFER_BYTES, lun=BAD_LUN
+        )
         await peer.send(pdu)
         for _ in range(500):
             await peer.take_one()
@@ -38,18 +40,18 @@ async def small_segments(siege):
 
 
 @attack
-async def tiny_commands(siege):
-    """Thousands of commands of one block."""
+async def single_block_reads(siege):
+    """Send a thousand single-block reads."""
     peer = await siege.attacker()
     for _ in range(10):
         lba = siege.random.randrange(BLOCKS)
         reads = [peer.scsi(read_16(lba, 1), read_bytes=512, lun=BAD_LUN) for _ in range(100)]
-        await all_of(peer, *reads)
+        await run_commands(peer, *reads)
 
 
 @attack
-async def busy_sessions(siege):
-    """A hundred and twenty sessions that fill their queues with small reads, all at once."""
+async def full_command_queues(siege):
+    """Fill the command queues of 120 sessions with small reads at the same time."""
     peers = [await siege.attacker() for _ in range(120)]
     for peer in peers:
         reads = [peer.scsi(read_16(n, 8), read_bytes=4096, lun=BAD_LUN)[1] for n in range(100)]
@@ -58,8 +60,8 @@ async def busy_sessions(siege):
 
 
 @attack
-async def random_commands(siege):
-    """CDBs with random operation codes and fields, and with random data."""
+async def random_cdbs(siege):
+    """Send CDBs with random operation codes, fields and data."""
     source = siege.random
     for _ in range(4):
         peer = await siege.attacker()
@@ -75,18 +77,18 @@ async def random_commands(siege):
                     cdb, data=data, immediate_bytes=len(data), read_bytes=read_bytes, lun=BAD_LUN
                 )
             )
-        await all_of(peer, *commands)
+        await run_commands(peer, *commands)
 
 
 def unmap(lba, blocks):
-    """Make the CDB and parameters of UNMAP (SBC-4 clause 5.32)."""
+    """Return the CDB and parameters of UNMAP (SBC-4 clause 5.32)."""
     parameters = struct.pack(">HH4xQI4x", 22, 16, lba, blocks)
     return struct.pack(">B6xHx", 0x42, len(parameters)), parameters
 
 
 @attack
-async def large_ranges(siege):
-    """UNMAP, WRITE SAME and COMPARE AND WRITE with the longest ranges that are allowed."""
+async def maximum_length_ranges(siege):
+    """Send UNMAP, WRITE SAME and COMPARE AND WRITE with the longest allowed ranges."""
     block = siege.random.randbytes(512)
 
     async def change():
@@ -97,7 +99,7 @@ async def large_ranges(siege):
             write_same = struct.pack(">BBQIxx", 0x93, 0, lba, 32768)
             compare = struct.pack(">BBQ3xBxx", 0x89, 0, lba, 255)
             pairs = [(unmap_cdb, range_list), (write_same, block), (compare, bytes(510 * 512))]
-            await all_of(
+            await run_commands(
                 peer,
                 *[
                     peer.scsi(cdb, data=data, immediate_bytes=min(len(data), 65536), lun=BAD_LUN)
@@ -109,22 +111,22 @@ async def large_ranges(siege):
 
 
 @attack
-async def slow_disk(siege):
-    """Many commands for a disk that needs 20 ms for each."""
+async def commands_to_a_slow_disk(siege):
+    """Queue many commands on a disk with a latency of 20 ms."""
 
     async def work():
         peer = await siege.attacker()
         data = bytes(65536)
         writes = [peer.scsi(write_16(0, 128), data=data, lun=SLOW_LUN) for _ in range(8)]
         reads = [peer.scsi(read_16(0, 128), read_bytes=65536, lun=SLOW_LUN) for _ in range(8)]
-        await all_of(peer, *writes, *reads)
+        await run_commands(peer, *writes, *reads)
 
     await asyncio.gather(*[work() for _ in range(6)])
 
 
 @attack
 async def abandoned_fua_writes(siege):
-    """Sessions that abort or disconnect while the kernel is working on their writes."""
+    """Abort FUA writes and disconnect while the kernel is still processing them."""
 
     async def work():
         for _ in range(4):
@@ -141,8 +143,8 @@ async def abandoned_fua_writes(siege):
 
 
 @attack
-async def aborts(siege):
-    """Commands to a slow disk that are aborted by their own and by other sessions."""
+async def task_aborts(siege):
+    """Abort commands on a slow disk, from the same session and from other sessions."""
 
     async def work(lun):
         peer = await siege.attacker()
@@ -158,9 +160,9 @@ async def aborts(siege):
 
 @attack
 async def target_resets(siege):
-    """Target resets by an initiator that cannot access all disks. The cold reset is refused."""
+    """Reset the target without access to all of its disks. The cold reset must be denied."""
     for _ in range(5):
         peer = await siege.attacker()
         await peer.manage(WARM, lun=BAD_LUN)
-        refused = await peer.manage(COLD, lun=BAD_LUN)
-        assert refused == TaskManagementResponse.AUTHORIZATION_FAILED
+        response = await peer.manage(COLD, lun=BAD_LUN)
+        assert response == TaskManagementResponse.AUTHORIZATION_FAILED

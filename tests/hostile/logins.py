@@ -1,4 +1,4 @@
-"""Attacks with logins, and without them."""
+"""Attacks on the login phase."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,7 @@ NAME = "iqn.2026-11.example.test:host"
 
 @attack
 async def login_flood(siege):
-    """More sessions than the target allows, all at once."""
+    """Open more concurrent sessions than the target allows."""
 
     async def log_in():
         with contextlib.suppress(LoginRefused):
@@ -22,8 +22,8 @@ async def login_flood(siege):
 
 
 @attack
-async def logins_at_once(siege):
-    """Many open connections that then all send their login at once."""
+async def simultaneous_logins(siege):
+    """Open many connections, then send all their login requests at the same time."""
     peers = [await siege.connect() for _ in range(380)]
     for peer in peers:
         await peer.send(peer.login_request())
@@ -33,21 +33,21 @@ async def logins_at_once(siege):
 
 
 @attack
-async def silent_connections(siege):
-    """More connections than the server allows, which send nothing."""
+async def idle_connections(siege):
+    """Open more connections than the server allows, and send nothing."""
     for _ in range(440):
         await siege.connect()
 
 
 def unfinished_login(peer):
-    """Make the first request of a login, which stays in the operational stage."""
+    """Return the first request of a login, which stays in the operational stage."""
     request = peer.login_request()
     return request[:1] + b"\x04" + request[2:]
 
 
 @attack
-async def half_logins(siege):
-    """Logins that stop within a header, within the keys, or before the next stage."""
+async def incomplete_logins(siege):
+    """Stop each login within its header, within its keys, or before the next stage."""
     for number in range(30):
         peer = await siege.connect()
         if number % 3 == 0:
@@ -60,28 +60,28 @@ async def half_logins(siege):
 
 @attack
 async def logins_and_logouts(siege):
-    """Sessions that log out right after their login."""
+    """Log out immediately after each login."""
     for _ in range(15):
         peer = await siege.attacker()
         await peer.log_out()
 
 
 @attack
-async def reinstatements(siege):
-    """Connections that reinstate the same session again and again, with pending commands."""
+async def session_reinstatements(siege):
+    """Reinstate the same session repeatedly while it has outstanding commands."""
 
-    async def take_over():
+    async def reinstate():
         for _ in range(5):
             with contextlib.suppress(ConnectionError, LoginRefused):
                 peer = await siege.attacker(initiator=NAME, isid=b"\x80same!")
                 await peer.send(*[peer.scsi(bytes(6), lun=2)[1] for _ in range(8)])
 
-    await asyncio.gather(*[take_over() for _ in range(12)])
+    await asyncio.gather(*[reinstate() for _ in range(12)])
 
 
 @attack
 async def garbage_before_login(siege):
-    """Random bytes instead of a login, or instead of its second request."""
+    """Send random bytes instead of the first or second login request."""
     for number in range(20):
         peer = await siege.connect()
         if number % 2:
@@ -90,8 +90,8 @@ async def garbage_before_login(siege):
 
 
 @attack
-async def damaged_logins(siege):
-    """Login requests with a few changed bytes, in the header or in the keys."""
+async def corrupted_logins(siege):
+    """Send login requests with a few corrupted bytes in the header or the keys."""
     for number in range(40):
         peer = await siege.connect()
         request = bytearray(peer.login_request())
@@ -102,8 +102,8 @@ async def damaged_logins(siege):
 
 
 @attack
-async def discoveries(siege):
-    """Discovery sessions with many requests."""
+async def discovery_flood(siege):
+    """Send many SendTargets requests in discovery sessions."""
     for _ in range(4):
         peer = await siege.connect()
         await peer.log_in(None)
@@ -112,8 +112,8 @@ async def discoveries(siege):
 
 
 @attack
-async def refused_logins(siege):
-    """Logins to targets that do not exist. Each makes a log line."""
+async def logins_to_unknown_targets(siege):
+    """Log in to targets that do not exist. Each attempt is logged."""
     for number in range(40):
         peer = await siege.connect()
         with contextlib.suppress(LoginRefused):

@@ -1,4 +1,4 @@
-"""Attacks that need much memory. Without limits, each would exceed `memory_limit` many times."""
+"""Memory exhaustion attacks. Without limits, each would far exceed `memory_limit`."""
 
 import asyncio
 import contextlib
@@ -11,84 +11,86 @@ from tests.support.scenarios.siege import BAD_LUN, LARGEST_SEGMENT_LENGTH
 from tests.support.storage.images import MIB
 
 FUA = 0x08
-LONGEST = 16 * MIB  # the maximum of one command
+MAX_TRANSFER_BYTES = 16 * MIB
 SEGMENT_LENGTH = 262144
 SEGMENT = bytes(SEGMENT_LENGTH)
-READ_LONGEST = read_16(0, LONGEST // 512)
-WRITE_LONGEST = write_16(0, LONGEST // 512)
+LONGEST_READ = read_16(0, MAX_TRANSFER_BYTES // 512)
+LONGEST_WRITE = write_16(0, MAX_TRANSFER_BYTES // 512)
 WRITE_SEGMENT = write_16(0, SEGMENT_LENGTH // 512)
 
 
 @attack
-async def more_read_than_taken(siege):
-    """Reads of 16 MiB with an expected length of 512 bytes. The answer has the residual count."""
+async def read_overflows(siege):
+    """Read 16 MiB with an expected length of 512 bytes. The response must report the residual."""
     peer = await siege.attacker()
-    cdb = bytes([READ_LONGEST[0], FUA]) + READ_LONGEST[2:]
+    cdb = bytes([LONGEST_READ[0], FUA]) + LONGEST_READ[2:]
     reads = [peer.scsi(cdb, read_bytes=512, lun=BAD_LUN) for _ in range(100)]
     await peer.send(*[pdu for _, pdu in reads])
     for tag, _ in reads:
         done = await peer.finish(tag)
         if done.status == 0:
-            assert (len(done.data), done.pdu.residual) == (512, LONGEST - 512)
+            assert (len(done.data), done.pdu.residual) == (512, MAX_TRANSFER_BYTES - 512)
 
 
-async def hold_back(siege):
+async def withhold_last_blocks(siege):
     """Begin writes of 16 MiB, and send all requested data except the last 512 bytes of each."""
     peer = await siege.attacker()
-    data = bytes(LONGEST)
-    writes = [peer.scsi(WRITE_LONGEST, data=data, lun=BAD_LUN, serve=False) for _ in range(100)]
+    data = bytes(MAX_TRANSFER_BYTES)
+    writes = [peer.scsi(LONGEST_WRITE, data=data, lun=BAD_LUN, serve=False) for _ in range(100)]
     await peer.send(*[pdu for _, pdu in writes])
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(3):
             while True:
                 r2t = await peer.r2t()
-                is_last = r2t.buffer_offset + r2t.desired_length == LONGEST
+                is_last = r2t.buffer_offset + r2t.desired_length == MAX_TRANSFER_BYTES
                 r2t.desired_length -= 512 if is_last else 0
                 await peer.send(peer.data_out(r2t, data))
 
 
 @attack
-async def writes_without_their_last_block(siege):
-    """Six sessions, each with a hundred writes of 16 MiB without their last 512 bytes."""
-    await asyncio.gather(*[hold_back(siege) for _ in range(6)])
+async def incomplete_solicited_data(siege):
+    """Start 100 writes of 16 MiB in each of six sessions, and withhold their last 512 bytes."""
+    await asyncio.gather(*[withhold_last_blocks(siege) for _ in range(6)])
 
 
 @attack
 async def writes_without_data(siege):
-    """Writes of 16 MiB without any data."""
-    data = bytes(LONGEST)
+    """Start writes of 16 MiB and never send their data."""
+    data = bytes(MAX_TRANSFER_BYTES)
     for _ in range(10):
         peer = await siege.attacker()
-        writes = [peer.scsi(WRITE_LONGEST, data=data, lun=BAD_LUN, serve=False) for _ in range(100)]
+        writes = [peer.scsi(LONGEST_WRITE, data=data, lun=BAD_LUN, serve=False) for _ in range(100)]
         await peer.send(*[pdu for _, pdu in writes])
 
 
 @attack
-async def answers_that_nobody_reads(siege):
-    """Forty sessions that each request 16 MiB a hundred times, and receive nothing."""
+async def unread_responses(siege):
+    """Send 100 reads of 16 MiB in each of 40 sessions, and never read the responses."""
     for _ in range(40):
         peer = await siege.attacker(receive_buffer=8192)
-        reads = [peer.scsi(READ_LONGEST, read_bytes=LONGEST, lun=BAD_LUN) for _ in range(100)]
+        reads = [
+            peer.scsi(LONGEST_READ, read_bytes=MAX_TRANSFER_BYTES, lun=BAD_LUN) for _ in range(100)
+        ]
         await peer.send(*[pdu for _, pdu in reads])
 
 
-def write_of_a_segment(peer):
-    """Make a write with all of its data."""
+def segment_write(peer):
+    """Return a write with all of its data."""
     return peer.scsi(WRITE_SEGMENT, data=SEGMENT, immediate_bytes=SEGMENT_LENGTH, lun=BAD_LUN)[1]
 
 
 @attack
-async def commands_behind_a_missing_one(siege):
-    """Writes with data that can never begin, because an earlier command is missing."""
+async def writes_after_a_cmdsn_gap(siege):
+    """Skip a CmdSN, so that the following writes and their data stay queued."""
     for _ in range(8):
         peer = await siege.attacker()
         peer.cmd_sn += 1
-        await peer.send_what_fits(*[write_of_a_segment(peer) for _ in range(120)])
+        await peer.send_what_fits(*[segment_write(peer) for _ in range(120)])
 
 
 @attack
-async def unsolicited_data_without_end(siege):
-    """Writes with unsolicited data, without its last 512 bytes."""
+async def incomplete_unsolicited_data(siege):
+    """Send writes with unsolicited data, and withhold its last 512 bytes."""
     lun = BAD_LUN << 48
     for _ in range(8):
         peer = await siege.attacker()
@@ -104,8 +106,8 @@ async def unsolicited_data_without_end(siege):
 
 
 @attack
-async def readers_that_lag_behind(siege):
-    """Thirty reads in flight all the time, so that some answers are always unread."""
+async def slow_reader(siege):
+    """Keep 30 reads outstanding, so that some responses are always unread."""
     peer = await siege.attacker(receive_buffer=65536)
     tags = []
     for number in range(200):
@@ -117,8 +119,8 @@ async def readers_that_lag_behind(siege):
 
 
 @attack
-async def large_pdus_without_their_end(siege):
-    """Pings of 16 MiB without their last four bytes."""
+async def large_incomplete_pdus(siege):
+    """Send NOP-Out PDUs of 16 MiB without their last four bytes."""
     for _ in range(20):
         peer = await siege.attacker()
         _, pdu = peer.nop_out(bytes(LARGEST_SEGMENT_LENGTH))
@@ -126,8 +128,8 @@ async def large_pdus_without_their_end(siege):
 
 
 @attack
-async def many_pdus_without_their_end(siege):
-    """A hundred and fifty sessions that each send a PDU of 256 KiB without its last byte."""
+async def many_incomplete_pdus(siege):
+    """Send a PDU of 256 KiB without its last byte in each of 150 sessions."""
     for _ in range(150):
         peer = await siege.attacker()
-        await peer.send_what_fits(write_of_a_segment(peer)[:-1])
+        await peer.send_what_fits(segment_write(peer)[:-1])

@@ -17,7 +17,7 @@ DIGESTS = {"HeaderDigest": "CRC32C", "DataDigest": "CRC32C"}
 
 
 def write(peer):
-    """Make a write of one block with its data."""
+    """Return a write of one block with its data."""
     return peer.scsi(write_16(0, 1), data=BLOCK, immediate_bytes=512, lun=BAD_LUN)[1]
 
 
@@ -36,15 +36,15 @@ PDUS: list[Callable[[Peer], bytes]] = [
 
 @attack
 async def garbage_after_login(siege):
-    """Random bytes instead of PDUs."""
+    """Send random bytes instead of PDUs."""
     for _ in range(12):
         peer = await siege.attacker()
         await peer.send_and_end(siege.random.randbytes(siege.random.choice([1, 48, 600, 9000])))
 
 
 @attack
-async def damaged_pdus(siege):
-    """Valid PDUs of all kinds with a few changed bytes in their headers."""
+async def corrupted_pdu_headers(siege):
+    """Send PDUs of every kind with a few corrupted header bytes."""
     for _ in range(15):
         peer = await siege.attacker()
         sent = []
@@ -59,8 +59,8 @@ async def damaged_pdus(siege):
 
 
 @attack
-async def cut_pdus(siege):
-    """Connections that end within a write, after any number of its bytes."""
+async def truncated_pdus(siege):
+    """Close or reset the connection at a random offset in a write PDU."""
     for length in siege.random.sample(range(560), 20):
         peer = await siege.attacker()
         await peer.send(write(peer)[:length])
@@ -71,8 +71,8 @@ async def cut_pdus(siege):
 
 
 @attack
-async def single_bytes(siege):
-    """PDUs that arrive one byte at a time. All of them have to be answered."""
+async def one_byte_at_a_time(siege):
+    """Send PDUs one byte at a time. Each must get a response."""
     peer = await siege.attacker()
     for _ in range(3):
         tag, pdu = peer.scsi(write_16(0, 1), data=BLOCK, immediate_bytes=512, lun=BAD_LUN)
@@ -83,8 +83,8 @@ async def single_bytes(siege):
 
 
 @attack
-async def wrong_digests(siege):
-    """PDUs with wrong digests."""
+async def invalid_digests(siege):
+    """Send PDUs with invalid header and data digests."""
     for _ in range(10):
         peer = await siege.connect()
         await peer.log_in(keys=DIGESTS)
@@ -94,8 +94,8 @@ async def wrong_digests(siege):
 
 
 @attack
-async def command_numbers(siege):
-    """Commands with repeated, decreasing, very high or missing numbers."""
+async def invalid_cmdsns(siege):
+    """Send commands with duplicate, decreasing, out-of-window or skipped CmdSNs."""
     for _ in range(8):
         peer = await siege.attacker()
         sent = []
@@ -107,8 +107,8 @@ async def command_numbers(siege):
 
 
 @attack
-async def wrong_answers_to_r2ts(siege):
-    """Data-Out that is out of order, too long, repeated, or for another task."""
+async def invalid_data_out(siege):
+    """Send Data-Out PDUs that are out of order, too long, duplicated, or for another task."""
     data = bytes(1 << 20)
     for _ in range(6):
         peer = await siege.attacker()
@@ -127,8 +127,8 @@ async def wrong_answers_to_r2ts(siege):
 
 
 @attack
-async def thousands_of_pings(siege):
-    """Thousands of small PDUs. All of them have to be answered."""
+async def ping_flood(siege):
+    """Send thousands of small NOP-Out PDUs. Each must get a response."""
     peer = await siege.attacker()
     for _ in range(10):
         pings = [peer.nop_out(b"x") for _ in range(200)]
@@ -138,8 +138,8 @@ async def thousands_of_pings(siege):
 
 
 @attack
-async def floods_of_small_pdus(siege):
-    """Connections that send immediate PDUs of 48 bytes as fast as possible."""
+async def immediate_pdu_flood(siege):
+    """Send 48-byte immediate PDUs as fast as possible on several connections."""
 
     async def flood(number):
         peer = await siege.attacker()
@@ -154,8 +154,8 @@ async def floods_of_small_pdus(siege):
 
 
 @attack
-async def pings_without_reading(siege):
-    """Pings with much data, without reading the answers."""
+async def unread_ping_responses(siege):
+    """Send NOP-Out PDUs with large payloads, and never read the responses."""
     for _ in range(4):
         peer = await siege.attacker(receive_buffer=8192)
         data = bytes(8192)
@@ -163,8 +163,8 @@ async def pings_without_reading(siege):
 
 
 @attack
-async def endless_texts(siege):
-    """Text requests that always continue (C=1), and negotiations that never end (F=0)."""
+async def endless_text_negotiations(siege):
+    """Send text requests that always continue (C=1), and negotiations that never end (F=0)."""
     for number in range(6):
         peer = await siege.attacker()
         flags = 0x40 if number % 2 else 0
@@ -178,8 +178,8 @@ async def endless_texts(siege):
 
 
 @attack
-async def ends_in_mid_write(siege):
-    """Initiators that are killed, or lose power, while they send data."""
+async def disconnects_during_writes(siege):
+    """Close or reset the connection while sending write data, as a crashed initiator does."""
     data = bytes(1 << 20)
     for number in range(9):
         peer = await siege.attacker()

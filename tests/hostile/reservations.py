@@ -24,12 +24,10 @@ CONTROL = 0x0A  # the mode page, SPC-5 clause 7.5.8
 ACTIONS = [RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER]
 
 
-async def answer_aborted(peer):
+async def enable_task_aborted_status(peer):
     """Set TAS, so that commands that another node aborts also get a response."""
     await persistent_reserve_out(peer, REGISTER_AND_IGNORE, 0, 1, lun=BAD_LUN)
-    await persistent_reserve_out(
-        peer, CLEAR, 1, lun=BAD_LUN
-    )  # removes the keys of an earlier round
+    await persistent_reserve_out(peer, CLEAR, 1, lun=BAD_LUN)  # keys of an earlier round
     done = await peer.command(bytes([0x1A, 8, CONTROL, 0, 255]), read_bytes=255, lun=BAD_LUN)
     page = bytearray(done.data)
     page[0] = 0  # the mode data length is reserved in MODE SELECT
@@ -41,8 +39,8 @@ async def answer_aborted(peer):
 
 @attack
 async def reservation_changes(siege):
-    """Nodes that register, reserve, preempt one another and write. Each command is answered."""
-    await answer_aborted(await siege.attacker())
+    """Register, reserve, preempt and write from several nodes. Each command must get a response."""
+    await enable_task_aborted_status(await siege.attacker())
 
     async def node(key):
         peer = await siege.attacker()
@@ -61,8 +59,8 @@ async def reservation_changes(siege):
 
 
 @attack
-async def invented_registrants(siege):
-    """SPEC_I_PT and REGISTER AND MOVE with many, damaged or very long TransportIDs."""
+async def invalid_transport_ids(siege):
+    """Send SPEC_I_PT and REGISTER AND MOVE with many, corrupted or very long TransportIDs."""
     peer = await siege.attacker()
     source = siege.random
     for number in range(17):

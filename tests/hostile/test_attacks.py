@@ -1,5 +1,5 @@
-"""One round of each attack next to a correct client: no wrong data, no lost session, bounded
-memory.
+"""One round of each attack while a well-behaved client runs. That client must read correct data
+and keep its session, and the memory use of the server must stay bounded.
 
 `python -m tests.hostile --only NAME` runs a single attack.
 """
@@ -8,7 +8,7 @@ import pytest
 
 from tests.hostile import commands
 from tests.hostile.attacks import ATTACKS
-from tests.hostile.play import AREAS, play
+from tests.hostile.runner import AREAS, run_attack
 from tests.support.scenarios.siege import under_siege
 
 
@@ -21,7 +21,7 @@ async def test_server_withstands_every_attack(tmp_path, areas):
         for name, attack in ATTACKS.items():
             if attack.__module__ in areas:
                 print(name)  # after a failure, the last name printed is the culprit
-                await play(siege, name)
+                await run_attack(siege, name)
 
 
 @pytest.mark.timeout(600)
@@ -31,4 +31,4 @@ async def test_every_io_engine_withstands_the_command_attacks(tmp_path, io_engin
         for name, attack in ATTACKS.items():
             if attack.__module__ == commands.__name__:
                 print(name)
-                await play(siege, name)
+                await run_attack(siege, name)

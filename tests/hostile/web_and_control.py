@@ -23,16 +23,16 @@ async def send(family, address, data, *, reads):
 
 
 @attack
-async def web_clients(siege):
-    """Many scrapes, and requests that are not HTTP, too long or incomplete."""
+async def invalid_http_requests(siege):
+    """Mix metrics scrapes with HTTP requests that are malformed, too long or incomplete."""
     requests = [SCRAPE, SCRAPE[:9], b"X" * 70000 + b"\r\n\r\n", siege.random.randbytes(300)]
     for data in requests * 2:
         await send(socket.AF_INET, siege.target.web, data, reads=data is SCRAPE)
 
 
 @attack
-async def control_clients(siege):
-    """Requests that are not JSON, too long, too deep or incomplete."""
+async def invalid_control_requests(siege):
+    """Send control requests that are not JSON, too long, too deeply nested or incomplete."""
     requests = [
         b'{"request": "reservations"}\n',
         b'{"request": "resize", "disk": "bad", "size_bytes": ' + b"9" * 5000 + b"}\n",

@@ -3,17 +3,28 @@
 import asyncio
 from dataclasses import dataclass
 
-from tests.hostile import commands, logins, memory, protocol, reservations, side_doors, together
+from tests.hostile import (
+    commands,
+    logins,
+    memory,
+    protocol,
+    reservations,
+    simultaneous,
+    web_and_control,
+)
 from tests.hostile.attacks import ATTACKS
 from tests.support.scenarios.siege import Siege, newcomer
 
 AREAS = [
     [area.__name__ for area in areas]
-    for areas in ((logins, protocol, commands, reservations, side_doors), (together, memory))
+    for areas in (
+        (logins, protocol, commands, reservations, web_and_control),
+        (simultaneous, memory),
+    )
 ]
 
 
-async def play(siege, name, seconds=None):
+async def run_attack(siege, name, seconds=None):
     """Run one round, or rounds for `seconds`. Then check that a new client can log in while the
     last round's connections are still open.
     """
@@ -31,22 +42,22 @@ async def play(siege, name, seconds=None):
 
 
 @dataclass(frozen=True)
-class Sent:
-    """How much an attack sent."""
+class Traffic:
+    """The connections that an attack opened and the bytes that it sent."""
 
     connections: int
     sent_bytes: int
 
 
-def play_alone(target, name, seconds, seed):
+def run_in_new_loop(target, name, seconds, seed):
     """Run an attack in a new event loop, for use in a separate process."""
 
     async def run():
         siege = Siege(target, seed)
         try:
-            await play(siege, name, seconds)
+            await run_attack(siege, name, seconds)
         finally:
             siege.close()
-        return Sent(siege.connections, siege.sent_bytes)
+        return Traffic(siege.connections, siege.sent_bytes)
 
     return asyncio.run(run())
