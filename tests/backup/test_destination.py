@@ -1,4 +1,4 @@
-"""A backup goes only where it is meant to go, and leaves room for the disks."""
+"""Backups go only to a valid destination, and leave free space for the disks."""
 
 import os
 import shutil
@@ -22,7 +22,7 @@ BOTH_RUNS = (("--dry-run",), ())
 
 
 @pytest.mark.parametrize("text", ["E:\\backups", "me@far:lab", "sftp:far:lab", "~nobody-here"])
-def test_what_is_not_a_local_path_is_rejected(lab, monkeypatch, text):
+def test_destination_that_is_not_a_local_path_is_rejected(lab, monkeypatch, text):
     monkeypatch.chdir(lab.directory)
     run("backup", lab.config, text, status=2)
     assert not os.path.lexists(text)
@@ -139,7 +139,7 @@ def test_a_backup_next_to_the_disks_leaves_a_reserve(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_disk_that_is_too_large_for_a_raw_image(tmp_path):
+def test_disk_too_large_for_a_raw_image_is_skipped_with_an_error(tmp_path):
     small = {"path": "small.img", "size": MIB}
     lab = Lab(tmp_path, {"huge": {"path": "huge.vhdx", "size": 20 * 1024 * GIB}, "small": small})
     with lab.serving(), small_file_system(tmp_path) as lab.destination:

@@ -69,14 +69,14 @@ DAMAGE = {
 
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("name", DAMAGE)
-def test_a_damaged_structure_costs_no_data(lab, name):
+def test_damaged_structure_loses_no_data(lab, name):
     night, apply = DAMAGE[name]
     apply(image_of(lab, night))
     assert lab.restored() == lab.disks
     assert lab.listed()[0]["status"] == "damaged"  # so the next backup does not build on it
 
 
-def test_a_truncated_image_costs_only_what_was_cut_off(lab):
+def test_truncated_image_loses_only_the_missing_part(lab):
     full = image_of(lab, 0)
     os.truncate(full, full.stat().st_size - MIB)
     assert lab.restored(status=1) is None
@@ -111,7 +111,7 @@ def test_damage_that_a_chain_shares_is_read_only_once(lab, monkeypatch):
 
 
 @pytest.mark.slow
-def test_no_flipped_bit_in_a_structure_costs_data(lab):
+def test_flipped_bits_in_structures_lose_no_data(lab):
     source = random.Random(51)
     ranges = (0, 8), (METADATA, 224), (METADATA_ITEMS, 400), (BAT, 40), (BAT + 4096 * 8, 8)
     for _ in range(20):

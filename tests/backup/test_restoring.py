@@ -1,4 +1,4 @@
-"""A restored server is the same for hosts, and a restore never destroys anything."""
+"""Hosts see a restored server as the original, and a restore never destroys anything."""
 
 import asyncio
 import json
@@ -94,7 +94,7 @@ def test_a_copy_has_new_identities_and_stays_on_loopback(lab):
 
 
 @pytest.mark.slow
-def test_another_machine_has_other_addresses(lab):
+def test_restore_on_another_machine_replaces_the_addresses(lab):
     text = CONFIG.replace('"127.0.0.1:3260"', '"192.0.2.9:3270"')
     lab.config.write_text(text.replace("ceph_user", 'advertise = ["192.0.2.8:3270"]\nceph_user'))
     lab.back_up()
@@ -108,7 +108,7 @@ def test_another_machine_has_other_addresses(lab):
         assert ([*map(str, server.portals)], server.advertise) == (portals, ())
 
 
-def test_nothing_is_overwritten(lab):
+def test_restore_overwrites_nothing_and_force_moves_files_aside(lab):
     lab.back_up()
     lab.restored()
     command = "restore", lab.destination, lab.into, "--yes"
@@ -216,7 +216,7 @@ def test_a_disk_of_20_tib_is_restored_on_ext4(tmp_path):
 
 
 @pytest.mark.slow
-def test_provisioning_and_on_request_the_format_are_restored(tmp_path):
+def test_restore_keeps_provisioning_and_optionally_the_format(tmp_path):
     size = 4 * MIB
     disks: dict[str, Any] = {name: {"path": f"{name}.{name}"} for name in ("vhd", "vhdx")}
     disks["vhdx"]["block_size"] = 4096
@@ -247,7 +247,7 @@ def test_provisioning_and_on_request_the_format_are_restored(tmp_path):
     run("backup", lab.into / "config.toml", tmp_path / "again")  # a server can open them all
 
 
-def test_backups_are_listed(lab):
+def test_list_shows_disks_status_and_verification_time(lab):
     lab.back_up()
     assert "never" in run("backups", "list", lab.config)
     run("backups", "verify", lab.destination)

@@ -1,4 +1,4 @@
-"""Commands have the same result in tests with all versions of click."""
+"""Make `CliRunner` behave the same in all versions of click."""
 
 from functools import partialmethod
 from inspect import signature

@@ -62,7 +62,7 @@ def test_allowing_a_node_again_changes_nothing(config):
     assert config.read_text() == CONFIG
 
 
-def test_names_are_taken_as_people_copy_them(config):
+def test_pasted_initiator_names_are_cleaned_up(config):
     assert not invoke("allow", config, f" InitiatorName={NODE_3},").exit_code
     assert allowed(config)[-1] == NODE_3
     assert not invoke("deny", config, f"'{NODE_3}'\n").exit_code
@@ -161,7 +161,7 @@ async def test_last_allows_the_most_recently_denied_initiator(tmp_path):
 
 
 async def test_last_reports_a_missing_chap_secret(tmp_path):
-    """The node is admitted, so `allow --last` cannot help, and has to say what does."""
+    """The node is already allowed, so `allow --last` must explain the real cause."""
     path, secret = tmp_path / "config.toml", tmp_path / "secret"
     secret.write_text("a-good-secret")
     target = {"initiators": [NODE_1], "chap": {"user": "lab", "secret_file": "secret"}}
@@ -170,7 +170,7 @@ async def test_last_reports_a_missing_chap_secret(tmp_path):
             await live.log_in(initiator=NODE_1)
         assert "requires CHAP" in (await command("allow", path)).stdout
         last = await command("allow", path, "--last")
-        secret.write_text("a-good-secret ")  # as `echo` of cmd.exe writes it
+        secret.write_text("a-good-secret ")  # as cmd.exe's `echo` writes it
         await command("reload", path)
         wrong = Initiator(NODE_1, credentials=Credentials("lab", b"a-good-secret"))
         with pytest.raises(LoginRefused):
@@ -184,8 +184,8 @@ async def test_last_reports_a_missing_chap_secret(tmp_path):
     )
 
 
-async def test_deny_warns_of_a_write_that_has_not_ended(tmp_path, monkeypatch):
-    """Another node may only take over when it has."""
+async def test_deny_warns_of_a_write_that_is_still_running(tmp_path, monkeypatch):
+    """Another node must not take over before it completes."""
     monkeypatch.setattr(reloader, "END_TIMEOUT_S", 0)
     config = config_of(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}})
     async with serving(config, tmp_path) as live:

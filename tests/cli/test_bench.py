@@ -1,4 +1,4 @@
-"""`bench`: it measures disks of any target, and destroys no data."""
+"""`bench` measures the disks of any target, and destroys no data."""
 
 import asyncio
 import json
@@ -24,7 +24,7 @@ def run(*arguments):
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """Of the server."""
+    """The server's directory."""
     return tmp_path_factory.mktemp("server")
 
 
@@ -38,8 +38,7 @@ def server(folder):
         yield running
 
 
-def test_reads_are_measured(server, folder):
-    """They change nothing."""
+def test_default_benchmark_only_reads(server, folder):
     before = (folder / "full.img").read_bytes()
     result = run(server.url(1), *SHORT, "--json")
     assert result.exit_code == 0, result.output
@@ -66,7 +65,7 @@ def test_two_targets_are_compared(server, tmp_path):
     assert len(rows) == 4
 
 
-def test_the_first_disk_is_found(tmp_path):
+def test_url_without_a_lun_selects_the_first_disk(tmp_path):
     """LUN 0 of tgtd is a controller."""
     image = tmp_path / "disk.img"
     image.write_bytes(CONTENT * 8192)
@@ -100,7 +99,7 @@ def test_an_empty_disk_gets_a_warning(server):
         (["iscsi://127.0.0.1/iqn.2026-11.example.test:a", "--overwrite", "X"], 2, "--allow-writes"),
     ],
 )
-def test_what_cannot_be_measured(arguments, status, message):
+def test_invalid_or_unreachable_target_is_an_error(arguments, status, message):
     result = run(*arguments)
     assert result.exit_code == status
     assert message in result.output
@@ -108,7 +107,7 @@ def test_what_cannot_be_measured(arguments, status, message):
 
 
 @pytest.mark.slow
-async def test_a_redirection_is_followed_and_told(tmp_path):
+async def test_redirect_is_followed_and_reported(tmp_path):
     async with serving_here(config_of(tmp_path, server=TWO_PORTALS), tmp_path) as live:
         url = f"iscsi://{redirect_to_second_portal(live)}/{TARGET}/0"
         result = await asyncio.to_thread(run, url, *SHORT, "--json")

@@ -1,4 +1,4 @@
-"""`init --from`: a config made from that of ceph-iscsi."""
+"""`init --from`: importing a ceph-iscsi configuration."""
 
 import shutil
 from pathlib import Path
@@ -35,7 +35,7 @@ def init(*arguments, answers=""):
     return CliRunner().invoke(main, ["init", *arguments], input=answers)
 
 
-def test_a_config_is_written(source):
+def test_import_writes_a_config_and_lists_missing_secrets(source):
     result = init("moved.toml", "--from", source.name, "--portal", "127.0.0.1")
     assert result.exit_code == 0, result.output
     assert "moved.toml: written" in result.stdout
@@ -49,7 +49,7 @@ def test_a_config_is_written(source):
     assert [*map(str, config.server.portals)] == ["127.0.0.1:3260"]
 
 
-def test_passwords_are_asked_for(source, monkeypatch):
+def test_import_prompts_for_encrypted_secrets(source, monkeypatch):
     monkeypatch.setattr(ceph_iscsi_import, "on_terminal", lambda: True)
     result = init("moved.toml", "--from", source.name, answers="short\npassword-of-2\n")
     assert result.exit_code == 0, result.output
@@ -61,7 +61,7 @@ def test_passwords_are_asked_for(source, monkeypatch):
 
 
 async def test_hosts_see_the_same_disk(source, ceph, monkeypatch):
-    """They compare what tcmu-runner has told them: its source has these texts."""
+    """They compare the identifiers that tcmu-runner reported, which are taken from its source."""
     monkeypatch.setenv("CEPH_CONF", str(ceph.conf))
     monkeypatch.setattr(ceph_iscsi_import, "on_terminal", lambda: True)
     ceph.rbd("create", "--size", "16", "data")
@@ -84,20 +84,20 @@ async def test_hosts_see_the_same_disk(source, ceph, monkeypatch):
         assert (await session.capacity(0)).block_count == 16 << 11
 
 
-def test_nothing_is_overwritten(source):
+def test_import_does_not_overwrite_a_config(source):
     shutil.copy(source, "moved.toml")
     result = init("moved.toml", "--from", source.name)
     assert result.exit_code == 2
     assert "already exists" in result.output
 
 
-def test_it_creates_no_disks(source):
+def test_import_rejects_the_disk_option(source):
     result = init("moved.toml", "--from", source.name, "--disk", "a.img=1GiB")
     assert result.exit_code == 2
     assert "--from can only be used together with --portal" in result.output
 
 
-def test_from_the_cluster(source, ceph, monkeypatch):
+def test_configuration_is_read_from_the_ceph_cluster(source, ceph, monkeypatch):
     monkeypatch.setenv("CEPH_CONF", str(ceph.conf))
     missing = init("moved.toml", "--from", "rbd:rbd")
     assert missing.exit_code == 1

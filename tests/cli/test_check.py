@@ -23,7 +23,7 @@ from pyiscsi_target.storage.file.locks import Locks
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import MIB, config_of, serving
 
-SOUND = """
+VALID = """
 [disks.a]
 path = "disks/a.img"
 size = "1 MiB"
@@ -41,8 +41,8 @@ def write(directory, text):
     return str(path)
 
 
-def test_a_good_config(tmp_path):
-    path = write(tmp_path, SOUND)
+def test_valid_config_passes_with_notes_and_warnings(tmp_path):
+    path = write(tmp_path, VALID)
     result = CliRunner().invoke(main, ["check", path])
     assert result.exit_code == 0
     assert result.stdout.splitlines() == [
@@ -54,13 +54,13 @@ def test_a_good_config(tmp_path):
     assert result.stderr.endswith("[warning]\n")
 
 
-def test_nothing_is_created(tmp_path):
-    CliRunner().invoke(main, ["check", write(tmp_path, SOUND)])
+def test_check_creates_no_files(tmp_path):
+    CliRunner().invoke(main, ["check", write(tmp_path, VALID)])
     assert [file.name for file in tmp_path.iterdir()] == ["config.toml"]
 
 
 @pytest.mark.parametrize("command", ["check", "serve"])
-def test_mistakes(tmp_path, command):
+def test_config_errors_exit_with_status_2(tmp_path, command):
     path = write(tmp_path, "[server]\nport = 1\n[disk]\n")
     result = CliRunner().invoke(main, [command, path])
     assert result.exit_code == 2
@@ -72,13 +72,13 @@ def test_mistakes(tmp_path, command):
     assert [file.name for file in tmp_path.iterdir()] == ["config.toml"]
 
 
-def test_a_missing_file(tmp_path):
+def test_missing_config_exits_with_status_2(tmp_path):
     result = CliRunner().invoke(main, ["check", str(tmp_path / "none.toml")])
     assert result.exit_code == 2
     assert "none.toml: cannot be read: No such file" in result.stderr
 
 
-def test_version():
+def test_version_option_prints_the_version():
     result = CliRunner().invoke(main, ["--version"])
     assert result.output.startswith("pyiscsi-target, version ")
 
@@ -88,7 +88,7 @@ def check(directory):
 
 
 def problems(directory):
-    """What `check` says of this host, by the key in the config."""
+    """Return the problems that `check` finds on this machine, by config key."""
     result = check(directory)
     assert result.exit_code == (1 if result.stderr else 0)
     lines = [line.split(": ", 2) for line in result.stderr.splitlines()]
@@ -96,13 +96,12 @@ def problems(directory):
 
 
 def files(directory):
-    """Everything in the directory, with its size and the time of its last change."""
+    """Return the size and modification time of everything in the directory."""
     found = {path: path.stat() for path in (directory, *directory.rglob("*"))}
     return {path: (status.st_size, status.st_mtime_ns) for path, status in found.items()}
 
 
-def test_all_problems_at_once(tmp_path):
-    """And none of them is repaired."""
+def test_all_problems_are_reported_and_none_is_repaired(tmp_path):
     done("create", tmp_path / "parent.vhdx", "--size", MIB * 8)
     done("create", tmp_path / "child.vhdx", "--parent", tmp_path / "parent.vhdx")
     (tmp_path / "parent.vhdx").unlink()
@@ -155,8 +154,8 @@ def test_all_problems_at_once(tmp_path):
         assert part in found[key]
 
 
-async def test_a_running_server_and_what_it_left(tmp_path):
-    """What it uses is no problem. What it knows about its disks counts later, too."""
+async def test_check_accepts_a_running_server_and_uses_its_state(tmp_path):
+    """Its ports and files are not conflicts. Its stored state is checked after it stops."""
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("whole", "cut", "lost")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         port = live.address()[1]
@@ -182,7 +181,7 @@ async def test_a_running_server_and_what_it_left(tmp_path):
     assert '"identities" cannot be read' in problems(tmp_path)["server.state_dir"]
 
 
-async def test_what_the_running_server_says(tmp_path):
+async def test_check_includes_the_alerts_of_the_running_server(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "disk_file_lost"
         (tmp_path / "disk.img").rename(tmp_path / "moved.img")
@@ -194,14 +193,14 @@ async def test_what_the_running_server_says(tmp_path):
         }
 
 
-def test_a_missing_state_directory(tmp_path):
-    (tmp_path / "disk.img").touch()  # or this would be the first start, which may create it
+def test_missing_state_directory_is_reported(tmp_path):
+    (tmp_path / "disk.img").touch()  # otherwise this is the first start, which may create it
     config_of(tmp_path, server={"state_dir": "/nowhere/s"})
     assert "mount its file system" in problems(tmp_path)["server.state_dir"]
 
 
-def test_a_copied_folder(tmp_path):
-    """It is a warning, because the disks work."""
+def test_copied_directory_gets_a_warning_about_duplicate_identities(tmp_path):
+    """It is not an error, because the disks work."""
     lab, copy = tmp_path / "lab", tmp_path / "copy"
     lab.mkdir()
     config = config_of(lab)
@@ -221,8 +220,8 @@ def test_a_copied_folder(tmp_path):
         assert not commands.invoke(main, ["check", str(folder / "config.toml")]).stderr
 
 
-def test_images_that_cannot_be_created(tmp_path):
-    """`serve` would refuse them, too."""
+def test_image_too_large_to_create_is_reported(tmp_path):
+    """`serve` would reject it too."""
     sizes = {"a.vhd": "3 TiB", "b.vhdx": "65 TiB", "c.img": "8191 PiB"}
     disks = {name[0]: {"path": name, "size": size} for name, size in sizes.items()}
     config_of(tmp_path, disks=disks)
@@ -233,7 +232,7 @@ def test_images_that_cannot_be_created(tmp_path):
     assert "its file system does not support files of" in found["disks.c"]
 
 
-def test_a_folder_without_permission_is_named(tmp_path, monkeypatch):
+def test_permission_error_is_reported_for_the_disk(tmp_path, monkeypatch):
     """Root has every permission, so the system call is replaced."""
     config_of(tmp_path, disks={"a": {"path": "secret/a.img", "size": MIB}})
     stat = os.stat
@@ -248,9 +247,9 @@ def test_a_folder_without_permission_is_named(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="only Linux has this device")
-def test_a_full_disk_below_the_output_is_one_line(tmp_path):
-    write(tmp_path, SOUND)
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+def test_unwritable_output_is_a_one_line_error(tmp_path):
+    write(tmp_path, VALID)
     command = [sys.executable, "-m", "pyiscsi_target", "check", "config.toml"]
     with open("/dev/full", "w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, cwd=tmp_path, text=True)
@@ -260,8 +259,8 @@ def test_a_full_disk_below_the_output_is_one_line(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["disks/Data.img", "disks/data.img ", "Disks/data.img"])
-async def test_no_empty_disk_appears_beside_the_full_one(tmp_path, path):
-    """Neither `check` nor the server takes a name that is nearly right."""
+async def test_misspelled_path_creates_no_empty_disk(tmp_path, path):
+    """Both `check` and the server point to the file with the similar name."""
     full = tmp_path / "disks" / "data.img"
     full.parent.mkdir()
     full.write_bytes(bytes(MIB))
@@ -274,14 +273,14 @@ async def test_no_empty_disk_appears_beside_the_full_one(tmp_path, path):
     assert [file.name for file in full.parent.iterdir()] == ["data.img"]
 
 
-async def test_a_similar_name_may_be_another_disk(tmp_path):
+async def test_similar_name_is_accepted_if_it_belongs_to_another_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
     disks = {"a": {"path": "data.img"}, "b": {"path": "Data.img", "size": MIB}}
     config = config_of(tmp_path, disks=disks)
     assert "disks.b" not in problems(tmp_path)
     async with serving(config, tmp_path) as live:
         live.allowed_error = "disk_not_ready"
-        # It may look before the other disk is open, and then tries again.
+        # The first attempt may run before the other disk is open, and is then retried.
         if (opening := live.app._disks.by_name["b"]._opening) is not None:
             await opening
         assert live.app.disks_not_ready() == {}
@@ -290,8 +289,8 @@ async def test_a_similar_name_may_be_another_disk(tmp_path):
     assert (tmp_path / "Data.img").exists()
 
 
-def test_an_empty_state_folder_beside_the_full_one(tmp_path):
-    """With it, all disks would lose their identities and reservations."""
+def test_misspelled_state_directory_is_reported(tmp_path):
+    """With an empty one, all disks would lose their identities and reservations."""
     (tmp_path / "State").mkdir()
     config_of(tmp_path)
     assert f"but there is '{tmp_path}/State'" in problems(tmp_path)["server.state_dir"]

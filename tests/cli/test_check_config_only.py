@@ -1,4 +1,4 @@
-"""`check --config-only`: for CI, where the disks are not."""
+"""`check --config-only`, for CI jobs that have no access to the disks."""
 
 from click.testing import CliRunner
 
@@ -7,7 +7,7 @@ from pyiscsi_target.cli import main
 CONFIG = '[disks.a]\npath = "/srv/missing/a.vhdx"\n'
 
 
-def test_it_looks_at_the_file_alone(tmp_path):
+def test_config_only_ignores_missing_disks(tmp_path):
     config = tmp_path / "config.toml"
     config.write_text(CONFIG)
     run = CliRunner().invoke

@@ -37,7 +37,7 @@ def warnings(tmp_path, **tables):
         ({"server": {"on_problem": ["sh", "./notify"]}}, "working directory"),
     ],
 )
-def test_one_warning(tmp_path, tables, expected):
+def test_risky_setting_gets_one_warning(tmp_path, tables, expected):
     (warning,) = warnings(tmp_path, **tables)
     assert expected in warning
     assert "SECRET" not in warning
@@ -52,7 +52,7 @@ def test_on_problem_is_resolved_like_other_paths(tmp_path, monkeypatch, program)
 
 
 @pytest.mark.slow
-def test_too_few_open_files_for_the_disks(tmp_path):
+def test_low_open_file_limit_fails_the_check(tmp_path):
     config_of(tmp_path, disks={f"d{n}": {"path": f"{n}.img", "size": MIB} for n in range(200)})
     check = [sys.executable, "-m", "pyiscsi_target", "check", str(tmp_path / "config.toml")]
     command = ["sh", "-c", 'ulimit -n 256 && exec "$@"', "sh", *check]

@@ -22,7 +22,7 @@ OUTCOME = Outcome([], 3)
 
 
 @pytest.fixture(autouse=True)
-def fast_and_tidy(tmp_path, monkeypatch):
+def fast_and_clean(tmp_path, monkeypatch):
     """Make the failover fast, and check that no temporary file is left."""
     command = importlib.import_module("pyiscsi_target.cli.demo")
     monkeypatch.setattr(command, "Timing", lambda: FAST)
@@ -35,7 +35,7 @@ def demo(*arguments):
     return CliRunner().invoke(main, ["demo", "failover", *arguments])
 
 
-def test_a_good_server_passes():
+def test_demo_passes_against_a_working_server():
     result = demo()
     assert result.exit_code == 0, result.output
     lines = result.stdout.splitlines()
@@ -46,7 +46,7 @@ def test_a_good_server_passes():
 
 
 @pytest.mark.parametrize("arguments", [(), ("--plain",)])
-def test_on_a_terminal_it_is_drawn(monkeypatch, arguments):
+def test_terminal_shows_the_animation_unless_plain(monkeypatch, arguments):
     command = importlib.import_module("pyiscsi_target.cli.demo")
     monkeypatch.setattr(command, "Console", lambda: Console(force_terminal=True, width=80))
     result = demo(*arguments)
@@ -67,22 +67,22 @@ def test_errors_are_reported(monkeypatch, error):
 
 
 def test_errors_of_the_server_are_reported(monkeypatch):
-    async def complains(play):
+    async def logs_error(play):
         importlib.import_module("logging").getLogger("pyiscsi_target.app").error("disk_is_ill")
         return OUTCOME
 
-    monkeypatch.setattr(Simulation, "run", complains)
+    monkeypatch.setattr(Simulation, "run", logs_error)
     result = demo()
     assert result.exit_code == 1
     assert "the server logged errors: disk_is_ill" in result.stderr
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_ctrl_c_ends_it_cleanly(monkeypatch, number):
-    told: list[Event] = []
+def test_signal_stops_the_demo_and_cleans_up(monkeypatch, number):
+    events: list[Event] = []
 
     def on_event(console, event):
-        told.append(event)
+        events.append(event)
         if event.type == "power":
             os.kill(os.getpid(), number)
 
@@ -90,18 +90,18 @@ def test_ctrl_c_ends_it_cleanly(monkeypatch, number):
     result = demo()
     assert result.exit_code == 130
     assert result.stderr == "Interrupted. The temporary server and its disk were removed.\n"
-    assert not any(event.text.startswith("preempts") for event in told)
+    assert not any(event.text.startswith("preempts") for event in events)
 
 
 @pytest.mark.parametrize(
     ("arguments", "timing"), [((), FAST), (("--windows-timing",), replace(WINDOWS))]
 )
-def test_timing(monkeypatch, arguments, timing):
-    async def told(play):
+def test_windows_timing_option_selects_the_timing(monkeypatch, arguments, timing):
+    async def check_timing(play):
         assert play.scene.timing == timing
         return OUTCOME
 
-    monkeypatch.setattr(Simulation, "run", told)
+    monkeypatch.setattr(Simulation, "run", check_timing)
     result = demo(*arguments)
     assert result.exit_code == 0, result.output
     assert result.stdout.startswith("All 3 records")

@@ -26,8 +26,8 @@ async def write(peer):
 
 
 @pytest.mark.slow
-async def test_it_names_the_disks_and_how_to_free_them(tmp_path):
-    """Without that, writes of the others fail, and nothing says why."""
+async def test_deny_reports_reserved_disks_and_how_to_release_them(tmp_path):
+    """Otherwise the writes of other hosts fail without an explanation."""
     path = tmp_path / "config.toml"
     config = config_of(tmp_path, targets={TARGET: {"initiators": [NODE, OTHER]}})
     async with serving(config, tmp_path) as live:
@@ -52,8 +52,7 @@ async def test_it_names_the_disks_and_how_to_free_them(tmp_path):
 
 
 @pytest.mark.parametrize("holder", [NODE, OTHER])
-async def test_without_a_server(tmp_path, holder):
-    """Only if the host that is removed has reserved the disk."""
+async def test_offline_deny_warns_only_if_the_host_holds_a_reservation(tmp_path, holder):
     path = tmp_path / "config.toml"
     config = config_of(tmp_path, targets={TARGET: {"initiators": [NODE, OTHER]}})
     async with serving(config, tmp_path) as live:

@@ -15,7 +15,7 @@ async def fault(directory, command, *options):
     return await asyncio.to_thread(CliRunner().invoke, main, arguments)
 
 
-async def test_a_dropped_initiator_can_come_back(tmp_path):
+async def test_dropped_initiator_can_reconnect(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         assert (await fault(tmp_path, "drop", "--initiator", "iqn.x")).stdout[-3:] == " 0\n"
@@ -27,7 +27,7 @@ async def test_a_dropped_initiator_can_come_back(tmp_path):
         assert (await fault(tmp_path, "drop")).stdout == "Sessions dropped: 1\n"
 
 
-async def test_faults_begin_are_listed_and_end(tmp_path):
+async def test_faults_are_added_listed_and_cleared(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         options = ("--disk", "disk", "--latency", "200ms", "--for", "30s")
         assert "Injected fault 1" in (await fault(tmp_path, "add", *options)).stdout
@@ -49,7 +49,7 @@ async def test_faults_begin_are_listed_and_end(tmp_path):
         assert (refused.exit_code, refused.stdout) == (1, "")
 
 
-async def test_a_frozen_initiator(tmp_path):
+async def test_initiator_can_be_frozen_only_once(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         options = ("--initiator", INITIATOR, "--for", "30s")
         assert "Injected fault 1" in (await fault(tmp_path, "freeze", *options)).stdout

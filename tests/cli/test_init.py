@@ -27,7 +27,7 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_two_disks_for_two_windows_nodes():
+def test_default_config_has_two_disks_and_two_nodes():
     assert init().exit_code == 0
     result = CliRunner().invoke(main, ["check", "config.toml"])
     *new, last = result.output.splitlines()
@@ -37,7 +37,7 @@ def test_two_disks_for_two_windows_nodes():
     assert len(target.initiators) == 2
 
 
-def test_options_end_up_in_the_config(folder):
+def test_options_are_written_to_the_config(folder):
     options = ["--disk", 'my "data".vhdx=8MiB', "--disk", "ram:=1MiB", "--allow", "iqn.*"]
     options += ["--portal", "127.0.0.1", "--chap", "--moves"]
     assert init("lab.toml", *options).exit_code == 0
@@ -53,7 +53,7 @@ def test_options_end_up_in_the_config(folder):
         assert chap.secret.path.stat().st_mode & 0o777 == 0o600
 
 
-def test_each_answer_is_checked_at_once(folder, monkeypatch):
+def test_each_answer_is_validated_immediately(folder, monkeypatch):
     monkeypatch.setattr(module, "on_terminal", lambda: True)
     (folder / "notes.txt").write_text("not a disk")
     answers = [
@@ -74,7 +74,7 @@ def test_each_answer_is_checked_at_once(folder, monkeypatch):
     assert list(map(str, target.initiators)) == ["iqn.2026-11.x:a", "*"]
 
 
-def test_names_are_taken_as_people_copy_them(folder):
+def test_pasted_initiator_names_are_cleaned_up(folder):
     disk = f"{'long name ' * 20}.img=500 MB"
     copied = ["InitiatorName=iqn.2026-11.x:a\n", "iqn.2026-11.x:b,iqn.2026-11.x:c", " 'iqn.*' "]
     options = [option for name in copied for option in ("--allow", name)]
@@ -97,8 +97,8 @@ def test_the_config_may_have_any_name_but_that_of_an_image(folder):
     assert "is a disk image name, not a config name; use a.toml" in init("a.img").stderr
 
 
-def test_it_asks_on_a_terminal(folder, monkeypatch):
-    """A wrong answer is asked for again, and an empty one is the default."""
+def test_init_prompts_on_a_terminal(folder, monkeypatch):
+    """An invalid answer repeats the prompt, and an empty one selects the default."""
     monkeypatch.setattr(module, "on_terminal", lambda: True)
     result = init(answers="a.img=1x\na.img=1MiB b.img=2MiB\n\nn\n")
     assert result.exit_code == 0
@@ -111,7 +111,7 @@ def test_it_asks_on_a_terminal(folder, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["config.toml", "config.chap-secret", "config.mutual-secret"])
-def test_nothing_is_overwritten(folder, name):
+def test_init_overwrites_no_file(folder, name):
     (folder / name).write_text("mine")
     result = init("--chap")
     assert result.exit_code == 2
@@ -120,7 +120,7 @@ def test_nothing_is_overwritten(folder, name):
     assert (folder / name).read_text() == "mine"
 
 
-def test_a_new_image_is_not_an_old_disk(folder):
+def test_new_image_does_not_inherit_the_identity_of_an_old_disk(folder):
     """The config was deleted, but not the state of its disks."""
     assert init("--disk", "a.img=1MiB").exit_code == 0
     config = load_config(folder / "config.toml")

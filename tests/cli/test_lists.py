@@ -11,7 +11,7 @@ from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
-NODE1, NODE2, STRANGER = (f"iqn.1991-05.com.microsoft:{it}.lab" for it in ("node1", "node2", "x"))
+NODE1, NODE2, DENIED = (f"iqn.1991-05.com.microsoft:{it}.lab" for it in ("node1", "node2", "x"))
 DISKS = {
     "data": {"path": "data.vhdx", "size": 64 * MIB},
     "quorum": {"path": "quorum.vhd", "size": 2 * MIB, "kind": "fixed"},
@@ -20,7 +20,7 @@ DISKS = {
 }
 
 
-async def test_disks_with_and_without_a_server(tmp_path):
+async def test_disk_list_is_the_same_with_and_without_a_server(tmp_path):
     config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     new = await listed("disk", file)
     assert [(one["wwn"], one["problem"]) for one in new.values()] == [(None, None)] * 4
@@ -75,14 +75,14 @@ def test_a_directory_is_listed_once_for_all_its_disks(tmp_path, monkeypatch):
     assert listings.count(tmp_path) == 1
 
 
-async def test_who_is_allowed_connected_and_denied(tmp_path):
+async def test_lists_show_allowed_connected_and_denied_initiators(tmp_path):
     rules = [NODE1, NODE2, "192.0.2.0/24", {"name": "iqn.2026-*", "address": "127.0.0.1"}]
     config = config_of(tmp_path, targets={TARGET: {"initiators": rules}})
     file = tmp_path / "config.toml"
     async with serving(config, tmp_path) as live:
         portal = Portal(*live.address())
         with pytest.raises(LoginRefused):
-            await Session.connect(portal, TARGET, Initiator(name=STRANGER)).__aenter__()
+            await Session.connect(portal, TARGET, Initiator(name=DENIED)).__aenter__()
         async with (
             Session.connect(portal, TARGET, Initiator(name=NODE1)),
             Session.connect(portal, TARGET, Initiator()),
@@ -107,7 +107,7 @@ async def test_who_is_allowed_connected_and_denied(tmp_path):
         await succeeds("initiator", "dismiss", file, "x", "--dry-run")
         assert "denied at" in (await succeeds("initiator", "list", file)).stdout
         await succeeds("initiator", "dismiss", file, "x")
-        assert STRANGER not in await listed("initiator", file)
+        assert DENIED not in await listed("initiator", file)
         assert "no denied login" in await fails("initiator", "dismiss", file, "x", status=1)
     assert [one["state"] for one in (await listed("initiator", file)).values()] == [None, None]
     for rule in target["initiators"]:  # `deny` accepts every entry as it is listed

@@ -18,7 +18,7 @@ def test_the_module_runs_the_command_line():
     assert "Usage: pyiscsi-target" in output
 
 
-def test_the_script_is_the_same():
+def test_console_script_is_the_same_entry_point():
     (script,) = entry_points(group="console_scripts", name="pyiscsi-target")
     assert script.load() is main
 
@@ -27,19 +27,19 @@ def test_every_command_that_is_listed_exists():
     assert all(cli.load(name).name == name for name in main.commands)
 
 
-def test_help_begins_with_what_a_new_user_needs():
+def test_help_lists_serve_first():
     output = run_tool([sys.executable, "-m", "pyiscsi_target", "--help"]).stdout
     assert output.partition("Commands:")[2].split()[0] == "serve"
 
 
 def test_help_imports_no_command():
-    """It takes 0.1 s, and 0.7 s with all of them."""
+    """Help takes 0.1 s, compared with 0.7 s if all commands are imported."""
     code = "import pyiscsi_target.cli, sys; assert not {'pydantic', 'rich'} & {*sys.modules}"
     run_tool([sys.executable, "-c", code])
 
 
-def test_windows_does_not_replace_patterns_by_files(monkeypatch, tmp_path):
-    """There, click does what a shell does elsewhere, but without regard to quotes."""
+def test_wildcards_are_not_expanded_on_windows(monkeypatch, tmp_path):
+    """On Windows, click expands them itself, even if they were quoted."""
 
     class Windows:
         name = "nt"

@@ -30,12 +30,12 @@ def test_plain_columns_have_no_width_limit():
 
 
 @pytest.mark.parametrize("text", [NAME, "0: quorum, 1 GiB", "iqn.[ab]*"])
-def test_a_table_shows_everything(text):
+def test_wide_terminal_shows_every_cell_in_full(text):
     assert text in printed(terminal=True, width=160)
 
 
 def test_a_table_that_does_not_fit_has_a_line_for_each_cell():
-    """A name that is cut off or broken cannot be copied."""
+    """A truncated or wrapped name cannot be copied."""
     assert printed(terminal=True, width=60).splitlines() == [
         f"Target      {NAME}",
         "LUNs        0: quorum, 1 GiB",
@@ -49,18 +49,18 @@ def test_a_table_that_does_not_fit_has_a_line_for_each_cell():
 
 
 @pytest.mark.slow
-def test_a_file_on_windows_may_lack_letters(tmp_path):
-    """Its encoding is that of the country, here the Western one."""
+def test_characters_missing_from_the_output_encoding_are_escaped(tmp_path):
+    """On Windows, redirected output uses the local code page, here cp1252."""
     image = tmp_path / "数据.img"
     image.write_bytes(b"data" * (MIB // 4) + bytes(MIB))
     env = {"PYTHONIOENCODING": "cp1252", "PYTHONUTF8": "0"}
-    said = run_tool([sys.executable, "-m", PROGRAM, "disk", "info", image], env=env).stdout
-    assert r"\u6570\u636e.img" in said
-    assert "[####" in said
+    printed_text = run_tool([sys.executable, "-m", PROGRAM, "disk", "info", image], env=env).stdout
+    assert r"\u6570\u636e.img" in printed_text
+    assert "[####" in printed_text
 
 
-def test_no_image_takes_the_place_of_a_missing_stream(tmp_path):
-    """What libraries print would damage it. Services may be started without any stream."""
+def test_image_never_gets_the_descriptor_of_a_closed_stream(tmp_path):
+    """Output from libraries would corrupt it. A service may start without standard streams."""
     code = """
 import sys
 from pyiscsi_target.cli.output import prepare_output

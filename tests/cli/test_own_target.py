@@ -37,7 +37,7 @@ async def test_a_config_is_validated_without_further_options(tmp_path, target, n
     assert "-secret-" not in done.output
 
 
-async def test_what_prevents_validation_is_explained(tmp_path):
+async def test_error_explains_why_validation_cannot_run(tmp_path):
     file, other = tmp_path / "config.toml", "iqn.2026-11.example.test:off"
     targets = {TARGET: {"initiators": ["192.0.2.0/24"]}, other: {"enabled": False}}
     config = config_of(tmp_path, targets=targets)

@@ -31,7 +31,7 @@ async def test_a_changed_config_is_applied(tmp_path):
         assert list(live.app._units) == ["disk", "new"]
 
 
-async def test_a_dry_run_finds_what_would_fail(tmp_path):
+async def test_dry_run_reports_what_would_fail(tmp_path):
     disks = {"disk": {"path": "disk.img"}, "new": {"path": "missing.img"}}
     async with serving(config_of(tmp_path), tmp_path):
         config_of(tmp_path, disks=disks)
@@ -41,7 +41,7 @@ async def test_a_dry_run_finds_what_would_fail(tmp_path):
         assert f"disks.new: {tmp_path}/missing.img: no such file" in planned.stderr
 
 
-async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
+async def test_removing_a_disk_in_use_needs_force(tmp_path):
     disks = {"other": {"path": "other.img", "size": MIB}}
     async with serving(config_of(tmp_path), tmp_path) as live:
         await live.log_in()
@@ -54,7 +54,7 @@ async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
         assert (await run(tmp_path, "--force")).exit_code == 0
 
 
-async def test_mistakes_change_nothing(tmp_path):
+async def test_invalid_config_is_not_applied(tmp_path):
     config = config_of(tmp_path)
     async with serving(config, tmp_path) as live:
         path = tmp_path / "config.toml"
@@ -69,7 +69,7 @@ async def test_mistakes_change_nothing(tmp_path):
         assert live.app.service.config is config
 
 
-async def test_it_fails_for_another_file_and_without_a_server(tmp_path):
+async def test_reload_fails_for_another_config_and_without_a_server(tmp_path):
     async with serving(config_of(tmp_path), tmp_path):
         (tmp_path / "copy").mkdir()
         config_of(tmp_path / "copy", server={"state_dir": tmp_path / "state"})

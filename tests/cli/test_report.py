@@ -1,4 +1,4 @@
-"""`pyiscsi-target report`: everything that helps, and no secret."""
+"""`pyiscsi-target report`: the support bundle, which must not contain secrets."""
 
 import json
 import os
@@ -18,14 +18,14 @@ NOTE, PASTED, GUESSED = "old: Tr0ub4dor-and-3", "Pasted-in-place-9", "unknown-ke
 SECRETS = (SECRET, MUTUAL, DISCOVERY, NOTE, PASTED, GUESSED)
 
 
-def make(config, *options):
+def run_report(config, *options):
     return CliRunner().invoke(main, ["report", str(config), *options], catch_exceptions=False)
 
 
 def parts(config):
-    """Make a report, and read it."""
+    """Create a support bundle, and return its files."""
     archive = config.with_suffix(".zip")
-    result = make(config, "--output", str(archive))
+    result = run_report(config, "--output", str(archive))
     assert result.exit_code == 0, result.output
     with zipfile.ZipFile(archive) as file:
         found = {name: file.read(name).decode() for name in file.namelist()}
@@ -34,10 +34,10 @@ def parts(config):
 
 
 def assert_no_secret(text):
-    """Also not as JSON or TOML would write it, once or twice."""
+    """Check for each secret as plain text, and escaped once or twice for JSON or TOML."""
     for secret in SECRETS:
-        for spelling in (secret, quoted := json.dumps(secret)[1:-1], json.dumps(quoted)[1:-1]):
-            assert spelling not in text
+        for encoded in (secret, quoted := json.dumps(secret)[1:-1], json.dumps(quoted)[1:-1]):
+            assert encoded not in text
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def setup(tmp_path):
     )
 
 
-def test_a_running_server(setup, tmp_path):
+def test_report_includes_the_status_of_a_running_server(setup, tmp_path):
     with serving(setup, tmp_path) as server:
         server.web()
         token = (tmp_path / "state" / "web" / "token").read_text(encoding="ascii").strip()
@@ -75,7 +75,7 @@ def test_a_running_server(setup, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_stopped_server(setup, tmp_path):
+def test_report_inspects_the_images_of_a_stopped_server(setup, tmp_path):
     with serving(setup, tmp_path):
         pass
     found = parts(tmp_path / "config.toml")
@@ -88,7 +88,7 @@ def test_a_stopped_server(setup, tmp_path):
     assert json.loads(found["system.json"])["packages"]["pydantic"]
 
 
-def test_a_damaged_image(setup, tmp_path):
+def test_report_includes_the_findings_for_a_damaged_image(setup, tmp_path):
     (tmp_path / "data.vhdx").write_bytes(b"vhdxfile" + bytes(1 << 20))
     config = setup.write(tmp_path)
     found = json.loads(parts(config)["images.json"])
@@ -103,11 +103,11 @@ def test_a_damaged_image(setup, tmp_path):
         f'chap = {{ user = "node", password = "{GUESSED}" }}',
         f'chap = {{ user = "node", secret_file = "{PASTED}" }}',
         f'chap = [{{ user = "node", secret_file = ["{PASTED}"] }}]',
-        f'chap = {{ user = "node", secret_file = "{PASTED}',  # no TOML
+        f'chap = {{ user = "node", secret_file = "{PASTED}',  # invalid TOML
         f"password = {GUESSED}",
     ],
 )
-def test_a_password_in_the_config_itself(tmp_path, line):
+def test_secret_written_in_the_config_is_not_included(tmp_path, line):
     config = tmp_path / "config.toml"
     config.write_text(f'# {NOTE}\n[targets."{TARGET}"]\n{line}\n', encoding="utf-8")
     found = parts(config)
@@ -116,14 +116,14 @@ def test_a_password_in_the_config_itself(tmp_path, line):
 
 
 def test_secrets_are_replaced_wherever_they_occur(setup, tmp_path, monkeypatch):
-    """As if a message had quoted them."""
+    """The log simulates messages that quote them."""
     lines = [f"login with {secret}!" for secret in (SECRET, MUTUAL, DISCOVERY)]
     monkeypatch.setattr(sources, "journal", lambda: lines)
     assert parts(setup.write(tmp_path))["log.txt"] == "login with (redacted)!\n" * 3
 
 
 @pytest.mark.slow
-def test_a_part_that_hangs_or_fails_costs_the_others_nothing(setup, tmp_path, monkeypatch):
+def test_hanging_or_failing_part_does_not_affect_the_others(setup, tmp_path, monkeypatch):
     def fail():
         raise ZeroDivisionError
 
@@ -140,26 +140,26 @@ def test_a_part_that_hangs_or_fails_costs_the_others_nothing(setup, tmp_path, mo
     assert 'user = "node"' in found["config.toml"]
 
 
-def test_no_file_is_replaced(setup, tmp_path):
+def test_existing_output_file_is_not_overwritten(setup, tmp_path):
     config = setup.write(tmp_path)
-    result = make(config, "--output", str(config))
+    result = run_report(config, "--output", str(config))
     assert result.exit_code == 1
     assert "already exists" in result.output
 
 
 @pytest.mark.parametrize(("name", "why"), [("missing.toml", "No such file"), ("", "directory")])
-def test_a_config_that_cannot_be_read(tmp_path, name, why):
-    result = make(tmp_path / name, "--output", str(tmp_path / "report.zip"))
+def test_unreadable_config_is_an_error(tmp_path, name, why):
+    result = run_report(tmp_path / name, "--output", str(tmp_path / "report.zip"))
     assert result.exit_code == 2
     assert "cannot be read" in result.output
     assert why in result.output
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no named pipes in folders")
-def test_a_config_that_comes_through_a_pipe(setup, tmp_path, monkeypatch):
+@pytest.mark.skipif(sys.platform == "win32", reason="needs FIFOs")
+def test_config_can_be_read_from_a_pipe(setup, tmp_path, monkeypatch):
     """It can be read only once."""
-    monkeypatch.chdir(tmp_path)  # where the paths in it begin
+    monkeypatch.chdir(tmp_path)  # the base for its relative paths
     pipe, text = tmp_path / "pipe", setup.write(tmp_path).read_bytes()
     os.mkfifo(pipe)
     writer = Thread(target=pipe.write_bytes, args=(text,))

@@ -33,7 +33,7 @@ WRITE = bytes.fromhex("2a00000000000000010000")[:10]
 
 @pytest.fixture(autouse=True)
 def _logging_as_before():
-    """A command changes the log configuration of the process."""
+    """Restore the log configuration, which a command changes."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield
@@ -75,7 +75,7 @@ async def two_sessions_of_one_initiator(live):
     return first, second
 
 
-async def test_a_list_with_and_without_the_server(tmp_path):
+async def test_list_is_the_same_with_and_without_a_server(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         first, _ = await two_sessions_of_one_initiator(live)
         first.reset()
@@ -109,7 +109,7 @@ async def test_a_list_with_and_without_the_server(tmp_path):
     assert stored == running
 
 
-async def test_purge_one_port_while_the_server_runs(tmp_path):
+async def test_purge_removes_one_port_while_the_server_runs(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         first, second = await two_sessions_of_one_initiator(live)
         result = await command(tmp_path, "--purge", PORT)
@@ -128,7 +128,7 @@ async def test_purge_one_port_while_the_server_runs(tmp_path):
     ] == [OTHER_PORT]
 
 
-async def test_purge_an_initiator_without_a_server(tmp_path):
+async def test_purge_removes_all_ports_of_an_initiator_without_a_server(tmp_path):
     config = config_of(tmp_path, disks=DISKS)
     async with serving(config, tmp_path) as live:
         await two_sessions_of_one_initiator(live)
@@ -151,8 +151,7 @@ def test_a_list_creates_no_files(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["config.toml"]
 
 
-async def test_a_purge_that_cannot_be_saved(tmp_path):
-    """It reports an error and removes nothing."""
+async def test_purge_that_cannot_be_saved_fails_and_removes_nothing(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         live.allowed_error = "reservations_not_saved"
         await two_sessions_of_one_initiator(live)
@@ -182,13 +181,13 @@ HELD = State(
         (State(lost=True), None, "q: reservations are lost"),
     ],
 )
-def test_the_summary_of_a_disk(state, reserved_by, expected, capsys):
+def test_summary_describes_the_reservation_of_a_disk(state, reserved_by, expected, capsys):
     disk = report("q", state, (), reserved_by)
     print_reservations([disk], True, Console(force_terminal=False, width=80))
     assert capsys.readouterr().out.startswith(expected)
 
 
-def test_a_table_on_a_terminal(capsys):
+def test_terminal_table_shows_names_literally(capsys):
     disk = report("q[red]", HELD, [HOLDER])
     print_reservations([disk], True, Console(force_terminal=True, width=200, no_color=True))
     output = capsys.readouterr().out
@@ -258,7 +257,7 @@ async def test_clear_lost_asks_for_confirmation(tmp_path, running):
     assert not listed(invoke(tmp_path, "--json"))["quorum"]["lost"]
 
 
-def test_clear_lost_with_an_unknown_disk(tmp_path):
+def test_clear_lost_rejects_an_unknown_disk(tmp_path):
     config_of(tmp_path, disks=DISKS)
     result = invoke(tmp_path, "--clear-lost", "quorm")
     assert result.exit_code == 1
@@ -293,7 +292,7 @@ async def test_names_of_initiators_cannot_control_the_terminal(tmp_path):
     assert all(line.isprintable() for line in drawn.splitlines())
 
 
-def test_a_state_directory_that_is_not_mounted(tmp_path):
+def test_unmounted_state_directory_is_an_error(tmp_path):
     config_of(tmp_path, disks=DISKS, server={"state_dir": "/nowhere/state"})
     result = invoke(tmp_path)
     assert (result.exit_code, result.stdout) == (1, "")

@@ -83,7 +83,7 @@ def test_a_dry_run_lists_the_changes_and_keeps_warnings_apart(tmp_path):
     ],
     ids=["config", "server", "usage"],
 )
-def test_a_failure_is_a_result_too(tmp_path, words, status, fact):
+def test_failure_is_also_reported_as_json(tmp_path, words, status, fact):
     config_of(tmp_path)
     assert fact in result_of(words, status)["errors"][0]
 

@@ -23,7 +23,7 @@ def invoke(directory, command, *options):
 
 
 def shown(report):
-    """What somebody with a terminal of 80 columns sees."""
+    """Return the lines shown on an 80-column terminal."""
     with io.StringIO() as screen:
         console = Console(file=screen, force_terminal=True, width=80, color_system=None)
         print_status(report, console)
@@ -53,7 +53,7 @@ def report(*disks, **more):
     return {"disks": disks, **{name: [] for name in lists}, **more}
 
 
-def test_who_owns_a_disk_and_who_is_gone():
+def test_status_shows_the_owner_sessions_and_missing_initiators():
     owners = [registration(1, holder=True, connected=False), registration(2)]
     reservations = {"reserved_by": None, "registrations": owners}
     session = {
@@ -79,7 +79,7 @@ def test_who_owns_a_disk_and_who_is_gone():
     assert max(map(len, lines)) <= 80
 
 
-def test_a_problem_comes_with_its_remedy():
+def test_alert_is_shown_with_its_remedy_and_command():
     problem = {
         "initiator": NODE.format(1),
         "text": f"{NODE.format(1)} has reserved disk quorum.",
@@ -92,8 +92,8 @@ def test_a_problem_comes_with_its_remedy():
     assert lines[1].split("  ")[:2] == ["quorum", "NOT READY"]
 
 
-def test_a_server_of_an_older_version():
-    """It has not been restarted after an update."""
+def test_status_accepts_the_report_of_an_older_server():
+    """The server has not been restarted since an upgrade."""
     old = disk(problem="no such file")
     del old["ready"]
     of_server = report(old)
@@ -101,7 +101,7 @@ def test_a_server_of_an_older_version():
     assert "NOT READY" in shown(of_server)[1]
 
 
-def test_the_last_failover_of_each_disk():
+def test_status_shows_the_last_failover_of_each_disk():
     def failover(disk, old, new, gap_s):
         steps = [{"time": "2026-12-17T12:00:00.000Z"}]
         ends = {"from": NODE.format(old), "to": new and NODE.format(new)}
@@ -122,14 +122,14 @@ def test_the_last_failover_of_each_disk():
         assert [line for line in lines if re.fullmatch(expected, line)], lines
 
 
-def test_names_that_are_alike_stay_longer():
+def test_similar_names_are_shortened_less():
     names = ["iqn.a:node1.one", "iqn.a:node1.two", "iqn.b:node2", "iqn.c:node2", "iqn.d"]
     (line,) = (line for line in shown(report(missing=names)) if line.startswith("Not connected"))
     assert line == "Not connected: node1.one, node1.two, iqn.b:node2, iqn.c:node2, iqn.d"
 
 
-def test_a_random_name_is_that_of_the_machine():
-    """Unless two hosts claim it, or it is the name of another."""
+def test_random_initiator_name_is_replaced_by_its_alias():
+    """The alias is not used if two hosts share it, or if it is another host's name."""
     names = [f"iqn.1993-08.org.debian:01:5f2b3c8a9d{number}" for number in range(4)]
     aliases = dict(zip(names, ("web1", "twin", "twin", "db1"), strict=True))
     known = [*names, "iqn.a:db1"]
@@ -141,7 +141,7 @@ def test_a_random_name_is_that_of_the_machine():
     assert line.startswith("Not connected: web1, 01:5f2b3c8a9d1, 01:5f2b3c8a9d2, 01:5f2b3c8a9d3,")
 
 
-def test_they_fail_without_a_server(tmp_path):
+def test_status_and_events_fail_without_a_server(tmp_path):
     config_of(tmp_path)
     for command in ("status", "events"):
         result = invoke(tmp_path, command)
@@ -150,7 +150,7 @@ def test_they_fail_without_a_server(tmp_path):
         assert "run: pyiscsi-target serve CONFIG" in result.stderr
 
 
-async def test_they_show_a_running_server(tmp_path):
+async def test_status_and_events_show_a_running_server(tmp_path):
     disks = {"quorum": {"path": "quorum.img", "size": MIB}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         peer = await live.log_in(keys={"InitiatorAlias": "web1"})

@@ -1,4 +1,4 @@
-"""`stop` ends a server as SIGTERM does."""
+"""`stop` shuts the server down like SIGTERM."""
 
 import sys
 
@@ -8,7 +8,7 @@ from tests.support.system.process import run_tool
 DISKS = {"data": {"path": "data.img", "size": "1 MiB"}}
 
 
-def test_it_returns_when_the_server_has_ended(tmp_path):
+def test_stop_returns_after_the_server_has_exited(tmp_path):
     command = [sys.executable, "-m", "pyiscsi_target", "stop", tmp_path / "config.toml"]
     with serving(Setup(DISKS), tmp_path) as server:
         assert run_tool(command).stdout == "The server has stopped.\n"

@@ -16,7 +16,7 @@ def verify_command(*units):
     return ["systemd-analyze", "verify", *units]
 
 
-def test_systemd_accepts_the_unit_whatever_the_name_of_the_folder(tmp_path):
+def test_systemd_accepts_the_unit_for_any_directory_name(tmp_path):
     folder, other, saved = (tmp_path / name for name in ('my 100% "lab"', "other", "saved"))
     folder.mkdir()
     saved.mkdir()
@@ -46,7 +46,7 @@ ExecStart=/bin/true
 
 
 class Host:
-    """A host whose fstab has one NFS file system, with open-iscsi. Its units are in `units`."""
+    """A machine with open-iscsi and one NFS mount in its fstab. Its units are in `units`."""
 
     def __init__(self, folder, monkeypatch):
         self.units, self.nfs = folder / "units", folder / "nfs share-1"
@@ -63,7 +63,7 @@ class Host:
         (self.units / "iscsid.service").write_text(ISCSID)
 
     def unit(self, config):
-        """The unit that the command prints. Checks that systemd finds nothing wrong."""
+        """Return the generated unit, after checking it with systemd-analyze."""
         result = CliRunner().invoke(main, ["systemd", str(config)])
         assert result.exit_code == 0, result.output
         service = self.units / "pyiscsi-target.service"
@@ -80,17 +80,17 @@ def host(tmp_path, monkeypatch):
     return Host(tmp_path, monkeypatch)
 
 
-def test_a_config_on_nfs(host):
-    """iscsid starts before network mounts. A unit that waits for one and for which iscsid waits
-    would be a cycle, which systemd breaks by leaving out the mount.
+def test_config_on_nfs_requires_the_mount_and_is_not_before_iscsid(host):
+    """iscsid starts before network mounts, so a unit between the two would form a cycle, which
+    systemd breaks by dropping the mount.
     """
     unit = host.unit(Setup({"data": {"path": "data.img"}}).write(host.nfs))
     assert f'\nRequiresMountsFor="{host.nfs}" "{host.nfs}/state"\n' in unit
     assert "iscsid" not in unit
 
 
-def test_images_on_nfs(host, tmp_path):
-    """Without them the server starts, and serves its other disks."""
+def test_images_on_nfs_want_but_do_not_require_the_mount(host, tmp_path):
+    """Without the mount, the server starts and serves its other disks."""
     disks = {"near": {"path": "near.img"}, "far": {"path": str(host.nfs / "far.img")}}
     unit = host.unit(Setup(disks).write(tmp_path))
     (required,) = [line for line in unit.splitlines() if line.startswith("RequiresMountsFor=")]
@@ -98,8 +98,8 @@ def test_images_on_nfs(host, tmp_path):
     assert f"\nWants={host.mount}\nAfter={host.mount}\n" in unit
 
 
-def test_images_on_a_local_file_system(host, tmp_path):
-    """Programs on this host may use the disks, so they start later."""
+def test_server_with_local_images_starts_before_iscsid(host, tmp_path):
+    """Programs on the same machine may use the disks, so they must start later."""
     unit = host.unit(Setup({"data": {"path": "data.img"}}).write(tmp_path))
     assert "\nBefore=iscsid.service " in unit
     assert "\nWants=network-online.target\n" in unit

@@ -21,7 +21,7 @@ def target(*arguments):
     return CliRunner().invoke(main, ["target", *map(str, arguments)])
 
 
-async def test_a_new_secret_is_valid_at_once(tmp_path):
+async def test_new_secret_takes_effect_immediately(tmp_path):
     config, file = tmp_path / "config.toml", tmp_path / "secret"
     file.write_text("an-old-secret-16")
     file.chmod(0o640)
@@ -36,7 +36,7 @@ async def test_a_new_secret_is_valid_at_once(tmp_path):
     assert file.stat().st_mode & 0o777 == 0o640
 
 
-async def test_a_secret_that_the_server_refuses_stays_as_it_was(tmp_path):
+async def test_secret_is_unchanged_if_the_server_rejects_the_reload(tmp_path):
     config, file = tmp_path / "config.toml", tmp_path / "secret"
     file.write_text("an-old-secret-16")
     chap = {"user": "node", "secret_file": "secret"}
@@ -60,7 +60,7 @@ async def test_a_secret_is_changed_while_hosts_use_the_old_one(tmp_path):
             return [f"{chap.user} {chap.secret.path.name}" for chap in chaps]
 
         first, second = "initiator config.chap-secret", "initiator-2 config.chap-secret-2"
-        assert await secret() == [first]  # it had none
+        assert await secret() == [first]  # the target had no secret
         assert await secret("--keep-old") == [first, second]
         old = Credentials("initiator", (tmp_path / "config.chap-secret").read_bytes())
         portal = Portal(*live.address())
@@ -78,8 +78,8 @@ async def test_a_secret_is_changed_while_hosts_use_the_old_one(tmp_path):
         assert not (tmp_path / "config.chap-secret-2").exists()
 
 
-async def test_who_is_locked_out_by_a_new_secret(tmp_path):
-    """Not a host that has a password of its own. Files that others have written stay."""
+async def test_new_secret_warns_only_of_the_hosts_that_it_locks_out(tmp_path):
+    """A host with its own secret is unaffected. Secret files that the user wrote are kept."""
     for name in ("mine", "target"):
         (tmp_path / name).write_text(f"{name}-secret-16-b")
     own = {"name": OTHER, "chap": {"user": "own", "secret_file": "mine"}}
@@ -118,7 +118,7 @@ def test_a_secret_is_added_to_each_form_of_a_table(tmp_path):
         assert [one.user for one in load_config(config).targets[TARGET].chap] == ["a-2"]
 
 
-async def test_your_own_secret_is_read_from_standard_input(tmp_path):
+async def test_secret_can_be_read_from_standard_input(tmp_path):
     file, secret = tmp_path / "config.toml", "chosen-by-me-16"
     async with serving(config_of(tmp_path), tmp_path) as live:
         for bad, why in (("tiny", "12 to 255 bytes"), ("", "only line"), ("a\nb", "only line")):

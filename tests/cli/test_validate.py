@@ -25,7 +25,7 @@ READY = replace(report(), results=RESULTS[:1])
 
 
 class Validator:
-    """Replaces `validate`: returns `report` and keeps the options."""
+    """A fake for `validate` that records its options and returns `report`."""
 
     report: Report | Exception = READY
     options: Options
@@ -56,7 +56,7 @@ def run(*arguments):
 # Options
 
 
-def test_what_is_asked_for_by_default(validator):
+def test_defaults_use_three_nodes_and_no_writes(validator):
     assert run(URL).exit_code == 0
     options = validator.options
     assert (options.url.target, options.url.lun) == (TARGET, None)
@@ -67,7 +67,7 @@ def test_what_is_asked_for_by_default(validator):
     assert (options.challenge_wait_s, options.timeout_s) == (1.0, 10.0)
 
 
-def test_every_option(validator, tmp_path):
+def test_every_option_is_passed_to_the_validator(validator, tmp_path):
     chap = tmp_path / "chap.toml"
     chap.write_text('name = "node"\nsecret = "twelve bytes"\n')
     chap.chmod(0o600)
@@ -98,7 +98,7 @@ def test_every_option(validator, tmp_path):
     assert (options.challenge_wait_s, options.timeout_s) == (7.0, 3.0)
 
 
-def test_a_name_for_each_node_is_as_many_nodes(validator):
+def test_number_of_initiator_names_sets_the_number_of_nodes(validator):
     names = ("iqn.2026-11.lab.example:a", "iqn.2026-11.lab.example:b")
     assert run(URL, "--initiator-name", names[0], "--initiator-name", names[1]).exit_code == 0
     assert validator.options.initiator_names == names
@@ -123,7 +123,7 @@ def test_a_name_for_each_node_is_as_many_nodes(validator):
         ((URL, "--timeout", "0"), "0 is not in the range"),
     ],
 )
-def test_bad_usage(validator, arguments, message):
+def test_invalid_options_are_a_usage_error(validator, arguments, message):
     result = run(*arguments)
     assert result.exit_code == 2
     assert message in " ".join(result.stderr.split())
@@ -144,7 +144,7 @@ def test_bad_usage(validator, arguments, message):
     ],
     ids=["ready", "failed", "unproven", "interrupted", "unreachable"],
 )
-def test_exit_status(validator, outcome, status):
+def test_exit_status_reflects_the_outcome(validator, outcome, status):
     validator.report = outcome
     result = run(URL)
     assert result.exit_code == status
@@ -155,7 +155,7 @@ def test_exit_status(validator, outcome, status):
         assert "cannot reach the target: 127.0.0.1:3260: Connection refused" in result.stderr
 
 
-def test_a_target_that_refuses_every_node_is_one_line(validator, tmp_path):
+def test_target_that_denies_every_node_is_a_one_line_error(validator, tmp_path):
     why = f"no node can log in to {TARGET}: 127.0.0.1:3260: login refused, status 0203h: not found"
     validator.report = replace(report(disk=False), refused=why)
     result = run(URL)
@@ -168,21 +168,21 @@ def test_a_target_that_refuses_every_node_is_one_line(validator, tmp_path):
     assert why in page.read_text(encoding="utf-8")
 
 
-def test_json_on_stdout_and_nothing_else(validator):
+def test_json_is_the_only_output_on_stdout(validator):
     validator.report = report()
     result = run(URL, "--json")
     assert json.loads(result.stdout)["conclusion"] == Conclusion.NOT_READY.value
     assert result.exit_code == 1
 
 
-def test_an_html_file_besides(validator, tmp_path):
+def test_html_report_is_written_in_addition_to_the_output(validator, tmp_path):
     page = tmp_path / "report.html"
     result = run(URL, "--html", str(page))
     assert page.read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
     assert result.stdout.splitlines()[-1] == READY.headline
 
 
-def test_an_html_file_that_cannot_be_written(validator, tmp_path):
+def test_unwritable_html_file_is_an_error(validator, tmp_path):
     result = run(URL, "--html", str(tmp_path / "no" / "folder.html"))
     assert result.exit_code == 2
     assert "No such file or directory" in result.stderr
@@ -193,16 +193,17 @@ def test_an_html_file_that_cannot_be_written(validator, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("told_by", [signal.SIGTERM, signal.SIGINT])
-async def test_a_real_run_ends_in_order_however_often_it_is_told(tmp_path, monkeypatch, told_by):
-    """It is told to stop in the midst of it, and again while it cleans up: reservations are taken
-    away, the report is whole."""
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
+async def test_repeated_signals_do_not_interrupt_the_cleanup(tmp_path, monkeypatch, stop_signal):
+    """One signal arrives during the run and another during cleanup. The reservations are still
+    removed, and the report is complete.
+    """
     async with serving(config_of(tmp_path), tmp_path) as live:
         unit = live.app._units["disk"]
         challenged, cleaning = asyncio.Event(), asyncio.Event()
 
-        def look(state, requester, request, right):
-            """Notice when a challenger registers, because it waits for a minute then."""
+        def observe(state, requester, request, right):
+            """Detect when a challenger registers, because it then waits for a minute."""
             attached = {nexus.key for nexus in unit.attentions.nexuses}
             if state.reservation is not None and state.reservation.holder not in attached:
                 challenged.set()
@@ -211,7 +212,7 @@ async def test_a_real_run_ends_in_order_however_often_it_is_told(tmp_path, monke
             return right
 
         Breaker(monkeypatch, live).reservations(
-            look, ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY
+            observe, ServiceAction.REGISTER_AND_IGNORE_EXISTING_KEY
         )
         host, port = live.address()
         process = await asyncio.create_subprocess_exec(
@@ -221,11 +222,11 @@ async def test_a_real_run_ends_in_order_however_often_it_is_told(tmp_path, monke
         )
         for moment in (challenged, cleaning):
             await asyncio.wait_for(moment.wait(), PATIENCE_S)
-            process.send_signal(told_by)
+            process.send_signal(stop_signal)
         output, _ = await process.communicate()
         assert process.returncode == 130
         assert not unit.reservations.registrations
-    whole = json.loads(output)
-    assert (whole["interrupted"], whole["conclusion"]) == (True, "unproven")
-    assert whole["checks"][-1]["id"] == "clean-up"
-    assert whole["checks"][-1]["verdict"] == "pass"
+    final_report = json.loads(output)
+    assert (final_report["interrupted"], final_report["conclusion"]) == (True, "unproven")
+    assert final_report["checks"][-1]["id"] == "clean-up"
+    assert final_report["checks"][-1]["verdict"] == "pass"

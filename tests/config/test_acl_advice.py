@@ -1,4 +1,4 @@
-"""Entries of `initiators` that match nobody are corrected, or come with a warning."""
+"""Entries of `initiators` that would match no host are corrected or get a warning."""
 
 import pytest
 from hypothesis import given, settings
@@ -14,7 +14,7 @@ from tests.support.servers.server import TARGET
 NODE = "iqn.2026-11.lab.example:node1"
 
 
-def admits(directory, rules, name, address="192.0.2.7"):
+def allows(directory, rules, name, address="192.0.2.7"):
     config = config_of(directory, targets={TARGET: {"initiators": rules}})
     return ConfiguredTargets(config).luns_for(TARGET, name, address) is not None
 
@@ -37,9 +37,9 @@ def warnings(directory, rules):
         ("::ffff:192.0.2.0/120", "::ffff:192.0.2.9"),
     ],
 )
-def test_addresses_in_other_forms(tmp_path, rule, address):
-    assert admits(tmp_path, [rule], NODE, address)
-    assert not admits(tmp_path, [rule], NODE, "198.51.100.1")
+def test_alternative_address_forms_match(tmp_path, rule, address):
+    assert allows(tmp_path, [rule], NODE, address)
+    assert not allows(tmp_path, [rule], NODE, "198.51.100.1")
 
 
 @pytest.mark.parametrize(
@@ -53,9 +53,9 @@ def test_addresses_in_other_forms(tmp_path, rule, address):
         "iqn.2026-11.lab.example:node* (both nodes)",
     ],
 )
-def test_names_in_other_forms(tmp_path, rule):
-    assert admits(tmp_path, [rule], NODE)
-    assert not admits(tmp_path, [rule], "iqn.2026-11.lab.other:node1")
+def test_alternative_name_forms_match(tmp_path, rule):
+    assert allows(tmp_path, [rule], NODE)
+    assert not allows(tmp_path, [rule], "iqn.2026-11.lab.other:node1")
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_names_in_other_forms(tmp_path, rule):
         (["10.0.0.0/8", {"address": "10.1.0.0/16", "max_iops": 5}], "because '10.0.0.0/8' comes"),
     ],
 )
-def test_rules_that_admit_nobody(tmp_path, rules, warning):
+def test_ineffective_rule_gets_a_warning(tmp_path, rules, warning):
     found = [one for one in warnings(tmp_path, rules) if "LUN 0" not in one]
     assert len(found) == 1
     assert f"initiators[{len(rules) - 1}]" in found[0]
@@ -92,7 +92,7 @@ def test_rules_that_admit_nobody(tmp_path, rules, warning):
         ["10.0.0.0/8", "10.0.1.7", "0.0.0.0/0"],
     ],
 )
-def test_rules_that_mean_what_they_say(tmp_path, rules):
+def test_valid_rules_get_no_warning(tmp_path, rules):
     assert warnings(tmp_path, rules) == []
 
 
@@ -106,7 +106,7 @@ def test_rules_that_mean_what_they_say(tmp_path, rules):
         ("lab cluster", None),
     ],
 )
-def test_names_of_chap_users(tmp_path, user, why):
+def test_likely_typo_in_a_chap_user_gets_a_warning(tmp_path, user, why):
     (tmp_path / "secret").write_text("a-secret-of-16-b")
     (tmp_path / "secret").chmod(0o600)
     rule = {"name": NODE, "chap": {"user": user, "secret_file": "secret"}}

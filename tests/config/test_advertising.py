@@ -1,4 +1,4 @@
-"""Addresses that only forwarded hosts can use."""
+"""Warnings about `advertise` addresses that only hosts behind port forwarding can use."""
 
 import pytest
 
@@ -17,6 +17,6 @@ from tests.support.servers.live import config_of
         (["0.0.0.0:3260"], [], False),
     ],
 )
-def test_a_warning_where_they_have_no_effect(tmp_path, portals, advertise, warned):
+def test_ineffective_advertised_address_gets_a_warning(tmp_path, portals, advertise, warned):
     config = config_of(tmp_path, server={"portals": portals, "advertise": advertise})
     assert bool(list(unused_advertised_addresses(config.server))) == warned

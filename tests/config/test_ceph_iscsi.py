@@ -40,7 +40,7 @@ def parse(content):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_every_version(tmp_path, version):
+def test_every_format_version_is_parsed(tmp_path, version):
     gateways = read_gateways(ceph_iscsi.write(tmp_path, document(version)))
     assert [(str(one), one.wwn) for one in gateways.images] == [
         ("rbd/data", f"0{WWN}"),
@@ -61,15 +61,15 @@ def test_every_version(tmp_path, version):
 
 
 @pytest.mark.parametrize("version", range(6, 12))
-def test_an_open_target_has_luns_of_its_own(version):
+def test_open_target_maps_all_its_disks(version):
     target = ceph_iscsi.target(version, {}, IMAGES, acl_enabled=False)
     (read,) = parse(ceph_iscsi.stored(version, IMAGES, {TARGET: target})).targets
     assert read.is_open
     assert {lun: str(image) for lun, image in read.luns.items()} == dict(enumerate(IMAGES))
 
 
-def test_passwords_that_the_gateways_have_decrypted():
-    """Their API leaves the mark of encryption on them."""
+def test_decrypted_secret_is_used_despite_its_encryption_flag():
+    """The gateway API leaves the flag set."""
     content = document(11)
     login = content["targets"][TARGET]["clients"][HOST_2]["auth"]
     login["password"] = "password-of-2"
@@ -78,7 +78,7 @@ def test_passwords_that_the_gateways_have_decrypted():
     assert client.logins.initiator == Login("host-2-user", "password-of-2")
 
 
-def test_passwords_are_asked_for_if_they_are_encrypted():
+def test_encrypted_secret_is_prompted_for():
     asked = []
 
     def ask(user, purpose):
@@ -90,13 +90,13 @@ def test_passwords_are_asked_for_if_they_are_encrypted():
     assert target.clients[1].logins.initiator == Login("host-2-user", "password-of-2")
 
 
-def test_no_password_is_shown():
+def test_repr_hides_secrets():
     shown = repr(parse(document(11)))
     assert PLAIN[0] in shown
     assert PLAIN[1] not in shown
 
 
-def test_nothing_is_configured():
+def test_empty_configuration_has_no_images_or_targets():
     gateways = parse({"version": 3, "disks": {}, "gateways": {}, "clients": {}, "groups": {}})
     assert (gateways.images, gateways.targets) == ((), ())
 
@@ -109,7 +109,7 @@ def test_nothing_is_configured():
         ("disk-7", "naa.6001405d700000000000000000000000"),
     ],
 )
-def test_the_name_that_hosts_see(wwn, naa):
+def test_naa_is_derived_from_the_wwn(wwn, naa):
     assert naa_of(wwn) == naa
 
 
@@ -131,7 +131,7 @@ def test_the_name_that_hosts_see(wwn, naa):
     ],
     ids=["empty", "blank", "cut off", "binary", "deep", "list", "none", "type", "large"],
 )
-def test_no_configuration(tmp_path, content, message):
+def test_invalid_file_is_rejected(tmp_path, content, message):
     path = tmp_path / "gateway.conf"
     path.write_bytes(content)
     with pytest.raises(ConfigError) as error:
@@ -139,7 +139,7 @@ def test_no_configuration(tmp_path, content, message):
     assert str(error.value).startswith(f"{path}: {message}")
 
 
-def test_no_file(tmp_path):
+def test_unreadable_file_is_rejected(tmp_path):
     for path in (tmp_path, tmp_path / "missing"):
         with pytest.raises(ConfigError, match="cannot be read"):
             read_gateways(path)
@@ -149,7 +149,7 @@ CLIENT = ("targets", TARGET, "clients", HOST_1)
 
 
 @pytest.mark.parametrize(
-    ("place", "value", "message"),
+    ("keys", "value", "message"),
     [
         (("disks",), [], "disks: is not a JSON object"),
         (("disks", "rbd/data"), None, 'disks."rbd/data": is not a JSON object'),
@@ -163,12 +163,12 @@ CLIENT = ("targets", TARGET, "clients", HOST_1)
         (("targets", TARGET, "ip_list"), "192.0.2.1", "ip_list: is not of type list"),
     ],
 )
-def test_a_damaged_entry(place, value, message):
+def test_damaged_entry_is_reported_with_its_key(keys, value, message):
     content = copy.deepcopy(document(11))
     table = content
-    for key in place[:-1]:
+    for key in keys[:-1]:
         table = table[key]
-    table[place[-1]] = value
+    table[keys[-1]] = value
     with pytest.raises(ConfigError) as error:
         parse(content)
     assert message in str(error.value)

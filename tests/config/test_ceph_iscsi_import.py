@@ -1,4 +1,4 @@
-"""A config made from that of ceph-iscsi: hosts see the same disks, and nobody sees more."""
+"""Importing from ceph-iscsi: hosts see the same disks, and no host gains access."""
 
 import pytest
 
@@ -24,8 +24,8 @@ ONE, TWO = ("user-1", "password-of-1"), ("user-2", "password-of-2")
 VERSION = 11
 
 
-def take(folder, targets, *, images=IMAGES, **more):
-    """The config that is written, and what was told."""
+def run_import(folder, targets, *, images=IMAGES, **more):
+    """Import the targets, and return the written config and the result with its notes."""
     document = ceph_iscsi.stored(VERSION, images, targets, **more)
     path = folder / "moved.toml"
     gateways = parse_gateways(ceph_iscsi.write(folder, document).read_bytes(), path)
@@ -44,8 +44,10 @@ def luns_of(config, initiator, name=TARGET):
     return None if luns is None else dict(luns)
 
 
-def test_a_disk_keeps_its_names(tmp_path):
-    config, _ = take(tmp_path, {TARGET: target(VERSION, {HOST_1: client(VERSION, BOTH)}, IMAGES)})
+def test_disk_keeps_its_identifiers(tmp_path):
+    config, _ = run_import(
+        tmp_path, {TARGET: target(VERSION, {HOST_1: client(VERSION, BOTH)}, IMAGES)}
+    )
     disk = config.disks["data"]
     assert disk.path == "rbd:rbd/data"
     assert (disk.vendor, disk.product, disk.revision) == ("LIO-ORG", "TCMU device", "0002")
@@ -54,13 +56,13 @@ def test_a_disk_keeps_its_names(tmp_path):
     assert luns_of(config, HOST_2) is None
 
 
-def test_each_host_keeps_its_luns_and_its_password(tmp_path):
-    """With the password of another host, a host could take its name and get its disks."""
+def test_each_host_keeps_its_luns_and_its_secret(tmp_path):
+    """With a shared secret, one host could impersonate another and reach its disks."""
     clients = {
         HOST_1: client(VERSION, BOTH, ONE, ("gateways", "password-of-g")),
         HOST_2: client(VERSION, {"ssd/quorum": 0}, TWO),
     }
-    config, _ = take(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
+    config, _ = run_import(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
     assert luns_of(config, HOST_1) == {0: "data", 1: "quorum"}
     assert luns_of(config, HOST_2) == {0: "quorum"}
     first, second = config.targets[TARGET].initiators
@@ -74,11 +76,11 @@ def test_each_host_keeps_its_luns_and_its_password(tmp_path):
 
 
 def test_a_group_gets_a_short_config(tmp_path):
-    """The hosts of a group have the same LUNs, and often one password."""
+    """The hosts of a group have the same LUNs, and often share a secret."""
     hosts = [f"{HOST_1}{number}" for number in range(9)]
     clients = {host: client(VERSION, BOTH, ONE, group="cluster") for host in hosts}
     groups = {"cluster": {"disks": {}, "members": hosts}}
-    config, done = take(tmp_path, {TARGET: target(VERSION, clients, IMAGES, groups=groups)})
+    config, done = run_import(tmp_path, {TARGET: target(VERSION, clients, IMAGES, groups=groups)})
     assert [str(rule) for rule in config.targets[TARGET].initiators] == hosts
     assert len(config.targets[TARGET].chap) == 1
     assert not done.missing
@@ -87,53 +89,53 @@ def test_a_group_gets_a_short_config(tmp_path):
     assert (tmp_path / "moved.user-1.chap-secret").stat().st_mode & 0o077 == 0
 
 
-def test_several_targets(tmp_path):
+def test_each_target_keeps_its_own_disks(tmp_path):
     second = f"{TARGET}-2"
     targets = {
         TARGET: target(VERSION, {HOST_1: client(VERSION, {"rbd/data": 0})}, IMAGES[:1]),
         second: target(VERSION, {HOST_1: client(VERSION, {"ssd/data": 0})}, ["ssd/data"]),
     }
-    config, _ = take(tmp_path, targets, images=["rbd/data", "ssd/data"])
+    config, _ = run_import(tmp_path, targets, images=["rbd/data", "ssd/data"])
     assert luns_of(config, HOST_1) == {0: "data"}
     assert luns_of(config, HOST_1, second) == {0: "ssd-data"}
     assert config.disks["ssd-data"].path == "rbd:ssd/data"
 
 
-def test_an_open_target(tmp_path):
+def test_open_target_allows_every_host_with_its_secret(tmp_path):
     open_target = target(VERSION, {}, IMAGES, acl_enabled=False, auth=auth(VERSION, ONE))
-    config, _ = take(tmp_path, {TARGET: open_target})
+    config, _ = run_import(tmp_path, {TARGET: open_target})
     assert luns_of(config, HOST_2) == {0: "data", 1: "quorum"}
     assert [one.user for one in config.targets[TARGET].chap] == ["user-1"]
 
 
-def test_discovery(tmp_path):
+def test_discovery_chap_is_imported(tmp_path):
     targets = {TARGET: target(VERSION, {HOST_1: client(VERSION, BOTH)}, IMAGES)}
-    config, _ = take(tmp_path, targets, discovery_auth=auth(VERSION, ONE, TWO))
+    config, _ = run_import(tmp_path, targets, discovery_auth=auth(VERSION, ONE, TWO))
     discovery = config.server.discovery
     assert [one.user for one in discovery.chap] == ["user-1"]
     assert discovery.mutual_chap is not None
 
 
-def test_encrypted_passwords_must_be_written(tmp_path):
-    """Nothing shows whether two encrypted passwords are the same, so each has a file."""
+def test_encrypted_secrets_are_listed_as_missing_files(tmp_path):
+    """Encrypted secrets cannot be compared, so each gets its own file."""
     other = ENCRYPTED[::-1]
     clients = {
         HOST_1: client(VERSION, BOTH, ("user", ENCRYPTED)),
         HOST_2: client(VERSION, BOTH, ("user", other)),
     }
-    config, done = take(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
+    config, done = run_import(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
     names = ["moved.user.chap-secret", "moved.user.chap-secret-2"]
     assert {file.name: user for file, user in done.missing.items()} == dict.fromkeys(names, "user")
     assert [rule.chap[0].secret.path.name for rule in config.targets[TARGET].initiators] == names
 
 
-def test_odd_names(tmp_path):
+def test_unusual_names_are_imported_safely(tmp_path):
     images = ["rbd/-vm disk.1-", "rbd/vm-disk.1", "rbd/\u00e9", "ssd/\u00e9", "ssd/" + "x" * 200]
     luns = {image: lun for lun, image in enumerate(images)}
     login = ("../user: \u00e9", "password-of-1")
     name = "iqn.1994-05.com.redhat:HOST"
     targets = {TARGET: target(VERSION, {name: client(VERSION, luns, login)}, images)}
-    config, _ = take(tmp_path, targets, images=images)
+    config, _ = run_import(tmp_path, targets, images=images)
     assert [config.disks[disk].path for disk in config.targets[TARGET].luns.values()] == [
         f"rbd:{image}" for image in images
     ]
@@ -153,48 +155,48 @@ def test_odd_names(tmp_path):
         ({"wwn": ""}, "serial", "has no `wwn`"),
     ],
 )
-def test_a_disk_whose_names_are_not_known(tmp_path, disk, key, note):
+def test_unknown_disk_identifier_is_omitted_with_a_note(tmp_path, disk, key, note):
     targets = {TARGET: target(VERSION, {HOST_1: client(VERSION, BOTH)}, IMAGES)}
     disks = ceph_iscsi.stored(VERSION, IMAGES, targets)["disks"]
     disks["rbd/data"].update(disk)
-    config, done = take(tmp_path, targets, disks=disks)
+    config, done = run_import(tmp_path, targets, disks=disks)
     assert getattr(config.disks["data"], key) is None
     assert getattr(config.disks["quorum"], key) is not None
     assert any(note in one for one in done.notes)
 
 
 @pytest.mark.parametrize(
-    ("stranger", "note"),
+    ("second_host", "note"),
     [
         (client(VERSION, BOTH), "has no CHAP secret"),
         (client(VERSION, {}, TWO), "has no disks on"),
     ],
 )
-def test_a_host_that_could_not_use_the_disks(tmp_path, stranger, note):
-    clients = {HOST_1: client(VERSION, BOTH, ONE), HOST_2: stranger}
-    config, done = take(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
+def test_host_without_access_is_omitted_with_a_note(tmp_path, second_host, note):
+    clients = {HOST_1: client(VERSION, BOTH, ONE), HOST_2: second_host}
+    config, done = run_import(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
     assert luns_of(config, HOST_2) is None
     assert any(one.startswith(HOST_2) and note in one for one in done.notes)
 
 
-def test_one_password_in_both_directions(tmp_path):
+def test_mutual_chap_is_disabled_if_it_reuses_a_secret(tmp_path):
     """RFC 7143 section 9.2.1 forbids it, and so does the config."""
     clients = {
         HOST_1: client(VERSION, BOTH, ONE, ("gateways", TWO[1])),
         HOST_2: client(VERSION, BOTH, TWO),
     }
-    config, done = take(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
+    config, done = run_import(tmp_path, {TARGET: target(VERSION, clients, IMAGES)})
     assert all(rule.mutual_chap is None for rule in config.targets[TARGET].initiators)
     assert any("mutual CHAP was turned off" in one for one in done.notes)
 
 
-def test_other_notes(tmp_path):
+def test_skipped_settings_and_targets_get_a_note(tmp_path):
     clients = {HOST_1: client(VERSION, {"rbd/data": 0})}
     targets = {
         TARGET: target(VERSION, clients, IMAGES, controls={"immediate_data": False}),
         f"{TARGET}-2": target(VERSION, {}, []),
     }
-    config, done = take(tmp_path, targets, version=12)
+    config, done = run_import(tmp_path, targets, version=12)
     assert [*config.disks], [*config.targets] == (["data"], [TARGET])
     for note in (
         "immediate_data = False",
@@ -206,10 +208,10 @@ def test_other_notes(tmp_path):
         assert any(note in one for one in done.notes), note
 
 
-def test_nothing_is_written_if_something_is_wrong(tmp_path):
+def test_failed_import_writes_nothing(tmp_path):
     short = {HOST_1: client(VERSION, BOTH, ("user", "short"))}
     with pytest.raises(ConfigError, match="contains a secret of 5 bytes"):
-        take(tmp_path, {TARGET: target(VERSION, short, IMAGES)})
+        run_import(tmp_path, {TARGET: target(VERSION, short, IMAGES)})
     assert [path.name for path in tmp_path.iterdir()] == ["gateway.conf"]
     with pytest.raises(ConfigError, match="no target has a disk"):
-        take(tmp_path, {TARGET: target(VERSION, {}, IMAGES)})
+        run_import(tmp_path, {TARGET: target(VERSION, {}, IMAGES)})

@@ -1,4 +1,4 @@
-"""Changes of a config file by commands."""
+"""Editing a config file, as the commands do."""
 
 import errno
 import os
@@ -32,8 +32,8 @@ def change(path, function, *arguments):
         edit.write()
 
 
-def test_two_changes_at_once_are_both_kept(tmp_path, monkeypatch):
-    """The second one waits for the first one, and keeps what that has written."""
+def test_concurrent_edits_are_both_kept(tmp_path, monkeypatch):
+    """The second edit waits for the first."""
     path = tmp_path / "config.toml"
     path.write_text(f'[targets."{TARGET}"]\n')
     fcntl = pytest.importorskip("fcntl")
@@ -87,7 +87,7 @@ path = "more.img"
 """
 
 
-def test_comments_go_with_their_tables(tmp_path):
+def test_comments_are_removed_with_their_tables(tmp_path):
     path = tmp_path / "config.toml"
     path.write_text(LAB)
     change(path, remove_disk, "quorum")
@@ -178,7 +178,7 @@ def test_the_comment_at_the_top_stays(tmp_path):
         '[disks.a]\npath = "a"\n[targets."iqn.2026-11.x:y"]\nluns.0 = "a"\n[disks.b]\npath = "b"\n',
     ],
 )
-def test_every_way_to_write_a_table(tmp_path, text):
+def test_edits_work_with_every_toml_table_syntax(tmp_path, text):
     path = tmp_path / "config.toml"
     path.write_text(text)
 
@@ -193,7 +193,7 @@ def test_every_way_to_write_a_table(tmp_path, text):
     assert not load_config(path).targets
 
 
-def test_a_change_that_fails_leaves_the_file_as_it_was(tmp_path, monkeypatch):
+def test_failed_edit_leaves_the_file_unchanged(tmp_path, monkeypatch):
     path = tmp_path / "config.toml"
     before = b"\xef\xbb\xbf" + LAB.replace("\n", "\r\n").encode()
     path.write_bytes(before)
@@ -201,7 +201,7 @@ def test_a_change_that_fails_leaves_the_file_as_it_was(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def change_in_vain():
+    def failing_edit():
         with edit_config(path) as edit:
             remove_disk(edit.document, "sql")
             edit.write()
@@ -211,13 +211,13 @@ def test_a_change_that_fails_leaves_the_file_as_it_was(tmp_path, monkeypatch):
 
     for _ in range(2):  # the second time, the disk is full from the beginning
         with pytest.raises(ConfigError, match="cannot be changed"):
-            change_in_vain()
+            failing_edit()
         assert path.read_bytes() == before
         assert list(tmp_path.iterdir()) == [path]
 
 
 def test_the_new_config_is_not_written_through_a_link(tmp_path):
-    """In a shared folder, others can make one with the name under which it is written."""
+    """In a shared directory, another user can create a link with the name of the temporary file."""
     path, other = tmp_path / "config.toml", tmp_path / "other"
     path.write_text(LAB)
     other.write_text("linked")

@@ -1,4 +1,4 @@
-"""Strange values: each gives a message with its key, never a traceback."""
+"""Malformed values produce a message with their key, never a traceback."""
 
 import os
 
@@ -8,7 +8,7 @@ from pyiscsi_target.config.load import MAX_MESSAGE_LENGTH, ConfigError, load_con
 from pyiscsi_target.config.model import ServerConfig
 
 TARGET = 'targets."iqn.2026-11.lab.example:x"'
-WHOLE = {
+VALID = {
     "server": {
         "portals": '["127.0.0.1:0"]',
         "state_dir": '"state"',
@@ -35,13 +35,13 @@ WHOLE = {
     f"{TARGET}.limits": {"max_burst_length": '"1 MiB"', "queue_depth": "1"},
 }
 DIGITS = "9" * 5000
-STRANGE = {
+MALFORMED = {
     "many digits": DIGITS,
     "many hexadecimal digits": "0x" + DIGITS,
     "many digits in quotes": f'"{DIGITS} GiB"',
-    "a number beyond all files": '"99999999999999999999 TiB"',
+    "a size larger than any file": '"99999999999999999999 TiB"',
     "infinity": "inf",
-    "no number": "nan",
+    "NaN": "nan",
     "deep lists": "[" * 3000 + "]" * 3000,
     "deep tables": "{a=" * 3000 + "1" + "}" * 3000,
     "NUL": '"a\\u0000b"',
@@ -53,7 +53,7 @@ STRANGE = {
     "a pipe": '"pipe"',
     "a secret in a pipe": '{ user = "x", secret_file = "pipe" }',
     "a secret at NUL": '{ user = "x", secret_file = "\\u0000" }',
-    "a secret without end": '{ user = "x", secret_file = "/dev/zero" }',
+    "an endless secret file": '{ user = "x", secret_file = "/dev/zero" }',
     "a LUN of many digits": f'{{ {DIGITS} = "a", "²" = "b" }}',
     "a disk of a strange name": '{ 0 = "\\u001b" }',
     "a port of many digits": f'["127.0.0.1:{DIGITS}"]',
@@ -70,7 +70,7 @@ def directory(tmp_path):
 
 
 def load(path, content):
-    """The lines that are printed for a config: errors or warnings."""
+    """Return the errors or warnings that are printed for a config."""
     path.write_bytes(content.encode() if isinstance(content, str) else content)
     try:
         return [problem.describe(path) for problem in warnings_of(load_config(path), path)]
@@ -78,11 +78,11 @@ def load(path, content):
         return str(error).split("\n")
 
 
-@pytest.mark.parametrize("strange", STRANGE)
-def test_a_strange_value_anywhere(directory, strange):
+@pytest.mark.parametrize("malformed", MALFORMED)
+def test_malformed_value_in_any_key_gets_a_short_printable_message(directory, malformed):
     path = directory / "config.toml"
-    for section, keys in WHOLE.items():
-        tables = {**WHOLE, section: dict.fromkeys(keys, STRANGE[strange])}
+    for section, keys in VALID.items():
+        tables = {**VALID, section: dict.fromkeys(keys, MALFORMED[malformed])}
         text = "".join(
             f"[{name}]\n" + "".join(f"{key} = {value}\n" for key, value in table.items())
             for name, table in tables.items()
@@ -121,7 +121,7 @@ def test_a_strange_value_anywhere(directory, strange):
         ),
     ],
 )
-def test_messages(directory, text, message):
+def test_extreme_input_gets_a_specific_message(directory, text, message):
     path = directory / "config.toml"
     assert load(path, text) == [f"{path}{message}"]
 
@@ -135,7 +135,7 @@ def test_messages(directory, text, message):
         ("n" * 300, "File name too long"),
     ],
 )
-def test_a_path_that_is_not_a_file(directory, name, message):
+def test_path_that_is_not_a_regular_file_is_rejected(directory, name, message):
     with pytest.raises(ConfigError, match=f"cannot be read: {message}"):
         load_config(directory / name)
 
@@ -155,13 +155,13 @@ def test_a_path_that_is_not_a_file(directory, name, message):
         ('vendor = "ABCDEFGHIJKLMNO"', 'is too long ("ABCDEFGHIJKLMNO"); use at most 8 characters'),
     ],
 )
-def test_what_people_type_in_place_of_toml(directory, line, hint):
+def test_common_toml_mistake_gets_a_hint(directory, line, hint):
     (message,) = load(directory / "config.toml", f"[disks.a]\npath = 'a.img'\n{line}\n")
     assert message.startswith(f"{directory}/config.toml:3: ")
     assert hint in message
 
 
-def test_the_page_is_never_opened_to_the_network_by_advice(directory):
+def test_hint_never_suggests_exposing_the_web_ui(directory):
     text = '[server]\nweb = "lab1:9860"\nportals = ["x y"]\n'
     web, portals = load(directory / "config.toml", text)
     assert "like '127.0.0.1:9860'" in web

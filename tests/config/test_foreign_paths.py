@@ -1,4 +1,4 @@
-"""Paths that were meant for a shell, a browser or Windows create no disks with strange names."""
+"""Paths in shell, URL or Windows syntax are rejected instead of creating oddly named disks."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from pyiscsi_target.config.load import ConfigError, load_config
 DISK = "[disks.a]\nsize = '1 MiB'\npath = '{}'\n"
 
 
-def mistake(directory, text):
+def error_of(directory, text):
     path = directory / "config.toml"
     path.write_text(text, encoding="utf-8")
     with pytest.raises(ConfigError) as refused:
@@ -33,17 +33,17 @@ def mistake(directory, text):
         ("delay:50ms:$HOME/a.img", "contains $HOME"),
     ],
 )
-def test_the_cause_is_named(tmp_path, path, message):
-    found = mistake(tmp_path, DISK.format(path))
+def test_foreign_disk_path_is_rejected_with_its_cause(tmp_path, path, message):
+    found = error_of(tmp_path, DISK.format(path))
     for part in f"disks.a.path: {message}".split(" .*"):
         assert part in found
 
 
-def test_the_same_for_other_files(tmp_path):
-    assert "contains $HOME" in mistake(tmp_path, "[server]\nstate_dir = '$HOME/state'\n")
+def test_foreign_state_directory_path_is_rejected(tmp_path):
+    assert "contains $HOME" in error_of(tmp_path, "[server]\nstate_dir = '$HOME/state'\n")
 
 
-def test_a_file_that_has_such_a_name_is_used(tmp_path):
+def test_existing_file_with_such_a_name_is_accepted(tmp_path):
     (tmp_path / r"disks\a$b.img").touch()
     path = tmp_path / "config.toml"
     path.write_text(DISK.format(r"disks\a$b.img"))

@@ -1,4 +1,4 @@
-"""The config of two gateways: what it needs, and which of the two this host is."""
+"""The config of two gateways: its requirements, and how a server finds its own entry."""
 
 import pytest
 
@@ -12,19 +12,19 @@ DISK = {"path": "rbd:rbd/data"}
 
 def write(folder, portals, **tables):
     path = folder / "config.toml"
-    gateways = {f"gateways.{name}": {"portals": its} for name, its in portals.items()}
+    gateways = {f"gateways.{name}": {"portals": addresses} for name, addresses in portals.items()}
     document = toml_document({"disks.data": DISK, **gateways, **tables})
     path.write_text(document, encoding="utf-8")
     return path
 
 
-def test_a_host_finds_itself_by_its_addresses(tmp_path):
+def test_gateway_is_identified_by_its_addresses(tmp_path):
     config = load_config(write(tmp_path, {"a": [ELSEWHERE], "b": [HERE]}))
     assert own_gateway(config.gateways) == "b"
     assert config.server.portals == config.gateways["b"].portals
 
 
-def test_the_variable_decides_if_both_are_here(tmp_path, monkeypatch):
+def test_variable_selects_the_gateway_if_both_are_local(tmp_path, monkeypatch):
     path = write(tmp_path, {"a": [HERE], "b": ["127.0.0.1:3261"]})
     assert own_gateway(load_config(path).gateways) is None
     monkeypatch.setenv(OWN_NAME, "b")
@@ -50,7 +50,7 @@ def test_the_variable_decides_if_both_are_here(tmp_path, monkeypatch):
         ),
     ],
 )
-def test_what_two_gateways_cannot_serve(tmp_path, portals, tables, message):
+def test_invalid_gateway_config_is_rejected(tmp_path, portals, tables, message):
     with pytest.raises(ConfigError) as refused:
         load_config(write(tmp_path, portals, **tables))
     assert message in str(refused.value)

@@ -47,7 +47,7 @@ def test_valid_names_do_not_change(name):
         "iqn.2026-11.lab.example:" + "x" * 200,
     ],
 )
-def test_invalid_names(name):
+def test_invalid_name_is_rejected_with_a_hint(name):
     with pytest.raises(ValueError, match="; "):
         iscsi_names.check_name(name)
 
@@ -77,8 +77,7 @@ def test_prohibited_characters_are_listed_once():
     assert iscsi_names.prohibited_characters("iqn.2026-11.lab.example:a_b_c/d") == "_/"
 
 
-def test_the_fast_path_for_ascii_names():
-    """The fast path for ASCII gives the same result."""
+def test_ascii_fast_path_matches_stringprep():
     every = "".join(map(chr, range(128)))
     general = "".join(map(stringprep.map_table_b2, every))
     assert iscsi_names.normalise(every) == unicodedata.normalize("NFKC", general)

@@ -1,4 +1,4 @@
-"""Whole config files: their values, and all their mistakes at once, with lines."""
+"""Loading config files: their values, and all their errors with line numbers."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from pyiscsi_target.config.values import Endpoint
 
 TARGET = "iqn.2026-11.lab.example:cluster"
 
-WHOLE = f"""
+COMPLETE = f"""
 [server]
 portals = ["127.0.0.1:0", "[::1]:3260"]
 web = "127.0.0.1:9861"
@@ -51,7 +51,7 @@ def load(directory, text):
     return load_config(path)
 
 
-def mistakes(directory, text):
+def errors_of(directory, text):
     with pytest.raises(ConfigError) as error:
         load(directory, text)
     prefix = f"{directory / 'config.toml'}:"
@@ -61,8 +61,8 @@ def mistakes(directory, text):
 
 
 @pytest.mark.usefixtures("secrets")
-def test_a_whole_file(tmp_path):
-    config = load(tmp_path, WHOLE)
+def test_complete_config_is_loaded_and_normalized(tmp_path):
+    config = load(tmp_path, COMPLETE)
     assert config.server.portals == (Endpoint("127.0.0.1", 0), Endpoint("::1", 3260))
     assert config.server.state_dir == tmp_path / "state"
     assert config.server.discovery.chap
@@ -80,8 +80,8 @@ def test_a_whole_file(tmp_path):
 
 
 @pytest.mark.usefixtures("secrets")
-def test_no_secret_shows_in_a_config(tmp_path):
-    config = load(tmp_path, WHOLE)
+def test_config_repr_hides_secrets(tmp_path):
+    config = load(tmp_path, COMPLETE)
     assert "secret-" not in repr(config) + str(config) + repr(config.model_dump())
 
 
@@ -92,7 +92,7 @@ def test_an_empty_file_is_a_config_of_defaults(tmp_path):
     assert config.targets == {}
 
 
-MISTAKES = """\
+INVALID = """\
 bogus = 1
 [server]
 portals = ["127.0.0.1:0", "::1:3260"]
@@ -134,13 +134,13 @@ max_outstanding_r2t = 0
         ("web = true", "web: is not an address (true); write '127.0.0.1:9860', or false"),
     ],
 )
-def test_mistakes_about_the_web_page(tmp_path, line, expected):
-    (mistake,) = mistakes(tmp_path, f"[server]\n{line}\n")
-    assert mistake.startswith(f"2: server.{expected}")
+def test_invalid_web_address_is_reported(tmp_path, line, expected):
+    (expected_error,) = errors_of(tmp_path, f"[server]\n{line}\n")
+    assert expected_error.startswith(f"2: server.{expected}")
 
 
-def test_all_mistakes_are_reported_at_once(tmp_path):
-    assert mistakes(tmp_path, MISTAKES) == [
+def test_all_errors_are_reported_together(tmp_path):
+    assert errors_of(tmp_path, INVALID) == [
         "1: bogus: is not a known key; valid keys here: server, disks, targets, gateways, "
         "backup_jobs",
         '3: server.portals[1]: has an IPv6 address without brackets ("::1:3260"); '
@@ -179,7 +179,7 @@ def test_all_mistakes_are_reported_at_once(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("text", "mistake"),
+    ("text", "expected_error"),
     [
         ('a = 1\nb = "\n', "2: is not valid TOML: Illegal character '\\n' (line 2, column 6)"),
         (
@@ -195,12 +195,12 @@ def test_all_mistakes_are_reported_at_once(tmp_path):
         ),
     ],
 )
-def test_a_syntax_error_has_its_line(tmp_path, text, mistake):
-    assert mistakes(tmp_path, text) == [mistake]
+def test_a_syntax_error_has_its_line(tmp_path, text, expected_error):
+    assert errors_of(tmp_path, text) == [expected_error]
 
 
-def test_sections_of_the_wrong_kind(tmp_path):
-    assert mistakes(tmp_path, 'server = 1\ndisks = ["x"]\n[targets]\nx = []\n') == [
+def test_section_that_is_not_a_table_is_rejected(tmp_path):
+    assert errors_of(tmp_path, 'server = 1\ndisks = ["x"]\n[targets]\nx = []\n') == [
         "1: server: must be a table (1); write { key = value } or a [section]",
         "2: disks: must be a table; write { key = value } or a [section]",
         "4: targets.x: is not an iSCSI name; use a name like 'iqn.2026-11.lab.example:host'",
@@ -209,7 +209,7 @@ def test_sections_of_the_wrong_kind(tmp_path):
 
 
 @pytest.mark.parametrize("content", [None, b"\xff", b"#" * (4 * 2**20 + 1)])
-def test_a_file_that_cannot_be_read(tmp_path, content):
+def test_unreadable_file_is_one_error(tmp_path, content):
     path = tmp_path / "config.toml"
     if content is not None:
         path.write_bytes(content)
@@ -219,14 +219,14 @@ def test_a_file_that_cannot_be_read(tmp_path, content):
     assert str(error.value).startswith(f"{path}: ")
 
 
-def test_windows_line_ends_and_byte_order_mark(tmp_path):
+def test_crlf_and_byte_order_mark_keep_line_numbers(tmp_path):
     text = '\ufeff[server]\r\n\r\nstate_dirr = "x"\r\n'
-    assert mistakes(tmp_path, text)[0].startswith("3: server.state_dirr")
+    assert errors_of(tmp_path, text)[0].startswith("3: server.state_dirr")
 
 
 @pytest.mark.usefixtures("secrets")
 @pytest.mark.parametrize(
-    ("target", "mistake"),
+    ("target", "expected_error"),
     [
         (
             'chap = { user = "x", secret = "not-to-be-shown" }',
@@ -260,29 +260,29 @@ def test_windows_line_ends_and_byte_order_mark(tmp_path):
         ),
     ],
 )
-def test_mistakes_in_chap_never_show_a_value(tmp_path, target, mistake):
-    found = "\n".join(mistakes(tmp_path, f'[targets."{TARGET}"]\n{target}\n'))
-    assert mistake in found
+def test_chap_errors_never_show_a_value(tmp_path, target, expected_error):
+    found = "\n".join(errors_of(tmp_path, f'[targets."{TARGET}"]\n{target}\n'))
+    assert expected_error in found
     assert "not-to-be-shown" not in found
 
 
 @pytest.mark.usefixtures("secrets")
 def test_one_secret_cannot_be_used_in_both_directions(tmp_path):
-    text = WHOLE + (
+    text = COMPLETE + (
         '[targets."iqn.2026-11.lab.example:other"]\n'
         'chap = { user = "x", secret_file = "secrets/mutual" }\n'
     )
     assert [
-        "has the same secret as a mutual_chap" in line for line in mistakes(tmp_path, text)
+        "has the same secret as a mutual_chap" in line for line in errors_of(tmp_path, text)
     ] == [True]
 
 
-def test_two_disks_with_links_to_the_same_file(tmp_path):
+def test_two_disks_that_link_to_one_file_are_rejected(tmp_path):
     (tmp_path / "link.img").symlink_to("a.img")
     text = '[disks.a]\npath = "a.img"\n[disks.b]\npath = "link.img"\n'
-    assert ['is also the file of disk "a"' in line for line in mistakes(tmp_path, text)] == [True]
+    assert ['is also the file of disk "a"' in line for line in errors_of(tmp_path, text)] == [True]
 
 
-def test_several_disks_in_memory(tmp_path):
+def test_several_ram_disks_are_not_duplicates(tmp_path):
     text = '[disks.a]\npath = "ram:"\nsize = 512\n[disks.b]\npath = "ram:"\nsize = 512\n'
     assert len(load(tmp_path, text).disks) == 2

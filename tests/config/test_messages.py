@@ -79,7 +79,7 @@ initiators = [
         (("no", "header", "leaf"), 37),
     ],
 )
-def test_line_of(path, line):
+def test_line_of_finds_the_line_of_each_key(path, line):
     assert KeyLines(DOCUMENT).line_of(path) == line
 
 
@@ -155,7 +155,7 @@ def test_every_path_of_a_generated_document_has_its_line(document):
         found = lines.line_of(path)
         if len(path) <= 2 or not isinstance(_value(document, path), dict | list):
             assert found == line, (path, text)
-        else:  # within a list, a container is known by the first thing in it
+        else:  # in a list, a container has the line of its first item
             assert found is not None
             assert found >= line, (path, text)
 
@@ -166,6 +166,6 @@ def _value(document, path):
     return document
 
 
-def test_spell():
+def test_key_path_is_formatted_as_toml():
     path = ("targets", "iqn.2026-11.lab.example:x", "initiators", 0, 'a "b"')
     assert spell(path) == 'targets."iqn.2026-11.lab.example:x".initiators[0]."a \\"b\\""'

@@ -68,28 +68,28 @@ def rule(value):
         {"space_warning": "2 PiB"},
     ],
 )
-def test_disks_that_are_refused(keys):
+def test_invalid_disk_settings_are_rejected(keys):
     with pytest.raises(ValidationError):
         disk(**keys)
 
 
-def test_the_space_warning():
+def test_space_warning_is_an_optional_size():
     assert disk().space_warning is None  # depends on the disk: see `disks.free_space`
     assert disk(space_warning=0).space_warning == 0
     assert disk(space_warning="5 GiB").space_warning == 5 << 30
 
 
-def test_the_space_limit():
+def test_space_limit_is_an_optional_size():
     assert disk().space_limit is None
     assert disk(space_limit="5 GiB", path="a.vhd").space_limit == 5 << 30
 
 
-def test_the_kind_of_a_new_file():
+def test_kind_defaults_to_dynamic():
     assert disk(size=512).kind == "dynamic"
     assert disk(size=512, kind="fixed").kind == "fixed"
 
 
-def test_disk_defaults():
+def test_disk_defaults_to_thin_cached_and_writable():
     plain = disk()
     assert (plain.block_size, plain.size_bytes, plain.read_only) == (512, None, False)
     assert (plain.write_cache, plain.thin, plain.is_volatile) == (True, True, False)
@@ -119,7 +119,7 @@ def test_disk_paths_resolve_against_the_file(path, resolved):
         ({"name": "iqn.*", "address": "::1"}, "iqn.*", "::1/128"),
     ],
 )
-def test_rules(value, name, address):
+def test_initiator_rule_is_parsed_into_name_and_address(value, name, address):
     parsed = rule(value)
     assert parsed.name == name
     assert (parsed.address and str(parsed.address)) == address
@@ -141,19 +141,19 @@ def test_rules(value, name, address):
         "iqn.2026-11.x:a,iqn.2026-11.x:b",
     ],
 )
-def test_rules_that_are_refused(value):
+def test_invalid_initiator_rule_is_rejected(value):
     with pytest.raises(ValidationError):
         rule(value)
 
 
-def test_a_rule_as_text():
+def test_initiator_rule_is_formatted_as_text():
     both = rule({"name": "iqn.*", "address": "192.0.2.0/24"})
     assert str(both) == "iqn.* at 192.0.2.0/24"
     assert [str(rule(text)) for text in ("*", "192.0.2.7", "::1")] == ["*", "192.0.2.7", "::1"]
 
 
 @pytest.mark.parametrize("length", [512, 2**24 - 1])
-def test_the_smallest_and_largest_lengths(length):
+def test_smallest_and_largest_lengths_are_accepted(length):
     lengths = dict.fromkeys(
         ("max_recv_data_segment_length", "max_burst_length", "first_burst_length"), length
     )
@@ -171,12 +171,12 @@ def test_the_smallest_and_largest_lengths(length):
         {"initial_r2t": "Yes"},
     ],
 )
-def test_limits_that_are_refused(limits):
+def test_invalid_limits_are_rejected(limits):
     with pytest.raises(ValidationError):
         TargetLimits.model_validate(limits)
 
 
-def test_default_limits_are_the_engines_own():
+def test_default_limits_match_those_of_the_engine():
     ours, engine = TargetLimits(), EngineLimits()
     for key in TargetLimits.model_fields.keys() - {"max_sessions", "queue_depth"}:
         assert getattr(ours, key) == getattr(engine, key)
@@ -189,6 +189,6 @@ def test_portals_are_distinct_but_free_ports_may_repeat():
             ServerConfig.model_validate({"portals": portals})
 
 
-def test_nothing_changes_after_loading():
+def test_loaded_config_is_immutable():
     with pytest.raises(ValidationError):
         TargetConfig().alias = "x"

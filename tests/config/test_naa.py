@@ -1,4 +1,4 @@
-"""The key `naa`: names of other targets, in the forms that people copy."""
+"""The `naa` key: WWNs from other targets, in the forms that users copy."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def write(folder, *names):
     return path
 
 
-def test_the_disk_has_this_name(tmp_path):
+def test_configured_naa_becomes_the_disks_wwn(tmp_path):
     config = load_config(write(tmp_path, f"wwn-0x{NAA}", "naa.5001405F2A3B4C5D"))
     store = StateStore(tmp_path / "state")
     names = [one.naa.hex() for one in identities_of(config.disks, store).values()]
@@ -33,7 +33,7 @@ def test_the_disk_has_this_name(tmp_path):
         ([NAA[:16]], "names that begin with 6 have 32"),
     ],
 )
-def test_names_that_are_refused(tmp_path, names, message):
+def test_invalid_or_duplicate_naa_is_rejected(tmp_path, names, message):
     with pytest.raises(ConfigError) as refused:
         load_config(write(tmp_path, *names))
     assert message in str(refused.value)

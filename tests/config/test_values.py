@@ -40,7 +40,7 @@ from pyiscsi_target.iscsi.constants import ISCSI_PORT
         ("20Gi", 20 * 2**30),
     ],
 )
-def test_sizes(value, size_bytes):
+def test_size_is_parsed_in_every_notation(value, size_bytes):
     assert parse_size(value) == size_bytes
 
 
@@ -63,7 +63,7 @@ def test_sizes(value, size_bytes):
         "\u0661",
     ],
 )
-def test_invalid_sizes(value):
+def test_invalid_size_is_rejected_with_a_hint(value):
     with pytest.raises(ValueError, match=r"; write"):
         parse_size(value)
 
@@ -73,14 +73,14 @@ def test_invalid_sizes(value):
     [
         ("500 MB", 500_002_816),
         ("1.1 GiB", 1_181_118_464),  # as `status` prints it
-        ("64 KB", 64_000),  # has whole blocks, and may exist
+        ("64 KB", 64_000),  # already a multiple of 512, and such a disk may exist
         ("1 GiB", 2**30),
         (20480, 20480),
         ("20480", 20480),
         ("1048577", 1048577),
     ],
 )
-def test_the_size_of_a_disk_has_whole_blocks(value, size_bytes):
+def test_disk_size_is_rounded_to_whole_blocks(value, size_bytes):
     assert parse_disk_size(value) == size_bytes
 
 
@@ -96,19 +96,19 @@ def test_the_size_of_a_disk_has_whole_blocks(value, size_bytes):
         ("1.5 gibibytes", "1.5 GiB"),
     ],
 )
-def test_how_a_size_is_written_here(wrong, right):
+def test_foreign_size_notation_gets_a_corrected_hint(wrong, right):
     with pytest.raises(ValueError, match=f"; write '{right}'$"):
         parse_size(wrong)
     assert parse_size(right)
 
 
 @pytest.mark.parametrize("value", [20, "500", 1000])
-def test_a_disk_of_a_few_bytes_lacks_its_unit(value):
+def test_tiny_disk_size_without_a_unit_is_rejected(value):
     with pytest.raises(ValueError, match=f"no unit; write '{value} GiB' or '{value} MiB'"):
         parse_disk_size(value)
 
 
-def test_throughputs():
+def test_throughput_is_parsed_in_bytes_per_second():
     assert parse_throughput("50 MiB/s") == 50 * 2**20
     assert parse_throughput("50 mb/s") == parse_throughput("50 MB/s") == 50 * 10**6
 
@@ -117,7 +117,7 @@ def test_throughputs():
     ("text", "bytes_per_second", "unambiguous"),
     [("400 Mb/s", 50_000_000, "50 MB/s"), ("2,5Gb/s", 312_500_000, "0.3125 GB/s")],
 )
-def test_a_throughput_in_bits(text, bytes_per_second, unambiguous):
+def test_throughput_in_bits_is_converted_with_a_warning(text, bytes_per_second, unambiguous):
     assert parse_throughput(text) == parse_throughput(unambiguous) == bytes_per_second
     assert f"write {unambiguous!r}" in str(throughput_warning(text))
     assert parse_size("400 Mb") == 400 * 10**6  # only throughputs count bits
@@ -137,7 +137,7 @@ def test_a_throughput_in_bits(text, bytes_per_second, unambiguous):
         (None, "50 MiB/s"),
     ],
 )
-def test_invalid_throughputs(wrong, right):
+def test_invalid_throughput_is_rejected_with_a_hint(wrong, right):
     with pytest.raises(ValueError, match=f"write a value like '{right}'"):
         parse_throughput(wrong)
 
@@ -146,7 +146,7 @@ def test_invalid_throughputs(wrong, right):
     ("size_bytes", "text"),
     [(10 * 2**30, "10 GiB"), (3 * 2**29, "1.5 GiB"), (513, "513 B"), (2**20, "1 MiB")],
 )
-def test_format_size(size_bytes, text):
+def test_size_is_formatted_in_binary_units(size_bytes, text):
     assert format_size(size_bytes) == text
 
 
@@ -163,12 +163,12 @@ def test_format_size(size_bytes, text):
         ("Localhost", Endpoint("127.0.0.1", ISCSI_PORT)),
     ],
 )
-def test_endpoints(text, endpoint):
+def test_endpoint_is_parsed_with_a_default_port(text, endpoint):
     assert parse_endpoint(text, ISCSI_PORT) == endpoint
 
 
 @pytest.mark.parametrize("text", ["0.0.0.0:3260", "[::1]:3260", "127.0.0.1:0"])
-def test_an_endpoint_as_text(text):
+def test_endpoint_round_trips_through_text(text):
     assert str(parse_endpoint(text)) == text
 
 
@@ -188,22 +188,22 @@ def test_an_endpoint_as_text(text):
         ("[::1]3260", "numeric address"),
     ],
 )
-def test_invalid_endpoints(text, right):
+def test_invalid_endpoint_is_rejected_with_a_hint(text, right):
     with pytest.raises(ValueError, match=right):
         parse_endpoint(text, ISCSI_PORT)
 
 
-def test_a_missing_port_without_a_default():
+def test_port_is_required_without_a_default():
     with pytest.raises(ValueError, match="needs a port"):
         parse_endpoint("127.0.0.1")
 
 
 @pytest.mark.parametrize("text", ["192.0.2.7/32", "192.0.2.0/24", "2001:db8::/32", "::1/128"])
-def test_networks(text):
+def test_network_round_trips_through_text(text):
     assert str(parse_network(text)) == text
 
 
-def test_a_network_with_host_bits():
+def test_network_with_host_bits_is_rejected():
     with pytest.raises(ValueError, match=r"use '192\.0\.2\.0/24'"):
         parse_network("192.0.2.7/24")
 
@@ -242,7 +242,7 @@ def test_invalid_secrets_are_not_shown(tmp_path, content, why):
     assert "eleven-byte" not in str(refusal.value)
 
 
-def test_a_missing_secret_file(tmp_path):
+def test_missing_secret_file_is_an_error(tmp_path):
     with pytest.raises(ValueError, match="No such file"):
         read_secret(tmp_path / "none")
 

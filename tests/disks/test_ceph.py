@@ -49,7 +49,7 @@ Start = Callable[..., contextlib.AbstractAsyncContextManager[tuple[Live, Session
 
 @pytest.fixture
 def images(ceph):
-    """The cluster, without the images of other tests."""
+    """The shared cluster, after removing the images of other tests."""
     for image in ceph.rbd("ls").split():
         ceph.rbd("snap", "purge", "--no-progress", image)
         ceph.rbd("rm", "--no-progress", image)
@@ -57,13 +57,13 @@ def images(ceph):
 
 
 def server_of(cluster, folder):
-    """Settings for a server that knows nothing of the disks of other tests."""
+    """Return server settings that isolate its state from that of other tests."""
     return {"ceph_conf": cluster.conf, "ceph_object": folder.name}
 
 
 @pytest.fixture
 def start(images, tmp_path):
-    """Serves a disk in Ceph, by default a new one, to a host."""
+    """Serve a Ceph disk, by default a new one, and log in to it."""
 
     @contextlib.asynccontextmanager
     async def start(**disk):
@@ -79,12 +79,12 @@ def start(images, tmp_path):
 
 
 def fill_at(cluster, ratio):
-    """Let the cluster call itself full when it uses this share of its space."""
+    """Make the cluster report that it is full at this usage ratio."""
     for name, factor in (("nearfull", 0.8), ("backfillfull", 0.9), ("full", 1)):
         cluster.ceph("osd", f"set-{name}-ratio", str(ratio * factor))
 
 
-async def test_a_new_image_keeps_what_a_host_writes(start):
+async def test_new_image_keeps_its_data_across_restarts(start):
     async with start() as (live, session):
         await session.write(0, 100, b"kept" * 128)
         [created] = live.events("image_created")
@@ -96,26 +96,26 @@ async def test_a_new_image_keeps_what_a_host_writes(start):
 
 
 @pytest.mark.parametrize("features", ["layering", "layering,exclusive-lock,journaling"])
-async def test_existing_images_have_any_features(images, start, features):
+async def test_existing_image_is_served_whatever_its_features(images, start, features):
     images.rbd("create", "a", "--size", "64M", "--image-feature", features)
     async with start() as (_, session):
         await session.write(0, 0, b"here" * 128)
         assert await session.read(0, 0, 1) == b"here" * 128
 
 
-async def test_two_gateways_need_images_that_can_be_locked(images, tmp_path):
+async def test_two_gateways_require_the_exclusive_lock_feature(images, tmp_path):
     images.rbd("create", "a", "--size", "64M", "--image-feature", "layering")
     config = config_of(tmp_path, server=server_of(images, tmp_path), disks={"disk": IMAGE})
     state = StateStore(tmp_path / "state")
-    place = Ceph("disk", DiskRecords(state), tmp_path, lambda: None)
+    ceph_backend = Ceph("disk", DiskRecords(state), tmp_path, lambda: None)
     gateways = {"one": Mock(), "other": Mock()}
-    place.configure(config.disks["disk"], config.model_copy(update={"gateways": gateways}))
+    ceph_backend.configure(config.disks["disk"], config.model_copy(update={"gateways": gateways}))
     with pytest.raises(StorageError, match="rbd feature enable rbd/a exclusive-lock"):
-        await place.open(OpenOptions())
+        await ceph_backend.open(OpenOptions())
     state.close()
 
 
-async def test_an_image_in_a_namespace_with_its_data_elsewhere(images, start):
+async def test_image_is_created_in_a_namespace_with_a_data_pool(images, start):
     images.rbd("namespace", "create", "rbd/hosts")
     images.ceph("osd", "pool", "create", "data", "1")
     async with start(path="rbd:rbd/hosts/a", data_pool="data") as (_, session):
@@ -125,12 +125,12 @@ async def test_an_image_in_a_namespace_with_its_data_elsewhere(images, start):
 
 @pytest.mark.parametrize("level", ["pool", "image"])
 async def test_an_image_whose_cache_could_lose_writes_is_refused(images, tmp_path, level):
-    """Settings of a pool or an image win over those of the client."""
+    """Pool and image settings override those of the client."""
     images.rbd("create", "a", "--size", "64M")
-    place = "rbd" if level == "pool" else "rbd/a"
+    scope = "rbd" if level == "pool" else "rbd/a"
     settings = {"rbd_cache": "true", "rbd_cache_writethrough_until_flush": "false"}
     for key, value in settings.items():
-        images.rbd("config", level, "set", place, key, value)
+        images.rbd("config", level, "set", scope, key, value)
     config = config_of(tmp_path, server=server_of(images, tmp_path), disks={"disk": IMAGE})
     try:
         async with serving(config, tmp_path) as live:
@@ -143,10 +143,10 @@ async def test_an_image_whose_cache_could_lose_writes_is_refused(images, tmp_pat
     finally:
         if level == "pool":
             for key in settings:
-                images.rbd("config", level, "remove", place, key)
+                images.rbd("config", level, "remove", scope, key)
 
 
-async def test_a_cache_that_writes_through_is_harmless(images, start):
+async def test_writethrough_cache_is_accepted(images, start):
     images.rbd("create", "a", "--size", "64M")
     settings = {"rbd_cache": "true", "rbd_cache_policy": "writethrough"}
     for key, value in settings.items():
@@ -156,7 +156,7 @@ async def test_a_cache_that_writes_through_is_harmless(images, start):
         assert await session.read(0, 0, 1) == b"here" * 128
 
 
-async def test_hosts_hear_that_an_image_has_grown(images, start):
+async def test_hosts_are_notified_when_an_image_is_expanded(images, start):
     images.rbd("create", "a", "--size", "64M")
     async with start(size=None) as (live, session):
         images.rbd("resize", "a", "--size", "128M", "--no-progress")
@@ -165,8 +165,8 @@ async def test_hosts_hear_that_an_image_has_grown(images, start):
         assert (await session.capacity(0)).block_count == 128 * MIB // 512
 
 
-async def test_a_disk_that_nobody_can_write_grows_with_its_image(images, start, monkeypatch):
-    """Ceph does not tell such a client."""
+async def test_read_only_disk_follows_the_size_of_its_image(images, start, monkeypatch):
+    """Ceph does not notify read-only clients."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.2)
     images.rbd("create", "a", "--size", "64M")
     async with start(size=None, read_only=True) as (live, session):
@@ -176,10 +176,10 @@ async def test_a_disk_that_nobody_can_write_grows_with_its_image(images, start, 
         assert await session.read(0, 128 * MIB // 512 - 1, 1) == bytes(512)
 
 
-async def test_what_would_keep_an_image_from_being_opened_again_is_told_at_once(
+async def test_change_that_would_prevent_reopening_is_logged_immediately(
     images, start, monkeypatch
 ):
-    """Not by the next takeover."""
+    """Otherwise it would be noticed only at the next failover."""
     images.rbd("create", "a", "--size", "64M")
     async with start(size=None) as (live, _):
         live.allowed_error = "image_harmed"
@@ -201,7 +201,7 @@ async def test_commands_wait_for_an_osd(images, start, monkeypatch):
         try:
             write = asyncio.create_task(session.write(0, 0, b"late" * 128))
             await live.until(lambda: bool(live.events("disk_hangs")))
-            await session.inquiry(0)  # the session goes on
+            await session.inquiry(0)  # the session stays up
             assert not write.done()
         finally:
             images.osd.send_signal(signal.SIGCONT)
@@ -210,7 +210,7 @@ async def test_commands_wait_for_an_osd(images, start, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_server_can_stop_while_the_cluster_is_silent(images, tmp_path):
+def test_server_can_stop_while_the_cluster_is_unresponsive(images, tmp_path):
     setup = Setup({"disk": IMAGE}, server=server_of(images, tmp_path))
     with process_serving(setup, tmp_path) as server:
         images.osd.send_signal(signal.SIGSTOP)
@@ -220,7 +220,9 @@ def test_a_server_can_stop_while_the_cluster_is_silent(images, tmp_path):
             images.osd.send_signal(signal.SIGCONT)
 
 
-async def test_a_silent_monitor_holds_up_no_disk_but_new_ones(images, start, monkeypatch, tmp_path):
+async def test_unresponsive_monitor_blocks_only_opening_new_disks(
+    images, start, monkeypatch, tmp_path
+):
     monkeypatch.setattr(library, "CONNECT_TIMEOUT_S", 1)
     async with start() as (_, session):
         images.monitor.send_signal(signal.SIGSTOP)
@@ -229,13 +231,13 @@ async def test_a_silent_monitor_holds_up_no_disk_but_new_ones(images, start, mon
             assert await session.read(0, 0, 1) == b"here" * 128
             with pytest.raises(StorageError, match="timed out") as failed:
                 Image(ImageName.parse("rbd/b"), Login(images.conf, "other"), read_only=True)
-            assert failed.value.fault is StorageFault.MISSING  # it is tried again
+            assert failed.value.fault is StorageFault.MISSING  # it will be retried
         finally:
             images.monitor.send_signal(signal.SIGCONT)
 
 
 @pytest.mark.slow  # the monitor takes seconds
-async def test_a_full_cluster_refuses_writes_until_there_is_room(images, start):
+async def test_full_cluster_rejects_writes_until_space_is_freed(images, start):
     data, new = b"full" * 128, itertools.count(64 * MIB // 512)
     async with start(size=GIB) as (live, session):
         live.allowed_error = "disk_error"
@@ -243,7 +245,7 @@ async def test_a_full_cluster_refuses_writes_until_there_is_room(images, start):
             await session.write(0, lba, data * (MIB // 512))
         try:
             fill_at(images, 0.001)
-            # What needs no space succeeds even now, so each block is a new one.
+            # Writes that need no space still succeed, so each write goes to a new block.
             while (refused := await session.execute(0, write_16(next(new), 1), data_out=data)).good:
                 pass
             assert refused.sense is not None
@@ -258,7 +260,7 @@ async def test_a_full_cluster_refuses_writes_until_there_is_room(images, start):
 
 
 async def test_status_has_the_free_space_of_the_pool(start, monkeypatch):
-    """The cluster of the tests has no manager, which would know it."""
+    """The test cluster has no manager to report it."""
     monkeypatch.setattr(PoolSpace, "available_bytes", lambda self, pool: GIB + pool)
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.1)
     async with start() as (live, _):
@@ -291,7 +293,7 @@ async def test_a_served_image_cannot_be_deleted(images, start):
         assert await session.read(0, 0, 2) == b"kept" * 128 + b"more" * 128
 
 
-async def test_a_snapshot_is_a_disk_that_nobody_can_write(images, start):
+async def test_snapshot_is_served_read_only(images, start):
     async with start() as (_, session):
         await session.write(0, 0, b"then" * 128)
         images.rbd("snap", "create", "a@monday", "--no-progress")
@@ -302,7 +304,7 @@ async def test_a_snapshot_is_a_disk_that_nobody_can_write(images, start):
             await session.write(0, 0, b"late" * 128)
 
 
-def test_check_knows_the_disks_of_its_own_server(images, tmp_path):
+def test_check_accepts_images_that_its_own_server_has_open(images, tmp_path):
     setup = Setup({"disk": IMAGE}, server=server_of(images, tmp_path))
     check = [sys.executable, "-m", PROGRAM, "check", tmp_path / "config.toml"]
     with process_serving(setup, tmp_path):
@@ -310,7 +312,7 @@ def test_check_knows_the_disks_of_its_own_server(images, tmp_path):
     run_tool(check)
 
 
-async def test_a_server_whose_lock_was_broken_answers_no_host(images, start):
+async def test_server_stops_responding_when_its_lock_is_broken(images, start):
     async with start() as (live, session):
         live.allowed_error = "replaced"
         await session.write(0, 0, b"here" * 128)
@@ -318,7 +320,7 @@ async def test_a_server_whose_lock_was_broken_answers_no_host(images, start):
         images.rbd("lock", "rm", "a", lock["id"], lock["locker"])
         with pytest.raises(ConnectionLost):
             await session.write(0, 0, b"late" * 128)
-        assert await live.app.run_until_stopped()  # and begins anew
+        assert await live.app.run_until_stopped()  # and restarts
 
 
 async def test_an_image_that_another_client_has_open_is_refused(images, start, tmp_path):
@@ -334,7 +336,7 @@ async def test_an_image_that_another_client_has_open_is_refused(images, start, t
         await live.until(lambda: not live.app.disks_not_ready())
 
 
-async def test_an_image_that_was_locked_by_hand_holds_up_no_other_disk(images, tmp_path):
+async def test_manually_locked_image_does_not_block_other_disks(images, tmp_path):
     for name in "ab":
         images.rbd("create", name, "--size", "64M")
     images.rbd("lock", "add", "a", "my backup")
@@ -351,14 +353,14 @@ async def test_an_image_that_was_locked_by_hand_holds_up_no_other_disk(images, t
         await live.until(lambda: not live.app.disks_not_ready())
 
 
-async def test_an_image_that_does_not_open_holds_up_no_other_disk(images, tmp_path, monkeypatch):
-    """One OSD of several may stand still."""
+async def test_image_that_hangs_on_open_does_not_block_other_disks(images, tmp_path, monkeypatch):
+    """This happens when one of several OSDs stalls."""
     monkeypatch.setattr(served, "CEPH_TIMEOUT_S", 0.5)
-    answers, lock = threading.Event(), Image.lock
+    released, lock = threading.Event(), Image.lock
 
     def lock_late(image):
         if image.name == "rbd:rbd/a":
-            assert answers.wait(PATIENCE_S)
+            assert released.wait(PATIENCE_S)
         lock(image)
 
     monkeypatch.setattr(Image, "lock", lock_late)
@@ -369,13 +371,13 @@ async def test_an_image_that_does_not_open_holds_up_no_other_disk(images, tmp_pa
         assert "is taking too long to open" in live.app.disks_not_ready()["a"]
         async with Session.connect(Portal(*live.address()), TARGET) as session:
             await session.ready(1)
-            answers.set()
+            released.set()
             await live.until(lambda: not live.app.disks_not_ready())
             await session.ready(0)
 
 
-async def test_an_image_that_is_mirrored_to_another_cluster(images, tmp_path):
-    """Who copies it has it open. The copy itself is not served before it is promoted."""
+async def test_mirrored_image_is_served_only_while_it_is_primary(images, tmp_path):
+    """The mirror daemon keeps the primary open, which does not count as being in use."""
     images.rbd("mirror", "pool", "enable", "rbd", "image")
     images.rbd("create", "a", "--size", "64M")
     images.rbd("mirror", "image", "enable", "a", "snapshot")
@@ -398,9 +400,9 @@ async def test_an_image_that_is_mirrored_to_another_cluster(images, tmp_path):
     images.rbd("mirror", "pool", "disable", "rbd")
 
 
-@pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
-async def test_an_osd_that_does_not_answer_stops_only_its_own_disks(tmp_path):
+async def test_unresponsive_osd_stalls_only_its_own_disks(tmp_path):
     """Many large reads wait for it."""
     (tmp_path / "ceph").mkdir()
     with running_ceph(tmp_path / "ceph", osds=2) as cluster:
@@ -437,7 +439,7 @@ async def test_an_osd_that_does_not_answer_stops_only_its_own_disks(tmp_path):
             await asyncio.gather(*reads)
 
 
-@pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
 async def test_writes_wait_until_an_osd_has_restarted(tmp_path):
     (tmp_path / "ceph").mkdir()
@@ -457,9 +459,9 @@ async def test_writes_wait_until_an_osd_has_restarted(tmp_path):
             assert await session.read(0, 0, 2) == b"kept" * 128 + b"late" * 128
 
 
-@pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
-async def test_writes_wait_until_the_cluster_does_without_an_osd(tmp_path):
+async def test_writes_resume_after_the_cluster_fails_over_from_an_osd(tmp_path):
     (tmp_path / "ceph").mkdir()
     with running_ceph(tmp_path / "ceph", osds=3, copies=2) as cluster:
         config = config_of(tmp_path, server={"ceph_conf": cluster.conf}, disks={"disk": IMAGE})
@@ -468,19 +470,19 @@ async def test_writes_wait_until_the_cluster_does_without_an_osd(tmp_path):
             Session.connect(Portal(*live.address()), TARGET) as session,
         ):
             await session.ready(0)
-            places = range(0, 64 * MIB // 512, 4 * MIB // 512)  # one in each object of the image
-            for lba in places:
+            lbas = range(0, 64 * MIB // 512, 4 * MIB // 512)  # one in each object of the image
+            for lba in lbas:
                 await session.write(0, lba, b"kept" * 128)
             cluster.osd.kill()
-            writes = [session.write(0, lba + 1, b"late" * 128) for lba in places]
+            writes = [session.write(0, lba + 1, b"late" * 128) for lba in lbas]
             await asyncio.gather(*writes)
-            for lba in places:
+            for lba in lbas:
                 assert await session.read(0, lba, 2) == b"kept" * 128 + b"late" * 128
 
 
-@pytest.mark.slow  # it needs a cluster of its own
+@pytest.mark.slow  # needs a dedicated cluster
 @pytest.mark.external
-async def test_the_rights_in_the_documentation_are_enough(tmp_path):
+async def test_documented_ceph_capabilities_are_sufficient(tmp_path):
     page = (ROOT / "docs" / "high-availability.md").read_text(encoding="utf-8")
     command = re.search(r"ceph auth get-or-create client\.iscsi mon '(.+?)' osd '(.+?)'", page)
     assert command is not None
@@ -497,14 +499,14 @@ async def test_the_rights_in_the_documentation_are_enough(tmp_path):
         ):
             await session.ready(0)
             await session.write(0, 0, b"here" * 128)
-        # The next server may fence a client that has not ended.
+        # The next server must be able to fence a client that is still running.
         other = Image(NAME, Login(cluster.conf), read_only=True)
         with Login(cluster.conf, "iscsi").pool_of(NAME) as (pool, _):
             SharedObject(pool, "any").fence(other.address)
         other.close()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a process has loaded")
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_other_disks_do_not_load_the_libraries(tmp_path):
     with process_serving(Setup({"disk": {"path": "ram:", "size": MIB}}), tmp_path) as server:
         assert "librados" not in Path(f"/proc/{server.process.pid}/maps").read_text("utf-8")

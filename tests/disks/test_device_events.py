@@ -1,4 +1,4 @@
-"""Events of the kernel about block devices."""
+"""Kernel uevents for block devices."""
 
 import os
 
@@ -20,5 +20,5 @@ EVENT = (
         (b"libudev\0\xfe\xed\xca\xfe", None),
     ],
 )
-def test_which_device_has_changed(event, number):
+def test_only_block_change_events_yield_a_device_number(event, number):
     assert changed_device(event) == number

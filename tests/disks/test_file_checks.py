@@ -1,4 +1,4 @@
-"""Files that are refused, and what the operator is told to do."""
+"""Image files that are rejected, and the commands that the errors suggest."""
 
 import shlex
 from pathlib import Path
@@ -52,8 +52,8 @@ def test_a_missing_device_is_not_created(served):
 
 
 @pytest.mark.parametrize("block_size", [512, 4096])
-def test_a_new_disk_has_the_blocks_of_its_partition_table(tmp_path, block_size):
-    """Later the content belongs to the hosts, and decides nothing."""
+def test_new_disk_must_match_the_block_size_of_its_partition_table(tmp_path, block_size):
+    """Once the disk has been served, its content belongs to the hosts and is not checked."""
     image, other = tmp_path / "a.img", 4096 + 512 - block_size
     image.write_bytes(bytes(block_size) + b"EFI PART" + bytes(SIZE - block_size - 8))
     disks = {

@@ -1,4 +1,4 @@
-"""Hosts are warned in time, and not of a disk that has space enough."""
+"""Hosts are warned before space runs out, but only if the disk can need more."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def config(**keys):
         ({"space_warning": 0}, 100 * GIB, 0),
     ],
 )
-def test_the_threshold(keys, size_bytes, threshold_bytes):
+def test_threshold_defaults_to_a_tenth_of_the_disk_size(keys, size_bytes, threshold_bytes):
     found = warning_bytes(DiskConfig.model_construct(**{"space_warning": None, **keys}), size_bytes)
     assert found == threshold_bytes
 
@@ -45,17 +45,19 @@ def unit():
     [
         (None, 0, 7, True),
         (None, 0, 9, False),
-        (None, 58, 7, False),  # it can grow by 6 MiB only
-        (8 * MIB, 58, 7, True),  # the user wants to know
+        (None, 58, 7, False),  # it can grow by only 6 MiB
+        (8 * MIB, 58, 7, True),  # an explicit threshold always applies
     ],
 )
-def test_who_is_warned(unit, space_warning, allocated_mib, available_mib, warned):
+def test_hosts_are_warned_only_if_the_disk_can_run_out_of_space(
+    unit, space_warning, allocated_mib, available_mib, warned
+):
     configured = DiskConfig.model_construct(space_warning=space_warning)
     FreeSpace(unit).found(configured, available_mib * MIB, allocated_mib * MIB)
     assert unit.attentions.pending.get(ONE, []) == (LOW if warned else [])
 
 
-def test_the_next_look_comes_sooner_while_hosts_fill_the_disk(unit):
+def test_space_is_probed_more_often_while_hosts_fill_the_disk(unit):
     space = FreeSpace(unit)
     space.found(config(), 20 * MIB, 0)
     assert not space.runs_low
@@ -63,4 +65,4 @@ def test_the_next_look_comes_sooner_while_hosts_fill_the_disk(unit):
     space.found(config(), 15 * MIB, 5 * MIB)
     assert space.runs_low  # 7 MiB until the warning
     space.found(config(), 15 * MIB, 5 * MIB)
-    assert not space.runs_low  # nobody writes
+    assert not space.runs_low  # no writes since the last probe

@@ -14,13 +14,13 @@ from tests.support.servers.live import MIB, config_of, serving
 DISKS = {"hanging": {"path": "hanging.img", "size": 4 * MIB}}
 
 
-async def test_other_reloads_do_not_wait_for_it(tmp_path, monkeypatch):
-    answers = threading.Event()
+async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch):
+    released = threading.Event()
 
     monkeypatch.setattr(AioContext, "acquire", lambda: None)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         live.allowed_error = "reload_failed"
-        monkeypatch.setattr(blocking, "sync_file", lambda fd, *, whole=False: answers.wait())
+        monkeypatch.setattr(blocking, "sync_file", lambda fd, *, whole=False: released.wait())
         monkeypatch.setattr(changes, "PREPARE_TIMEOUT_S", 0.1)
         state_dir = live.app.service.config.server.state_dir
         before = (tmp_path / "config.toml").read_text()
@@ -32,4 +32,4 @@ async def test_other_reloads_do_not_wait_for_it(tmp_path, monkeypatch):
             (tmp_path / "config.toml").write_text(before)
             assert (await asyncio.to_thread(ask, state_dir, "reload"))["applied"]
         finally:
-            answers.set()
+            released.set()

@@ -46,23 +46,23 @@ def test_nothing_is_saved_without_new_disks(store, monkeypatch):
 
 def test_values_in_the_config_are_not_stored(store):
     plain = identities_of({"a": disk()}, store)["a"]
-    dressed = identities_of({"a": disk(vendor="ACME", product="Disk", serial="S1")}, store)["a"]
-    assert (dressed.vendor, dressed.product, dressed.serial) == ("ACME", "Disk", "S1")
-    assert dressed.naa == plain.naa
+    customized = identities_of({"a": disk(vendor="ACME", product="Disk", serial="S1")}, store)["a"]
+    assert (customized.vendor, customized.product, customized.serial) == ("ACME", "Disk", "S1")
+    assert customized.naa == plain.naa
     assert plain.vendor == DEFAULT_VENDOR
     assert identities_of({"a": disk()}, store)["a"] == plain
 
 
-def test_a_disk_cannot_take_the_name_of_another_one(store):
-    """It may have that of a disk that is gone, such as an image that was converted."""
+def test_disk_cannot_take_the_wwn_of_another_configured_disk(store):
+    """It may take the WWN of a removed disk, such as an image that was converted."""
     taken = identities_of({"a": disk()}, store)["a"].logical_unit_name
     with pytest.raises(StateError, match=r'disks\.b\.naa: is the WWN of disk "a"'):
         identities_of({"a": disk(), "b": disk(naa=taken)}, store)
     assert identities_of({"b": disk(naa=taken)}, store)["b"].logical_unit_name == taken
 
 
-def test_two_disks_never_have_one_identity(store):
-    """A change of names that was interrupted may leave that."""
+def test_duplicate_stored_identity_is_rejected(store):
+    """An interrupted rename can leave one behind."""
     identities_of({"a": disk()}, store)
     stored = store.load(DOCUMENT)
     assert stored is not None
@@ -75,13 +75,13 @@ def test_two_disks_never_have_one_identity(store):
 @pytest.mark.parametrize(
     "stored", [{}, {"seed": "xyz"}, {"seed": "1" * 17, "vendor": "", "product": "", "serial": ""}]
 )
-def test_an_invalid_stored_identity(store, stored):
+def test_invalid_stored_identity_is_rejected(store, stored):
     store.save(DOCUMENT, {"disks": {"a": stored}})
     with pytest.raises(StateError, match='"a"'):
         identities_of({"a": disk()}, store)
 
 
-def test_how_a_disk_was_served_last(store):
+def test_record_of_the_last_served_image_is_stored(store):
     identity = identities_of({"a": disk()}, store)["a"]
     records = DiskRecords(store)
     assert last_served("a", disk(), records.of("a")) is None
@@ -91,7 +91,10 @@ def test_how_a_disk_was_served_last(store):
     assert identities_of({"a": disk()}, store)["a"] == identity
     document = store.load(DOCUMENT)
     assert document is not None
-    del document["disks"]["a"]["size_bytes"], document["disks"]["a"]["image"]  # as older versions
+    del (
+        document["disks"]["a"]["size_bytes"],
+        document["disks"]["a"]["image"],
+    )  # as in older versions
     store.save(DOCUMENT, document)
     assert last_served("a", disk(), records.of("a")) == DiskRecord(ImageFormat.RAW)
 
@@ -113,12 +116,11 @@ def test_disks_that_are_opened_together_are_saved_together(store, monkeypatch):
     assert [last_served(name, disk(), records.of(name)) for name in "ab"] == [
         DiskRecord(ImageFormat.RAW, 512, describe_image("/x", store.directory))
     ] * 2
-    records.change("a", {"size_bytes": 512})  # nothing new
+    records.change("a", {"size_bytes": 512})  # unchanged
     assert len(saved) == 1
 
 
-def test_an_image_has_one_name(store, tmp_path):
-    """The disk that had it before is another one from then on."""
+def test_image_belongs_only_to_the_disk_that_used_it_last(store, tmp_path):
     image = tmp_path / "x"
     image.touch()
     identities_of({"a": disk(), "b": disk()}, store)

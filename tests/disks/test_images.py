@@ -1,4 +1,4 @@
-"""Which image each disk had."""
+"""Finding the disk that an image was served as."""
 
 from contextlib import closing
 from pathlib import Path
@@ -9,7 +9,7 @@ from pyiscsi_target.disks.images import DOCUMENT, KnownDisks, describe_image
 from pyiscsi_target.state.store import StateStore
 
 
-def test_an_image_without_a_file_is_the_same_in_any_folder(tmp_path):
+def test_ceph_image_is_recognized_from_any_directory(tmp_path):
     with closing(StateStore(tmp_path)) as state:
         image = describe_image("rbd:rbd/data", tmp_path)
         state.save(DOCUMENT, {"disks": {"mine": {"image": image}}})
@@ -42,8 +42,8 @@ OLD = {
         ("known.img", 4096, []),
     ],
 )
-def test_a_disk_that_an_older_version_detached(tmp_path, file, size_bytes, names):
-    """That version stored no image, so name, format and size must tell."""
+def test_disk_detached_by_an_older_version_is_recognized(tmp_path, file, size_bytes, names):
+    """That version recorded no image, so the name, format and size must identify it."""
     with closing(StateStore(tmp_path / "state")) as state:
         state.save(DOCUMENT, {"disks": OLD})
     image = tmp_path / file
@@ -51,8 +51,8 @@ def test_a_disk_that_an_older_version_detached(tmp_path, file, size_bytes, names
     assert KnownDisks(tmp_path / "state").names_of(image) == names
 
 
-def test_the_name_of_a_device(tmp_path, monkeypatch):
-    """`/dev/sdb` may be another disk after a restart; `/dev/vg0/data` is a link."""
+def test_device_is_recognized_by_name_only_through_a_link(tmp_path, monkeypatch):
+    """`/dev/sdb` may be another disk after a reboot, but `/dev/vg0/data` is a stable link."""
     with closing(StateStore(tmp_path / "state")) as state:
         state.save(DOCUMENT, {"disks": OLD})
     device, volume = tmp_path / "data", tmp_path / "vg0" / "data"

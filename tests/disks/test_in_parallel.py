@@ -1,4 +1,4 @@
-"""Doing the same for many disks."""
+"""`for_each`: running an operation on many disks concurrently."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ import pytest
 from pyiscsi_target.disks.in_parallel import MAX_CONCURRENT, for_each
 
 
-async def test_some_at_a_time():
+async def test_concurrency_is_limited():
     running, most, done = 0, 0, []
 
     async def work(number):
@@ -23,7 +23,7 @@ async def test_some_at_a_time():
     assert most == MAX_CONCURRENT
 
 
-async def test_an_error_ends_the_others():
+async def test_error_cancels_the_other_operations():
     cancelled = []
 
     async def work(number):

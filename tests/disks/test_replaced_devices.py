@@ -1,6 +1,6 @@
-"""Names such as /dev/sdb may belong to another device after the host has restarted.
+"""After a reboot, a name such as /dev/sdb may refer to another device.
 
-Files stand for the devices here, and a folder for what Linux tells about them.
+Files simulate the devices, and a directory simulates sysfs.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from tests.support.system.loop_device import loop_device
 
 
 class Machine:
-    """A host whose devices get their names anew at each start."""
+    """A machine whose devices can get different names at each boot."""
 
     def __init__(self, folder, devices):
         self.folder = folder
@@ -34,7 +34,7 @@ class Machine:
         self.devices.plug(self.folder / path, found, size_bytes)
 
     def start(self, path, *, accepts=False, **keys):
-        """Serve the disk at a path once. Raises StorageError."""
+        """Open and close the disk at this path, or raise StorageError."""
         config = config_of(self.folder, disks={"disk": {"path": path, **keys}})
         state = StateStore(config.server.state_dir)
         try:
@@ -55,7 +55,7 @@ def machine(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("keys", [{}, {"read_only": True}, {"discard_on_exit": True}])
-def test_another_device_has_the_name(machine, keys):
+def test_different_device_at_the_same_path_is_rejected(machine, keys):
     old = machine.devices.add("sdc", device__wwid="naa.500a")
     link = machine.devices.link("disk/by-id/wwn-0x500a", old)
     new = machine.devices.add("sdb", device__wwid="naa.500b")
@@ -71,12 +71,12 @@ def test_another_device_has_the_name(machine, keys):
             f' naa.500a; to serve the old device, set path = "{link}"; if you replaced the device,'
             " run: pyiscsi-target disk accept-device disk --config CONFIG"
         )
-    machine.plug("disk", old)  # as after the next restart
+    machine.plug("disk", old)  # as after the next reboot
     machine.start("disk", **keys)
 
 
-def test_a_device_that_was_replaced_on_purpose(machine):
-    """A smaller one needs the command that accepts its size, too."""
+def test_accepted_device_must_not_be_smaller(machine):
+    """A smaller one also needs `disk resize`."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")
     machine.plug("disk", old, 2 * MIB)
     machine.start("disk")
@@ -89,8 +89,7 @@ def test_a_device_that_was_replaced_on_purpose(machine):
     machine.start("disk")
 
 
-def test_a_device_without_a_serial_number(machine):
-    """Nothing tells it from others like it, but from one that has a number."""
+def test_device_without_a_serial_differs_only_from_one_with_a_serial(machine):
     nameless = [machine.devices.add(f"sd{name}") for name in "ab"]
     numbered = machine.devices.add("nvme0n1", wwid="eui.17")
     for found in (*nameless, numbered):
@@ -103,22 +102,22 @@ def test_a_device_without_a_serial_number(machine):
     machine.start("disk")
 
 
-def test_another_path_in_the_config(machine):
-    """Somebody has chosen that device."""
+def test_changing_the_path_accepts_another_device(machine):
+    """The operator has chosen that device."""
     for name in "ab":
         machine.plug(name, machine.devices.add(f"vd{name}", serial=name))
         machine.start(name)
 
 
-def test_a_file_is_no_device(machine):
+def test_accept_device_rejects_a_regular_file(machine):
     sparse_image(machine.folder / "disk", MIB)
     machine.start("disk")
     with pytest.raises(StorageError, match="is not a block device"):
         machine.start("disk", accepts=True)
 
 
-def test_a_device_that_was_detached(machine):
-    """Another one at its path gets a name of its own, so that hosts do not take it for the old."""
+def test_other_device_at_a_detached_path_is_a_new_disk(machine):
+    """Hosts must not mistake it for the old disk."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")
     machine.plug("disk", old)
     machine.start("disk")
@@ -131,8 +130,8 @@ def test_a_device_that_was_detached(machine):
     assert [*KnownDisks(directory).names_of(path)] == []
 
 
-def test_the_state_of_an_older_version(machine):
-    """It has no device, so the first one that is served counts."""
+def test_first_device_is_recorded_if_the_state_has_none(machine):
+    """Older versions did not record the device."""
     old, new = (machine.devices.add(f"vd{name}", serial=name) for name in "ab")
     machine.plug("disk", old)
     machine.start("disk")
@@ -149,8 +148,8 @@ def test_the_state_of_an_older_version(machine):
         machine.start("disk")
 
 
-def test_a_name_that_may_change(machine):
-    """A link of udev's always leads to the same device."""
+def test_unstable_device_path_gets_a_warning(machine):
+    """A udev link always refers to the same device."""
     links = {}
     for name, link in {"sdb": "wwn-0x5", "vda": "virtio-7", "nvme0n1": "nvme-eui.1"}.items():
         found = machine.devices.add(name)
@@ -176,7 +175,7 @@ def record_as_earlier_release(machine, device):
 
 
 @pytest.mark.parametrize("is_upgrade", [False, True])
-def test_enclosures_with_the_same_wwn_swap_names(machine, is_upgrade):
+def test_swapped_enclosures_with_the_same_wwn_are_detected(machine, is_upgrade):
     wwn = "naa.5000000000000001"
     first = machine.devices.add_usb("sdb", "AAA", device__wwid=wwn)
     machine.plug("disk", first)

@@ -1,4 +1,4 @@
-"""Reservations after restarts of the server and of the host, and after failed saves."""
+"""Stored reservations after a restart, a reboot and a failed save."""
 
 import asyncio
 import logging
@@ -42,7 +42,7 @@ def test_a_disk_without_a_document_has_no_reservations(store):
 
 
 @pytest.mark.parametrize("state", [*states(True), *states(False)])
-async def test_a_restart_of_the_server_keeps_everything(store, state):
+async def test_server_restart_keeps_all_reservations(store, state):
     await StoredReservations(store, "boot").save(DISK, state)
     loaded = StoredReservations(store, "boot").load(DISK)
     assert loaded == state
@@ -50,35 +50,35 @@ async def test_a_restart_of_the_server_keeps_everything(store, state):
 
 
 @pytest.mark.parametrize("state", states(True))
-async def test_aptpl_survives_a_loss_of_power(store, state):
+async def test_aptpl_reservations_survive_a_reboot(store, state):
     await StoredReservations(store, "boot").save(DISK, state)
     after = State(state.registrations, state.reservation, 0, aptpl=True)
     assert StoredReservations(store, "another boot").load(DISK) == after
 
 
 @pytest.mark.parametrize("state", states(False))
-async def test_without_aptpl_a_loss_of_power_ends_reservations(store, state):
+async def test_reservations_without_aptpl_are_cleared_by_a_reboot(store, state):
     await StoredReservations(store, "boot").save(DISK, state)
     assert StoredReservations(store, "another boot").load(DISK) == NOTHING
 
 
 async def test_saves_work_while_other_threads_hang(store):
     """Requests for a disk on a dead NFS server occupy all threads of the event loop."""
-    loop, answers = asyncio.get_running_loop(), threading.Event()
+    loop, released = asyncio.get_running_loop(), threading.Event()
     with ThreadPoolExecutor(1) as threads:
         loop.set_default_executor(threads)
-        hanging = asyncio.create_task(asyncio.to_thread(answers.wait))
+        hanging = asyncio.create_task(asyncio.to_thread(released.wait))
         await asyncio.sleep(0)
         try:
             async with asyncio.timeout(PATIENCE_S):
                 await StoredReservations(store, "boot").save(DISK, State(KEYS))
         finally:
-            answers.set()
+            released.set()
             await hanging
 
 
-async def test_reservations_that_a_loss_of_power_ended_do_not_return(store):
-    """Also after another restart of the server, although loading saves nothing."""
+async def test_reservations_cleared_by_a_reboot_do_not_return(store):
+    """This holds across another restart, although loading does not rewrite the document."""
     await StoredReservations(store, "first").save(DISK, State(KEYS, generation=3))
     second = StoredReservations(store, "second")
     assert second.load(DISK) == NOTHING
@@ -110,7 +110,7 @@ async def test_a_failed_save_keeps_the_old_reservations(store, monkeypatch):
 
 @pytest.mark.parametrize("file", ["", ".1"])
 async def test_one_damaged_file_changes_nothing(store, file):
-    """It does not bring back an older state, in which a preempted host may write."""
+    """An older state, in which a preempted host could write, must not come back."""
     reservations = StoredReservations(store, "boot")
     await reservations.save(DISK, State({ONE: 1, TWO: 2}))
     await reservations.save(DISK, State({TWO: 2}))
@@ -144,16 +144,16 @@ DOCUMENT = {"boot_id": "boot", "generation": 1, "aptpl": False, "type": 5, "regi
         {"generation": None, "type": None},
     ],
 )
-def test_an_invalid_document(store, wrong, caplog):
-    """The reservations count as lost, so commands are refused."""
+def test_invalid_document_marks_the_reservations_as_lost(store, wrong, caplog):
+    """Commands are then rejected."""
     store.save(document_name(DISK), {**DOCUMENT, **wrong})
     assert StoredReservations(store, "boot").load(DISK) == State(lost=True)
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
     assert caplog.messages == ["reservations_lost"]
 
 
-async def test_both_files_damaged(store, caplog):
-    """Only this disk has lost its reservations, until new ones are saved."""
+async def test_two_damaged_files_mark_the_reservations_as_lost(store, caplog):
+    """They remain lost until new ones are saved."""
     reservations = StoredReservations(store, "boot")
     await reservations.save(DISK, State({ONE: 1}))
     await reservations.save(DISK, State({ONE: 1, TWO: 2}))
@@ -165,7 +165,7 @@ async def test_both_files_damaged(store, caplog):
     assert reservations.load(DISK) == State({ONE: 3})
 
 
-def test_the_boot_id(tmp_path):
+def test_boot_id_is_empty_if_its_file_is_missing(tmp_path):
     path = tmp_path / "boot_id"
     assert read_boot_id(path) == ""
     path.write_text("0aa1\n")

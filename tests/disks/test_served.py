@@ -67,14 +67,14 @@ async def read(peer, lun):
 
 
 async def reasons(directory, disks):
-    """The reasons of all disks that are not ready when a server starts."""
+    """Start a server, and return why each disk that failed to open is not ready."""
     async with serving(config_of(directory, disks=disks), directory) as live:
         live.allowed_error = "disk_not_ready"
         return live.app.disks_not_ready()
 
 
 async def refusal(directory, disks, disk="a"):
-    """The reason of one disk that is not ready."""
+    """Start a server, and return why this disk is not ready."""
     return (await reasons(directory, disks))[disk]
 
 
@@ -84,24 +84,24 @@ async def log_in(live):
 
 
 async def not_ready(peer, lun):
-    """Whether the LUN answers NOT READY, after its unit attentions. `test_not_ready`: which one."""
+    """Return whether the LUN reports NOT READY. `server/test_not_ready.py` checks the codes."""
     while (asc := (await peer.command(read_16(0, 1), read_bytes=512, lun=lun)).asc)[0] != 0x04:
         assert asc[0] in (0x28, 0x29, 0x2A)
     return asc in ((0x04, 0x00), (0x04, 0x01), (0x04, 0x03))
 
 
-async def back(live, peer, lun=0):
-    """Wait until the disk is ready, and the host is told that its content may have changed."""
+async def wait_until_ready(live, peer, lun=0):
+    """Wait until the disk is ready, and check for the medium change unit attention."""
     await live.until(lambda: bool(live.events("disk_back")))
-    heard = []
+    attentions = []
     while (result := await peer.command(bytes(6), lun=lun)).status:
-        heard.append(result.asc)
-    assert (0x28, 0x00) in heard
+        attentions.append(result.asc)
+    assert (0x28, 0x00) in attentions
 
 
 @pytest.fixture
-def soon(monkeypatch):
-    """Retry at once to open disks that are not ready."""
+def fast_retries(monkeypatch):
+    """Retry opening disks without delay."""
     monkeypatch.setattr(served_disk, "RETRY_INTERVAL_S", 0.001)
 
 
@@ -116,13 +116,13 @@ def make_damaged(image):
     image.write_bytes(b"vhdxfile" + bytes(MIB))
 
 
-def make_short(image):
+def make_empty(image):
     image.write_bytes(b"")
 
 
-@pytest.mark.parametrize("harm", [make_missing, make_damaged, make_short])
-@pytest.mark.usefixtures("soon")
-async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, harm):
+@pytest.mark.parametrize("damage", [make_missing, make_damaged, make_empty])
+@pytest.mark.usefixtures("fast_retries")
+async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, damage):
     disks = {
         "bad": {"path": "bad.vhdx", "size": SIZE},
         "good": {"path": "good.vhdx", "size": SIZE},
@@ -132,7 +132,7 @@ async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, harm)
         for lun in (0, 1):
             await write(await live.log_in(), lun, b"before")
     shutil.copy(image, aside)
-    harm(image)
+    damage(image)
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         peer = await log_in(live)
@@ -145,13 +145,13 @@ async def test_a_disk_that_cannot_be_opened_does_not_stop_others(tmp_path, harm)
         assert "NOT READY" in first
         assert "NOT READY" not in second
         aside.replace(image)
-        await back(live, peer)
+        await wait_until_ready(live, peer)
         assert await read(peer, 0) == b"before"
         assert live.app.disks_not_ready() == {}
 
 
-async def test_an_unexpected_error_of_one_disk(tmp_path, monkeypatch):
-    """Its file may contain anything."""
+async def test_unexpected_open_error_affects_only_that_disk(tmp_path, monkeypatch):
+    """An image file may contain anything."""
 
     def opened(path, request):
         if path.endswith("bad.img"):
@@ -166,7 +166,7 @@ async def test_an_unexpected_error_of_one_disk(tmp_path, monkeypatch):
         await write(await log_in(live), 1, b"served")
 
 
-@pytest.mark.usefixtures("soon")
+@pytest.mark.usefixtures("fast_retries")
 async def test_a_standby_server_takes_over(tmp_path):
     disks = {"a": {"path": tmp_path / "a.img", "size": SIZE}}
     folders = [tmp_path / "first", tmp_path / "second"]
@@ -176,7 +176,7 @@ async def test_a_standby_server_takes_over(tmp_path):
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(serving(configs[0], folders[0]))
         standby = await stack.enter_async_context(serving(configs[1], folders[1]))
-        first.allowed_error = standby.allowed_error = "disk_not_ready"  # both see all logs
+        first.allowed_error = standby.allowed_error = "disk_not_ready"  # each sees the other's log
         waiting = await log_in(standby)
         assert await not_ready(waiting, 0)
         assert "in use" in standby.app.disks_not_ready()["a"]
@@ -184,17 +184,17 @@ async def test_a_standby_server_takes_over(tmp_path):
         await write(peer, 0, b"by the first")
         await peer.log_out()
         await first.drain()
-        await back(standby, waiting)
+        await wait_until_ready(standby, waiting)
         assert await read(waiting, 0) == b"by the first"
 
 
 async def test_a_disk_that_takes_long_to_open_does_not_delay_others(tmp_path, monkeypatch):
     """Its file system hangs, as NFS does without its server."""
-    answers = threading.Event()
+    released = threading.Event()
 
     def hanging(path, request):
         if path.endswith("slow.img"):
-            answers.wait(30)
+            released.wait(30)
         return open_store(path, request)
 
     monkeypatch.setattr(disk_file, "open_store", hanging)
@@ -207,13 +207,13 @@ async def test_a_disk_that_takes_long_to_open_does_not_delay_others(tmp_path, mo
         peer = await log_in(live)
         await write(peer, 1, b"served")
         assert await not_ready(peer, 0)
-        answers.set()
-        await back(live, peer)
+        released.set()
+        await wait_until_ready(live, peer)
 
 
-async def test_a_disk_that_is_opened_after_the_server_has_stopped(tmp_path, monkeypatch):
-    """It is closed again, so that the image does not stay locked."""
-    answers, closed = threading.Event(), threading.Event()
+async def test_disk_that_opens_after_shutdown_is_closed_again(tmp_path, monkeypatch):
+    """Otherwise the image would stay locked."""
+    released, closed = threading.Event(), threading.Event()
 
     class LateStore(FilterStore):
         def close_blocking(self):
@@ -221,7 +221,7 @@ async def test_a_disk_that_is_opened_after_the_server_has_stopped(tmp_path, monk
             closed.set()
 
     def hanging(path, request):
-        answers.wait(PATIENCE_S)
+        released.wait(PATIENCE_S)
         return LateStore(open_store(path, request))
 
     monkeypatch.setattr(disk_file, "open_store", hanging)
@@ -229,7 +229,7 @@ async def test_a_disk_that_is_opened_after_the_server_has_stopped(tmp_path, monk
     disks = {"a": {"path": "a.img", "size": SIZE}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
-    answers.set()
+    released.set()
     assert await asyncio.to_thread(closed.wait, PATIENCE_S)
     open_image(tmp_path / "a.img", read_only=False).close_blocking()
 
@@ -238,7 +238,7 @@ async def test_a_disk_that_is_opened_after_the_server_has_stopped(tmp_path, monk
 
 
 @pytest.mark.parametrize("suffix", [".img", ".vhdx"])
-@pytest.mark.usefixtures("soon")
+@pytest.mark.usefixtures("fast_retries")
 async def test_a_served_disk_is_never_created_again(tmp_path, suffix):
     """Its file system may not be mounted, and hosts would see an empty disk."""
     folder, elsewhere = tmp_path / "mounted", tmp_path / "elsewhere"
@@ -256,7 +256,7 @@ async def test_a_served_disk_is_never_created_again(tmp_path, suffix):
         assert command in live.app.disks_not_ready()["a"]
         folder.rmdir()
         elsewhere.rename(folder)
-        await back(live, peer)
+        await wait_until_ready(live, peer)
         assert await read(peer, 0) == b"precious"
 
 
@@ -282,11 +282,11 @@ async def test_a_disk_of_an_older_version_is_not_new(tmp_path):
     assert "not recreated" in await refusal(tmp_path, disks)
 
 
-@pytest.mark.usefixtures("soon")
-async def test_a_raw_disk_that_was_cut_short_is_not_ready(tmp_path):
+@pytest.mark.usefixtures("fast_retries")
+async def test_truncated_raw_disk_is_not_ready(tmp_path):
     image = sparse_image(tmp_path / "a.img", SIZE)
     config = config_of(tmp_path, disks={"a": {"path": "a.img"}})
-    for size in (SIZE, 2 * SIZE):  # one that grew meanwhile is as good
+    for size in (SIZE, 2 * SIZE):  # a larger file is accepted
         os.truncate(image, size)
         async with serving(config, tmp_path) as live:
             await write(await live.log_in(), 0, b"kept")
@@ -297,12 +297,12 @@ async def test_a_raw_disk_that_was_cut_short_is_not_ready(tmp_path):
         assert await not_ready(peer, 0)
         assert f"{image}: has been truncated to {SIZE} bytes" in live.app.disks_not_ready()["a"]
         os.truncate(image, 2 * SIZE)
-        await back(live, peer)
+        await wait_until_ready(live, peer)
         assert await read(peer, 0) == b"kept"
 
 
 def accept(reason, config):
-    """Run the suggested command. With another size it is refused."""
+    """Run the suggested command, after checking that it is rejected with another size."""
     program, group, *arguments, placeholder = shlex.split(
         reason.partition("smaller size, run: ")[2]
     )
@@ -311,7 +311,7 @@ def accept(reason, config):
     done(*arguments, config)
 
 
-async def test_accept_a_smaller_size_with_a_running_server(tmp_path):
+async def test_resize_accepts_a_truncated_disk_on_a_running_server(tmp_path):
     image = sparse_image(tmp_path / "a.img", SIZE)
     config = config_of(tmp_path, disks={"a": {"path": "a.img", "read_only": True}})
     async with serving(config, tmp_path):
@@ -327,15 +327,15 @@ async def test_accept_a_smaller_size_with_a_running_server(tmp_path):
     assert image.stat().st_size == SIZE // 2
 
 
-def test_accept_a_smaller_size_without_a_server(tmp_path):
+def test_resize_accepts_a_truncated_disk_without_a_server(tmp_path):
     image = sparse_image(tmp_path / "a.img", SIZE)
     disks = {"a": {"path": "a.img"}}
     assert not run_on_server_loop(reasons(tmp_path, disks))
-    done("resize", image, SIZE // 2)  # which knows no config
+    done("resize", image, SIZE // 2)  # without the config
     accept(run_on_server_loop(reasons(tmp_path, disks))["a"], tmp_path / "config.toml")
     assert not run_on_server_loop(reasons(tmp_path, disks))
     os.truncate(image, SIZE // 4)
-    disks["a"]["size"] = str(SIZE // 4)  # the config says it as well
+    disks["a"]["size"] = str(SIZE // 4)  # a size in the config also accepts it
     assert not run_on_server_loop(reasons(tmp_path, disks))
 
 
@@ -358,7 +358,7 @@ async def test_an_image_that_looks_like_another_format_needs_the_format_key(tmp_
     image = tmp_path / "a.img"
     image.write_bytes(b"QFI\xfb".ljust(MIB, b"\0"))
     disks: dict[str, dict[str, Any]] = {"a": {"path": "a.img"}}
-    for _ in range(2):  # that it was refused once makes it no known disk
+    for _ in range(2):  # a rejected start must not make it a known disk
         reason = await refusal(tmp_path, disks)
         assert f"qemu-img convert -O vhdx {image} {tmp_path}/a.vhdx" in reason
     disks["a"]["format"] = "raw"
@@ -366,7 +366,7 @@ async def test_an_image_that_looks_like_another_format_needs_the_format_key(tmp_
         assert await read(await live.log_in(), 0) == b"QFI\xfb"
 
 
-async def test_a_vhdx_with_another_name(tmp_path):
+async def test_vhdx_without_its_extension_needs_the_format_key(tmp_path):
     (await make_golden(tmp_path, ".vhdx")).rename(tmp_path / "disk")
     assert "rename it to end in .vhdx" in await refusal(tmp_path, {"a": {"path": "disk"}})
     disks = {"a": {"path": "disk", "format": "vhdx"}}
@@ -385,13 +385,13 @@ async def test_a_vhdx_with_another_name(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-async def test_children_of_one_golden_image(tmp_path, suffix):
+async def test_children_of_one_golden_image_are_independent(tmp_path, suffix):
     golden = await make_golden(tmp_path, suffix)
     before = digest(golden)
     disks: dict[str, dict[str, Any]] = {
         name: {"path": f"nodes/{name}{suffix}", "differencing_of": golden.name} for name in "ab"
     }
-    for _ in range(2):  # made the first time, found the second time
+    for _ in range(2):  # created the first time, opened the second time
         async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
             peer = await live.log_in()
             assert await read(peer, 1) == b"golden"
@@ -407,7 +407,7 @@ async def test_children_of_one_golden_image(tmp_path, suffix):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-async def test_snapshots_of_a_child_of_a_golden_image(tmp_path, suffix):
+async def test_child_of_a_golden_image_supports_snapshots(tmp_path, suffix):
     golden = await make_golden(tmp_path, suffix)
     disks = {"a": {"path": f"a{suffix}", "differencing_of": golden.name}}
     state_dir = config_of(tmp_path, disks=disks).server.state_dir
@@ -423,8 +423,8 @@ async def test_snapshots_of_a_child_of_a_golden_image(tmp_path, suffix):
         assert await read(await live.log_in(), 0) == b"one"
 
 
-async def test_parents_must_be_in_allowed_folders(tmp_path):
-    """An image can name any file of the host as its parent."""
+async def test_parents_must_be_in_allowed_directories(tmp_path):
+    """An image can specify any file on the server as its parent."""
     for folder in ("golden", "disks"):
         (tmp_path / folder).mkdir()
     golden = await make_golden(tmp_path / "golden", ".vhdx")
@@ -440,7 +440,7 @@ async def test_parents_must_be_in_allowed_folders(tmp_path):
         assert await read(await live.log_in(), 0) == b"golden"
 
 
-async def test_a_missing_golden_image(tmp_path):
+async def test_child_of_a_missing_golden_image_is_not_created(tmp_path):
     disks = {"a": {"path": "a.vhdx", "differencing_of": "golden.vhdx"}}
     assert f"{tmp_path / 'golden.vhdx'}: No such file" in await refusal(tmp_path, disks)
     assert not (tmp_path / "a.vhdx").exists()
@@ -448,8 +448,8 @@ async def test_a_missing_golden_image(tmp_path):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
-async def test_discard_on_exit(tmp_path, suffix):
-    """Two disks share one file. Each has its own changes while it is served."""
+async def test_discard_on_exit_keeps_changes_private_and_temporary(tmp_path, suffix):
+    """Two disks share one file."""
     golden = await make_golden(tmp_path, suffix)
     before = digest(golden)
     disks = {name: {"path": golden.name, "discard_on_exit": True} for name in "ab"}
@@ -465,7 +465,7 @@ async def test_discard_on_exit(tmp_path, suffix):
     assert sorted(os.listdir(tmp_path)) == ["config.toml", golden.name, "state"]
 
 
-async def test_discard_on_exit_with_a_new_file(tmp_path):
+async def test_discard_on_exit_leaves_a_new_image_empty(tmp_path):
     disks = {"a": {"path": "a.vhdx", "size": SIZE, "discard_on_exit": True}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         peer = await live.log_in()
@@ -500,23 +500,23 @@ async def test_a_disk_is_opened_again_after_a_failed_close(tmp_path, monkeypatch
 async def test_exchanging_a_file_logs_no_errors(tmp_path, monkeypatch):
     """Meanwhile the disk is closed, and another file has its name."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
-    looks = threading.Semaphore(0)
+    probes = threading.Semaphore(0)
     check_files = disk_watch.DiskWatch.check_files
 
-    def look(watch):
+    def counted_probe(watch):
         check_files(watch)
-        looks.release()
+        probes.release()
 
-    monkeypatch.setattr(disk_watch.DiskWatch, "check_files", look)
+    monkeypatch.setattr(disk_watch.DiskWatch, "check_files", counted_probe)
 
     image, copy = tmp_path / "a.vhdx", tmp_path / "copy.vhdx"
 
     def replace_and_wait(locks):
         shutil.copy(image, copy)
         replace_file(copy, image, locks)
-        while looks.acquire(blocking=False):
+        while probes.acquire(blocking=False):
             pass
-        assert all(looks.acquire(timeout=PATIENCE_S) for _ in range(2))
+        assert all(probes.acquire(timeout=PATIENCE_S) for _ in range(2))
 
     disks = {"a": {"path": "a.vhdx", "size": SIZE}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -526,9 +526,9 @@ async def test_exchanging_a_file_logs_no_errors(tmp_path, monkeypatch):
         assert not live.events("disk_file_lost")
 
 
-@pytest.mark.usefixtures("soon")
-async def test_a_disk_that_disappears_during_a_request(tmp_path):
-    """It is NOT READY until its image can be opened again."""
+@pytest.mark.usefixtures("fast_retries")
+async def test_disk_that_disappears_during_a_request_is_not_ready(tmp_path):
+    """It becomes ready when its image can be opened again."""
     image, aside = tmp_path / "a.vhdx", tmp_path / "aside.vhdx"
     async with serving(
         config_of(tmp_path, disks={"a": {"path": "a.vhdx", "size": SIZE}}), tmp_path
@@ -541,7 +541,7 @@ async def test_a_disk_that_disappears_during_a_request(tmp_path):
                 await live.app._disks.by_name["a"].exchange(lambda locks: image.rename(aside))
         assert await not_ready(peer, 0)
         os.rename(aside, image)
-        await back(live, peer)
+        await wait_until_ready(live, peer)
         assert await read(peer, 0) == b"before"
 
 
@@ -549,14 +549,14 @@ async def test_a_disk_that_disappears_during_a_request(tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["file", "device"])
-async def test_a_medium_that_is_extended(tmp_path, kind):
-    """Hosts are told. The kernel announces devices; others are looked at from time to time."""
+async def test_hosts_are_notified_when_the_medium_is_expanded(tmp_path, kind):
+    """The kernel announces changes to devices, and files are probed periodically."""
     with loop_device(tmp_path) if kind == "device" else nullcontext(tmp_path / "a.img") as path:
         file = tmp_path / "loop.img" if kind == "device" else sparse_image(path, 16 * MIB)
         async with serving(config_of(tmp_path, disks={"a": {"path": str(path)}}), tmp_path) as live:
             peer = await live.log_in()
             disk = live.app._disks.by_name["a"]
-            await live.until(lambda: {disk.device, disk.allocated_bytes} != {None})  # a first look
+            await live.until(lambda: {disk.device, disk.allocated_bytes} != {None})  # first probe
             os.truncate(file, 20 * MIB + 100)
             if kind == "device":
                 run_tool(["losetup", "--set-capacity", path])
@@ -591,14 +591,14 @@ async def test_a_device_that_was_extended_needs_its_new_size_in_the_config(tmp_p
     ("keys", "prefers_bytes", "shown_bytes"),
     [
         ({}, 512, 512),
-        ({}, 16 << 10, 4096),  # a volume of ZFS
+        ({}, 16 << 10, 4096),  # a ZFS volume
         ({}, MIB, 4096),  # some disk arrays
         ({"block_size": 4096}, 512, 4096),
-        ({"physical_block_size": 65536}, 512, 65536),  # for tests of initiators
+        ({"physical_block_size": 65536}, 512, 65536),  # for testing initiators
     ],
 )
-def test_the_physical_blocks_that_hosts_see(keys, prefers_bytes, shown_bytes):
-    """SQL Server and ESXi refuse more than 4 KiB."""
+def test_default_physical_block_size_is_at_most_4_kib(keys, prefers_bytes, shown_bytes):
+    """SQL Server and ESXi reject larger sizes."""
     config = DiskConfig.model_validate({"path": "a.img", **keys})
     store = MemoryStore(MIB, capabilities=Capabilities(physical_block_bytes=prefers_bytes))
     assert settings_of(config, store).physical_block_size == shown_bytes

@@ -1,4 +1,4 @@
-"""What is stored about disks in Ceph is there, so another server can go on with them."""
+"""The state of Ceph disks is stored in Ceph, so that another server can take them over."""
 
 import asyncio
 import contextlib
@@ -24,9 +24,9 @@ _numbers = count()
 
 
 class Machines:
-    """Servers with the same config on several machines: each has a state directory of its own.
+    """Servers on several machines with the same config, each with its own state directory.
 
-    Each has its own user in the cluster, too, because a process has one client for each.
+    Each also has its own Ceph user, because a process has one client per user.
     """
 
     def __init__(self, ceph, folder):
@@ -55,8 +55,8 @@ def machines(ceph, tmp_path):
     return Machines(ceph, tmp_path)
 
 
-async def test_another_machine_goes_on_with_the_disk(machines):
-    """Without APTPL, too: for hosts, a takeover is a restart of the target."""
+async def test_other_machine_takes_over_data_identity_and_reservations(machines):
+    """This holds without APTPL too, because hosts see a takeover as a target restart."""
     async with machines.serving("one") as (_, session):
         await session.write(0, 0, b"here" * 128)
         names = await session.vital_product_data(0, 0x83)
@@ -70,7 +70,7 @@ async def test_another_machine_goes_on_with_the_disk(machines):
         assert await Reservations(session, 0).read_full_status() == before
 
 
-async def test_a_server_that_looks_for_the_state_elsewhere_serves_nothing(machines):
+async def test_server_with_the_wrong_state_object_serves_nothing(machines):
     """Otherwise hosts would lose their reservations, and see a disk with another identity."""
     right = machines.server["ceph_object"]
     async with machines.serving("one") as (_, session):
@@ -93,7 +93,7 @@ async def test_a_server_that_looks_for_the_state_elsewhere_serves_nothing(machin
             assert await session.vital_product_data(0, 0x83) != names
 
 
-async def test_an_image_that_took_the_name_of_another_one_has_no_state_yet(machines, ceph):
+async def test_recreated_image_is_not_tied_to_the_old_state_object(machines, ceph):
     async with machines.serving("one"):
         pass
     image = machines.server["ceph_object"]
@@ -104,7 +104,7 @@ async def test_an_image_that_took_the_name_of_another_one_has_no_state_yet(machi
         pass
 
 
-async def test_only_one_server_has_the_disks(machines):
+async def test_second_server_cannot_start_with_the_same_disks(machines):
     async with machines.serving("one") as (_, session):
         with pytest.raises(StartError, match="belongs to the running server"):
             async with machines.serving("two"):
@@ -112,7 +112,7 @@ async def test_only_one_server_has_the_disks(machines):
         await session.write(0, 0, b"here" * 128)
 
 
-async def test_files_and_images_in_ceph_on_one_server(machines):
+async def test_state_of_files_stays_local_and_that_of_ceph_disks_is_shared(machines):
     disks = {"file": {"path": "file.img", "size": 64 * MIB}, "ceph": machines.image}
     async with machines.serving("one", disks) as (_, session):
         for lun in (0, 1):
@@ -143,7 +143,7 @@ async def test_a_disk_that_moves_to_ceph_keeps_its_identity(machines):
             assert (await Reservations(session, 0).read_keys())[1] == [KEY]
 
 
-async def test_check_tells_what_keeps_a_second_server_from_starting(machines):
+async def test_check_reports_why_a_second_server_cannot_start(machines):
     other = machines.folder / "two"
     other.mkdir()
     server = {**machines.server, "ceph_user": "two"}

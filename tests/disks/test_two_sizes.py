@@ -1,4 +1,4 @@
-"""Served VHDs with two sizes (see `storage.vhd.sizes`) keep the one that hosts know."""
+"""A VHD with two sizes (see `storage.vhd.sizes`) keeps the size that hosts have seen."""
 
 import pytest
 
@@ -26,7 +26,7 @@ def served_size(folder, *, read_only=False):
 
 
 def as_left_by_an_older_version(folder):
-    """It took the size from the geometry, and stored neither size nor image."""
+    """Simulate an older version, which used the geometry's size and stored no size or image."""
     store = StateStore(folder / "state")
     document = store.load(DOCUMENT)
     assert document is not None
@@ -51,8 +51,8 @@ def test_snapshots_change_no_size(tmp_path, creator, new, read_only):
         assert served_size(tmp_path, read_only=read_only) == SHOWN, command
 
 
-def test_the_size_of_a_snapshot_of_a_served_disk(tmp_path):
-    """The config gets it, too, while a server has locked the disk."""
+def test_snapshot_size_is_readable_while_the_disk_is_locked(tmp_path):
+    """The config needs it during a restore."""
     image = put(tmp_path / "a.vhd", made_by(b"vpc ", new_fixed(SIZE)))
     snapshot = take_snapshot(image, "one", size_bytes=SHOWN).path
     with open_image(image, read_only=False):
@@ -60,8 +60,8 @@ def test_the_size_of_a_snapshot_of_a_served_disk(tmp_path):
 
 
 @pytest.mark.parametrize("new", [new_fixed, new_dynamic])
-def test_a_snapshot_from_before_the_first_start(tmp_path, new):
-    """Until it is deleted, the file that is served has one size."""
+def test_snapshot_from_before_the_first_start_keeps_the_size(tmp_path, new):
+    """Until the snapshot is deleted, the served file has only one size."""
     image = put(tmp_path / "a.vhd", made_by(b"qemu", new(SIZE)))
     done("snapshot", "one", image)
     assert served_size(tmp_path) == SIZE
@@ -69,7 +69,7 @@ def test_a_snapshot_from_before_the_first_start(tmp_path, new):
     assert served_size(tmp_path) == SIZE
 
 
-def test_another_file_in_its_place(tmp_path):
+def test_replacement_file_is_served_with_its_own_size(tmp_path):
     put(tmp_path / "a.vhd", new_dynamic(SIZE))
     assert served_size(tmp_path) == SIZE
     (tmp_path / "a.vhd").unlink()

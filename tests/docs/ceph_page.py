@@ -43,16 +43,16 @@ def _follow(reader, etc):
             reader.write(name[1], text)
         elif language == "sh":
             reader.run(text)
-            if "ceph auth" in text:  # what follows is on another machine, which lacks this key
+            if "ceph auth" in text:  # the rest runs on another machine, without this key
                 (etc / "ceph.client.admin.keyring").unlink()
     reader.run("pyiscsi-target serve config.toml")
     reader.run("pyiscsi-target status config.toml >status; grep monday status")
-    _roll_back_a_disk_that_has_grown(reader)
+    _roll_back_expanded_disk(reader)
     print("all commands work")
 
 
-def _roll_back_a_disk_that_has_grown(reader):
-    """As the page says."""
+def _roll_back_expanded_disk(reader):
+    """Follow the page's instructions for rolling back an expanded disk."""
     reader.run("pyiscsi-target disk resize data 200GiB --config config.toml")
     reader.run(next(text for _, text in BLOCKS if "rbd snap rollback" in text))
     reader.run("pyiscsi-target serve config.toml")

@@ -53,13 +53,13 @@ def resolves(link, page):
     return target.exists() and (not anchor or anchor in anchors(target))
 
 
-def test_links_between_pages():
+def test_links_between_pages_resolve():
     links = [(page, link) for page in PAGES for link in links_in(page)]
     assert links
     assert [f"{page.name}: {link}" for page, link in links if not resolves(link, page)] == []
 
 
-def test_pages_named_in_messages_and_comments():
+def test_pages_mentioned_in_messages_and_comments_exist():
     links = [(file, link) for file in (*SOURCES, *PAGES) for link in MENTION.findall(read(file))]
     code = [file for file in SOURCES if file.suffix == ".py"]
     links += [(file, link) for file in code for link in DESCRIPTION_LINK.findall(read(file))]

@@ -26,11 +26,11 @@ from pydantic import BaseModel
 from tests.releases.server_names import server_names
 from tests.support.servers.server import ROOT
 
-MOST_ARGUMENTS = 2  # of a command that takes any number
+MOST_ARGUMENTS = 2  # for a command that takes any number
 
 
 def names(source=ROOT):
-    """`source` must be the code that this process imports."""
+    """Return all public names. `source` must be the code that this process imports."""
     return {
         *_commands(),
         *_config_keys(),
@@ -46,7 +46,7 @@ def released_names():
 
 
 def broken(before, now):
-    """What users of a release have lost, or must give although they did not have to."""
+    """Return the names that were removed, and the new requirements of existing names."""
     owners = {name.partition(": ")[0] for name in before}
     lost = {name for name in before - now if not name.startswith("needs ")}
     needed = {name for name in now - before if name.startswith("needs ")}
@@ -56,7 +56,7 @@ def broken(before, now):
 
 
 def as_text(names):
-    """Each owner once, and its parts in the lines below it."""
+    """Format the names with each owner on one line and its parts indented below it."""
     by_owner: dict[str, list[str]] = {}
     for name in sorted(names):
         owner, _, part = name.partition(": ")
@@ -67,7 +67,7 @@ def as_text(names):
 
 
 def from_text(text):
-    """The reverse of `as_text`."""
+    """Parse the output of `as_text`."""
     names, owner = set(), ""
     for line in text.splitlines():
         if not line.startswith(" "):
@@ -141,7 +141,7 @@ def _keys(model, path):
 
 
 def _kinds(annotation):
-    """The types in a type, and the values that it is limited to."""
+    """Yield the types and literal values in an annotation."""
     inner = typing.get_args(annotation)
     if inner:
         for one in inner:
@@ -180,12 +180,12 @@ def _python_name(value, path):
             yield f"{path}.{name}: "
             if inspect.isroutine(member):
                 yield from _parameters(member, f"{path}.{name}")
-        if not issubclass(value, Exception):  # only this package makes those
+        if not issubclass(value, Exception):  # only this package creates those
             yield from _parameters(value, path)
 
 
 def _members(value):
-    """The public names of a class that this package gives it."""
+    """Return the public members that this package defines for a class."""
     ours = [base for base in value.__mro__ if base.__module__.startswith("pyiscsi_target")]
     named = {
         name for base in ours for name in (*vars(base), *vars(base).get("__annotations__", ()))
@@ -213,7 +213,7 @@ def _parameters(function, path):
 
 
 def _events(source):
-    """The events that the code names, with their fields."""
+    """Yield the events that the code logs, with their fields."""
     try:
         former = importlib.import_module("pyiscsi_target.log").FORMER_NAMES
     except (ImportError, AttributeError):  # older releases

@@ -1,10 +1,10 @@
-"""A folder as a server of a release leaves it, and what hosts see of its disks.
+"""Record a directory as a release's server leaves it, and what hosts see of its disks.
 
     python -m tests.releases.served SOURCE tests/releases/VERSION
 
-`SOURCE` is a checkout of the release, with which this serves disks of every kind to two nodes. They
-write, register and reserve. Then its folder goes into `served.tar.xz`, and what a host has seen at
-the end into `seen.json`. A backup of that state goes into `backup.tar.xz`.
+`SOURCE` is a checkout of the release, which serves disks of every kind to two nodes that write,
+register and reserve. The directory is then saved as `served.tar.xz`, a backup of it as
+`backup.tar.xz`, and what a host sees at the end as `seen.json`.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from tests.support.system.process import child, run_tool
 MIB = 1 << 20
 NODES = "iqn.2026-11.example.test:a", "iqn.2026-11.example.test:b"
 SECRET = "lab only secret"
-# More than one way to store a disk, and each key that decides what hosts see of it.
+# Several storage formats, and each config key that affects what hosts see.
 DISKS: dict[str, dict[str, Any]] = {
     "vhdx": {"path": "disks/dynamic.vhdx", "size": 64 * MIB},
     "large-sectors": {"path": "disks/sectors.vhdx", "size": 64 * MIB, "block_size": 4096},
@@ -99,7 +99,7 @@ def _session(portal, initiator):
 
 
 async def use(portals):
-    """Each node through a portal of its own."""
+    """Write, register and reserve from two nodes, each through its own portal."""
     from pyiscsi_target.client import Reservations, ReservationType
 
     kind = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -120,7 +120,7 @@ async def use(portals):
 
 
 async def look(portals):
-    """What a host that is new sees of each disk."""
+    """Return what a new host sees of each disk."""
     from pyiscsi_target.client import Reservations
 
     seen: dict[str, Any] = {}
@@ -148,7 +148,7 @@ async def look(portals):
 
 
 def _designators(page):
-    """Those of the device identification page (SPC-5 clause 7.7.6)."""
+    """Return the designators of the device identification page (SPC-5 clause 7.7.6)."""
     found, rest = [], page[4:]
     while rest:
         length = 4 + rest[3]

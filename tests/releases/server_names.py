@@ -1,8 +1,8 @@
-"""The names in what a server says: JSON, metrics, log events and the API of the web page.
+"""The names in a server's output: JSON, metrics, log events and the web API.
 
-A server serves two disks, and two nodes do what nodes do: write, reserve, lose their power. Then
-every command that prints JSON is run. Nothing here may import `pyiscsi_target` at its top: the
-caller decides which release that is.
+A server serves two disks to two nodes, which write, reserve and lose power. Then every command that
+prints JSON is run. Nothing here may import `pyiscsi_target` at module level, because the caller
+decides which release is imported.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ NODES = "iqn.2026-11.example.test:a", "iqn.2026-11.example.test:b"
 # The values of all other labels are names that alert rules and dashboards may match.
 _LABELS_OF_THIS_SETUP = ("disk", "target", "lun", "initiator", "version", "python")
 
-# Commands with --json, and their arguments. Those that do not have it prepare the next one.
+# Commands with --json, and their arguments. Those without it prepare for the next one.
 COMMANDS = (
     ("status", "config.toml"),
     ("events", "config.toml"),
@@ -77,7 +77,7 @@ def _names_in(folder, source):
     tables: dict[str, Mapping[str, Any]] = {"server": server_table}
     tables |= {f"disks.{name}": disk for name, disk in DISKS.items()}
     tables[f'targets."{TARGET}"'] = {"luns": dict(enumerate(DISKS)), "initiators": ["*"]}
-    tables[f'targets."{TARGET}-closed"'] = {}  # a reason for a warning
+    tables[f'targets."{TARGET}-closed"'] = {}  # causes a warning
     config.write_text(toml_document(tables))
     program = [sys.executable, "-m", "pyiscsi_target", "serve", config, "--log-format", "json"]
     with child(program, cwd=folder, env={"PYTHONPATH": str(source)}) as server:
@@ -98,19 +98,19 @@ def _names_in(folder, source):
 
 
 def _run(command, folder):
-    """Run a command in this process, which is quicker. Return what it prints."""
+    """Run a command in this process, which is faster, and return its output."""
     from pyiscsi_target.cli import main
 
     printed = io.StringIO()
     quiet = redirect_stderr(io.StringIO())
-    # SystemExit: also if this release does not have the command.
+    # SystemExit is also raised if this release lacks the command.
     with chdir(folder), redirect_stdout(printed), quiet, suppress(SystemExit):
         main(command, prog_name="pyiscsi-target")
     return printed.getvalue()
 
 
 async def _use_disks(portal):
-    """A node writes, reserves and loses its power. The other one takes the disk."""
+    """One node writes, reserves and loses power. The other takes over the disk."""
     from pyiscsi_target.client import (
         CommandFailed,
         Initiator,
@@ -139,7 +139,7 @@ async def _use_disks(portal):
 
 
 def _in_lines(text, name):
-    """The keys in a JSON document, or in documents of a line each."""
+    """Yield the keys of a JSON document, or of JSON lines."""
     try:
         values = [json.loads(text)]
     except ValueError:
@@ -149,12 +149,12 @@ def _in_lines(text, name):
 
 
 def _keys(value, name, path=""):
-    """`disks[].name`. Keys that are names of users are `*`."""
+    """Yield key paths such as `disks[].name`. Keys that are user-chosen names become `*`."""
     if isinstance(value, dict):
         for key, item in value.items():
             known = "*" if key in (*DISKS, *NODES) else key
             yield f"{name}: {path}{known}"
-            if key != "figures":  # those that a check could measure
+            if key != "figures":  # these depend on what a check could measure
                 yield from _keys(item, name, f"{path}{known}.")
     elif isinstance(value, list):
         for item in value:
@@ -162,7 +162,7 @@ def _keys(value, name, path=""):
 
 
 def _page(address):
-    """Of the API of the web page, and of the metrics."""
+    """Yield the names in the web API and in the metrics."""
     yield "url GET /metrics: "
     with urlopen(f"{address.removesuffix('/')}/metrics") as answer:
         families = [*text_string_to_metric_families(answer.read().decode())]
@@ -220,7 +220,7 @@ def _schema(schema, name, path, api):
 
 
 def _logged(server):
-    """Events and their fields."""
+    """Yield the logged events and their fields."""
     for line in server.lines:
         fields = json.loads(line)
         name = fields.pop("event")
@@ -228,4 +228,4 @@ def _logged(server):
         yield from (f"event {name}: {field}" for field in fields if field not in _OF_ALL_EVENTS)
 
 
-_OF_ALL_EVENTS = ("time", "level", "left_out")  # the last one: if there were many
+_OF_ALL_EVENTS = ("time", "level", "left_out")  # left_out: after rate limiting

@@ -22,7 +22,7 @@ RULE_FILES = [*sorted(Path(__file__).parent.glob("*/alerts.yml")), ROOT / "confi
 OTHER = f"{INITIATOR}x"
 RESERVE_6, RELEASE_6 = bytes.fromhex("16 00 00 00 00 00"), bytes.fromhex("17 00 00 00 00 00")
 SIZE = 64 * MIB
-MINUTES = 15  # of each of the two phases
+MINUTES = 15  # in each of the two phases
 UP = 'up{job="pyiscsi-target"}'
 
 
@@ -39,7 +39,7 @@ async def scrape(live, state_dir):
     return found
 
 
-async def healthy_and_troubled(directory, monkeypatch):
+async def healthy_and_failing(directory, monkeypatch):
     """Scrape a server before and after everything that has an alert rule goes wrong."""
     # Space is low, which only becomes a problem for the full disk after its snapshot.
     full = {"path": "full.vhdx", "size": SIZE, "kind": "fixed"}
@@ -68,12 +68,12 @@ async def healthy_and_troubled(directory, monkeypatch):
         return healthy, await scrape(live, config.server.state_dir)
 
 
-def input_series(healthy, troubled):
+def input_series(healthy, failing):
     """Extend two scrapes to `MINUTES` each. In the second phase, counters keep their new rate."""
     yield {"series": UP, "values": f"1x{2 * MINUTES - 5} 0x5"}
-    for name in healthy.keys() | troubled.keys():
+    for name in healthy.keys() | failing.keys():
         kind, before = healthy.get(name, (None, None))
-        kind, after = troubled.get(name, (kind, None))
+        kind, after = failing.get(name, (kind, None))
         first = f"_x{MINUTES + 1}" if before is None else f"{before:f}x{MINUTES}"
         step = 0 if kind == "gauge" or after is None else after - (before or 0)
         second = "stale" if after is None else f"{after:f}+{step:f}x{MINUTES}"
@@ -82,7 +82,7 @@ def input_series(healthy, troubled):
 
 @pytest.mark.slow
 async def test_each_rule_fires_when_its_condition_occurs_and_not_before(tmp_path, monkeypatch):
-    series = [*input_series(*await healthy_and_troubled(tmp_path, monkeypatch))]
+    series = [*input_series(*await healthy_and_failing(tmp_path, monkeypatch))]
     fired = 'group by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))'
     tests = []
     for rules in RULE_FILES:

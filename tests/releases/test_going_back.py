@@ -1,4 +1,4 @@
-"""What this version has stored opens with the release before it: users can go back."""
+"""Users can downgrade: an earlier release opens what this version has stored."""
 
 import asyncio
 import json
@@ -18,12 +18,12 @@ BEFORE = "e1dec89"
 
 
 def source_of(release, folder):
-    """The package of a release, from the repository's history."""
+    """Extract the package of a release from the repository's history."""
     command = ["git", "-C", str(ROOT), "archive", release, "pyiscsi_target"]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"commit {release} is not here: this needs git and a clone with its history")
+        pytest.skip("needs git and the repository's history")
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(archive)
         unpack(Path(file.name), folder)
@@ -31,7 +31,7 @@ def source_of(release, folder):
 
 
 @pytest.mark.slow
-def test_hosts_see_the_same_disks(tmp_path):
+def test_hosts_see_the_same_disks_after_a_downgrade(tmp_path):
     source = source_of(BEFORE, tmp_path / "source")
     record(ROOT, tmp_path)
     folder = tmp_path / "served"

@@ -1,4 +1,4 @@
-"""What was written against a released version keeps working: no name disappears."""
+"""Programs written against a release keep working, because no public name is removed."""
 
 import pytest
 
@@ -12,7 +12,7 @@ def test_no_name_of_a_release_has_disappeared():
         pytest.fail("\n".join([advice, *missing]), pytrace=False)
 
 
-def test_a_lost_name_and_a_new_need_are_breaks():
+def test_removed_name_and_new_requirement_are_breaking_changes():
     before = {"command serve: ", "command serve: --size VALUE", "needs command init: --disk"}
     now = {"command serve: ", "needs command serve: --allow", "needs command stop: --all"}
     assert broken(before, now) == ["command serve: --size VALUE", "needs command serve: --allow"]

@@ -1,4 +1,4 @@
-"""What a released version has stored opens whole: each disk is the same one for its hosts."""
+"""Data stored by a release opens intact, and hosts see the same disks."""
 
 import json
 import sys
@@ -34,7 +34,7 @@ async def _assert_same_disks(release, folder):
 @pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 async def test_hosts_see_the_same_disks(release, tmp_path):
     unpack(release / "served.tar.xz", tmp_path)
-    for _ in "a start", "another one":
+    for _ in "first start", "second start":
         await _assert_same_disks(release, tmp_path)
     assert [it.name for it in list_snapshots(tmp_path / "disks/dynamic.vhdx")] == ["before"]
 

@@ -1,4 +1,4 @@
-"""A folder of the release before is updated, used, taken back and updated again."""
+"""A server's directory survives an upgrade, a downgrade and another upgrade."""
 
 import asyncio
 import sys
@@ -28,7 +28,7 @@ DISKS["read-only"]["read_only"] = True
 
 
 @pytest.mark.slow
-def test_hosts_always_see_the_same_disks(tmp_path, monkeypatch):
+def test_hosts_see_the_same_disks_in_every_version(tmp_path, monkeypatch):
     monkeypatch.setattr(served, "DISKS", DISKS)
     old, new, folder = source_of(BEFORE, tmp_path / "source"), ROOT, tmp_path / "served"
     folder.mkdir()

@@ -17,7 +17,7 @@ from tests.support.servers.server import TARGET
 HERE = Path(__file__).parent
 CONFIGS = sorted(HERE.glob("*/configs/*.toml"))
 COMMANDS = sorted(HERE.glob("*/commands.txt"))
-EXAMPLES = sorted(HERE.glob("*/examples/two_nodes.py"))  # pytest finds the others by itself
+EXAMPLES = sorted(HERE.glob("*/examples/two_nodes.py"))  # pytest collects the others
 
 
 def _name(file):
@@ -25,7 +25,7 @@ def _name(file):
 
 
 @pytest.mark.parametrize("written", CONFIGS, ids=_name)
-def test_a_config_loads(written, tmp_path):
+def test_released_config_loads(written, tmp_path):
     config = tmp_path / "config.toml"
     config.write_text(written.read_text())
     for number, name in enumerate(re.findall('secret_file = "([^"]+)"', config.read_text())):
@@ -37,7 +37,7 @@ def test_a_config_loads(written, tmp_path):
 
 
 @pytest.mark.parametrize("written", COMMANDS, ids=_name)
-def test_the_commands_of_the_documentation_are_understood(written, tmp_path, monkeypatch):
+def test_documented_commands_of_a_release_are_accepted(written, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "config.toml").touch()  # as in the manual, for commands that omit it
     understood = []
@@ -50,14 +50,14 @@ def test_the_commands_of_the_documentation_are_understood(written, tmp_path, mon
 
 
 @pytest.mark.parametrize("written", EXAMPLES, ids=_name)
-async def test_the_example_runs(written, tmp_path, capsys):
+async def test_released_example_runs(written, tmp_path, capsys):
     async with serving(config_of(tmp_path), tmp_path) as live:
         host, port = live.address()
         await runpy.run_path(str(written))["main"](f"iscsi://{host}:{port}/{TARGET}")
     assert re.search(r"(?m)^b .*: HeldReservation\(", capsys.readouterr().out)
 
 
-def test_the_old_name_of_a_method_says_the_new_one():
+def test_deprecated_method_warns_with_its_new_name():
     parameters = Parameters()
     with pytest.warns(DeprecationWarning, match="`record` now"):
         parameters.settle("MaxBurstLength", 65536)

@@ -9,8 +9,8 @@ from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
 
 BLOCK = 512
-ANC_SUP = 0x02  # of byte 5 of page B2h
-UNMAP_AND_ANCHOR = 0x18  # of byte 1 of WRITE SAME
+ANC_SUP = 0x02  # in byte 5 of page B2h
+UNMAP_AND_ANCHOR = 0x18  # in byte 1 of WRITE SAME
 MAPPED, DEALLOCATED, ANCHORED = 0, 1, 2
 
 
@@ -24,7 +24,7 @@ def write_same(lba, blocks, flags):
 
 
 async def status_of(session, lun, lba):
-    """The provisioning status of the block, and how many have it."""
+    """Return the provisioning status of a block and the length of its extent."""
     cdb = struct.pack(">BBQI2x", 0x9E, 0x12, lba, 24)
     data = await session.good("GET LBA STATUS", lun, cdb, read_length=24)
     first, blocks, status = struct.unpack(">QIB3x", data[8:24])
@@ -32,7 +32,7 @@ async def status_of(session, lun, lba):
     return status, blocks
 
 
-async def test_blocks_are_anchored_written_and_given_back(tmp_path):
+async def test_blocks_are_anchored_written_and_deallocated(tmp_path):
     disks = {kind: {"path": f"disk.{kind}", "size": 8 * MIB} for kind in ("img", "vhdx")}
     async with (
         serving(config_of(tmp_path, disks=disks), tmp_path) as live,
@@ -42,7 +42,7 @@ async def test_blocks_are_anchored_written_and_given_back(tmp_path):
             await session.ready(lun)
             page = await session.vital_product_data(lun, 0xB2)
             if not page[5] & ANC_SUP:
-                pytest.skip("the file system of the temporary directory cannot anchor")
+                pytest.skip("needs a file system that can preallocate")
             assert await status_of(session, lun, 0) == (DEALLOCATED, 8 * MIB // BLOCK)
             cdb, data = unmap(2048, 2048, anchor=True)
             await session.good("UNMAP", lun, cdb, data_out=data)

@@ -1,4 +1,4 @@
-"""A frozen initiator: the server neither hears nor reaches it, and it does not see that."""
+"""A frozen initiator: all its traffic is held, and it is not notified."""
 
 import pytest
 
@@ -14,7 +14,7 @@ FREEZE = {"freeze": True, "initiator": INITIATOR}
 
 
 def assert_silent(peer):
-    """Nothing has arrived, not even the end of the connection."""
+    """Check that nothing has arrived, not even end of file."""
     with pytest.raises(BlockingIOError):
         peer.socket.recv(1)
 
@@ -29,7 +29,7 @@ async def test_a_short_freeze_delays_commands(tmp_path):
         await node.send(read)
         await store.begun.get()
         live.app.faults.add(FREEZE)
-        store.gate.set()  # its command ends, but the answer must wait
+        store.gate.set()  # its command completes, but the response is held
         writing, write = node.scsi(write_16(0, 1), data=BLOCK, immediate_bytes=512)
         await node.send(write)
         assert (await other.command(read_16(0, 1), read_bytes=512)).data == bytes(512)
@@ -42,8 +42,8 @@ async def test_a_short_freeze_delays_commands(tmp_path):
         assert (await node.command(read_16(0, 1), read_bytes=512)).data == BLOCK
 
 
-async def test_a_long_freeze_ends_the_session_unseen(tmp_path):
-    """The server gives the node up as it does with a real one, and takes it back afterwards."""
+async def test_long_freeze_closes_the_session_silently(tmp_path):
+    """The server times the node out as if it had failed, and accepts it again afterwards."""
     config = config_of(tmp_path, server={"ping_interval_s": 0.1, "ping_timeout_s": 0.1})
     async with serving(config, tmp_path) as live:
         node = await live.log_in()
@@ -69,7 +69,7 @@ async def test_a_frozen_initiator_cannot_log_in(tmp_path, monkeypatch):
             await peer.send(peer.login_request())
             await live.until(lambda: not live.app.connections.open)
         first, second = live.peers
-        await first.ended()  # only so many sockets stay open
+        await first.ended()  # the number of held sockets is limited
         assert_silent(second)
         await live.log_in(initiator=OTHER)
         live.app.faults.clear()

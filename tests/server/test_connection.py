@@ -23,7 +23,7 @@ HELD_LBA = HELD_FROM // 512
 
 
 def fill(directory, seed, length=64 * MIB):
-    """The content of the disk image that the server will open: no two MiB are the same."""
+    """Write a disk image in which every MiB differs, and return its content."""
     content = (random.Random(seed).randbytes(MIB + 4096 + 512) * (length // MIB))[:length]
     (directory / "disk.img").write_bytes(content)
     return content
@@ -38,8 +38,8 @@ def queued_bytes(connection):
     return sum(map(len, connection._engine.outgoing))
 
 
-def narrow(live):
-    """Make the send buffers of the server's sockets small; accepted sockets inherit it."""
+def shrink_send_buffers(live):
+    """Shrink the server's send buffers. Accepted sockets inherit the size."""
     for listener in live.app._portals.listeners.values():
         listener.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
 
@@ -47,7 +47,7 @@ def narrow(live):
 # Sending
 
 
-async def read_much(live, content, commands):
+async def read_slowly(live, content, commands):
     """Read far more than the sockets can hold, and wait before receiving it."""
     peer = await live.connect(receive_buffer=8192)
     await peer.log_in()
@@ -72,15 +72,15 @@ async def read_much(live, content, commands):
 async def test_a_slow_reader_needs_limited_memory(tmp_path):
     content = fill(tmp_path, seed=1)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        narrow(live)
-        await read_much(live, content, commands=24)
+        shrink_send_buffers(live)
+        await read_slowly(live, content, commands=24)
         await live.until(lambda: not connection_of(live)._engine.outgoing)
         memory = connection_of(live)._memory
         assert (memory.unsent_length, memory.pending_length, memory._arena) == (0, 0, None)
 
 
 async def pump(peer, pdus, limit):
-    """Send without reading, until `limit` or the server accepts no more. Gives the bytes sent."""
+    """Send without reading until `limit` or until the server stops, and return the byte count."""
     sent = refused = 0
     view = memoryview(pdus)
     while refused < 500:
@@ -93,9 +93,9 @@ async def pump(peer, pdus, limit):
     return sent
 
 
-async def test_unread_answers_to_pings_are_limited(tmp_path):
+async def test_unread_ping_responses_use_limited_memory(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        narrow(live)
+        shrink_send_buffers(live)
         peer = await live.log_in()
         _, pdu = peer.nop_out(bytes(65536))
         assert await pump(peer, pdu, 64 * MIB) < 64 * MIB
@@ -103,10 +103,10 @@ async def test_unread_answers_to_pings_are_limited(tmp_path):
 
 
 @pytest.mark.slow
-async def test_unread_answers_to_commands_are_limited(tmp_path, monkeypatch):
+async def test_unread_command_responses_use_limited_memory(tmp_path, monkeypatch):
     monkeypatch.setattr(connection_memory, "UNSENT_LENGTH_MAX", 262144)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        narrow(live)
+        shrink_send_buffers(live)
         peer = await live.connect(receive_buffer=8192)
         await peer.log_in()
         await peer.ready()
@@ -115,7 +115,7 @@ async def test_unread_answers_to_commands_are_limited(tmp_path, monkeypatch):
         assert queued_bytes(connection_of(live)) < MIB
 
 
-# Turns
+# Time slices
 
 
 async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, monkeypatch):
@@ -133,8 +133,8 @@ async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, 
         assert busy.finished[-5000:] == [tag for tag, _ in pings]
 
 
-async def test_very_short_turns_do_not_change_the_result(tmp_path, monkeypatch):
-    """Commands that finish at once, as in memory, are executed in order wherever a turn ends."""
+async def test_very_short_time_slices_do_not_change_the_result(tmp_path, monkeypatch):
+    """Commands that complete inline run in order, wherever a time slice ends."""
     monkeypatch.setattr(server_connection, "TURN_S", -1.0)
     monkeypatch.setattr(server_connection, "FLUSH_LENGTH", 8192)
     disks = {"disk": {"path": "ram:", "size": 64 * 512}}
@@ -233,8 +233,8 @@ async def test_postponed_commands_keep_their_data_and_order(tmp_path, monkeypatc
         ) * 65536
 
 
-async def test_the_backlog_continues_after_a_large_answer(tmp_path, monkeypatch):
-    """Also if the answer is sent at once, so that no event says that the socket is writable."""
+async def test_backlog_resumes_after_a_large_response(tmp_path, monkeypatch):
+    """This holds even if it is sent immediately, so that no writable event follows."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
     monkeypatch.setattr(connection_memory, "UNSENT_LENGTH_MAX", 4096)
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -273,10 +273,10 @@ async def test_an_ordered_command_does_not_block_the_data_of_a_write(tmp_path, m
             assert (await peer.finish(tag)).data[:4096] == data
 
 
-# The end of a connection
+# Closing a connection
 
 
-async def test_a_lost_connection_with_running_commands(tmp_path):
+async def test_lost_connection_is_kept_until_its_commands_complete(tmp_path):
     """RFC 7143 7.14: A lost connection terminates its session and tasks (recovery level 0)."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
@@ -294,7 +294,7 @@ async def test_a_lost_connection_with_running_commands(tmp_path):
 
 
 @pytest.mark.parametrize("sent_bytes", [0, 48, 48 + 4096])
-async def test_a_lost_connection_within_a_solicited_burst(tmp_path, sent_bytes):
+async def test_partial_burst_of_a_lost_connection_is_not_written(tmp_path, sent_bytes):
     content = fill(tmp_path, seed=7, length=8 * MIB)
     disks = {"disk": {"path": "disk.img"}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -311,9 +311,9 @@ async def test_a_lost_connection_within_a_solicited_burst(tmp_path, sent_bytes):
         assert torn.data == content[:MIB], "not a block of it was written"
 
 
-async def test_a_lost_connection_with_queued_answers(tmp_path):
+async def test_lost_connection_with_queued_responses_is_released(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        narrow(live)
+        shrink_send_buffers(live)
         peer = await live.log_in()
         pdus = [
             peer.scsi(read_16(n * BLOCKS_PER_MIB, BLOCKS_PER_MIB), read_bytes=MIB)[1]
@@ -326,7 +326,7 @@ async def test_a_lost_connection_with_queued_answers(tmp_path):
 
 
 async def test_no_command_begins_after_a_failed_send(tmp_path):
-    """A read and a write arrive together, and the answer to the read cannot be sent."""
+    """A read and a write arrive together, and the read's response cannot be sent."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold(held_from=HELD_FROM)
@@ -349,7 +349,7 @@ async def test_a_half_closed_connection_is_closed(tmp_path):
         assert lost["reason"] == "closed by the initiator"
 
 
-async def test_a_discovery_that_ends_without_a_logout_is_no_loss(tmp_path):
+async def test_discovery_without_a_logout_is_not_logged_as_lost(tmp_path):
     """open-iscsi closes its discovery sessions like this."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in(None)
@@ -363,9 +363,9 @@ async def test_commands_after_a_logout_are_not_executed(tmp_path):
     """RFC 7143 11.14: A logout terminates all pending commands of its session."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
-        logout, bye = peer.logout_request()
+        logout, logout_pdu = peer.logout_request()
         _, write = peer.scsi(write_16(0, 1), data=bytes([1]) * 512, immediate_bytes=512)
-        peer.send_now(bye, write)
+        peer.send_now(logout_pdu, write)
         assert (await peer.finish(logout)).pdu.response == 0
         await peer.ended()
         again = await live.log_in()
@@ -380,8 +380,8 @@ async def test_a_logout_terminates_running_commands(tmp_path):
         _, read = peer.scsi(read_16(0, 1), read_bytes=512)
         await peer.send(read)
         await store.begun.get()
-        logout, bye = peer.logout_request()
-        await peer.send(bye)
+        logout, logout_pdu = peer.logout_request()
+        await peer.send(logout_pdu)
         assert (await peer.finish(logout)).pdu.response == 0
         store.gate.set()
         await peer.ended()
@@ -389,8 +389,8 @@ async def test_a_logout_terminates_running_commands(tmp_path):
 
 
 async def log_out_unread(live):
-    """An initiator that has logged out, but does not read, so its connection stays open."""
-    narrow(live)
+    """Return an initiator that has logged out but does not read, so its connection stays open."""
+    shrink_send_buffers(live)
     peer = await live.connect(receive_buffer=8192)
     await peer.log_in()
     await peer.ready()
@@ -400,17 +400,19 @@ async def log_out_unread(live):
 
 
 async def test_nothing_follows_the_logout_response(tmp_path):
-    """Neither the answer to a command that ends later, nor one to task management."""
+    """This includes responses to late commands and to task management."""
     async with serving(config_of(tmp_path), tmp_path) as live:
-        narrow(live)
+        shrink_send_buffers(live)
         peer = await live.connect(receive_buffer=8192)
         await peer.log_in()
         await peer.ready()
         store = live.hold(held_from=HELD_FROM)
         held = peer.scsi(read_16(HELD_LBA, 1), read_bytes=512)
         reads = [peer.scsi(read_16(0, BLOCKS_PER_MIB), read_bytes=MIB)[1] for _ in range(4)]
-        logout, bye = peer.logout_request()
-        await peer.send(held[1], *reads, peer.management(TaskManagement.ABORT_TASK_SET)[1], bye)
+        logout, logout_pdu = peer.logout_request()
+        await peer.send(
+            held[1], *reads, peer.management(TaskManagement.ABORT_TASK_SET)[1], logout_pdu
+        )
         await live.until(lambda: connection_of(live).closing)
         store.gate.set()
         for _ in range(20):
@@ -430,7 +432,7 @@ async def test_a_drain_sends_nothing_after_the_logout_response(tmp_path):
         assert not peer.messages
 
 
-async def test_an_internal_error_ends_the_connection(tmp_path, monkeypatch):
+async def test_internal_error_closes_the_connection(tmp_path, monkeypatch):
     """Its state is unknown, so the initiator must log in again. The error is logged."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
@@ -443,7 +445,7 @@ async def test_an_internal_error_ends_the_connection(tmp_path, monkeypatch):
         assert len(live.events("internal_error")) == 1
 
 
-async def test_a_protocol_error_ends_only_its_session(tmp_path):
+async def test_protocol_error_closes_only_its_session(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(isid=bytes(5) + b"\x01")
         await peer.send(bytes([Opcode.SCSI_COMMAND, 0x80, 0, 0, 0, 0xFF, 0xFF, 0xFF]) + bytes(40))
@@ -453,10 +455,10 @@ async def test_a_protocol_error_ends_only_its_session(tmp_path):
         assert (await other.command(bytes(6))).status == 0
 
 
-# Careless initiators
+# Random PDUs
 
 
-def careless_pdu(source, peer):
+def random_pdu(source, peer):
     """A PDU with valid fields in random combinations."""
     tag = source.randrange(4)
     flags = source.choice([FINAL, FINAL, 0])
@@ -490,31 +492,31 @@ def careless_pdu(source, peer):
     return peer.text([("SendTargets", source.choice(["All", "", "x"]))])[1]
 
 
-async def be_careless(live, source):
+async def send_random_pdus(live, source):
     peer = await live.log_in()
     with contextlib.suppress(OSError):
         for _ in range(60):
-            await peer.send(*[careless_pdu(source, peer) for _ in range(source.randrange(1, 12))])
+            await peer.send(*[random_pdu(source, peer) for _ in range(source.randrange(1, 12))])
             await asyncio.sleep(0)
     peer.close()
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_initiators_that_mix_everything_up(tmp_path, monkeypatch, seed):
-    """No internal errors, nothing left behind, and others are still served."""
+async def test_random_pdus_cause_no_errors_or_leaks(tmp_path, monkeypatch, seed):
+    """Other initiators are still served."""
     source = random.Random(seed)
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", source.choice([4096, 1 << 17]))
     async with serving(config_of(tmp_path), tmp_path) as live:
         if source.randrange(2):
             live.leave_no_memory()
-        honest = await live.log_in(initiator="iqn.2026-11.example.test:honest")
+        healthy = await live.log_in(initiator="iqn.2026-11.example.test:honest")
         store = live.hold(held_from=HELD_FROM)
         for _ in range(10):
-            await be_careless(live, source)
+            await send_random_pdus(live, source)
             store.gate.set()
             await live.until(lambda: len(live.app.connections.open) == 1)
             store.gate.clear()
-            await honest.ready()
-            done = await honest.command(read_16(16, 1), read_bytes=512)
+            await healthy.ready()
+            done = await healthy.command(read_16(16, 1), read_bytes=512)
             assert (done.status, len(done.data)) == (0, 512)
         store.gate.set()

@@ -15,7 +15,7 @@ from tests.support.servers.live import config_of, serving
 LOOPBACK = Endpoint("127.0.0.1", 0)
 
 
-class Accepted:
+class FakeConnection:
     """A fake connection."""
 
     def __init__(self, limits, address):
@@ -31,7 +31,7 @@ def accept(limits, *addresses):
     accepted = []
     for address in addresses:
         assert limits.make_room(address)
-        accepted.append(Accepted(limits, address))
+        accepted.append(FakeConnection(limits, address))
     return accepted
 
 
@@ -48,7 +48,7 @@ def test_a_new_connection_replaces_the_oldest_without_a_session():
     assert limits.count == 3
 
 
-def test_an_address_with_many_connections_loses_its_own():
+def test_busiest_address_loses_its_own_connections_first():
     limits = ConnectionLimits(total=5, per_address=5)
     connections = accept(limits, "node", "a", "a", "a", "a", "a", "a")
     assert closed(connections) == [False, True, True, False, False, False, False]
@@ -56,7 +56,7 @@ def test_an_address_with_many_connections_loses_its_own():
     assert not connections[0].closed
 
 
-def test_the_limit_per_address():
+def test_per_address_limit_closes_the_oldest_connection():
     limits = ConnectionLimits(total=10, per_address=2)
     connections = accept(limits, "b", "a", "a", "a")
     assert closed(connections) == [False, True, False, False]
@@ -74,7 +74,7 @@ def test_sessions_are_not_replaced():
     assert not any(closed(connections))
 
 
-def test_ended_connections_are_forgotten():
+def test_closed_connections_are_forgotten():
     limits = ConnectionLimits(total=10, per_address=2)
     for connection in accept(limits, *"abcabcabc"):
         for _ in range(2):
@@ -83,7 +83,7 @@ def test_ended_connections_are_forgotten():
 
 
 async def refused(live, **more):
-    """Whether a new connection is closed at once."""
+    """Return whether a new connection is closed immediately."""
     peer = await live.connect(**more)
     try:
         await peer.send(peer.login_request())
@@ -93,7 +93,7 @@ async def refused(live, **more):
     return False
 
 
-async def test_the_total_limit(tmp_path):
+async def test_connections_over_the_total_limit_are_refused(tmp_path):
     config = config_of(tmp_path, server={"max_connections": 2})
     async with serving(config, tmp_path) as live:
         first = await live.log_in()
@@ -113,19 +113,19 @@ async def test_connections_without_a_session_do_not_keep_hosts_out(tmp_path, sou
     async with serving(config, tmp_path) as live:
         node = await live.log_in()
         for number in range(60):
-            stranger = await live.connect(source=f"127.0.0.{1 + number % sources}")
+            idle = await live.connect(source=f"127.0.0.{1 + number % sources}")
             if number % 3 == 1:
-                await stranger.send(stranger.login_request()[:60])
+                await idle.send(idle.login_request()[:60])
             elif number % 3 == 2:
-                await stranger.log_in(None, isid=bytes(5) + bytes([number]))
+                await idle.log_in(None, isid=bytes(5) + bytes([number]))
         other = await live.log_in(isid=bytes(6), source="127.0.0.99")
         assert (await other.command(bytes(6))).status == 0
         assert (await node.command(bytes(6))).status == 0
         assert len(live.app.connections.open) <= 20
 
 
-async def test_many_connections_at_once(tmp_path):
-    """More than are accepted at a time."""
+async def test_burst_of_connections_is_trimmed_to_the_limit(tmp_path):
+    """The burst is larger than one batch of accepts."""
     config = config_of(tmp_path, server={"max_connections_per_address": 70})
     async with serving(config, tmp_path) as live:
         peers = [await live.connect() for _ in range(100)]
@@ -136,7 +136,7 @@ async def test_many_connections_at_once(tmp_path):
         await live.until(lambda: not live.app.connections.open)
 
 
-async def test_a_connection_that_is_gone_before_it_is_accepted(tmp_path):
+async def test_connection_reset_before_accept_is_harmless(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         for _ in range(20):
             peer = await Peer.connect(live.address())

@@ -1,7 +1,7 @@
-"""A host with two paths loses one of them, while the server has not begun what came on it.
+"""A multipath host loses a path while the server still has unstarted commands from it.
 
-The host repeats its writes on the other path and then writes newer data. An old write that lands
-after that destroys the newer data.
+The host retries its writes on the other path and then writes newer data. An old write that runs
+after that would destroy the newer data.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ def was_checked(contact, due_s):
 
 
 async def pass_time(live, monkeypatch, seconds, answering=None):
-    """Put the clock of the event loop forward, second by second, while a peer answers pings."""
+    """Advance the event loop's clock one second at a time, while a peer answers pings."""
     loop = asyncio.get_running_loop()
     now, passed_s = loop.time, 0
     monkeypatch.setattr(loop, "time", lambda: now() + passed_s)
@@ -50,8 +50,8 @@ async def content(peer, lba):
     return (await peer.command(read_16(lba, 1), read_bytes=BLOCK)).data[:1]
 
 
-async def test_an_unread_write_of_a_dead_path(tmp_path, monkeypatch):
-    """The server has no memory to read it while the disk stands still."""
+async def test_unread_write_of_a_dead_path_never_overwrites_newer_data(tmp_path, monkeypatch):
+    """The server has no memory to read it while the disk is stalled."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 65536)
     monkeypatch.setattr(memory_budget, "EXCEEDING_MAX", 0)
     async with serving(config_of(tmp_path), tmp_path) as live:
@@ -66,35 +66,34 @@ async def test_an_unread_write_of_a_dead_path(tmp_path, monkeypatch):
                 for n in range(120)
             ]
             sent = await dead.send_what_fits(*[pdu for _, pdu in requests])
-            whole = sent // len(requests[0][1])
-            assert 8 < whole < len(requests), "the socket takes no more"
+            complete = sent // len(requests[0][1])
+            assert 8 < complete < len(requests), "the socket takes no more"
             await pass_time(live, monkeypatch, LONG_S)
         finally:
             store.gate.set()
             memory.free_length += free_length
             memory.changed()
-        places = [n * 128 for n in range(whole)[-8:]]
+        lbas = [n * 128 for n in range(complete)[-8:]]
         for letter in (b"1", b"2"):
-            assert {await write(alive, lba, letter) for lba in places} == {Status.GOOD}
-        for tag, _ in requests[:whole]:
+            assert {await write(alive, lba, letter) for lba in lbas} == {Status.GOOD}
+        for tag, _ in requests[:complete]:
             await dead.finish(tag)
-        assert {await content(alive, lba) for lba in places} == {b"2"}
+        assert {await content(alive, lba) for lba in lbas} == {b"2"}
 
 
 async def begin(peer, store, lba, letter):
-    """Begin a write that the disk does not finish."""
+    """Start a write that stalls in the disk."""
     tag, pdu = peer.scsi(write_16(lba, 1), data=letter * BLOCK, immediate_bytes=BLOCK)
     await peer.send(pdu)
     await store.begun.get()
     return tag
 
 
-async def test_writes_that_wait_for_a_disk(tmp_path, monkeypatch):
-    """The disk works on some of the dead path: others wait for these blocks. The rest never begins.
-
-    The path that is alive answers pings, so its writes wait and are not refused.
+async def test_queued_writes_of_a_dead_path_fail_with_busy(tmp_path, monkeypatch):
+    """Some of its writes have started, and later writes to those blocks wait for them. The live
+    path answers pings, so its writes wait instead of failing.
     """
-    monkeypatch.setattr(HeldStore, "free_slots", 0)  # a slow disk: one place for each thread
+    monkeypatch.setattr(HeldStore, "free_slots", 0)  # a slow disk: one slot per thread
     async with serving(config_of(tmp_path), tmp_path) as live:
         dead, alive = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         store = live.hold()
@@ -143,8 +142,10 @@ async def pause(live, monkeypatch, peer, pdu, first):
 
 @pytest.mark.parametrize("first", ["readable", "timer", "writable"])
 @pytest.mark.parametrize("answers_pings", [True, False])
-async def test_a_write_that_arrives_during_a_pause(tmp_path, monkeypatch, first, answers_pings):
-    """Nobody knows how old it is. The initiator's retry succeeds, even if it ignores pings."""
+async def test_write_that_arrives_during_a_pause_fails_with_busy(
+    tmp_path, monkeypatch, first, answers_pings
+):
+    """Its age is unknown. The initiator's retry succeeds, even if it ignores pings."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         peer.answers_pings = answers_pings
@@ -159,8 +160,8 @@ async def test_a_write_that_arrives_during_a_pause(tmp_path, monkeypatch, first,
 
 
 @pytest.mark.parametrize("first", ["readable", "timer"])
-async def test_a_read_that_arrives_during_a_pause(tmp_path, monkeypatch, first):
-    """It does no harm. iPXE sends it, and ignores pings."""
+async def test_read_that_arrives_during_a_pause_succeeds(tmp_path, monkeypatch, first):
+    """A read is harmless. iPXE sends one, and ignores pings."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         peer.answers_pings = False
@@ -170,7 +171,7 @@ async def test_a_read_that_arrives_during_a_pause(tmp_path, monkeypatch, first):
         assert await write(peer, 0, b"n") == Status.GOOD
 
 
-async def test_a_session_continues_on_a_new_connection(tmp_path):
+async def test_new_connection_clears_the_doubt_about_a_path(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         old = await live.log_in()
         (session,) = live.app.connections.sessions.by_tsih.values()

@@ -1,4 +1,4 @@
-"""A LUN that has another disk than hosts know, because the config changed while they were away."""
+"""A LUN that was remapped to another disk while its hosts were disconnected."""
 
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -12,8 +12,8 @@ def config(folder, **luns):
     return config_of(folder, disks=disks, targets=targets)
 
 
-async def heard(live, lun):
-    """The unit attentions of a new session."""
+async def attentions_of(live, lun):
+    """Return the unit attentions of a new session."""
     peer, attentions = await live.log_in(), []
     while (result := await peer.command(bytes(6), lun=lun)).status:
         attentions.append(result.asc)
@@ -21,23 +21,23 @@ async def heard(live, lun):
     return attentions
 
 
-async def test_hosts_are_told_that_a_lun_has_another_disk(tmp_path):
+async def test_remapped_lun_raises_a_unit_attention(tmp_path):
     async with serving(config(tmp_path, l0="kept", l1="red"), tmp_path) as live:
-        assert LUNS_CHANGED not in await heard(live, 1)
+        assert LUNS_CHANGED not in await attentions_of(live, 1)
     async with serving(config(tmp_path, l0="kept", l1="blue"), tmp_path) as live:
         (event,) = live.events("lun_exchanged")
         assert (event["lun"], event["disk"], event["before"]) == (1, "blue", "red")
-        for _ in range(2):  # the first session may end before it has asked
-            assert LUNS_CHANGED in await heard(live, 1)
-        assert LUNS_CHANGED not in await heard(live, 0)
+        for _ in range(2):  # the first session may close before it sends REPORT LUNS
+            assert LUNS_CHANGED in await attentions_of(live, 1)
+        assert LUNS_CHANGED not in await attentions_of(live, 0)
     async with serving(config(tmp_path, l0="kept", l1="blue"), tmp_path) as live:
         assert not live.events("lun_exchanged")
-        assert LUNS_CHANGED not in await heard(live, 1)
+        assert LUNS_CHANGED not in await attentions_of(live, 1)
 
 
-async def test_a_lun_that_was_empty_meanwhile(tmp_path):
+async def test_remapping_is_detected_even_if_the_lun_was_unused_in_between(tmp_path):
     for luns in ({"l0": "kept", "l1": "red"}, {"l0": "kept"}):
         async with serving(config(tmp_path, **luns), tmp_path):
             pass
     async with serving(config(tmp_path, l0="kept", l1="blue"), tmp_path) as live:
-        assert LUNS_CHANGED in await heard(live, 1)
+        assert LUNS_CHANGED in await attentions_of(live, 1)

@@ -1,7 +1,7 @@
-"""The usual READ and WRITE take a short way. Whatever is special must be as on the long one.
+"""The fast path for READ and WRITE behaves exactly like the general path.
 
-The same commands are played twice, the second time without the short way. All answers and all
-counters must be the same.
+The same commands run twice, the second time with the fast path disabled. All responses and counters
+must be equal.
 """
 
 import asyncio
@@ -24,10 +24,10 @@ from tests.support.servers.live import MIB, config_of, serving
 BLOCK = 512
 OTHER = "iqn.2026-11.example.test:other"
 DISKS = {name: {"path": "ram:", "size": MIB} for name in ("disk", "second")}
-Change = Callable[["World"], AbstractAsyncContextManager[None]]
+Change = Callable[["Scenario"], AbstractAsyncContextManager[None]]
 
 
-class World:
+class Scenario:
     """A disk, a host that uses it, and another one."""
 
     def __init__(self, live, peer, other):
@@ -36,20 +36,20 @@ class World:
         self.nexus, self.other_nexus = self.lu.attentions.nexuses
         self.seen: list[Any] = []
 
-    async def play(self, *requests):
-        """Send commands together, and note their answers and what the disk has counted."""
+    async def run(self, *requests):
+        """Send commands together, and record their responses and the disk's counters."""
         await self.peer.send(*[pdu for _, pdu in requests])
         for tag, _ in requests:
             done = await self.peer.finish(tag)
             self.seen.append(({**asdict(done.pdu), "stat_sn": 0, "max_cmd_sn": 0}, done.data))
-        self.seen.append(self.peer.max_cmd_sn)  # those before depend on the order of the answers
+        self.seen.append(self.peer.max_cmd_sn)  # earlier values depend on the response order
         counted = asdict(self.lu.statistics)
         del counted["waits"]
         self.seen.append(counted)
 
 
 def commands(peer, **more):
-    """Each kind of READ and WRITE that has a short way, and the first block back."""
+    """Return each kind of READ and WRITE that the fast path handles."""
     write: Any = partial(peer.scsi, data=b"w" * BLOCK, immediate_bytes=BLOCK, **more)
     read: Any = partial(peer.scsi, read_bytes=BLOCK, **more)
     return [
@@ -60,20 +60,20 @@ def commands(peer, **more):
     ]
 
 
-# What may be special about the disk or the host
+# Special states of the disk or the host
 
 
 @asynccontextmanager
-async def nothing(world):
+async def nothing(scenario):
     yield
 
 
 def setting(target, name, value):
     @asynccontextmanager
-    async def change(world):
-        owner = target(world)
+    async def change(scenario):
+        owner = target(scenario)
         before = getattr(owner, name)
-        setattr(owner, name, value(world) if callable(value) else value)
+        setattr(owner, name, value(scenario) if callable(value) else value)
         yield
         setattr(owner, name, before)
 
@@ -81,115 +81,117 @@ def setting(target, name, value):
 
 
 @asynccontextmanager
-async def attention(world):
-    world.lu.attentions.establish(world.nexus, Asc.CAPACITY_DATA_HAS_CHANGED)
+async def attention(scenario):
+    scenario.lu.attentions.establish(scenario.nexus, Asc.CAPACITY_DATA_HAS_CHANGED)
     yield
 
 
 @asynccontextmanager
-async def attention_of_another(world):
-    world.lu.attentions.establish(world.other_nexus, Asc.CAPACITY_DATA_HAS_CHANGED)
+async def attention_of_another(scenario):
+    scenario.lu.attentions.establish(scenario.other_nexus, Asc.CAPACITY_DATA_HAS_CHANGED)
     yield
-    world.lu.attentions.take(world.other_nexus)
+    scenario.lu.attentions.take(scenario.other_nexus)
 
 
 @asynccontextmanager
-async def fault(world):
+async def fault(scenario):
     keys = frozenset((opcode, 0) for opcode in (0x28, 0x2A, 0x88, 0x8A))
     every_second = Fault(keys, error=StorageFault.MEDIUM, every=2)
-    world.lu.faults.add(every_second)
+    scenario.lu.faults.add(every_second)
     yield
-    world.lu.faults.remove(every_second)
+    scenario.lu.faults.remove(every_second)
 
 
 @asynccontextmanager
-async def limit(world):
-    limits = world.lu.rate_limits
+async def limit(scenario):
+    limits = scenario.lu.rate_limits
     limits.change(1_000_000, None, of_initiators=False)
     yield
-    world.seen.append(limits.disk._commands_until_s > 0)
+    scenario.seen.append(limits.disk._commands_until_s > 0)
     limits.change(None, None, of_initiators=False)
 
 
 @asynccontextmanager
-async def hold(world):
-    """The commands wait for the end of a hold."""
-    held = world.lu.tasks.quiesce()
+async def quiesce_case(scenario):
+    """The commands wait for a quiesce."""
+    held = scenario.lu.tasks.quiesce()
     await held.__aenter__()
-    tasks = world.lu.tasks.unfinished
+    tasks = scenario.lu.tasks.unfinished
 
-    async def let_go():
-        await world.live.until(lambda: len(tasks) == 4)
+    async def release():
+        await scenario.live.until(lambda: len(tasks) == 4)
         await held.__aexit__(None, None, None)
 
-    ending = asyncio.create_task(let_go())
+    ending = asyncio.create_task(release())
     yield
     await ending
 
 
 @asynccontextmanager
-async def order(world):
+async def order(scenario):
     """The commands wait for an ORDERED write of the other host, which waits for the disk."""
-    before, tasks = world.lu.store, world.lu.tasks.unfinished
-    store = world.live.hold()
+    before, tasks = scenario.lu.store, scenario.lu.tasks.unfinished
+    store = scenario.live.hold()
     ordered: Any = {"immediate_bytes": BLOCK, "attribute": int(TaskAttribute.ORDERED)}
-    tag, pdu = world.other.scsi(write_16(0, 1), data=b"o" * BLOCK, **ordered)
-    await world.other.send(pdu)
+    tag, pdu = scenario.other.scsi(write_16(0, 1), data=b"o" * BLOCK, **ordered)
+    await scenario.other.send(pdu)
     await store.begun.get()
-    ending = asyncio.create_task(let_go(world, len(tasks) + 4, store.gate.set))
+    ending = asyncio.create_task(release(scenario, len(tasks) + 4, store.gate.set))
     yield
     await ending
-    assert (await world.other.finish(tag)).status == 0
-    world.lu.store = before
+    assert (await scenario.other.finish(tag)).status == 0
+    scenario.lu.store = before
 
 
 @asynccontextmanager
-async def exclusive(world):
-    """The commands wait for another one that nobody may see half done."""
+async def exclusive(scenario):
+    """The commands wait for an exclusive range lock."""
     gate = asyncio.Event()
 
     async def use_blocks():
-        async with world.lu.ranges.hold(
-            Task(world.other_nexus, 0, bytes(16)), 0, 2, exclusive=True
+        async with scenario.lu.ranges.hold(
+            Task(scenario.other_nexus, 0, bytes(16)), 0, 2, exclusive=True
         ):
             await gate.wait()
 
     using = asyncio.create_task(use_blocks())
-    await world.live.until(lambda: bool(world.lu.ranges.exclusive_count))
-    ending = asyncio.create_task(let_go(world, 4, gate.set))
+    await scenario.live.until(lambda: bool(scenario.lu.ranges.exclusive_count))
+    ending = asyncio.create_task(release(scenario, 4, gate.set))
     yield
     await asyncio.gather(using, ending)
 
 
-async def let_go(world, waiting, end):
-    """End what makes commands wait, when so many wait."""
-    await world.live.until(lambda: len(world.lu.tasks.unfinished) == waiting)
+async def release(scenario, waiting, end):
+    """Call `end` once this many commands are waiting."""
+    await scenario.live.until(lambda: len(scenario.lu.tasks.unfinished) == waiting)
     end()
 
 
-def of_disk(world):
-    return world.lu
+def of_disk(scenario):
+    return scenario.lu
 
 
 CHANGES: Mapping[str, Change] = {
     "nothing": nothing,
     "a unit attention": attention,
     "a unit attention of another host": attention_of_another,
-    "reserved by another host": setting(of_disk, "reserved_by", lambda world: world.other_nexus),
-    "reserved by itself": setting(of_disk, "reserved_by", lambda world: world.nexus),
+    "reserved by another host": setting(
+        of_disk, "reserved_by", lambda scenario: scenario.other_nexus
+    ),
+    "reserved by itself": setting(of_disk, "reserved_by", lambda scenario: scenario.nexus),
     "ejected": setting(of_disk, "ejected", True),
     "read-only": setting(of_disk, "read_only", True),
-    "write protection": setting(lambda world: world.lu.mode, "software_write_protect", True),
-    "no write cache": setting(lambda world: world.lu.mode, "write_cache_enabled", False),
-    "a path in doubt": setting(lambda world: world.nexus, "in_doubt", True),
-    "another host has written": setting(lambda world: world.lu.writing_hosts, "last", OTHER),
+    "write protection": setting(lambda scenario: scenario.lu.mode, "software_write_protect", True),
+    "no write cache": setting(lambda scenario: scenario.lu.mode, "write_cache_enabled", False),
+    "a path in doubt": setting(lambda scenario: scenario.nexus, "in_doubt", True),
+    "another host has written": setting(lambda scenario: scenario.lu.writing_hosts, "last", OTHER),
     "a fault": fault,
     "a limit": limit,
-    "a hold": hold,
+    "a quiesce": quiesce_case,
     "order": order,
     "blocks in exclusive use": exclusive,
 }
-SHORT = {
+ON_FAST_PATH = {
     "nothing",
     "a unit attention of another host",
     "no write cache",
@@ -198,8 +200,8 @@ SHORT = {
 }
 
 
-def odd_commands(peer):
-    """Commands that are themselves special."""
+def unusual_commands(peer):
+    """Return commands with unusual fields."""
     write: Any = partial(peer.scsi, data=b"o" * BLOCK, immediate_bytes=BLOCK)
     read: Any = partial(peer.scsi, read_bytes=BLOCK)
     return [
@@ -224,27 +226,27 @@ def odd_commands(peer):
     ]
 
 
-async def play(directory, taken):
-    """Play everything. Returns what the host has seen, and counts the commands on the short way."""
+async def run_all(directory, taken):
+    """Run all cases, count the fast path's commands in `taken`, and return the results."""
     async with serving(config_of(directory, disks=DISKS), directory) as live:
         peer = await live.log_in()
         live.allowed_error = "disk_error"  # the fault
-        world = World(live, peer, await live.log_in(initiator=OTHER))
+        scenario = Scenario(live, peer, await live.log_in(initiator=OTHER))
         await peer.ready(lun=1)
-        await world.play(*commands(peer))
+        await scenario.run(*commands(peer))
         for name, change in CHANGES.items():
             before = taken["all"]
-            async with change(world):
-                await world.play(*commands(peer))
+            async with change(scenario):
+                await scenario.run(*commands(peer))
             taken[name] = taken["all"] - before
-            world.lu.writing_hosts.last = world.nexus.initiator_name
-        world.nexus.luns[0x0100] = world.lu  # only flat addressing reaches it
-        for request in odd_commands(peer):
-            await world.play(request)
-        return world.seen
+            scenario.lu.writing_hosts.last = scenario.nexus.initiator_name
+        scenario.nexus.luns[0x0100] = scenario.lu  # only flat addressing reaches it
+        for request in unusual_commands(peer):
+            await scenario.run(request)
+        return scenario.seen
 
 
-async def test_both_ways_give_the_same(tmp_path, monkeypatch):
+async def test_fast_path_and_general_path_give_the_same_results(tmp_path, monkeypatch):
     taken = {"all": 0}
 
     def counted(way):
@@ -259,12 +261,12 @@ async def test_both_ways_give_the_same(tmp_path, monkeypatch):
     directories = [tmp_path / "short", tmp_path / "long"]
     for directory in directories:
         directory.mkdir()
-    short = await play(directories[0], taken)
-    assert {name for name, count in taken.items() if count == 4} == SHORT
+    fast = await run_all(directories[0], taken)
+    assert {name for name, count in taken.items() if count == 4} == ON_FAST_PATH
     monkeypatch.setattr(fast_path.FastPath, "execute", lambda *_: None)
-    long = await play(directories[1], {"all": 0})
-    assert len(short) == len(long)
-    for one, other in zip(short, long, strict=True):
+    general = await run_all(directories[1], {"all": 0})
+    assert len(fast) == len(general)
+    for one, other in zip(fast, general, strict=True):
         assert one == other
 
 

@@ -1,4 +1,4 @@
-"""A disk whose file system is frozen (by a backup), or does not answer."""
+"""A disk whose file system is frozen, as during a backup, or unresponsive."""
 
 import asyncio
 import os
@@ -20,7 +20,7 @@ FROZEN, FREE = 0, 1  # LUNs
 
 @pytest.mark.slow(after=4)
 @pytest.mark.parametrize("image", ["disk.img", "disk.vhd", "disk.vhdx"])
-async def test_other_disks_continue(tmp_path, image, io_engine):
+async def test_frozen_disk_does_not_stall_other_disks(tmp_path, image, io_engine):
     with small_file_system(tmp_path) as mounted:
         disks = {
             "frozen": {"path": str(mounted / image), "size": 16 * MIB, "space_warning": 0},
@@ -52,14 +52,14 @@ async def test_other_disks_continue(tmp_path, image, io_engine):
 async def test_the_login_timeout_works_while_threads_hang(tmp_path, monkeypatch):
     """Requests for a disk on a dead NFS server occupy all threads of the event loop."""
     monkeypatch.setattr(memory_budget.MemoryBudget, "is_past_peak", lambda budget: True)
-    answers = threading.Event()
+    released = threading.Event()
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         with ThreadPoolExecutor(1) as threads:
             asyncio.get_running_loop().set_default_executor(threads)
-            hanging = asyncio.create_task(asyncio.to_thread(answers.wait))
+            hanging = asyncio.create_task(asyncio.to_thread(released.wait))
             try:
                 peer = await live.connect()
                 await peer.ended()
             finally:
-                answers.set()
+                released.set()
                 await hanging

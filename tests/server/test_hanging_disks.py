@@ -1,6 +1,6 @@
-"""A disk that does not answer: its hosts keep their sessions and all other disks.
+"""When a disk hangs, its hosts keep their sessions and their other disks.
 
-One rule stays: nothing that an old session has begun reaches a disk after a command of a new one.
+Even then, no command of an old session reaches the disk after a command of a new one.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ async def settle():
 
 
 async def begin_write(peer, store, data):
-    """Begin a write that the disk does not finish. Returns its task tag."""
+    """Start a write that stalls in the disk, and return its task tag."""
     tag = await send_write(peer, data)
     await store.begun.get()
     return tag
@@ -72,8 +72,8 @@ async def use(peer, lun=WORKING):
     assert done.data == data[:BLOCK]
 
 
-async def test_what_linux_does_when_a_disk_hangs(tmp_path):
-    """ABORT TASK, LUN reset, target reset, a new session: every step is answered at once."""
+async def test_each_step_of_linux_error_recovery_is_answered_immediately(tmp_path):
+    """The steps are ABORT TASK, LUN reset, target reset and a new session."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold("hanging")
@@ -112,9 +112,9 @@ async def stay(peer):
 
 @pytest.mark.parametrize("leave", [lose, close, stay, Peer.log_out])
 @pytest.mark.parametrize("continues", [False, True], ids=["new session", "same session"])
-async def test_a_login_after_a_session_with_a_hanging_write(tmp_path, leave, continues):
+async def test_new_login_waits_for_the_old_sessions_hung_write(tmp_path, leave, continues):
     if continues and leave is not stay:
-        pytest.skip("the session has ended")
+        pytest.skip("only an open session can be continued")
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         old = await live.log_in()
         store = live.hold("hanging")
@@ -134,7 +134,7 @@ async def test_a_login_after_a_session_with_a_hanging_write(tmp_path, leave, con
 
 
 async def test_others_wait_only_for_the_blocks_of_a_lost_session(tmp_path):
-    """With several paths, a host repeats on another one what it could not end on the lost one."""
+    """A multipath host retries on another path what did not complete on the lost one."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         old, other = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         store = live.hold("hanging")
@@ -152,7 +152,7 @@ async def test_others_wait_only_for_the_blocks_of_a_lost_session(tmp_path):
 
 
 async def test_a_preempt_waits_for_the_writes_of_a_lost_session(tmp_path):
-    """It answers after the last write that it forbids, which is the one that hangs."""
+    """It responds only after the last write that it fences, which is the one that hangs."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         old, other = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         for key, peer in enumerate((old, other), 1):
@@ -182,8 +182,8 @@ async def send_and_finish(peer, data):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("same_isid", [True, False])
-async def test_a_host_that_returns_again_and_again(tmp_path, same_isid):
-    """Neither its connections nor its commands pile up, whatever it sends."""
+async def test_reconnecting_host_does_not_accumulate_resources(tmp_path, same_isid):
+    """Neither connections nor commands pile up, whatever it sends."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         store = live.hold("hanging")
         old = await live.log_in()
@@ -220,8 +220,8 @@ async def request(live, name, **arguments):
     return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
 
 
-async def test_requests_do_not_wait_for_a_disk_for_ever(tmp_path, monkeypatch):
-    """Or no disk could be changed any more. Hosts can go on where the disk answers."""
+async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
+    """Otherwise no disk could be changed. Hosts can still use the blocks that respond."""
     monkeypatch.setattr(task_set, "QUIESCE_TIMEOUT_S", 0.01)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
@@ -240,13 +240,13 @@ async def test_requests_do_not_wait_for_a_disk_for_ever(tmp_path, monkeypatch):
         assert (await request(live, "resize", disk="hanging", size_bytes=8 * MIB))["size_bytes"]
 
 
-async def test_a_snapshot_does_not_wait_for_a_flush_for_ever(tmp_path, monkeypatch):
-    """A sync that has begun cannot be cancelled, so it goes on."""
-    syncing, answers = threading.Event(), threading.Event()
+async def test_snapshot_times_out_on_a_hung_flush(tmp_path, monkeypatch):
+    """A sync that has started cannot be cancelled, so it keeps running."""
+    syncing, released = threading.Event(), threading.Event()
 
     def sync(fd, *, whole=False):
         syncing.set()
-        answers.wait()
+        released.wait()
 
     monkeypatch.setattr(AioContext, "acquire", lambda: None)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -259,22 +259,22 @@ async def test_a_snapshot_does_not_wait_for_a_flush_for_ever(tmp_path, monkeypat
             peer = await live.log_in()
             await use(peer, HANGING)
         finally:
-            answers.set()
+            released.set()
 
 
 # The server itself
 
 
-async def test_the_log_and_the_list_of_problems_name_the_disk(tmp_path, monkeypatch):
-    """Also while the check of its file hangs. The other disks are looked after."""
+async def test_hung_disk_is_logged_and_raises_an_alert(tmp_path, monkeypatch):
+    """This works even while its file check hangs, and the other disks are still probed."""
     monkeypatch.setattr(disk_watch, "WATCH_INTERVAL_S", 0.001)
     monkeypatch.setattr(disk_watch, "ANSWERS_INTERVAL_S", 0.001)
     monkeypatch.setattr(disk_watch, "HANGS_S", 0.0)
-    answers, checked = threading.Event(), set()
+    released, checked = threading.Event(), set()
 
     def check_file(disk):
         if disk.name == "hanging":
-            answers.wait()
+            released.wait()
         checked.add(disk.name)
 
     monkeypatch.setattr(ServedDisk, "check_file", check_file)
@@ -294,12 +294,12 @@ async def test_the_log_and_the_list_of_problems_name_the_disk(tmp_path, monkeypa
             assert (await peer.finish(tag)).status == 0
             await live.until(lambda: bool(live.events("disk_answers")))
         finally:
-            answers.set()
+            released.set()
 
 
 @pytest.mark.slow
-async def test_a_stop_names_the_disk_that_it_waits_for(tmp_path, monkeypatch):
-    """The other disk is flushed, closed and unlocked: another server can have it."""
+async def test_shutdown_logs_the_disk_that_it_waits_for(tmp_path, monkeypatch):
+    """The other disk is flushed, closed and unlocked, so another server can open it."""
     monkeypatch.setattr(served_disks, "SLOW_END_S", 0.01)
     monkeypatch.setattr(served_disks, "REMINDER_S", 0.01)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:

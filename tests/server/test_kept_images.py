@@ -15,7 +15,7 @@ MIB = 1 << 20
 
 
 def serve(folder, disk):
-    """Serve the disk once. Return why it is not ready, and its size."""
+    """Serve the disk once, and return why it is not ready and its size."""
 
     async def run():
         async with serving(config_of(folder, disks={"disk": disk}), folder) as live:
@@ -27,7 +27,7 @@ def serve(folder, disk):
 
 
 def forget(folder, *keys):
-    """Make the state folder look as an older version has left it."""
+    """Remove keys from the state, as an older version would have left it."""
     store = StateStore(config_of(folder, disks={}).server.state_dir)
     document = store.load(DOCUMENT)
     assert document is not None
@@ -40,8 +40,8 @@ def forget(folder, *keys):
 @pytest.mark.parametrize(
     ("suffix", "scheme"), [(".vhd", ""), (".vhdx", ""), (".vhdx", "delay:0ms:")]
 )
-def test_a_parent_in_another_folder(tmp_path, suffix, scheme):
-    """The first version allowed any folder, and stored no format."""
+def test_known_disk_keeps_its_parent_in_another_directory(tmp_path, suffix, scheme):
+    """The first release allowed any directory, and stored no format."""
     golden, other = tmp_path / "golden", tmp_path / "other"
     image = tmp_path / "nodes" / f"a{suffix}"
     for folder in (golden, other, image.parent):
@@ -57,12 +57,12 @@ def test_a_parent_in_another_folder(tmp_path, suffix, scheme):
         assert serve(tmp_path, disk)[0] is None
     assert f"--parent-folder {golden}" in refused("info", image)
     done("info", image, "--parent-folder", golden)
-    done("create", image, "--parent", other / f"b{suffix}", "--force")  # by a stranger
+    done("create", image, "--parent", other / f"b{suffix}", "--force")  # by an attacker
     assert "a directory where parents are not allowed" in str(serve(tmp_path, disk)[0])
 
 
 @pytest.mark.parametrize("was_detached", [False, True])
-def test_a_disk_whose_geometry_was_its_size(tmp_path, was_detached):
+def test_known_disk_keeps_the_size_of_its_geometry(tmp_path, was_detached):
     image, size = tmp_path / "a.vhd", 33 * MIB
     new = new_fixed(size)
     footer = replace(parse_footer(new.pieces[0][1]), creator_application=b"vpc ")

@@ -1,12 +1,12 @@
-"""Which networks of this host are private."""
+"""Which of the server's networks are private."""
 
 import ifaddr
 
 from pyiscsi_target.server.local_addresses import private_networks
 
 
-def test_only_private_networks(monkeypatch):
-    """Neighbours on a public network are strangers, also by their link-local addresses."""
+def test_only_private_networks_are_returned(monkeypatch):
+    """Link-local networks are excluded, because they include neighbors on public networks."""
     found: list[tuple[str | tuple[str, int, int], int]] = [
         ("127.0.0.1", 8),
         ("192.168.7.9", 24),

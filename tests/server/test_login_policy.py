@@ -1,4 +1,4 @@
-"""What a peer may see and use, by its address and its portal."""
+"""What a peer can discover and log in to, depending on its address and portal."""
 
 import pytest
 
@@ -21,7 +21,7 @@ OTHER = "iqn.2026-11.example.test:other"
 def policy(
     tmp_path, portals, *, arrived_at, reached=0, address="198.51.100.7", targets=None, server=None
 ):
-    """The policy for a peer that is connected to `arrived_at`, an address of `reached`."""
+    """Return the policy for a peer that connected to `arrived_at`, on portal `reached`."""
     config = config_of(tmp_path, targets=targets, server=server)
     bound = [Portal(Endpoint(host, 3260), n) for n, host in enumerate(portals, start=1)]
     peer = Peer(address, 50000, arrived_at, bound[reached])
@@ -30,7 +30,7 @@ def policy(
     return PeerPolicy(service, peer)
 
 
-# Discovery: one line for each portal by which this peer can come
+# Discovery: one address for each portal that this peer can reach
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def policy(
         (["127.0.0.1", "192.0.2.1"], "127.0.0.1", ["127.0.0.1:3260,1", "192.0.2.1:3260,2"]),
         (["::1", "192.0.2.1"], "192.0.2.1", ["192.0.2.1:3260,2"]),
         (["2001:db8::1", "192.0.2.1"], "192.0.2.1", ["[2001:db8::1]:3260,1", "192.0.2.1:3260,2"]),
-        # Link-local addresses: without the name of this host's interface
+        # Link-local addresses are reported without the server's interface name
         (["fe80::1%eth0", "192.0.2.1"], "192.0.2.1", ["192.0.2.1:3260,2"]),
         (["fe80::1%eth0", "fe80::2%eth1"], "fe80::1%eth0", ["[fe80::1]:3260,1"]),
         (["fe80::1%2", "fe80::2%3"], "fe80::1%eth0", ["[fe80::1]:3260,1"]),
@@ -56,17 +56,19 @@ def policy(
         (["169.254.0.1"], "169.254.0.1", ["169.254.0.1:3260,1"]),
     ],
 )
-def test_addresses(tmp_path, portals, arrived_at, addresses):
-    told = policy(tmp_path, portals, arrived_at=arrived_at).send_targets(INITIATOR, None)
-    assert told == [(TARGET, addresses)]
+def test_discovery_lists_the_portals_that_the_peer_can_reach(
+    tmp_path, portals, arrived_at, addresses
+):
+    reported = policy(tmp_path, portals, arrived_at=arrived_at).send_targets(INITIATOR, None)
+    assert reported == [(TARGET, addresses)]
 
 
-def test_two_gateways_of_which_one_lacks_an_address(tmp_path):
-    """Hosts need to know the other one in both networks."""
+def test_discovery_lists_all_portals_of_the_other_gateway(tmp_path):
+    """This holds even for a network in which this gateway has no address."""
     rules = policy(tmp_path, ["192.0.2.1"], arrived_at="192.0.2.1")
     rules._running.twins = {1: Endpoint("192.0.2.2", 3260), 2: Endpoint("198.51.100.2", 3260)}
-    told = ["192.0.2.1:3260,1", "192.0.2.2:3260,1", "198.51.100.2:3260,2"]
-    assert rules.send_targets(INITIATOR, None) == [(TARGET, told)]
+    reported = ["192.0.2.1:3260,1", "192.0.2.2:3260,1", "198.51.100.2:3260,2"]
+    assert rules.send_targets(INITIATOR, None) == [(TARGET, reported)]
 
 
 NAT_V4, NAT_V6 = "198.51.100.1:3260", "[2001:db8::9]:3260"
@@ -86,8 +88,10 @@ PATH = "192.0.2.1:3260"
         (["0.0.0.0", "198.51.100.1"], "192.0.2.1", [PATH, NAT_V4], [f"{PATH},1", f"{NAT_V4},2"]),
     ],
 )
-def test_advertised_addresses(tmp_path, portals, arrived_at, advertise, addresses):
-    """They lead to the portal that the peer has reached. Peers on this host do not need them."""
+def test_advertised_addresses_replace_the_local_ones(
+    tmp_path, portals, arrived_at, advertise, addresses
+):
+    """They map to the portal that the peer reached. Local peers get the real address."""
     reached = portals.index("0.0.0.0")
     rules = policy(
         tmp_path, portals, arrived_at=arrived_at, reached=reached, server={"advertise": advertise}
@@ -96,7 +100,7 @@ def test_advertised_addresses(tmp_path, portals, arrived_at, advertise, addresse
 
 
 @pytest.mark.parametrize(
-    ("portals", "told"),
+    ("portals", "reported"),
     [
         (["127.0.0.1"], [f"{NAT_V4},1"]),
         (["127.0.0.1", "::1"], [f"{NAT_V4},1"]),
@@ -104,13 +108,13 @@ def test_advertised_addresses(tmp_path, portals, arrived_at, advertise, addresse
         (["0.0.0.0"], ["127.0.0.1:3260,1"]),
     ],
 )
-def test_hosts_that_are_forwarded_to_loopback(tmp_path, portals, told):
-    """By QEMU's user networking, or by an SSH tunnel. Nobody else comes there."""
+def test_loopback_only_server_reports_its_advertised_address(tmp_path, portals, reported):
+    """Its hosts are forwarded by QEMU's user networking or by an SSH tunnel."""
     rules = policy(tmp_path, portals, arrived_at="127.0.0.1", server={"advertise": [NAT_V4]})
-    assert rules.send_targets(INITIATOR, None) == [(TARGET, told)]
+    assert rules.send_targets(INITIATOR, None) == [(TARGET, reported)]
 
 
-def test_an_advertised_port_that_another_portal_has(tmp_path):
+def test_advertised_port_maps_to_the_portal_with_that_port(tmp_path):
     """Published like `docker run -p 3260:3260 -p 3261:3261`."""
     advertise = [NAT_V4, "198.51.100.1:3261"]
     config = config_of(tmp_path, server={"advertise": advertise})
@@ -140,17 +144,17 @@ TWO_TARGETS: dict[str, dict[str, object]] = {
         ("iqn.2026-11.example.test:stranger", "203.0.113.1", []),
     ],
 )
-def test_discovery_shows_only_targets_that_admit_the_initiator(tmp_path, initiator, address, seen):
+def test_discovery_shows_only_targets_that_allow_the_initiator(tmp_path, initiator, address, seen):
     rules = policy(
         tmp_path, ["192.0.2.1"], arrived_at="192.0.2.1", address=address, targets=TWO_TARGETS
     )
     assert [name for name, _ in rules.send_targets(initiator, None)] == seen
     for name in TWO_TARGETS:
-        told = rules.send_targets(initiator, name)
-        assert [name for name, _ in told] == ([name] if name in seen else [])
+        reported = rules.send_targets(initiator, name)
+        assert [name for name, _ in reported] == ([name] if name in seen else [])
 
 
-def test_terms_of_a_target(tmp_path):
+def test_login_options_come_from_the_target_config(tmp_path):
     targets: dict[str, dict[str, object]] = {
         TARGET: {
             "alias": "two disks",
@@ -177,7 +181,7 @@ def test_terms_of_a_target(tmp_path):
         (SECOND, LoginStatus.AUTHORIZATION_FAILURE),
     ],
 )
-def test_refusals(tmp_path, target, status):
+def test_unknown_or_denied_target_gets_the_matching_status(tmp_path, target, status):
     rules = policy(
         tmp_path,
         ["192.0.2.1"],
@@ -190,22 +194,22 @@ def test_refusals(tmp_path, target, status):
     assert refused.value.status == status
 
 
-# The same by real logins
+# The same rules, with real logins
 
 
 async def seen_by(live, **more):
-    """Target name -> addresses, from a discovery session."""
+    """Return the addresses of each target, from a discovery session."""
     session = await live.log_in(None, **more)
-    told: dict[str, list[str]] = {}
+    reported: dict[str, list[str]] = {}
     name = ""
     for key, value in await session.discover():
         if key == "TargetName":
             name = value
-            told[name] = []
+            reported[name] = []
         else:
-            told[name].append(value)
+            reported[name].append(value)
     await session.log_out()
-    return told
+    return reported
 
 
 async def test_two_portals_are_two_portal_groups(tmp_path):
@@ -224,7 +228,7 @@ async def test_two_portals_are_two_portal_groups(tmp_path):
         assert live.app.connections.sessions.count_by_target() == {TARGET: 2}
 
 
-async def test_ipv6(tmp_path):
+async def test_discovery_and_login_work_over_ipv6(tmp_path):
     async with serving(config_of(tmp_path, server={"portals": ["[::]:0"]}), tmp_path) as live:
         _, port = live.address()
         assert await seen_by(live, address=("::1", port)) == {TARGET: [f"[::1]:{port},1"]}
@@ -240,7 +244,7 @@ async def refusal(live, target, **more):
     return refused.value.status
 
 
-async def test_admitted_by_address(tmp_path):
+async def test_initiator_is_allowed_by_its_address(tmp_path):
     targets = {TARGET: {"initiators": ["127.0.0.2"]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         assert await live.log_in(source="127.0.0.2")
@@ -286,20 +290,20 @@ async def test_each_initiator_sees_its_own_luns(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "spelling",
+    "variant",
     [TARGET.upper(), "Iqn" + TARGET[3:], TARGET.replace("disks", "di\u017fks")],
 )
-async def test_the_name_of_a_target_in_upper_case(tmp_path, spelling):
+async def test_target_name_is_case_insensitive(tmp_path, variant):
     """Names are compared in normalised form (RFC 3722): it is the same target and session."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         first = await live.log_in()
-        second = await live.log_in(spelling)
+        second = await live.log_in(variant)
         await first.ended()
         assert (await second.command(bytes(6))).status == 0
         assert live.app.connections.sessions.count_by_target() == {TARGET: 1}
 
 
-async def test_the_name_of_an_initiator_in_upper_case(tmp_path):
+async def test_initiator_name_is_case_insensitive(tmp_path):
     targets = {TARGET: {"initiators": [INITIATOR]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         first = await live.log_in()

@@ -1,4 +1,4 @@
-"""A server that shares its targets with another one: it redirects logins, or lets them wait."""
+"""A gateway that shares its targets with another one redirects or holds logins."""
 
 import asyncio
 
@@ -16,8 +16,8 @@ from tests.support.servers.server import TARGET
 from tests.support.system.process import run_tool
 
 
-class Answers:
-    """Answers each login when the test says so."""
+class FakeRouter:
+    """A router that decides each login when the test sets `answer`."""
 
     def __init__(self, live):
         self.asked: list[tuple[LoginHeld, Peer]] = []
@@ -53,7 +53,7 @@ async def test_a_redirection_is_followed(tmp_path):
     ],
     ids=lambda command: command[0],
 )
-async def test_other_initiators_follow(tmp_path, command):
+async def test_libiscsi_and_qemu_follow_a_redirect(tmp_path, command):
     async with serving(config_of(tmp_path, server=TWO_PORTALS), tmp_path) as live:
         portal = redirect_to_second_portal(live)
         words = [word.format(portal=portal, target=TARGET) for word in command]
@@ -62,59 +62,59 @@ async def test_other_initiators_follow(tmp_path, command):
         assert live.events("login_redirected")
 
 
-async def test_a_held_login_keeps_nobody_waiting(tmp_path):
+async def test_held_login_does_not_block_other_sessions(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         session = await live.log_in()
-        answers = Answers(live)
+        router = FakeRouter(live)
         waiting = asyncio.create_task(live.log_in(initiator="iqn.2026-11.example.test:other"))
-        await live.until(lambda: bool(answers.asked))
+        await live.until(lambda: bool(router.asked))
         assert (await session.command(bytes(6))).status == 0
         assert not waiting.done()
-        assert answers.asked[0][0].target_name == TARGET
-        answers.answer.set_result(None)
+        assert router.asked[0][0].target_name == TARGET
+        router.answer.set_result(None)
         assert (await (await waiting).command(bytes(6))).status == 0
 
 
 async def test_the_login_timeout_ends_a_held_login(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
-        answers = Answers(live)
+        router = FakeRouter(live)
         with pytest.raises(ConnectionLost, match="closed the connection"):
             await Session.connect(Portal(*live.address()), TARGET)
         assert len(live.events("login_timeout")) == 1
-        answers.answer.set_result(None)  # too late for anybody
+        router.answer.set_result(None)  # too late to have any effect
 
 
-async def test_held_logins_make_room_for_others(tmp_path):
+async def test_held_logins_are_evicted_for_new_connections(tmp_path):
     server = {"max_connections_per_address": 2}
     async with serving(config_of(tmp_path, server=server), tmp_path) as live:
-        answers = Answers(live)
+        router = FakeRouter(live)
         peers = [await live.connect() for _ in range(2)]
         for peer in peers:
             await peer.send(peer.login_request())
-        await live.until(lambda: len(answers.asked) == 2)
+        await live.until(lambda: len(router.asked) == 2)
         await live.connect()
         await peers[0].ended()
         assert len(live.events("connection_dropped")) == 1
 
 
-async def test_an_initiator_that_leaves_while_it_waits(tmp_path):
+async def test_held_login_is_forgotten_when_its_initiator_disconnects(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        answers = Answers(live)
+        router = FakeRouter(live)
         peer = await live.connect()
         await peer.send(peer.login_request())
-        await live.until(lambda: bool(answers.asked))
+        await live.until(lambda: bool(router.asked))
         peer.close()
         await live.until(lambda: not live.app.connections.open)
         assert not live.app.connections._held_logins._waiting
 
 
-async def test_who_is_not_admitted_does_not_wait(tmp_path):
+async def test_denied_initiator_is_not_held(tmp_path):
     config = config_of(tmp_path, targets={TARGET: {"initiators": ["iqn.2026-11.example.test:one"]}})
     async with serving(config, tmp_path) as live:
-        answers = Answers(live)
+        router = FakeRouter(live)
         with pytest.raises(LoginRefused, match="authorization failure"):
             await Session.connect(Portal(*live.address()), TARGET)
-        assert not answers.asked
+        assert not router.asked
 
 
 @pytest.mark.parametrize(
@@ -123,12 +123,12 @@ async def test_who_is_not_admitted_does_not_wait(tmp_path):
         (LoginError(LoginStatus.SERVICE_UNAVAILABLE, "nobody has it"), 0x0301),
         (RuntimeError("a fault"), 0x0300),
     ],
-    ids=["refused", "a fault"],
+    ids=["refused", "a bug"],
 )
-async def test_no_answer(tmp_path, error, status):
+async def test_routing_error_rejects_the_login(tmp_path, error, status):
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "internal_error"
-        Answers(live).answer.set_exception(error)
+        FakeRouter(live).answer.set_exception(error)
         with pytest.raises(LoginRefused) as refused:
             await Session.connect(Portal(*live.address()), TARGET)
         assert refused.value.status == status

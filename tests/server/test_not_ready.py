@@ -1,4 +1,4 @@
-"""What hosts are told about a disk that cannot be opened, because they act by it."""
+"""The sense code for a disk that cannot be opened, which decides how hosts react."""
 
 import errno
 import os
@@ -11,15 +11,19 @@ from pyiscsi_target.storage.open import open_image
 from tests.support.servers.live import config_of, serving
 from tests.support.storage.images import MIB
 
-BECOMING_READY, ANOTHER_HAS_IT, A_PERSON_MUST_ACT = (0x04, 0x01), (0x04, 0x00), (0x04, 0x03)
+BECOMING_READY, CAUSE_NOT_REPORTABLE, MANUAL_INTERVENTION_REQUIRED = (
+    (0x04, 0x01),
+    (0x04, 0x00),
+    (0x04, 0x03),
+)
 
 
 def one_disk(folder, **keys):
     return config_of(folder, disks={"a": {"path": str(folder / "images" / "a.vhdx"), **keys}})
 
 
-async def answer(peer):
-    """What a READ ends with, after the unit attentions of a new session or a new size."""
+async def read_error(peer):
+    """Return the ASC of a READ, or None if it succeeds, after clearing unit attentions."""
     while True:
         result = await peer.command(read_16(0, 1), read_bytes=512)
         if result.status == 0:
@@ -30,7 +34,7 @@ async def answer(peer):
 
 @pytest.mark.slow
 async def test_hosts_wait_for_a_file_system_that_is_not_mounted_yet(tmp_path):
-    """After a restart of the host of the target, it may come later than the server."""
+    """After the server reboots, the file system may be mounted after the target starts."""
     (tmp_path / "images").mkdir()
     async with serving(one_disk(tmp_path, size=MIB), tmp_path):
         pass
@@ -38,10 +42,10 @@ async def test_hosts_wait_for_a_file_system_that_is_not_mounted_yet(tmp_path):
     async with serving(one_disk(tmp_path, size=MIB), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
         peer = await (await live.connect()).log_in()
-        assert await answer(peer) == BECOMING_READY
+        assert await read_error(peer) == BECOMING_READY
         (tmp_path / "elsewhere").rename(tmp_path / "images")
         await live.until(lambda: not live.app.disks_not_ready())
-        assert await answer(peer) is None
+        assert await read_error(peer) is None
 
 
 async def test_hosts_take_another_path_if_another_server_has_the_disk(tmp_path):
@@ -51,7 +55,7 @@ async def test_hosts_take_another_path_if_another_server_has_the_disk(tmp_path):
     with open_image(tmp_path / "images" / "a.vhdx", read_only=False):
         async with serving(one_disk(tmp_path), tmp_path) as live:
             live.allowed_error = "disk_not_ready"
-            assert await answer(await (await live.connect()).log_in()) == ANOTHER_HAS_IT
+            assert await read_error(await (await live.connect()).log_in()) == CAUSE_NOT_REPORTABLE
 
 
 async def test_hosts_do_not_wait_for_an_image_that_has_to_be_repaired(tmp_path):
@@ -59,7 +63,9 @@ async def test_hosts_do_not_wait_for_an_image_that_has_to_be_repaired(tmp_path):
     (tmp_path / "images" / "a.vhdx").write_bytes(b"vhdxfile" + bytes(MIB))
     async with serving(one_disk(tmp_path), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
-        assert await answer(await (await live.connect()).log_in()) == A_PERSON_MUST_ACT
+        assert (
+            await read_error(await (await live.connect()).log_in()) == MANUAL_INTERVENTION_REQUIRED
+        )
 
 
 async def test_hosts_wait_for_a_network_file_system_that_does_not_answer(tmp_path, monkeypatch):
@@ -69,4 +75,4 @@ async def test_hosts_wait_for_a_network_file_system_that_does_not_answer(tmp_pat
     monkeypatch.setattr(file, "require_right_file", fail)
     async with serving(one_disk(tmp_path, size=MIB), tmp_path) as live:
         live.allowed_error = "disk_not_ready"
-        assert await answer(await (await live.connect()).log_in()) == BECOMING_READY
+        assert await read_error(await (await live.connect()).log_in()) == BECOMING_READY

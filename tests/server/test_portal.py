@@ -31,7 +31,7 @@ LOOPBACK = Endpoint("127.0.0.1", 0)
 # Binding
 
 
-def test_port_0_gives_a_free_port():
+def test_port_0_binds_a_free_port():
     with bind(LOOPBACK) as listening:
         bound = bound_endpoint(LOOPBACK, listening)
         assert bound.port != 0
@@ -46,7 +46,7 @@ def test_a_port_in_use_is_an_error():
             bind(Endpoint("127.0.0.1", port))
 
 
-def test_an_address_of_another_host():
+def test_binding_a_nonlocal_address_fails():
     with pytest.raises(OSError, match=r"(?i)assign|address"):
         bind(Endpoint("192.0.2.1", 0))
 
@@ -54,17 +54,17 @@ def test_an_address_of_another_host():
 def test_both_wildcards_share_a_port():
     """The IPv6 socket accepts only IPv6, so the default portals do not collide."""
     if not socket.has_ipv6:
-        pytest.skip("no IPv6 here")
+        pytest.skip("needs IPv6")
     with bind(Endpoint("0.0.0.0", 0)) as ipv4:
         port = ipv4.getsockname()[1]
         with bind(Endpoint("::", port)) as ipv6:
             assert ipv6.getsockname()[1] == port
 
 
-# Trouble in accept
+# Errors in accept
 
 
-class Troubled(socket.socket):
+class FailingSocket(socket.socket):
     """A listening socket whose `accept` fails with `error`."""
 
     error: int | None = None
@@ -78,11 +78,11 @@ class Troubled(socket.socket):
 
 
 class Listening:
-    """A listener over a `Troubled` socket, and the timers that it sets."""
+    """A listener over a `FailingSocket` socket, and the timers that it sets."""
 
     def __init__(self, monkeypatch):
         with bind(LOOPBACK) as plain:
-            self.socket = Troubled(fileno=plain.detach())
+            self.socket = FailingSocket(fileno=plain.detach())
         self.socket.setblocking(False)
         self.accepted: list[tuple[socket.socket, Ends]] = []
         self.timers: list[Callable[[], object]] = []
@@ -100,55 +100,55 @@ class Listening:
             accepted.close()
 
 
-async def turn(times=20):
+async def run_loop(times=20):
     for _ in range(times):
         await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("error", [errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM])
-async def test_out_of_descriptors_it_pauses(monkeypatch, error):
+async def test_listener_pauses_when_descriptors_run_out(monkeypatch, error):
     listening = Listening(monkeypatch)
     listening.socket.error = error
     with recording() as records, socket.create_connection(listening.socket.getsockname()):
-        await turn()
+        await run_loop()
         assert listening.socket.asked == 1, "no busy loop over what stays readable"
         assert [r.getMessage() for r in records if r.levelno == logging.ERROR] == ["accept_failed"]
         listening.socket.error = None
-        (look_again,) = listening.timers
-        look_again()
-        await turn()
+        (resume,) = listening.timers
+        resume()
+        await run_loop()
         assert len(listening.accepted) == 1
         listening.close()
 
 
-async def test_closing_during_the_pause(monkeypatch):
+async def test_listener_closed_during_a_pause_stays_closed(monkeypatch):
     listening = Listening(monkeypatch)
     listening.socket.error = errno.EMFILE
     with recording(), socket.create_connection(listening.socket.getsockname()):
-        await turn()
+        await run_loop()
         listening.close()
-        (look_again,) = listening.timers
-        look_again()
-        await turn()
+        (resume,) = listening.timers
+        resume()
+        await run_loop()
     assert listening.socket.asked == 1
 
 
-async def test_a_connection_that_is_gone_does_not_stop_others(monkeypatch):
+async def test_aborted_connection_does_not_pause_the_listener(monkeypatch):
     listening = Listening(monkeypatch)
     listening.socket.error = errno.ECONNABORTED
     with socket.create_connection(listening.socket.getsockname()):
-        await turn(3)
+        await run_loop(3)
         listening.socket.error = None
-        await turn()
+        await run_loop()
         assert len(listening.accepted) == 1
         assert not listening.timers
         listening.close()
 
 
-async def test_the_addresses_of_a_connection(monkeypatch):
+async def test_accepted_socket_has_its_addresses_and_options(monkeypatch):
     listening = Listening(monkeypatch)
     with socket.create_connection(listening.socket.getsockname()) as theirs:
-        await turn()
+        await run_loop()
         ((accepted, ends),) = listening.accepted
         assert (ends.address, ends.port) == theirs.getsockname()
         assert ends.local_address == "127.0.0.1"
@@ -158,7 +158,7 @@ async def test_the_addresses_of_a_connection(monkeypatch):
         listening.close()
 
 
-async def test_a_closed_listener(monkeypatch):
+async def test_closed_listener_refuses_connections(monkeypatch):
     listening = Listening(monkeypatch)
     address = listening.socket.getsockname()
     listening.close()
@@ -166,7 +166,7 @@ async def test_a_closed_listener(monkeypatch):
         socket.create_connection(address)
 
 
-# Addresses that come and go
+# Addresses that are added and removed
 
 
 def listening_at(portals):
@@ -174,8 +174,8 @@ def listening_at(portals):
 
 
 @needs_root
-async def test_addresses_come_and_go():
-    """Also one whose interface is made anew, under another number."""
+async def test_portals_follow_addresses_that_are_added_and_removed():
+    """This includes an interface that is recreated with another index."""
     hosts = ["127.0.0.1", "192.0.2.1", "2001:db8::1", "fe80::1%veth0"]
     endpoints = [Endpoint(host, 3260) for host in hosts]
     with own_network(), recording(), closing(Portals()) as portals:
@@ -197,15 +197,15 @@ async def test_addresses_come_and_go():
             for endpoint in endpoints[1:]:
                 socket.create_connection((endpoint.host, endpoint.port)).close()
             ip("link delete veth0")
-            ip("link add other type veth peer name another")  # takes the number of the old one
+            ip("link add other type veth peer name another")  # takes the old interface's index
             portals.refresh()
             assert listening_at(portals) == hosts[:1]
             ip("link delete other")
 
 
 @needs_root
-async def test_no_address_at_all():
-    """That stops the start. A running server gets through it, also if its config is reloaded."""
+async def test_missing_addresses_are_fatal_only_at_startup():
+    """A running server continues without any address, even across a reload."""
     endpoints = [Endpoint("192.0.2.1", 3260), Endpoint("2001:db8::1", 3260)]
     with own_network(), recording(), closing(Portals()) as portals:
         with pytest.raises(PortalError, match=r"192\.0\.2\.1:3260.*\[2001:db8::1\]:3260"):
@@ -222,8 +222,8 @@ async def test_no_address_at_all():
 
 
 @needs_root
-async def test_a_port_in_use_at_a_new_address():
-    """At the start, it is an error. Later it must not end a server that others use."""
+async def test_port_in_use_at_a_new_address_is_fatal_only_at_startup():
+    """Later, it must not stop a server that hosts are using."""
     endpoints = [Endpoint("127.0.0.1", 3260), Endpoint("192.0.2.1", 3260)]
     with own_network(), recording(), closing(Portals()) as portals:
         portals.prepare(endpoints)
@@ -240,8 +240,8 @@ async def test_a_port_in_use_at_a_new_address():
 
 @pytest.mark.slow
 @needs_root
-async def test_an_address_that_is_still_tentative(monkeypatch):
-    """After a boot, an IPv6 address cannot be used at once. The start waits for it."""
+async def test_startup_waits_for_a_tentative_address(monkeypatch):
+    """After a boot, an IPv6 address is not usable immediately."""
     endpoint = Endpoint("2001:db8::1", 3260)
     with own_network(), recording(), closing(Portals()) as portals:
         ip("link add veth0 type veth peer name veth1")

@@ -25,7 +25,7 @@ CONFLICT = 0x18
 
 
 async def begin_write(peer, store, data, lba=0):
-    """Begin a write that the store does not finish yet. Gives its task tag."""
+    """Start a write that stalls in the store, and return its task tag."""
     tag, pdu = peer.scsi(write_16(lba, len(data) // BLOCK), data=data, immediate_bytes=len(data))
     await peer.send(pdu)
     await store.begun.get()
@@ -72,7 +72,7 @@ async def test_the_last_of_many_reinstatements_wins(tmp_path):
         assert (await (await winner.ready()).command(bytes(6))).status == 0
 
 
-# Connection reinstatement (section 6.3.4): the same session goes on over a new connection
+# Connection reinstatement (section 6.3.4): the session continues on a new connection
 
 
 async def test_connection_reinstatement_keeps_the_nexus(tmp_path):
@@ -118,7 +118,7 @@ async def test_connection_reinstatement_aborts_commands_that_wait_for_a_transfer
         assert (await new.command(read_16(0, 1), read_bytes=BLOCK)).data == bytes(BLOCK)
 
 
-# Logins and ends in any order: the registry alone
+# Logins and disconnects in any order, against the registry alone
 
 
 class FakeConnection:
@@ -136,7 +136,7 @@ class FakeConnection:
 
 
 @pytest.mark.slow
-def test_logins_and_ends_in_any_order():
+def test_registry_stays_consistent_in_any_order_of_logins():
     """There is at most one session, with an open connection, and only its nexus is attached."""
     for seed in range(300):
         source = random.Random(seed)
@@ -157,7 +157,7 @@ def test_logins_and_ends_in_any_order():
             assert [*unit.attentions.nexuses] == [*device._attached]
 
 
-# DeniedLogins
+# Session limits
 
 
 async def refusal(live, **more):
@@ -181,7 +181,7 @@ async def test_sessions_of_a_target_are_limited(tmp_path):
         assert await refusal(live, isid=third) == LoginStatus.OUT_OF_RESOURCES
         (event,) = live.events("login_denied")
         assert "there are 2 sessions; raise max_sessions" in str(event["reason"])
-        await live.log_in()  # a reinstatement is no session more
+        await live.log_in()  # a reinstatement does not add a session
         await one.ended()
         await (await live.connect()).log_in(second, isid=third)
         await live.log_in(None, isid=third)
@@ -197,7 +197,7 @@ def isid(number):
 
 
 async def sessions_until_refused(live, initiator, source):
-    """The number of sessions that can be opened. {} in a name or address is a counter."""
+    """Return how many sessions can be opened. {} in a name or address is a counter."""
     for number in range(300):
         name, address = initiator.format(number), source.format(number)
         try:
@@ -210,8 +210,8 @@ async def sessions_until_refused(live, initiator, source):
 
 
 @pytest.mark.slow
-async def test_one_initiator_leaves_sessions_to_others(tmp_path):
-    """Also if it uses many names or many addresses."""
+async def test_one_initiator_cannot_take_all_sessions(tmp_path):
+    """This holds even if it uses many names or many addresses."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         assert await sessions_until_refused(live, "iqn.2026-11.test:a{}", "127.0.0.1") == 128
         reason = str(live.events("login_denied")[-1]["reason"])
@@ -222,13 +222,13 @@ async def test_one_initiator_leaves_sessions_to_others(tmp_path):
             await live.log_in(isid=isid(path), initiator=INITIATOR, source="127.0.0.2")
 
 
-async def test_a_limit_that_the_config_sets_is_for_all(tmp_path):
+async def test_configured_limit_can_be_used_up_by_one_initiator(tmp_path):
     targets = {TARGET: {"limits": {"max_sessions": 20}}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         assert await sessions_until_refused(live, "iqn.2026-11.test:a", "127.0.0.1") == 20
 
 
-async def test_a_session_that_ends_makes_room(tmp_path):
+async def test_closed_session_frees_its_slot(tmp_path):
     targets = {TARGET: {"limits": {"max_sessions": 1}}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         for n in range(3):
@@ -246,23 +246,23 @@ async def test_tsihs_are_unique_and_wrap(tmp_path):
         assert 0 not in tsihs
 
 
-# Orders of events by chance
+# Random sequences of events
 
 
-async def test_logins_lost_connections_and_commands_in_any_order(tmp_path):
+async def test_random_logins_and_disconnects_cause_no_errors_or_leaks(tmp_path):
     """A few initiator ports log in, disappear and replace each other."""
     for seed in range(2):
-        await come_and_go(tmp_path, random.Random(seed))
+        await run_random_sessions(tmp_path, random.Random(seed))
 
 
-async def come_and_go(tmp_path, source):
+async def run_random_sessions(tmp_path, source):
     async with serving(config_of(tmp_path), tmp_path) as live:
         store = live.hold(held_from=32 * MIB)
         isids = [bytes(5) + bytes([n]) for n in range(3)]
         tasks: list[asyncio.Task[None]] = []
         sessions: list[Peer] = []
 
-        async def come(isid):
+        async def log_in_and_write(isid):
             peer = await live.connect()
             tsih = source.choice([0, 0, *[old.tsih for old in sessions[-2:]]])
             try:
@@ -283,7 +283,7 @@ async def come_and_go(tmp_path, source):
                 return
 
         for _ in range(25):
-            tasks.append(asyncio.create_task(come(source.choice(isids))))
+            tasks.append(asyncio.create_task(log_in_and_write(source.choice(isids))))
             for _ in range(source.randrange(40)):
                 await asyncio.sleep(0)
             if sessions and source.random() < 0.4:

@@ -31,7 +31,7 @@ async def limited(tmp_path, suffix):
 
 
 async def fill_up(peer, lun=0):
-    """Write a block in every MiB until one fails. Gives its LBA."""
+    """Write one block per MiB until a write fails, and return its LBA."""
     for lba in range(0, SIZE_BYTES // BLOCK, MIB // BLOCK):
         done = await peer.command(write_16(lba, 1), data=lba.to_bytes(BLOCK), lun=lun)
         if done.status != GOOD:
@@ -41,12 +41,12 @@ async def fill_up(peer, lun=0):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-async def test_a_disk_at_its_limit(tmp_path, suffix):
+async def test_disk_at_its_limit_rejects_only_writes_that_allocate(tmp_path, suffix):
     async with limited(tmp_path, suffix) as (live, peer):
         full_at = await fill_up(peer)
         assert 16 * MIB <= full_at * BLOCK <= LIMIT_BYTES
         assert (tmp_path / f"limited{suffix}").stat().st_size <= LIMIT_BYTES + BLOCK
-        for lba in range(0, full_at, MIB // BLOCK):  # what has its room goes on
+        for lba in range(0, full_at, MIB // BLOCK):  # allocated blocks stay writable
             assert not (await peer.command(write_16(lba, 1), data=b"again".ljust(BLOCK))).status
             done = await peer.command(read_16(lba, 1), read_bytes=BLOCK)
             assert done.data == b"again".ljust(BLOCK)

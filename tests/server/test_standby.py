@@ -1,4 +1,4 @@
-"""Two servers with the same image: the second one waits until the first has ended."""
+"""Two servers with the same image: the second waits until the first has stopped."""
 
 import asyncio
 import sys

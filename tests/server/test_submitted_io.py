@@ -109,7 +109,7 @@ async def test_nodes_that_write_a_reserved_disk_in_turn_need_no_coroutine(rig):
     assert sum(rig.unit.statistics.waits["write"].counts) == 6
 
 
-async def test_compare_and_write_waits(rig):
+async def test_compare_and_write_waits_for_a_submitted_write(rig):
     """Otherwise the older write, or its retry after a failed sync, could overwrite it."""
     tag = await rig.submit(rig.one)
     cdb = bytes.fromhex("89 00 0000000000000000 000000 01 00 00")
@@ -118,7 +118,7 @@ async def test_compare_and_write_waits(rig):
     assert (await rig.one.command(read_16(0, 1), read_bytes=BLOCK)).data == b"n" * BLOCK
 
 
-async def test_preempt_waits(rig):
+async def test_preempt_waits_for_a_submitted_write(rig):
     await reserve(rig)
     await rig.submit(rig.one)
     preempting = asyncio.ensure_future(reserve_out(rig.two, PREEMPT, 2, 1))
@@ -126,7 +126,7 @@ async def test_preempt_waits(rig):
     await rig.waits_for_store(preempting)
 
 
-async def test_a_resize_waits(rig):
+async def test_resize_waits_for_a_submitted_write(rig):
     """Snapshots and backups use the same quiesce."""
     await rig.submit(rig.one)
     await rig.waits_for_store(rig.unit.resize(32 * MIB), 1)

@@ -1,4 +1,4 @@
-"""Task management: its numbers, and its effect on running commands."""
+"""Task management: its function codes, and its effect on running commands."""
 
 import asyncio
 from dataclasses import dataclass
@@ -30,8 +30,8 @@ NUMBERS = {
 }
 
 
-def test_every_function_has_its_number_but_task_reassign():
-    """The engine answers that, because error recovery level 0 has no reassignment."""
+def test_every_function_except_task_reassign_has_its_code():
+    """The engine handles that one, because error recovery level 0 has no reassignment."""
     assert {function: function.value for function in Function} == NUMBERS
     assert set(TaskManagement) - {one.value for one in Function} == {TaskManagement.TASK_REASSIGN}
 
@@ -68,8 +68,8 @@ async def settle():
         await asyncio.sleep(0)
 
 
-async def test_aborting_a_running_task(tmp_path):
-    """The task is not answered, and its tag can be used again. A later write comes after it."""
+async def test_aborted_running_task_gets_no_response(tmp_path):
+    """Its tag can be reused, and a later write runs after it."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold()
@@ -90,8 +90,7 @@ async def test_aborting_a_running_task(tmp_path):
         assert (await peer.command(read_16(0, 1), read_bytes=BLOCK)).data == b"y" * BLOCK
 
 
-async def test_aborting_a_task_that_receives_data(tmp_path):
-    """Data that still arrives is discarded, and nothing is written."""
+async def test_aborted_task_discards_its_remaining_data(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         data = bytes([7]) * MIB
@@ -115,7 +114,7 @@ TWO_DISKS = {
 
 
 async def fill_up(peer):
-    """Sixteen writes to LUN 0 that use the whole limit for R2T, and one write to LUN 1."""
+    """Send sixteen writes to LUN 0, which reach the R2T limit, and one write to LUN 1."""
     data = bytes([7]) * MIB
     writes = [
         peer.scsi(write_16(n * 2048, 2048), data=data, serve=False, lun=n // 16) for n in range(17)
@@ -125,8 +124,8 @@ async def fill_up(peer):
         await peer.r2t()
 
 
-async def test_a_reset_by_another_lets_the_next_transfer_begin(tmp_path):
-    """The R2T of the next transfer is sent at once."""
+async def test_reset_by_another_session_lets_the_next_transfer_start(tmp_path):
+    """Its R2T is sent immediately."""
     async with serving(config_of(tmp_path, disks=TWO_DISKS), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         while (await peer.command(bytes(6), lun=1)).status:
@@ -137,7 +136,7 @@ async def test_a_reset_by_another_lets_the_next_transfer_begin(tmp_path):
 
 
 async def test_later_commands_are_not_aborted(tmp_path):
-    """RFC 7143 section 4.2.2.1, also if both arrive in one TCP segment."""
+    """RFC 7143 section 4.2.2.1, even if both arrive in one TCP segment."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold()
@@ -166,7 +165,7 @@ async def set_task_aborted_status(peer):
 
 
 async def test_with_tas_a_command_without_r2t_is_answered(tmp_path):
-    """No data was requested for it yet, so it is answered at once."""
+    """No data has been requested for it yet, so it is answered immediately."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         await set_task_aborted_status(peer)
@@ -181,7 +180,7 @@ async def test_with_tas_a_command_without_r2t_is_answered(tmp_path):
         assert await cleared == COMPLETE
 
 
-async def test_target_cold_reset_with_running_commands(tmp_path):
+async def test_target_cold_reset_closes_sessions_with_running_commands(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         store = live.hold()
@@ -196,43 +195,45 @@ async def test_target_cold_reset_with_running_commands(tmp_path):
         await other.ended()
 
 
-# Three sessions on one disk: who asks, another at the same target, and one that comes through
-# another target. Each has a write in flight and one in transfer.
+# Three sessions on one disk: the requester, another at the same target, and one at another target.
+# Each has one write in flight and one in transfer.
 
 SECOND = "iqn.2026-11.example.test:second"
-SILENT = None
+NO_RESPONSE = None
 GOOD = 0
 
 
-class Sharer:
+class BusySession:
     """A session with a running write (block 0) and one that waits for Data-Out (block 8)."""
 
     def __init__(self, peer, number):
         self.peer = peer
         self.data = bytes([number]) * BLOCK
         self.lba = number * 16
-        self.flying = self.moving = 0
+        self.in_flight = self.in_transfer = 0
         self.burst = b""
 
     async def begin(self, store):
-        self.flying, one = self.peer.scsi(
+        self.in_flight, one = self.peer.scsi(
             write_16(self.lba, 1), data=self.data, immediate_bytes=BLOCK
         )
-        self.moving, two = self.peer.scsi(write_16(self.lba + 8, 1), data=self.data, serve=False)
+        self.in_transfer, two = self.peer.scsi(
+            write_16(self.lba + 8, 1), data=self.data, serve=False
+        )
         await self.peer.send(one, two)
         await store.begun.get()
         self.burst = self.peer.data_out(await self.peer.r2t(), self.data)
 
     async def outcome(self, tag):
-        """The status of a command. None: it was not answered."""
-        await self.attentions()  # what was sent before has come
-        return (await self.peer.finish(tag)).status if tag in self.peer.finished else SILENT
+        """Return the status of a command, or None if it got no response."""
+        await self.attentions()  # all earlier responses have arrived
+        return (await self.peer.finish(tag)).status if tag in self.peer.finished else NO_RESPONSE
 
     async def attentions(self):
-        heard = []
+        found = []
         while (done := await self.peer.command(bytes(6))).status:
-            heard.append(done.asc)
-        return heard
+            found.append(done.asc)
+        return found
 
 
 @dataclass(frozen=True)
@@ -240,27 +241,27 @@ class Row:
     """The effect of a function with TAS=0 on each of three sessions."""
 
     function: TaskManagement
-    me: tuple[int | None, int | None]  # the ends of the writes in flight and in transfer
-    others_go: bool = False
-    i_hear: tuple[int, int] | None = None
-    they_hear: tuple[int, int] | None = None
-    they_hear_with_tas: tuple[int, int] | None = None
+    requester: tuple[int | None, int | None]  # outcomes of the requester's two writes
+    aborts_others: bool = False
+    own_attention: tuple[int, int] | None = None
+    other_attention: tuple[int, int] | None = None
+    other_attention_with_tas: tuple[int, int] | None = None
     response: int = COMPLETE
 
 
 BUS_RESET, NEXUS_LOSS, POWER_ON = (0x29, 0x02), (0x29, 0x07), (0x29, 0x01)
 MATRIX = [
-    Row(TaskManagement.CLEAR_TASK_SET, (SILENT, SILENT), True, None, CLEARED_BY_ANOTHER),
+    Row(TaskManagement.CLEAR_TASK_SET, (NO_RESPONSE, NO_RESPONSE), True, None, CLEARED_BY_ANOTHER),
     Row(
         TaskManagement.LOGICAL_UNIT_RESET,
-        (SILENT, SILENT),
+        (NO_RESPONSE, NO_RESPONSE),
         True,
         *(BUS_DEVICE_RESET,) * 3,
     ),
-    Row(TaskManagement.ABORT_TASK, (SILENT, GOOD)),
-    Row(TaskManagement.ABORT_TASK_SET, (SILENT, SILENT)),
-    Row(TaskManagement.TARGET_WARM_RESET, (SILENT, SILENT), True, *(BUS_RESET,) * 3),
-    Row(TaskManagement.I_T_NEXUS_RESET, (SILENT, SILENT), False, NEXUS_LOSS),
+    Row(TaskManagement.ABORT_TASK, (NO_RESPONSE, GOOD)),
+    Row(TaskManagement.ABORT_TASK_SET, (NO_RESPONSE, NO_RESPONSE)),
+    Row(TaskManagement.TARGET_WARM_RESET, (NO_RESPONSE, NO_RESPONSE), True, *(BUS_RESET,) * 3),
+    Row(TaskManagement.I_T_NEXUS_RESET, (NO_RESPONSE, NO_RESPONSE), False, NEXUS_LOSS),
     Row(TaskManagement.QUERY_TASK, (GOOD, GOOD), response=SUCCEEDED),
     Row(TaskManagement.QUERY_TASK_SET, (GOOD, GOOD), response=SUCCEEDED),
     Row(TaskManagement.QUERY_ASYNCHRONOUS_EVENT, (GOOD, GOOD)),
@@ -270,65 +271,76 @@ MATRIX = [
 @pytest.mark.slow(after=4)
 @pytest.mark.parametrize("tas", [False, True], ids=["TAS=0", "TAS=1"])
 @pytest.mark.parametrize("row", MATRIX, ids=lambda row: row.function.name)
-async def test_a_function_with_three_sessions(tmp_path, row, tas):
+async def test_function_affects_each_of_three_sessions_as_specified(tmp_path, row, tas):
     config = config_of(tmp_path, targets={TARGET: {}, SECOND: {}})
     async with serving(config, tmp_path) as live:
         level_2 = {"iSCSIProtocolLevel": "2"}
-        me = Sharer(await live.log_in(keys=level_2), 1)
-        other = Sharer(await live.log_in(isid=OTHER_ISID), 2)
-        elsewhere = Sharer(await live.log_in(SECOND, isid=OTHER_ISID), 3)
+        requester = BusySession(await live.log_in(keys=level_2), 1)
+        other = BusySession(await live.log_in(isid=OTHER_ISID), 2)
+        elsewhere = BusySession(await live.log_in(SECOND, isid=OTHER_ISID), 3)
         if tas:
-            await set_task_aborted_status(me.peer)
+            await set_task_aborted_status(requester.peer)
         others = [other, elsewhere]
-        for sharer in others:
-            await sharer.attentions()
+        for member in others:
+            await member.attentions()
         store = live.hold()
-        for sharer in (me, *others):
-            await sharer.begin(store)
-        asked = asyncio.create_task(me.peer.manage(row.function, tag=me.flying))
+        for member in (requester, *others):
+            await member.begin(store)
+        asked = asyncio.create_task(requester.peer.manage(row.function, tag=requester.in_flight))
         await live.until(lambda: bool(live.events("task_management")))
         store.gate.set()
         assert await asked == row.response
-        assert await me.attentions() == ([row.i_hear] if row.i_hear else [])
-        they_hear = row.they_hear_with_tas if tas else row.they_hear
-        for sharer in others:
-            assert await sharer.attentions() == ([they_hear] if they_hear else [])
-        theirs: int | None = GOOD
-        if row.others_go:
-            theirs = TASK_ABORTED if tas else SILENT
-        for sharer in (me, *others):
-            await sharer.peer.send(sharer.burst)  # late data is thrown away, or completes
-        await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
-        for sharer, ends in ((me, row.me), (other, (theirs,) * 2), (elsewhere, (theirs,) * 2)):
-            assert (await sharer.outcome(sharer.flying), await sharer.outcome(sharer.moving)) == (
-                ends
+        assert await requester.attentions() == ([row.own_attention] if row.own_attention else [])
+        other_attention = row.other_attention_with_tas if tas else row.other_attention
+        for member in others:
+            assert await member.attentions() == (
+                [other_attention] if other_attention else []
             )
-            written = await me.peer.command(read_16(sharer.lba + 8, 1), read_bytes=BLOCK)
-            assert written.data == (sharer.data if ends[1] == GOOD else bytes(BLOCK))
+        theirs: int | None = GOOD
+        if row.aborts_others:
+            theirs = TASK_ABORTED if tas else NO_RESPONSE
+        for member in (requester, *others):
+            await member.peer.send(
+                member.burst
+            )  # late data is discarded or completes the write
+        await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
+        for member, outcomes in (
+            (requester, row.requester),
+            (other, (theirs,) * 2),
+            (elsewhere, (theirs,) * 2),
+        ):
+            assert (
+                await member.outcome(member.in_flight),
+                await member.outcome(member.in_transfer),
+            ) == (outcomes)
+            written = await requester.peer.command(
+                read_16(member.lba + 8, 1), read_bytes=BLOCK
+            )
+            assert written.data == (member.data if outcomes[1] == GOOD else bytes(BLOCK))
 
 
-async def test_a_cold_reset_of_a_disk_in_two_targets(tmp_path):
-    """The sessions of the other target stay, and get a unit attention."""
+async def test_cold_reset_keeps_the_sessions_of_another_target(tmp_path):
+    """They get a unit attention."""
     config = config_of(tmp_path, targets={TARGET: {}, SECOND: {}})
     async with serving(config, tmp_path) as live:
-        peer, elsewhere = await live.log_in(), Sharer(await live.log_in(SECOND), 1)
-        moving, pdu = elsewhere.peer.scsi(write_16(0, 1), data=b"x" * BLOCK, serve=False)
+        peer, elsewhere = await live.log_in(), BusySession(await live.log_in(SECOND), 1)
+        in_transfer, pdu = elsewhere.peer.scsi(write_16(0, 1), data=b"x" * BLOCK, serve=False)
         await elsewhere.peer.send(pdu)
         await elsewhere.peer.r2t()
         assert await peer.manage(TaskManagement.TARGET_COLD_RESET) == COMPLETE
         await peer.ended()
         assert await elsewhere.attentions() == [POWER_ON]
-        assert moving not in elsewhere.peer.finished
-        again = Sharer(await (await live.connect()).log_in(), 2)
+        assert in_transfer not in elsewhere.peer.finished
+        again = BusySession(await (await live.connect()).log_in(), 2)
         assert await again.attentions() == [(0x29, 0x00)]
 
 
-async def test_reservations_and_resets(tmp_path):
-    """A reset ends a reservation by RESERVE (SPC-2), but no persistent reservation."""
+async def test_reset_releases_reserve_but_keeps_persistent_reservations(tmp_path):
+    """A reset releases a reservation made with RESERVE (SPC-2), but not a persistent one."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         holder, other = (
-            Sharer(await live.log_in(), 1),
-            Sharer(await live.log_in(isid=OTHER_ISID), 2),
+            BusySession(await live.log_in(), 1),
+            BusySession(await live.log_in(isid=OTHER_ISID), 2),
         )
         for function in (TaskManagement.LOGICAL_UNIT_RESET, TaskManagement.TARGET_WARM_RESET):
             assert (await holder.peer.command(RESERVE_6)).status == GOOD
@@ -349,7 +361,7 @@ async def test_reservations_and_resets(tmp_path):
             assert await write_status(holder.peer) == GOOD
         assert await holder.peer.manage(TaskManagement.TARGET_COLD_RESET) == COMPLETE
         await holder.peer.ended()
-        other = Sharer(await live.log_in(isid=OTHER_ISID), 2)
+        other = BusySession(await live.log_in(isid=OTHER_ISID), 2)
         assert await write_status(other.peer) == CONFLICT
         assert await write_status(await live.log_in()) == GOOD
 

@@ -1,4 +1,4 @@
-"""Stores on every set of system calls that a platform may have."""
+"""Stores on platforms that lack various system calls."""
 
 import os
 from dataclasses import dataclass
@@ -31,7 +31,7 @@ def quiet_machine(monkeypatch):
 
 @dataclass(frozen=True)
 class Variant:
-    """A kind of path on a platform without the `hidden` names of `os`."""
+    """A disk path on a platform that lacks the `hidden` names of `os`."""
 
     name: str
     path: str = "disk.img"
@@ -56,7 +56,7 @@ VARIANTS = (
 
 
 def hide(monkeypatch, variant):
-    """Take away what the variant's platform lacks."""
+    """Remove the calls that the variant's platform lacks."""
     for name in variant.hidden:
         monkeypatch.delattr(os, name)
     if not variant.fallocate:
@@ -72,7 +72,7 @@ def variant(request, monkeypatch):
 
 
 class Opener:
-    """Opens stores in a directory of the test."""
+    """Opens stores in the test's directory."""
 
     def __init__(self, base):
         self.base = base

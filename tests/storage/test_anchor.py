@@ -1,7 +1,7 @@
-"""Every format, over real files: anchored ranges are zeroes that have their space.
+"""Anchored ranges read as zeroes and have their space allocated, in every format.
 
-What is in the host's cache counts as data, so nothing is read before it is asked about. On a full
-file system they can be written, flushed and closed, and nothing else can.
+Cached pages count as data, so the tests query a range before they read it. On a full file system,
+anchored ranges can be written and flushed, and no others can.
 """
 
 import asyncio
@@ -36,13 +36,13 @@ MAPPED, DEALLOCATED, ANCHORED = (
     Provisioning.ANCHORED,
 )
 SIZE = 8 * MIB
-START, LENGTH = MIB + 64 * KIB, 2 * MIB  # neither begins nor ends with a block
+START, LENGTH = MIB + 64 * KIB, 2 * MIB  # not aligned to a block at either end
 END = START + LENGTH
 
 
 @dataclass(frozen=True)
 class Format:
-    """A kind of disk, and what creates it; `child`: of a parent full of data."""
+    """A kind of disk. With `child`, it has a parent that is full of data."""
 
     name: str
     file: str
@@ -86,7 +86,7 @@ FORMATS = (
     Format("fixed VHDX", "disk.vhdx", ImageKind.FIXED),
     Format("dynamic VHDX", "disk.vhdx"),
     Format("differencing VHDX", "disk.vhdx", child=True),
-    Format("thrown away", "disk.img", discards=True),
+    Format("discard on exit", "disk.img", discards=True),
 )
 formats = pytest.mark.parametrize("disk_format", FORMATS, ids=lambda each: each.name)
 dynamic = pytest.mark.parametrize(
@@ -101,14 +101,14 @@ async def opened(disk_format, directory):
     store = disk_format.open(directory)
     try:
         if not store.capabilities.anchors:
-            pytest.skip("the file system of the temporary directory cannot anchor")
+            pytest.skip("needs a file system that can preallocate")
         yield store
     finally:
         await store.close()
 
 
 async def states(store, start=0, end=SIZE):
-    """All extents of the range, however little each answer tells."""
+    """Return all extents of the range, which must not depend on the limit per call."""
     for limit in (1, 1000):
         found: list[Extent] = []
         position = start
@@ -121,7 +121,7 @@ async def states(store, start=0, end=SIZE):
 
 
 def forget_cached(file):
-    """What opening it has read."""
+    """Drop the file from the page cache, because opening it has read parts of it."""
     with file.open("rb") as opened_file:
         os.posix_fadvise(opened_file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
@@ -137,7 +137,7 @@ async def test_anchored_is_zero_until_it_is_written(disk_format, tmp_path):
         assert await read(store, START - 4096, 4096) == b"d" * 4096
         assert await read(store, START, LENGTH) == bytes(LENGTH)
         assert await read(store, END, 4096) == b"d" * 4096
-        await store.anchor(START, LENGTH)  # again is as once
+        await store.anchor(START, LENGTH)  # anchoring is idempotent
         await write(store, 2 * MIB, b"n" * 64 * KIB)
         assert (await states(store, 2 * MIB, 2 * MIB + 64 * KIB))[0].state is MAPPED
         assert await read(store, 2 * MIB, 64 * KIB) == b"n" * 64 * KIB
@@ -152,7 +152,7 @@ async def test_anchored_is_zero_until_it_is_written(disk_format, tmp_path):
 
 
 @dynamic
-async def test_anchored_space_can_be_given_back(disk_format, tmp_path):
+async def test_anchored_space_can_be_deallocated(disk_format, tmp_path):
     await asyncio.to_thread(disk_format.create, tmp_path)
     async with opened(disk_format, tmp_path) as store:
         await store.anchor(START, LENGTH)
@@ -182,7 +182,7 @@ async def test_a_fixed_disk_is_anchored_from_the_start(disk_format, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["disk.vhd", "disk.vhdx"])
-async def test_a_hole_in_a_block_has_no_space(name, tmp_path):
+async def test_hole_in_an_allocated_block_is_not_anchored(name, tmp_path):
     disk_format = Format(name, name)
     await asyncio.to_thread(disk_format.create, tmp_path)
     async with opened(disk_format, tmp_path) as store:
@@ -195,8 +195,8 @@ async def test_a_hole_in_a_block_has_no_space(name, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["disk.vhd", "disk.vhdx"])
-async def test_a_parents_space_is_not_its_childs(name, tmp_path):
-    """A write to the child would have to find its own."""
+async def test_anchored_range_of_a_parent_is_deallocated_in_its_child(name, tmp_path):
+    """A write to the child would need its own space."""
     disk_format = Format(name, name)
     await asyncio.to_thread(disk_format.create, tmp_path)
     async with opened(disk_format, tmp_path) as store:
@@ -212,7 +212,7 @@ async def test_a_parents_space_is_not_its_childs(name, tmp_path):
         assert await read(store, 0, 2 * MIB) == b"d" * MIB + b"c" * 4096 + bytes(MIB - 4096)
 
 
-async def test_a_closed_or_read_only_disk_anchors_nothing(tmp_path):
+async def test_read_only_disk_rejects_anchoring(tmp_path):
     for disk_format in (FORMATS[0], FORMATS[3], FORMATS[6]):
         await asyncio.to_thread(disk_format.create, tmp_path)
         store = open_image(tmp_path / disk_format.file, read_only=True)
@@ -239,7 +239,7 @@ async def write_elsewhere(store):
 
 @pytest.mark.slow(after=3)
 @dynamic
-async def test_a_full_file_system_takes_what_is_anchored(disk_format, small):
+async def test_anchored_range_is_writable_on_a_full_file_system(disk_format, small):
     await asyncio.to_thread(disk_format.create, small)
     data = os.urandom(LENGTH)
     async with opened(disk_format, small) as store:
@@ -260,7 +260,7 @@ async def test_a_full_file_system_takes_what_is_anchored(disk_format, small):
 
 @pytest.mark.slow(after=3)
 @dynamic
-async def test_a_full_file_system_anchors_nothing(disk_format, small):
+async def test_anchoring_fails_on_a_full_file_system(disk_format, small):
     await asyncio.to_thread(disk_format.create, small)
     async with opened(disk_format, small) as store:
         await write(store, 0, b"d" * 4096)

@@ -1,4 +1,4 @@
-"""Extents in whole blocks: the strongest state of a block is the block's."""
+"""Rounding extents to blocks: mapped overrides deallocated, which overrides anchored."""
 
 from itertools import pairwise
 
@@ -39,12 +39,12 @@ def extents(pieces):
         ([(4, MAPPED), (2, ANCHORED), (2, MAPPED)], [(8, MAPPED)]),
     ],
 )
-def test_a_block_has_one_state(pieces, expected):
+def test_mixed_block_gets_its_strongest_state(pieces, expected):
     assert whole_blocks(extents(pieces), BLOCK, 99) == extents(expected)
 
 
 @pytest.mark.parametrize("state", Provisioning)
-def test_a_block_that_is_cut_off_is_mapped(state):
+def test_partly_known_block_is_mapped(state):
     assert whole_blocks([Extent(8, 6, state)], BLOCK, 99) == extents_at(8, (4, state), (4, MAPPED))
     assert whole_blocks([Extent(8, 2, state)], BLOCK, 99) == [Extent(8, 4, MAPPED)]
 
@@ -64,7 +64,7 @@ def extents_at(offset, *pieces):
 
 
 @given(st.lists(st.tuples(st.integers(1, 11), st.sampled_from(Provisioning)), min_size=1))
-def test_as_each_block_by_itself(pieces):
+def test_rounding_matches_a_block_by_block_model(pieces):
     units = [state for length, state in pieces for _ in range(length)]
     units += [MAPPED] * (-len(units) % BLOCK)
     expected = []

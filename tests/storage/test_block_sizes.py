@@ -28,14 +28,14 @@ def image(tmp_path):
 
 
 @pytest.mark.parametrize("block_size", [512, 4096])
-def test_a_gpt(image, block_size):
+def test_gpt_reveals_the_block_size(image, block_size):
     partition(image, block_size, gpt=True)
     assert partitioned_block_size(image) == block_size
 
 
 @pytest.mark.parametrize("block_size", [512, 4096])
-def test_an_mbr_with_a_file_system(image, block_size):
-    """An MBR alone looks the same with both."""
+def test_mbr_reveals_the_block_size_only_with_a_file_system(image, block_size):
+    """An MBR alone looks the same with both block sizes."""
     partition(image, block_size, gpt=False)
     assert partitioned_block_size(image) is None
     with image.open("r+b") as file:
@@ -47,13 +47,13 @@ def test_an_mbr_with_a_file_system(image, block_size):
 
 
 @pytest.mark.parametrize("content", [b"", b"EFI PART", bytes(5000), b"\xff" * 8192])
-def test_what_does_not_tell(tmp_path, content):
+def test_unpartitioned_disk_has_no_known_block_size(tmp_path, content):
     path = tmp_path / "disk.img"
     path.write_bytes(content)
     assert partitioned_block_size(path) is None
 
 
-def test_both_do_not_tell(image):
+def test_two_conflicting_gpts_give_no_block_size(image):
     """The disk was partitioned twice, with one table left over."""
     with image.open("r+b") as file:
         for block_size in (512, 4096):

@@ -1,4 +1,4 @@
-"""Copies between disks, and between two places of one disk."""
+"""Copies between disks, and within one disk."""
 
 import asyncio
 import random
@@ -36,7 +36,7 @@ DATA = random.Random(0).randbytes(SIZE)
 
 
 def create(image):
-    """An empty disk; a child has a parent with data in every other stretch of 192 KiB."""
+    """Create an empty disk. A child's parent has data in every other 192 KiB."""
     kind = KINDS.get(image.name, ImageKind.DYNAMIC)
     if kind is not ImageKind.DIFFERENCING:
         create_image(image, NewImage(format_of(image), kind, SIZE, block_bytes=block_of(image)))
@@ -58,7 +58,7 @@ async def fill(image):
 
 
 async def copy_at_random(paths, contents, seed):
-    """Copies of any length between any two places of any disks, and of what they hold."""
+    """Copy random ranges between the disks, and check them against `contents`."""
     source = random.Random(seed)
     async with AsyncExitStack() as stack:
         disks = [open_image(path, read_only=False) for path in paths]
@@ -100,15 +100,15 @@ def test_any_range_can_be_copied_between_disks_of_all_kinds(tmp_path, file_syste
 
 @pytest.fixture
 def sharing(tmp_path):
-    """A folder whose files can share their blocks."""
+    """A directory on a file system with reflinks."""
     with small_file_system(tmp_path, "xfs") as mounted:
         yield mounted
 
 
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize("suffix", [".img", ".vhdx", ".vhd"])
-def test_a_copy_takes_no_space_where_files_share_their_blocks(sharing, suffix):
-    """Nor does a copy to another place of the same disk."""
+def test_copy_takes_no_space_with_reflinks(sharing, suffix):
+    """The same holds for a copy within one disk."""
 
     async def run():
         async with (
@@ -131,8 +131,8 @@ def test_a_copy_takes_no_space_where_files_share_their_blocks(sharing, suffix):
     assert content_of(sharing / f"two{suffix}")[2 * MIB : 5 * MIB] == DATA[: 3 * MIB]
 
 
-def test_a_disk_that_must_keep_its_space_shares_nothing(tmp_path):
-    """An overwritten block would need new space, so a write could fail that must not."""
+def test_thick_disk_gets_no_shared_blocks_or_holes(tmp_path):
+    """Overwriting such a block would need new space, so the write could fail."""
 
     async def run():
         async with (
@@ -149,8 +149,8 @@ def test_a_disk_that_must_keep_its_space_shares_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-def test_the_space_of_a_block_that_is_copied_is_not_used_again(tmp_path, suffix, monkeypatch):
-    """Although the block is freed, and others are written."""
+def test_block_being_copied_is_not_reused(tmp_path, suffix, monkeypatch):
+    """This holds even if the block is deallocated and others are written meanwhile."""
 
     async def run():
         loop, begun, may_end = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
@@ -178,8 +178,8 @@ def test_the_space_of_a_block_that_is_copied_is_not_used_again(tmp_path, suffix,
     assert content_of(tmp_path / "two.img")[:MIB] == DATA[:MIB]
 
 
-def test_a_backup_has_what_a_copy_replaces(tmp_path):
-    """Although the server never reads what is copied."""
+def test_backup_keeps_the_data_that_a_copy_overwrites(tmp_path):
+    """This holds although the server never reads the copied data."""
 
     async def run():
         async with (
@@ -208,7 +208,7 @@ def test_a_backup_has_what_a_copy_replaces(tmp_path):
 @pytest.mark.parametrize("suffix", [".img", ".vhdx", ".vhd"])
 @pytest.mark.parametrize("file_system", ["xfs", "ext4"])
 def test_a_flushed_copy_survives_a_power_cut(tmp_path, suffix, file_system):
-    """What was copied has never been written to the file that is flushed."""
+    """The copied data was never written through the file that is flushed."""
 
     async def run(one, two):
         source, disk = open_image(one, read_only=False), open_image(two, read_only=False)

@@ -11,7 +11,7 @@ from pyiscsi_target.storage.open import open_image
 
 MIB = 1 << 20
 SIZE = 9 * MIB
-WHOLE = [
+STANDALONE = [
     NewImage(ImageFormat.RAW, ImageKind.FIXED, SIZE),
     NewImage(ImageFormat.RAW, ImageKind.DYNAMIC, SIZE),
     NewImage(ImageFormat.VHD, ImageKind.FIXED, SIZE),
@@ -31,7 +31,7 @@ def name(image):
     return f"{image.format.name.lower()} {image.kind.value} {image.block_bytes}"
 
 
-@pytest.mark.parametrize("image", WHOLE, ids=name)
+@pytest.mark.parametrize("image", STANDALONE, ids=name)
 async def test_a_new_image_is_a_disk_of_zeroes(tmp_path, image):
     path = tmp_path / f"disk{image.format.value}"
     create_image(path, image)
@@ -66,7 +66,7 @@ async def test_a_new_image_is_a_disk_of_zeroes(tmp_path, image):
     ],
     ids=name,
 )
-def test_what_cannot_be_leaves_nothing(tmp_path, image):
+def test_invalid_image_is_rejected_and_leaves_no_file(tmp_path, image):
     path = tmp_path / "disk"
     with pytest.raises(StorageError) as caught:
         create_image(path, image)
@@ -75,8 +75,8 @@ def test_what_cannot_be_leaves_nothing(tmp_path, image):
     assert names(tmp_path) == []
 
 
-@pytest.mark.parametrize("image", WHOLE[2:], ids=name)
-async def test_children_of_children(tmp_path, image):
+@pytest.mark.parametrize("image", STANDALONE[2:], ids=name)
+async def test_chain_of_children_reads_through_all_parents(tmp_path, image):
     suffix = image.format.value
     paths = [tmp_path / f"{number}{suffix}" for number in range(3)]
     create_image(paths[0], image)
@@ -97,7 +97,7 @@ async def test_children_of_children(tmp_path, image):
 
 
 def test_a_child_has_the_format_of_its_parent_whatever_its_name(tmp_path):
-    create_image(tmp_path / "p.vhd", WHOLE[3])
+    create_image(tmp_path / "p.vhd", STANDALONE[3])
     create_child(tmp_path / "child.tmp", tmp_path / "p.vhd")
     (tmp_path / "child.tmp").rename(tmp_path / "child.vhd")
     disk = open_image(tmp_path / "child.vhd", read_only=True)
@@ -105,13 +105,13 @@ def test_a_child_has_the_format_of_its_parent_whatever_its_name(tmp_path):
     disk.close_blocking()
 
 
-def test_a_child_of_a_raw_image_cannot_be(tmp_path):
-    create_image(tmp_path / "p.img", WHOLE[1])
+def test_raw_image_cannot_have_a_child(tmp_path):
+    create_image(tmp_path / "p.img", STANDALONE[1])
     with pytest.raises(StorageError, match="cannot have a parent"):
         create_child(tmp_path / "c.img", tmp_path / "p.img")
     assert names(tmp_path) == ["p.img"]
 
 
-def test_the_format_goes_by_the_name():
+def test_format_is_derived_from_the_extension():
     formats = {"a.VHD": "VHD", "a.avhd": "VHD", "a.vhdx": "VHDX", "a.avhdx": "VHDX", "a": "RAW"}
     assert {name: format_of(Path(name)).name for name in formats} == formats

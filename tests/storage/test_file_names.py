@@ -1,4 +1,4 @@
-"""Names that no file can have, and names that no config can have, end in one sentence."""
+"""Names that are invalid for a file or in a config produce a clear error."""
 
 import os
 import sys
@@ -8,7 +8,9 @@ from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
 
-pytestmark = pytest.mark.skipif(sys.platform in ("win32", "darwin"), reason="names are text there")
+pytestmark = pytest.mark.skipif(
+    sys.platform in ("win32", "darwin"), reason="needs file names that are bytes"
+)
 
 LONG = "x" * 256 + ".img"
 BYTES = os.fsdecode(b"caf\xe9.img")  # Latin-1
@@ -24,7 +26,7 @@ BYTES = os.fsdecode(b"caf\xe9.img")  # Latin-1
         (["serve", BYTES, "--size", "1MiB", "--allow", "*"], "not UTF-8"),
     ],
 )
-def test_an_unusable_name(tmp_path, monkeypatch, arguments, why):
+def test_unusable_file_name_gets_a_clear_error(tmp_path, monkeypatch, arguments, why):
     monkeypatch.chdir(tmp_path)
     result = CliRunner().invoke(main, arguments)
     assert result.exit_code in (1, 2)

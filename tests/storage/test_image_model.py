@@ -1,7 +1,7 @@
-"""Every format, over real files: whatever is done to a disk, it holds what a bytearray does.
+"""Every image format behaves like a bytearray, on real files.
 
-Random steps: reads, writes (one after the other and together), zeroing, changes of the size,
-snapshots, opening again after a clean end and after a killed process.
+The random steps are reads, sequential and concurrent writes, zeroing, resizing, snapshots, and
+reopening after a clean close or a kill.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ NAMES = ("one", "two", "three")
 
 @dataclass(frozen=True)
 class Format:
-    """A kind of image, and what creates it. `parent_size`: of a differencing disk's parent."""
+    """A kind of image. `parent_size` is the size of a differencing disk's parent."""
 
     name: str
     file: str
@@ -62,7 +62,7 @@ class Format:
     parent_size: int = 0
 
     def create(self, directory):
-        """The image in the directory, and what it holds."""
+        """Create the image in the directory, and return its content."""
         image = directory / self.file
         content = bytearray(SIZE)
         if self.parent_size:
@@ -80,7 +80,7 @@ class Format:
 
 
 async def _fill(parent, size_bytes):
-    """Every other stretch of 192 KiB holds something."""
+    """Write data to every other 192 KiB, and return the content."""
     content = bytearray(size_bytes)
     disk = open_image(parent, read_only=False)
     step = 192 * KIB
@@ -93,7 +93,7 @@ async def _fill(parent, size_bytes):
 
 
 def _data(stamp, offset_bytes, length_bytes):
-    """Sectors that say where they belong and of which step they are."""
+    """Return sectors that are labeled with their offset and step."""
     return b"".join(
         (stamp.to_bytes(4, "little") + at.to_bytes(8, "little")).ljust(512, b".")
         for at in range(offset_bytes, offset_bytes + length_bytes, 512)
@@ -125,7 +125,7 @@ _changes = st.sampled_from(["write", "write", "durable", "copy", "zero", "deallo
 
 
 class ImageMachine(RuleBasedStateMachine):
-    """One image, the model of what it holds, and models of its snapshots."""
+    """One image, with a model of its content and of each snapshot."""
 
     format: ClassVar[Format]
 
@@ -159,7 +159,7 @@ class ImageMachine(RuleBasedStateMachine):
         self.do(self.store.close())
 
     def allowed(self, act):
-        """Do it; False where it is refused, as it may be."""
+        """Run `act`, and return False if it is rejected as invalid."""
         fault = None
         try:
             act()
@@ -168,9 +168,9 @@ class ImageMachine(RuleBasedStateMachine):
         assert fault in (None, StorageFault.INVALID)
         return fault is None
 
-    def within(self, place):
-        """The start and length of a range of the disk as it is now."""
-        start, length = place[0] * UNIT % len(self.content), place[1] * UNIT
+    def within(self, span):
+        """Return the start and length of a range, clamped to the current disk."""
+        start, length = span[0] * UNIT % len(self.content), span[1] * UNIT
         return start, min(length, len(self.content) - start)
 
     @initialize()
@@ -178,9 +178,9 @@ class ImageMachine(RuleBasedStateMachine):
         self.content = self.format.create(self.directory)
         self.open()
 
-    @rule(place=_ranges)
-    def read(self, place):
-        start, length = self.within(place)
+    @rule(span=_ranges)
+    def read(self, span):
+        start, length = self.within(span)
         self.do(self._compare(start, length))
 
     async def _compare(self, start, length):
@@ -195,19 +195,19 @@ class ImageMachine(RuleBasedStateMachine):
             ]
             raise AssertionError(f"other bytes in sectors at {[start + at for at in wrong[:8]]}")
 
-    @rule(change=_changes, place=_ranges)
-    def change(self, change, place):
-        self.do(self._change(change, *self.within(place)))
+    @rule(change=_changes, span=_ranges)
+    def change(self, change, span):
+        self.do(self._change(change, *self.within(span)))
 
     @rule(changes=st.lists(st.tuples(_changes, _ranges), min_size=2, max_size=8))
     def changes_together(self, changes):
-        """At one time, none in the range of another."""
+        """Run changes to disjoint ranges concurrently."""
 
         async def together():
             taken = bytearray(len(self.content) // UNIT)
             works = []
-            for change, place in changes:
-                start, length = self.within(place)
+            for change, span in changes:
+                start, length = self.within(span)
                 units = slice(start // UNIT, (start + length) // UNIT)
                 if not any(taken[units]):
                     taken[units] = b"\1" * len(taken[units])
@@ -237,12 +237,12 @@ class ImageMachine(RuleBasedStateMachine):
             await self.store.write(start, (data,))
         self.content[start : start + length] = data
 
-    @rule(place=_ranges)
-    def look(self, place):
-        """What is not mapped is zeroes."""
-        self.do(self._look(*self.within(place)))
+    @rule(span=_ranges)
+    def check_extents(self, span):
+        """Check that unmapped ranges contain only zeroes."""
+        self.do(self._check_extents(*self.within(span)))
 
-    async def _look(self, start, length):
+    async def _check_extents(self, start, length):
         position, end = start, start + length
         while position < end:
             for extent in await self.store.extents(position, end - position, 3):
@@ -258,7 +258,7 @@ class ImageMachine(RuleBasedStateMachine):
 
     @rule(size_bytes=_sizes)
     def resize(self, size_bytes):
-        """Growing always goes; shrinking only where nothing is lost."""
+        """Expanding always succeeds, and shrinking only if no data is lost."""
         before = len(self.content)
         if not self.allowed(lambda: self.do(self.store.resize(size_bytes))):
             assert size_bytes < before
@@ -270,7 +270,7 @@ class ImageMachine(RuleBasedStateMachine):
 
     @rule(mib=st.integers(1, SIZE_MAX // MIB))
     def empty_and_shrink(self, mib):
-        """The end of a disk that was given back can be cut off, unless a parent is below it."""
+        """A deallocated tail can be cut off, unless the disk has a parent."""
         size_bytes, before = mib * MIB, len(self.content)
         if self.format.kind is not ImageKind.DYNAMIC or size_bytes >= before or self.snapshots:
             return
@@ -286,7 +286,7 @@ class ImageMachine(RuleBasedStateMachine):
 
     @rule()
     def kill(self):
-        """What files hold when a process is killed is what they hold now."""
+        """Simulate a kill by copying the files while they are open."""
         copy = Path(tempfile.mkdtemp(prefix="image-model-"))
         shutil.copytree(self.directory, copy, dirs_exist_ok=True)
         self.close()
@@ -296,7 +296,7 @@ class ImageMachine(RuleBasedStateMachine):
         self.open()
 
     def check(self):
-        """There may be something to repair, or to compact, but no damage."""
+        """Check that any finding can be fixed by repair or compaction."""
         found = self.runner.run(check_image(self.image))
         assert [finding for finding in found if finding.remedy is Remedy.NONE] == []
 
@@ -322,7 +322,7 @@ class ImageMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.snapshots)
     @rule(choice=st.integers(0, 2))
     def delete_snapshot(self, choice):
-        """Unless several others are made of it. Those that are left hold what they did."""
+        """Delete a snapshot unless it has several children, and check the remaining ones."""
         name = sorted(self.snapshots)[choice % len(self.snapshots)]
         self.close()
         if self.allowed(lambda: delete_snapshot(self.image, name)):
@@ -343,7 +343,7 @@ class ImageMachine(RuleBasedStateMachine):
         assert into == content, name
 
     @invariant()
-    def holds_what_it_must(self):
+    def matches_model(self):
         if self.disk is not None:
             assert self.store.size_bytes == len(self.content)
             self.do(self._compare(0, len(self.content)))
@@ -353,7 +353,7 @@ class ImageMachine(RuleBasedStateMachine):
             if self.disk is not None:
                 self.close()
                 self.open()
-                self.holds_what_it_must()
+                self.matches_model()
                 self.close()
         finally:
             self.do(self.other.close())
@@ -362,7 +362,7 @@ class ImageMachine(RuleBasedStateMachine):
 
 
 def other_disk():
-    """What is copied from."""
+    """Return the source disk for copies."""
     with tempfile.TemporaryFile() as file:
         io = FileIo(os.dup(file.fileno()), "other")
     io.set_size_blocking(SIZE_MAX)
@@ -371,7 +371,7 @@ def other_disk():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("image_format", FORMATS, ids=lambda image_format: image_format.name)
-def test_any_steps(image_format):
+def test_image_matches_the_model_after_any_steps(image_format):
     machine = type("Machine", (ImageMachine,), {"format": image_format})
     run_state_machine_as_test(
         machine,

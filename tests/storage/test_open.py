@@ -50,7 +50,7 @@ async def test_an_existing_file_needs_no_size(opener, tmp_path):
     await store.close()
 
 
-async def test_absolute_paths(tmp_path):
+async def test_absolute_path_ignores_the_base_directory(tmp_path):
     path = tmp_path / "a.img"
     path.write_bytes(bytes(4096))
     store = open_store(
@@ -68,7 +68,9 @@ async def test_absolute_paths(tmp_path):
         (MIB, {"read_only": True}, "no such file; read-only disks are not created"),
     ],
 )
-def test_missing(opener, tmp_path, size_bytes, options, message):
+def test_missing_file_is_not_created_without_a_size_or_if_read_only(
+    opener, tmp_path, size_bytes, options, message
+):
     error = refused(opener, "a.img", size_bytes, **options)
     assert error.fault is StorageFault.MISSING
     assert str(error) == f"{tmp_path}/a.img: {message}"
@@ -76,7 +78,7 @@ def test_missing(opener, tmp_path, size_bytes, options, message):
 
 
 @pytest.mark.parametrize("outside", ["{}/mnt", "../mnt"])
-def test_directories_are_created_below_the_base_alone(tmp_path, outside):
+def test_directories_are_created_only_below_the_base(tmp_path, outside):
     base = tmp_path / "config"
     base.mkdir()
     error = refused(Opener(base), f"{outside.format(tmp_path)}/a.img", MIB)
@@ -86,7 +88,7 @@ def test_directories_are_created_below_the_base_alone(tmp_path, outside):
 
 
 @pytest.mark.parametrize("there_bytes", [512, 2 * MIB])
-def test_another_size(opener, tmp_path, there_bytes):
+def test_file_with_another_size_is_rejected(opener, tmp_path, there_bytes):
     with (tmp_path / "a.img").open("wb") as file:
         file.truncate(there_bytes)
     error = refused(opener, "a.img", MIB)
@@ -97,7 +99,7 @@ def test_another_size(opener, tmp_path, there_bytes):
 
 
 @pytest.mark.parametrize("there_bytes", [0, 512, 4096 + 512])
-def test_not_whole_blocks(opener, tmp_path, there_bytes):
+def test_size_that_is_not_whole_blocks_is_rejected(opener, tmp_path, there_bytes):
     (tmp_path / "a.img").write_bytes(bytes(there_bytes))
     error = refused(opener, "a.img", None, block_size=4096)
     assert error.fault is StorageFault.INVALID
@@ -110,7 +112,7 @@ def test_a_bad_size_creates_nothing(opener, tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_cannot_be_that_large_is_not_left_behind(opener, tmp_path, monkeypatch):
+def test_failed_creation_leaves_no_file(opener, tmp_path, monkeypatch):
     def full(fd, length_bytes):
         raise OSError(28, "No space left on device")
 
@@ -121,7 +123,7 @@ def test_a_file_that_cannot_be_that_large_is_not_left_behind(opener, tmp_path, m
     assert list(tmp_path.iterdir()) == []
 
 
-def test_what_is_no_disk(opener, tmp_path):
+def test_directory_pipe_and_character_device_are_rejected(opener, tmp_path):
     (tmp_path / "directory").mkdir()
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "file").write_bytes(b"")
@@ -133,7 +135,7 @@ def test_what_is_no_disk(opener, tmp_path):
     assert refused(opener, "file/a.img", MIB).fault is StorageFault.MISSING
 
 
-def test_a_link_to_nothing_is_not_followed(opener, tmp_path):
+def test_dangling_link_is_not_followed(opener, tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "dangling").symlink_to("nothing")
     for path in ("loop", "dangling"):
@@ -143,7 +145,7 @@ def test_a_link_to_nothing_is_not_followed(opener, tmp_path):
     assert not (tmp_path / "nothing").exists()
 
 
-async def test_a_busy_image(opener, tmp_path):
+async def test_open_image_is_busy_under_every_name(opener, tmp_path):
     store = opener("a.img", MIB)
     (tmp_path / "b.img").symlink_to("a.img")
     for path in ("a.img", "b.img"):
@@ -154,7 +156,7 @@ async def test_a_busy_image(opener, tmp_path):
     await opener("b.img", MIB).close()
 
 
-async def test_readers_share(opener):
+async def test_readers_share_an_image_and_exclude_writers(opener):
     await opener("a.img", MIB).close()
     stores = [opener("a.img", MIB, read_only=True) for _ in range(2)]
     assert refused(opener, "a.img", MIB).fault is StorageFault.BUSY
@@ -178,11 +180,11 @@ async def test_a_killed_server_leaves_no_lock(opener, tmp_path):
     assert write_and_be_killed(tmp_path) == -9
     store, into = opener("a.img", MIB), memoryview(bytearray(512))
     await store.read(512, into)
-    assert into == b"k" * 512  # what was acknowledged is not lost
+    assert into == b"k" * 512  # acknowledged data survives
     await store.close()
 
 
-async def test_memory(opener, tmp_path):
+async def test_ram_disks_are_volatile_and_independent(opener, tmp_path):
     store = opener("ram:", MIB)
     assert store.capabilities.volatile
     other = opener("ram:", MIB)
@@ -208,7 +210,7 @@ async def test_memory(opener, tmp_path):
         ("error:1/0:ram:", MIB, "'1/0' must have the form '1/100'"),
     ],
 )
-def test_bad_schemes(opener, path, size_bytes, message):
+def test_invalid_path_scheme_is_rejected(opener, path, size_bytes, message):
     error = refused(opener, path, size_bytes)
     assert error.fault is StorageFault.INVALID
     if message is not None:
@@ -216,14 +218,14 @@ def test_bad_schemes(opener, path, size_bytes, message):
         assert path in str(error)
 
 
-def test_an_image_of_odd_length(opener, tmp_path):
+def test_odd_sized_image_gets_a_truncate_hint(opener, tmp_path):
     image = tmp_path / "odd one.img"
     image.write_bytes(bytes(1000))
     with pytest.raises(StorageError, match=f"truncate --size=%512 '{image}'$"):
         opener(str(image), None)
 
 
-async def test_filters(opener, tmp_path):
+async def test_filters_are_stacked_in_path_order(opener, tmp_path):
     store = opener("error:1/2:delay:0ms:a.img", MIB)
     assert isinstance(store, ErrorStore)
     assert isinstance(store.inner, DelayStore)
@@ -235,7 +237,7 @@ async def test_filters(opener, tmp_path):
     assert (tmp_path / "a.img").read_bytes()[:513] == b"f" * 512 + b"\0"
 
 
-async def test_a_file_named_like_a_scheme(opener, tmp_path):
+async def test_file_named_like_a_scheme_opens_as_a_file(opener, tmp_path):
     for path in ("./ram:", "delay", "other:x"):
         store = opener(path, MIB)
         assert isinstance(store, RawStore)
@@ -255,12 +257,12 @@ async def test_a_file_named_like_a_scheme(opener, tmp_path):
         ("error:1/9:delay:5ms:ram:", "error:1/9:delay:5ms:ram:", True),
     ],
 )
-def test_paths_without_opening(path, resolved, volatile):
+def test_paths_are_resolved_without_opening_them(path, resolved, volatile):
     assert resolve_path(path, Path("/etc/x")) == resolved
     assert is_volatile(path) is volatile
 
 
-async def test_what_a_file_system_prefers(opener):
+async def test_capabilities_are_multiples_of_the_block_size(opener):
     store = opener("a.img", MIB, block_size=4096)
     assert store.capabilities.physical_block_bytes == 4096
     assert store.capabilities.deallocate_granularity_bytes % 4096 == 0
@@ -268,7 +270,7 @@ async def test_what_a_file_system_prefers(opener):
 
 
 @pytest.mark.parametrize("name", ["a.img", "a.vhd", "a.vhdx"])
-async def test_a_file_system_is_asked_whether_it_anchors(opener, tmp_path, monkeypatch, name):
+async def test_anchoring_support_depends_on_the_file_system(opener, tmp_path, monkeypatch, name):
     asked: list[Path] = []
 
     def can_anchor(fd, directory):
@@ -292,7 +294,9 @@ async def test_a_file_system_is_asked_whether_it_anchors(opener, tmp_path, monke
     await store.close()
 
 
-async def test_a_link_is_asked_where_the_file_is(opener, tmp_path, monkeypatch):
+async def test_anchoring_is_probed_in_the_directory_of_a_links_target(
+    opener, tmp_path, monkeypatch
+):
     await opener("a.img", MIB).close()
     (tmp_path / "links").mkdir()
     (tmp_path / "links" / "b.img").symlink_to(tmp_path / "a.img")
@@ -302,13 +306,13 @@ async def test_a_link_is_asked_where_the_file_is(opener, tmp_path, monkeypatch):
     assert asked == [tmp_path]
 
 
-async def test_memory_anchors_nothing(opener):
+async def test_ram_disk_does_not_support_anchoring(opener):
     store = opener("ram:", MIB)
     assert not store.capabilities.anchors
     await store.close()
 
 
-def test_the_file_that_a_disk_is_in(tmp_path):
+def test_image_path_strips_filters(tmp_path):
     assert image_path("disks/a.img", tmp_path) == tmp_path / "disks/a.img"
     assert image_path("delay:5ms:error:1/9:/x/a.vhdx", tmp_path) == Path("/x/a.vhdx")
     assert image_path("ram:", tmp_path) is image_path("delay:5ms:ram:", tmp_path) is None
@@ -316,7 +320,7 @@ def test_the_file_that_a_disk_is_in(tmp_path):
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 def test_a_damaged_image_leaves_nothing_open(opener, tmp_path, suffix):
-    """A server tries it again and again, and would run out of descriptors."""
+    """The server retries repeatedly, and would run out of descriptors."""
     (tmp_path / f"a{suffix}").write_bytes(b"vhdxfile" + bytes(MIB))
     assert refused(opener, f"a{suffix}", None).fault is StorageFault.INVALID
 
@@ -357,7 +361,7 @@ def torn(tmp_path):
 
 
 def test_the_log_of_a_parent_is_replayed_in_its_file(torn):
-    """Its time stays: that of a snapshot says when it was taken."""
+    """The modification time is kept, because it records when a snapshot was taken."""
     child, parent = torn
     open_image(child, read_only=False).close_blocking()
     opened = open_image(parent, read_only=True)
@@ -368,7 +372,7 @@ def test_the_log_of_a_parent_is_replayed_in_its_file(torn):
 
 
 @pytest.mark.slow(after=2)
-@pytest.mark.parametrize("why", ["in use", "read-only", "thrown away", "dry run"])
+@pytest.mark.parametrize("why", ["in use", "read-only", "discard on exit", "dry run"])
 async def test_the_log_of_a_parent_is_replayed_in_memory(torn, why):
     child, parent = torn
     before = parent.read_bytes()
@@ -380,7 +384,7 @@ async def test_the_log_of_a_parent_is_replayed_in_memory(torn, why):
             read_only=why == "read-only",
             base=child.parent,
             block_size=512,
-            discards=why == "thrown away",
+            discards=why == "discard on exit",
             dry_run=why == "dry run",
         ),
     )

@@ -1,4 +1,4 @@
-"""An overlay behaves as a disk of its own, and the image below never changes."""
+"""An overlay behaves like an independent disk, and the image below it never changes."""
 
 import asyncio
 import random
@@ -13,7 +13,7 @@ from pyiscsi_target.storage.raw import RawStore
 from tests.support.storage.recording_file import RecordingFile
 
 SECTOR = 512
-SIZE_BYTES = 3 * BLOCK_BYTES + 5 * SECTOR  # the last block is cut
+SIZE_BYTES = 3 * BLOCK_BYTES + 5 * SECTOR  # the last block is partial
 CONTENT = random.Random(1).randbytes(SIZE_BYTES)
 READ_ONLY = Capabilities(read_only=True, deallocate_granularity_bytes=4096)
 
@@ -36,11 +36,11 @@ async def write(store, offset_bytes, data):
         await store.write(offset_bytes, [data], durable=offset_bytes % 1024 == 0)
 
 
-PLACES = st.integers(0, SIZE_BYTES // SECTOR - 1)
+SECTORS = st.integers(0, SIZE_BYTES // SECTOR - 1)
 STEPS = st.lists(
     st.tuples(
         st.sampled_from(["write", "zeroes", "deallocate", "anchor", "read"]),
-        PLACES,
+        SECTORS,
         st.integers(1, 3 * BLOCK_BYTES // SECTOR),
         st.integers(0, 255),
     ),
@@ -49,16 +49,16 @@ STEPS = st.lists(
 
 
 @given(STEPS, st.booleans())
-def test_as_plain_bytes(steps, slow):
-    asyncio.run(_as_plain_bytes(steps, slow))
+def test_overlay_matches_a_bytearray_model(steps, slow):
+    asyncio.run(_compare_with_model(steps, slow))
 
 
-async def _as_plain_bytes(steps, slow):
+async def _compare_with_model(steps, slow):
     store, file = overlay()
     file.slow = slow
     model = bytearray(CONTENT)
-    for what, place, count, value in steps:
-        offset = place * SECTOR
+    for what, sector, count, value in steps:
+        offset = sector * SECTOR
         end = min(SIZE_BYTES, offset + count * SECTOR)
         if what == "write":
             model[offset:end] = bytes([value]) * (end - offset)
@@ -77,7 +77,7 @@ async def _as_plain_bytes(steps, slow):
     await store.close()
 
 
-async def test_two_parts_of_one_block_at_once():
+async def test_concurrent_writes_to_one_block_are_all_kept():
     store, file = overlay()
     file.slow = True
     await asyncio.gather(*(write(store, part * 4096, b"%x" % part * 4096) for part in range(16)))
@@ -96,7 +96,7 @@ async def test_zeroes_take_no_space():
     assert states == [Provisioning.DEALLOCATED, Provisioning.MAPPED]
 
 
-async def test_no_room_for_changes():
+async def test_failed_write_leaves_the_content_unchanged():
     store, file = overlay()
     file.fail = StorageError(StorageFault.OUT_OF_SPACE, "full")
     with pytest.raises(StorageError):
@@ -106,8 +106,8 @@ async def test_no_room_for_changes():
     assert await read(store, 512, 512) == b"x" * 512
 
 
-async def test_what_was_discarded_never_comes_back():
-    """Also where the file could not be emptied, and the discard is repeated."""
+async def test_deallocated_data_never_reappears():
+    """This holds even if punching the hole failed and the deallocation was retried."""
     store, file = overlay()
     await write(store, 0, b"s" * 2 * BLOCK_BYTES)
     file.fail = StorageError(StorageFault.OUT_OF_SPACE, "full")

@@ -1,6 +1,6 @@
-"""Images on a real file system that loses its power while they are changed.
+"""Images on a real file system that loses power while they change.
 
-`test_vhdx_crash`, `test_merge` and their kin try many more states, of one file in memory.
+The crash tests of each format try many more states, on one file in memory.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ SIZE = 8 * MIB
 FILE_SYSTEM_BYTES = 128 * MIB
 
 Contents = dict[str, bytes]
-"""What the image (an empty name) and its snapshots hold."""
+"""The content of the image (under the empty name) and of each snapshot."""
 
 
 def with_disk(image, work):
@@ -47,7 +47,7 @@ def with_disk(image, work):
 
 
 def write(image, seed):
-    """Into the first block, and into two that no snapshot has."""
+    """Write to the first block, and to two blocks that no snapshot has."""
 
     async def work(disk):
         for at in (0, seed + 1, seed + 4):
@@ -74,38 +74,38 @@ def snapshot(image):
 
 
 CHANGES: dict[str, tuple[Callable[[Path], None], Callable[[Contents], Contents]]] = {
-    "create": (create, lambda held: {**held, "new": bytes(SIZE)}),
-    "snapshot": (snapshot, lambda held: {**held, "new": held[""]}),
+    "create": (create, lambda stored: {**stored, "new": bytes(SIZE)}),
+    "snapshot": (snapshot, lambda stored: {**stored, "new": stored[""]}),
     "delete the first": (
         lambda image: delete_snapshot(image, "one"),
-        lambda held: {"": held[""], "two": held["two"]},
+        lambda stored: {"": stored[""], "two": stored["two"]},
     ),
     "delete the last": (
         lambda image: delete_snapshot(image, "two"),
-        lambda held: {"": held[""], "one": held["one"]},
+        lambda stored: {"": stored[""], "one": stored["one"]},
     ),
     "restore": (
         lambda image: restore_snapshot(image, "one"),
-        lambda held: {**held, "": held["one"]},
+        lambda stored: {**stored, "": stored["one"]},
     ),
     "resize": (
         lambda image: with_disk(image, lambda disk: disk.resize(9 * MIB)),
-        lambda held: {**held, "": held[""].ljust(9 * MIB, b"\0")},
+        lambda stored: {**stored, "": stored[""].ljust(9 * MIB, b"\0")},
     ),
     "compact": (
         lambda image: with_disk(image, lambda disk: disk.compact(lambda done, total: None)),
-        lambda held: held,
+        lambda stored: stored,
     ),
 }
-"""What is done to an image, and what is held then."""
+"""Each operation, and a function that gives the content after it."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".vhdx", ".vhd"])
 @pytest.mark.parametrize("name", CHANGES)
-def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
-    """Everything opens, and holds what it did before or does after; then the change can be done."""
-    made, before = a_chain(tmp_path / "made" / f"data{suffix}")
+def test_power_cut_leaves_an_image_before_or_after_its_change(tmp_path, name, suffix):
+    """Every file still opens, and the change can be repeated."""
+    made, before = create_chain(tmp_path / "made" / f"data{suffix}")
     change, become = CHANGES[name]
     after = become(before)
     with small_file_system(tmp_path, size_bytes=FILE_SYSTEM_BYTES) as mounted:
@@ -118,7 +118,7 @@ def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
             remount(mounted)
             for one in before.keys() & after.keys():
                 assert content_of(file_of(image, one)) in (before[one], after[one])
-            with suppress(StorageError):  # it may have been done
+            with suppress(StorageError):  # it may have completed
                 change(image)
             assert {one: content_of(file_of(image, one)) for one in after} == after
             shutil.rmtree(image.parent)
@@ -135,17 +135,17 @@ def test_the_power_goes_while_an_image_is_changed(tmp_path, name, suffix):
         ("dynamic.vhdx", ImageKind.DYNAMIC),
     ],
 )
-def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine):
-    """The power goes while durable writes, flushes and cached writes are on their way.
+def test_acknowledged_durable_writes_survive_a_power_cut(tmp_path, name, kind, io_engine):
+    """Power is cut while durable writes, flushes and cached writes are in flight.
 
-    Later confirmations do not count: a real power cut allows none, but ext4 can report success for
-    an fdatasync that its shutdown interrupts.
+    Later acknowledgments do not count: a real power cut allows none, but ext4 can report success
+    for an fdatasync that its shutdown interrupts.
     """
     confirmed: dict[int, bytes] = {}
     before_cut: dict[int, bytes] = {}
 
-    async def write_one_by_one(disk, places):
-        for at in places:
+    async def write_one_by_one(disk, positions):
+        for at in positions:
             data = bytes([at]) * 4 * KIB
             if at % 2:
                 await submit_write(disk, at * 32 * KIB, data, durable=True)
@@ -164,7 +164,7 @@ def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine)
     with small_file_system(tmp_path, size_bytes=FILE_SYSTEM_BYTES) as mounted:
         image = mounted / name
         create_image(image, NewImage(format_of(image), kind, SIZE))
-        with suppress(StorageError):  # it cannot be closed without a loss
+        with suppress(StorageError):  # closing reports the lost data
             with_disk(image, work)
         remount(mounted)
         content = content_of(image)
@@ -173,8 +173,8 @@ def test_what_was_confirmed_as_durable_is_there(tmp_path, name, kind, io_engine)
         assert lost == []
 
 
-def a_chain(image):
-    """An image on two snapshots."""
+def create_chain(image):
+    """Create an image with two snapshots."""
     image.parent.mkdir()
     create_image(image, new_image(image))
     contents: Contents = {}
@@ -187,9 +187,9 @@ def a_chain(image):
 
 
 def copied(image, directory):
-    """The image with its snapshots, on the medium.
+    """Copy the image and its snapshots durably.
 
-    Without holes: so what is written to the log is on the medium before the journal knows of it.
+    The copies have no holes, so that writes to the log reach the medium without a journal commit.
     """
     directory.mkdir()
     for path in image.parent.iterdir():

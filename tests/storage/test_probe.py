@@ -1,4 +1,4 @@
-"""Images of other formats are recognised, and what raw disks hold is not taken for one."""
+"""Foreign image formats are recognized, and the content of a raw disk is not mistaken for one."""
 
 import bz2
 import gzip
@@ -40,7 +40,7 @@ def refusal(path, image_format=ImageFormat.RAW):
         ("parallels", "Parallels", ""),
     ],
 )
-def test_images_that_cannot_be_served(tmp_path, qemu_format, name, options):
+def test_foreign_format_is_rejected_with_a_convert_command(tmp_path, qemu_format, name, options):
     path = tmp_path / "my disk.img"
     more = ["-o", options] if options else []
     run_tool(["qemu-img", "create", "-f", qemu_format, *more, path, "8M"])
@@ -49,13 +49,13 @@ def test_images_that_cannot_be_served(tmp_path, qemu_format, name, options):
     assert command in refusal(path)
 
 
-def test_the_trailer_of_a_dmg(tmp_path):
+def test_dmg_is_recognized_by_its_trailer(tmp_path):
     path = tmp_path / "a.img"
     path.write_bytes(bytes(MIB) + b"koly".ljust(512, b"\0"))
     assert " DMG image" in refusal(path)
 
 
-def test_a_converted_image_never_replaces_its_source(tmp_path):
+def test_suggested_conversion_never_overwrites_its_source(tmp_path):
     path = tmp_path / "a.vhdx"
     path.write_bytes(b"QFI\xfb")
     assert f"{path} {tmp_path}/a-converted.vhdx" in refusal(path, ImageFormat.VHDX)
@@ -63,7 +63,7 @@ def test_a_converted_image_never_replaces_its_source(tmp_path):
 
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 @pytest.mark.parametrize("image_format", [ImageFormat.VHD, ImageFormat.VHDX])
-def test_images_under_another_name(tmp_path, image_format, kind):
+def test_vhd_or_vhdx_with_a_raw_name_is_rejected(tmp_path, image_format, kind):
     path = tmp_path / "a.img"
     create_image(path, NewImage(image_format, kind, 8 * MIB))
     own = f"--format {image_format.name.lower()}"
@@ -84,18 +84,18 @@ def test_images_under_another_name(tmp_path, image_format, kind):
     ],
     ids=["nothing", "zeroes", "LUKS", "partitions", "ISO 9660", "XFS", "a VHDX in a file system"],
 )
-def test_what_raw_disks_hold(tmp_path, content):
+def test_typical_raw_disk_content_is_accepted(tmp_path, content):
     path = tmp_path / "a.img"
     path.write_bytes(content)
     require_format(path, ImageFormat.RAW, "")
 
 
-def test_what_is_no_file(tmp_path):
+def test_directory_and_missing_file_are_not_probed(tmp_path):
     require_format(tmp_path, ImageFormat.RAW, "")
     require_format(tmp_path / "missing", ImageFormat.RAW, "")
 
 
-def test_a_text_file_is_no_disk(tmp_path):
+def test_text_file_is_rejected_unless_named_like_an_image(tmp_path):
     """It is probably a config, and a host would overwrite it."""
     path = tmp_path / "lab.conf"
     path.write_text("[disks]\n".ljust(512))
@@ -122,7 +122,7 @@ def _tar(path, disk, kind):
 
 
 def _oldest_tar():
-    """Without a magic, as before POSIX."""
+    """Return a pre-POSIX tar archive, which has no magic number."""
     header = bytearray(tarfile.TarInfo("disk.img").tobuf(tarfile.USTAR_FORMAT)[:512])
     header[257:] = bytes(255)
     header[148:156] = b" " * 8
@@ -131,7 +131,7 @@ def _oldest_tar():
 
 
 @pytest.mark.parametrize("name", PACKED)
-def test_a_packed_disk(tmp_path, name):
+def test_archive_is_rejected_with_a_hint_to_unpack_it(tmp_path, name):
     """A host would see an empty disk, and offer to initialise it."""
     disk, path = tmp_path / "disk", tmp_path / name
     disk.write_bytes(b"data" * 4096)
@@ -143,7 +143,7 @@ def test_a_packed_disk(tmp_path, name):
 
 
 def test_a_fixed_vhd_may_hold_an_archive(tmp_path):
-    """Some people write one to a disk as to a tape."""
+    """Some people write an archive to a disk as if it were a tape."""
     path = tmp_path / "a.vhd"
     create_image(path, NewImage(ImageFormat.VHD, ImageKind.FIXED, 8 * MIB))
     with path.open("r+b") as file:
@@ -151,7 +151,7 @@ def test_a_fixed_vhd_may_hold_an_archive(tmp_path):
     require_format(path, ImageFormat.VHD, "")
 
 
-def test_how_to_unpack_never_replaces_a_file(tmp_path):
+def test_suggested_unpack_command_never_overwrites_a_file(tmp_path):
     (tmp_path / "my disk.img").write_bytes(b"mine")
     path = tmp_path / "my disk.img.gz"
     path.write_bytes(gzip.compress(bytes(MIB)))
@@ -167,7 +167,7 @@ def test_how_to_unpack_never_replaces_a_file(tmp_path):
     [(510, b"\x55\xaa"), (4096, b"EFI PART"), (1080, b"\x53\xef"), (32769, b"CD001")],
     ids=["MBR", "GPT with large blocks", "ext4", "ISO 9660"],
 )
-def test_a_disk_that_still_begins_like_an_archive(tmp_path, at, found):
+def test_formatted_disk_with_a_leftover_archive_header_is_accepted(tmp_path, at, found):
     path = tmp_path / "a.img"
     path.write_bytes(gzip.compress(b"old").ljust(at, b"\0") + found.ljust(MIB, b"\0"))
     require_format(path, ImageFormat.RAW, "")

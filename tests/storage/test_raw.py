@@ -1,4 +1,4 @@
-"""RawStore does the same on every platform: each test runs on all of conftest's variants."""
+"""RawStore behaves the same on every platform. Each test runs on all variants in conftest."""
 
 import asyncio
 import os
@@ -44,7 +44,7 @@ def is_memory(variant):
     return variant.path == "ram:"
 
 
-async def test_begins_as_zeroes(variant, opener):
+async def test_new_store_reads_as_zeroes(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     assert store.size_bytes == SIZE_BYTES
     assert await read(store, 0, SIZE_BYTES) == bytes(SIZE_BYTES)
@@ -60,7 +60,7 @@ async def test_reads_what_was_written(variant, opener):
     await store.close()
 
 
-async def test_the_last_block(variant, opener):
+async def test_last_block_can_be_written_and_read(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await write(store, SIZE_BYTES - 512, b"z" * 512)
     assert await read(store, SIZE_BYTES - 1024, 1024) == bytes(512) + b"z" * 512
@@ -68,7 +68,7 @@ async def test_the_last_block(variant, opener):
 
 
 @pytest.mark.slow(after=3)
-async def test_more_buffers_than_a_call_takes(variant, opener):
+async def test_more_buffers_than_iov_max_are_written(variant, opener):
     store = opener(variant.path, 4 * MIB)
     data = [bytes([number % 251]) * 512 for number in range(3000)]
     await write(store, 512, *data, b"")
@@ -79,7 +79,7 @@ async def test_more_buffers_than_a_call_takes(variant, opener):
 
 
 @pytest.mark.slow(after=5)
-async def test_durable_writes(variant, opener):
+async def test_durable_write_can_be_read_back(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await store.write(4096, [b"d" * 512] * 2000, durable=True)
     await store.flush()
@@ -98,7 +98,7 @@ async def test_content_outlives_the_store(variant, opener):
     await store.close()
 
 
-async def test_zeroing_ends_at_the_block(variant, opener):
+async def test_zeroing_changes_exactly_its_range(variant, opener):
     size = 64 * 1024
     store = opener(variant.path, size)
     places = ((0, size), (4096, 8192), (512, 512), (3584, 5120), (4096, 0), (size - 512, 512))
@@ -111,7 +111,7 @@ async def test_zeroing_ends_at_the_block(variant, opener):
     await store.close()
 
 
-async def test_zeroing_more_than_a_call_writes(variant, opener):
+async def test_large_range_is_zeroed_completely(variant, opener):
     store = opener(variant.path, 4 * MIB)
     await write(store, 0, b"\xff" * 4 * MIB)
     await store.write_zeroes(512, 3 * MIB + 1024)
@@ -121,7 +121,7 @@ async def test_zeroing_more_than_a_call_writes(variant, opener):
 
 
 def check_extents(extents, offset_bytes):
-    """They follow each other without gaps, change state each time, and are whole blocks."""
+    """Check that the extents are contiguous, block-aligned and alternate in state."""
     state = None
     for extent in extents:
         assert extent.offset_bytes == offset_bytes
@@ -135,7 +135,7 @@ def knows_holes(variant):
     return not {"SEEK_HOLE", "pread"} & set(variant.hidden)
 
 
-async def test_extents(variant, opener):
+async def test_extents_report_data_and_holes(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await write(store, 64 * 1024, b"m" * 64 * 1024)
     await write(store, 256 * 1024, b"m" * 64 * 1024)
@@ -165,7 +165,7 @@ async def test_extents_stop_at_the_limit(opener, limit):
     await store.close()
 
 
-async def test_extents_of_a_part(opener):
+async def test_extents_are_clipped_to_the_requested_range(opener):
     store = opener("ram:", SIZE_BYTES)
     await write(store, 64 * 1024, b"m" * 64 * 1024)
     assert await store.extents(96 * 1024, 64 * 1024, 9) == [
@@ -177,7 +177,7 @@ async def test_extents_of_a_part(opener):
     await store.close()
 
 
-async def test_a_hole_shows_and_can_be_filled_again(opener):
+async def test_hole_is_reported_until_it_is_rewritten(opener):
     store = opener("ram:", SIZE_BYTES)
     await write(store, 0, b"m" * SIZE_BYTES)
     assert await store.extents(0, SIZE_BYTES, 9) == [Extent(0, SIZE_BYTES, MAPPED)]
@@ -192,10 +192,10 @@ async def test_a_hole_shows_and_can_be_filled_again(opener):
     await store.close()
 
 
-async def test_deallocated_space_goes_back(opener, tmp_path):
+async def test_deallocate_frees_file_space(opener, tmp_path):
     store = opener(size_bytes=SIZE_BYTES)
     if not store.capabilities.deallocate_granularity_bytes:
-        pytest.skip("the file system of the temporary directory punches no holes")
+        pytest.skip("needs a file system that can punch holes")
     await write(store, 0, b"m" * SIZE_BYTES)
     await store.flush()
     full = (tmp_path / "disk.img").stat().st_blocks
@@ -231,7 +231,7 @@ async def test_extents_are_whole_blocks_of_the_disk():
         Extent(12288, 8192, DEALLOCATED),
         Extent(20480, 4096, MAPPED),
     ]
-    # Only the first was looked at here, and nobody knows what the rest of its block is.
+    # Only the first extent was fetched, so the rest of its block is unknown.
     assert await store.extents(0, 24576, 1) == [Extent(0, 4096, MAPPED)]
 
 
@@ -251,13 +251,13 @@ async def test_prefetch_changes_nothing(variant, opener):
     await store.close()
 
 
-async def test_close_twice_and_together(variant, opener):
+async def test_close_is_idempotent(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await asyncio.gather(store.close(), store.close())
     await store.close()
 
 
-async def test_a_closed_store_is_gone(variant, opener):
+async def test_closed_store_fails_with_gone(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await store.close()
     for attempt in (read(store, 0, 512), write(store, 0, bytes(512)), store.deallocate(0, 512)):
@@ -266,7 +266,7 @@ async def test_a_closed_store_is_gone(variant, opener):
         assert caught.value.fault is StorageFault.GONE
 
 
-async def test_a_read_only_store_takes_no_writes(variant, opener):
+async def test_read_only_store_rejects_writes(variant, opener):
     writable = opener(variant.path, SIZE_BYTES)
     await writable.close()
     store = opener(variant.path, SIZE_BYTES, read_only=True)
@@ -286,7 +286,7 @@ async def test_a_read_only_store_takes_no_writes(variant, opener):
     await store.close()
 
 
-async def test_a_file_cut_short_behind_our_back(opener, tmp_path):
+async def test_read_beyond_an_external_truncation_fails(opener, tmp_path):
     for variant in VARIANTS:
         if is_memory(variant) or variant.name == "slow":
             continue
@@ -300,7 +300,7 @@ async def test_a_file_cut_short_behind_our_back(opener, tmp_path):
             assert caught.value.fault is StorageFault.SHORT
             assert caught.value.offset_bytes == 6144
             assert await read(store, 4096, 2048) == bytes(2048)
-            with pytest.raises(StorageError, match="flushes fail until"):  # for data is lost
+            with pytest.raises(StorageError, match="flushes fail until"):  # data was lost
                 await store.close()
             (tmp_path / "disk.img").unlink()
 
@@ -340,7 +340,7 @@ async def take_step(store, model, step, at, data):
 @pytest.mark.parametrize("variant", VARIANTS, ids=lambda variant: variant.name)
 @settings(max_examples=settings().max_examples // 6)
 @given(steps=_steps)
-def test_against_a_bytearray(tmp_path_factory, variant, steps):
+def test_store_matches_a_bytearray_model(tmp_path_factory, variant, steps):
     base = tmp_path_factory.mktemp("model")
 
     def open_it():
@@ -375,7 +375,7 @@ def test_against_a_bytearray(tmp_path_factory, variant, steps):
         asyncio.run(run())
 
 
-async def test_grows_with_zeroes(variant, opener):
+async def test_expanding_appends_zeroes(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await write(store, SIZE_BYTES - 512, b"a" * 512)
     await store.resize(2 * SIZE_BYTES)
@@ -389,7 +389,7 @@ async def test_grows_with_zeroes(variant, opener):
         await again.close()
 
 
-async def test_shrinks_only_where_nothing_is(variant, opener):
+async def test_shrinking_is_rejected_if_it_would_cut_off_data(variant, opener):
     store = opener(variant.path, SIZE_BYTES)
     await write(store, SIZE_BYTES // 2, b"a" * 512)
     with pytest.raises(StorageError, match=f"holds data at byte {SIZE_BYTES // 2},") as refused:
@@ -403,7 +403,7 @@ async def test_shrinks_only_where_nothing_is(variant, opener):
     await store.close()
 
 
-async def test_what_is_left_is_what_the_file_system_says(variant, opener, tmp_path):
+async def test_available_bytes_come_from_the_file_system(variant, opener, tmp_path):
     store = opener(variant.path, SIZE_BYTES)
     left = await store.available_bytes()
     if variant.name == "memory":

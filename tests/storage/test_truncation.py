@@ -1,4 +1,4 @@
-"""A raw disk whose end is missing is told from a whole one by what it holds."""
+"""A truncated raw disk is detected from its partition table or file system."""
 
 import os
 import struct
@@ -11,7 +11,7 @@ from tests.support.frontends.disk_commands import disk, done
 from tests.support.system.process import run_tool
 
 MIB = 1 << 20
-SIZE = 320 * MIB  # XFS needs that much
+SIZE = 320 * MIB  # the minimum for XFS
 
 
 def sparse(path):
@@ -32,7 +32,7 @@ def put_mbr(path, kind, start, length):
 
 
 def put_gpt(path, block_bytes):
-    """The headers alone, and the protective MBR."""
+    """Write only the GPT headers and the protective MBR."""
     last = SIZE // block_bytes - 1
     put_mbr(path, 0xEE, 1, 0xFFFFFFFF)
     for own, other in ((1, last), (last, 1)):
@@ -47,7 +47,7 @@ def image(tmp_path):
 
 
 @pytest.mark.parametrize("block_bytes", [512, 4096])
-def test_partitions(image, block_bytes):
+def test_mbr_partition_beyond_the_end_is_detected(image, block_bytes):
     put_mbr(image, 0x83, MIB // block_bytes, (SIZE - MIB) // block_bytes)
     assert why_incomplete(image, block_bytes) is None
     os.truncate(image, SIZE // 2)
@@ -55,8 +55,8 @@ def test_partitions(image, block_bytes):
 
 
 @pytest.mark.parametrize("block_bytes", [512, 4096])
-def test_a_gpt(image, block_bytes):
-    """Its copy is in the last block, which a copy with all its space may still lack."""
+def test_missing_backup_gpt_is_detected(image, block_bytes):
+    """It is in the last block, which even a preallocated copy may lack."""
     put_gpt(image, block_bytes)
     assert why_incomplete(image) is None
     os.truncate(image, 2 * SIZE)  # a larger disk is no problem
@@ -71,7 +71,7 @@ def test_a_gpt(image, block_bytes):
     "command",
     ["mkfs.ext4 -q -F", "mkfs.xfs -q", "mkfs.btrfs -q", "mkfs.ntfs -q -f -F", "mkfs.vfat -F 32"],
 )
-def test_a_file_system_without_partitions(image, command):
+def test_file_system_beyond_the_end_is_detected(image, command):
     run_tool([*command.split(), image])
     assert why_incomplete(image) is None
     os.truncate(image, SIZE - 4 * MIB)
@@ -79,13 +79,13 @@ def test_a_file_system_without_partitions(image, command):
 
 
 @pytest.mark.parametrize("content", [b"", b"\x53\xef" * 1024, b"EFI PART" * 1024, b"XFSB"])
-def test_what_tells_nothing(tmp_path, content):
+def test_unrecognized_content_is_not_reported(tmp_path, content):
     path = tmp_path / "disk.img"
     path.write_bytes(content)
     assert why_incomplete(path) is None
 
 
-def test_disk_check_finds_it(image):
+def test_disk_check_reports_a_truncated_disk(image):
     put_gpt(image, 4096)
     assert "no errors found" in done("check", image)
     os.truncate(image, SIZE // 2)

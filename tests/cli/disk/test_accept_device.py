@@ -1,4 +1,4 @@
-"""`disk accept-device`: a block device that was replaced on purpose."""
+"""`disk accept-device`: accepting a block device that was replaced deliberately."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ ACCEPTED = 'Accepted naa.5b as the device of disk "disk".\n'
 
 
 @pytest.mark.parametrize("runs", [False, True])
-async def test_with_and_without_a_server(tmp_path, monkeypatch, runs):
+async def test_replaced_device_is_accepted_with_and_without_a_server(tmp_path, monkeypatch, runs):
     devices, disk = FakeDevices(tmp_path, monkeypatch), tmp_path / "disk"
     config = config_of(tmp_path, disks={"disk": {"path": "disk"}})
     command = ("accept-device", "disk", "--config", tmp_path / "config.toml")
@@ -32,7 +32,7 @@ async def test_with_and_without_a_server(tmp_path, monkeypatch, runs):
         assert served.why_not_ready is None
 
 
-def test_disks_that_have_no_device(tmp_path):
+def test_disk_that_is_not_a_block_device_is_rejected(tmp_path):
     config_of(tmp_path, disks={"a": {"path": "a.img", "size": 1 << 20}, "b": {"path": "b.img"}})
     file = tmp_path / "config.toml"
     (tmp_path / "b.img").write_bytes(bytes(1 << 20))

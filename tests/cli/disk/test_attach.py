@@ -1,4 +1,4 @@
-"""`disk attach` and `detach`: the server follows, and the rest of the config does not change."""
+"""`disk attach` and `detach`: the server applies them, and the rest of the config is unchanged."""
 
 import asyncio
 import os
@@ -56,7 +56,7 @@ def text_of(config):
 
 
 def assert_kept(config):
-    """All lines and comments of the original config are there."""
+    """Check that all lines and comments of the original config remain."""
     text = config.read_text()
     assert "# more to come" in text
     for line in CONFIG.splitlines():
@@ -81,10 +81,10 @@ def test_temporary_files_are_private(config, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "open", opened)
     monkeypatch.setattr(Path, "chmod", changed)
     assert disk("attach", path, "--config", config).exit_code == 0
-    assert steps == ["600", "640 with 0 bytes"] * 2  # also the copy of the old one
+    assert steps == ["600", "640 with 0 bytes"] * 2  # the second is the copy of the old config
 
 
-async def test_an_image_is_served_afterwards(config, tmp_path):
+async def test_attached_image_is_served(config, tmp_path):
     path = image(tmp_path / "SQL data (1).vhdx", "--sector-size", "4096")
     result = disk("attach", path, "--config", config)
     assert result.exit_code == 0, result.output
@@ -103,7 +103,7 @@ async def test_an_image_is_served_afterwards(config, tmp_path):
         assert done.data == (8 * MIB // 4096 - 1).to_bytes(4) + (4096).to_bytes(4)
 
 
-def test_an_image_whose_name_does_not_tell_its_format(config, tmp_path):
+def test_image_with_a_misleading_extension_needs_the_format_option(config, tmp_path):
     path = image(tmp_path / "a.raw", "--format", "vhdx")
     result = disk("attach", path, "--config", config)
     assert result.exit_code == 1
@@ -113,8 +113,7 @@ def test_an_image_whose_name_does_not_tell_its_format(config, tmp_path):
     assert load_config(config).disks["a"].format == "vhdx"
 
 
-def test_a_disk_of_the_config(config, tmp_path):
-    """It is found by its name and by its file."""
+def test_configured_disk_is_found_by_name_or_by_path(config, tmp_path):
     for written in ("quorum", tmp_path / "quorum.img"):
         refused = disk("attach", written, "--config", config)
         assert 'disk "quorum" is already mapped as LUN 0' in refused.stderr
@@ -129,13 +128,13 @@ def test_a_disk_of_the_config(config, tmp_path):
     assert load_config(config).targets[TARGET].luns == {3: "quorum"}
 
 
-def test_a_config_without_targets(tmp_path):
+def test_attach_without_a_target_suggests_target_add(tmp_path):
     config_of(tmp_path, disks={}, targets={})
     result = disk("attach", image(tmp_path / "a.img"), "--config", tmp_path / "config.toml")
     assert "run: pyiscsi-target target add" in result.stderr
 
 
-def test_detached_again(config, tmp_path):
+def test_detach_undoes_attach_and_keeps_the_image(config, tmp_path):
     path = image(tmp_path / "data.img")
     assert disk("attach", path, "--config", config).exit_code == 0
     assert disk("detach", path, "--config", config).exit_code == 0
@@ -145,8 +144,7 @@ def test_detached_again(config, tmp_path):
     assert "disks.data: no such disk; the config has: quorum" in refused.stderr
 
 
-def test_many_at_once(config, tmp_path):
-    """Each one gets a LUN of its own."""
+def test_concurrent_attaches_get_distinct_luns(config, tmp_path):
     actions = [Attach(disk=str(tmp_path / f"{name}.img"), size="1 MiB") for name in "abcdef"]
     threads = [threading.Thread(target=one.run, args=[ActionContext(config)]) for one in actions]
     for thread in threads:
@@ -157,7 +155,7 @@ def test_many_at_once(config, tmp_path):
 
 
 def naa_of(config):
-    """The NAA names of all disks, by their files, as a starting server gives them."""
+    """Return the NAA identifier that a starting server would give each disk, by path."""
     loaded = load_config(config)
     store = StateStore(loaded.server.state_dir)
     try:
@@ -174,7 +172,7 @@ def naa_of(config):
 
 
 def two_disks(config):
-    """Two images with one file name, attached and served once."""
+    """Attach two images with the same file name, and return their paths."""
     images = [config.parent / color / "disk.img" for color in ("red", "blue")]
     for path in images:
         path.parent.mkdir()
@@ -188,7 +186,7 @@ def test_disks_that_are_attached_again_keep_their_identities(config, tmp_path, i
     before = naa_of(config)
     for path in images:
         assert disk("detach", path, "--config", config).exit_code == 0
-    if is_moved:  # the whole folder, to another file system
+    if is_moved:  # move the directory, as if to another file system
         config = Path(shutil.copytree(tmp_path, tmp_path.with_name("moved"))) / config.name
         images = [config.parent / path.relative_to(tmp_path) for path in images]
     for path in reversed(images):
@@ -197,8 +195,8 @@ def test_disks_that_are_attached_again_keep_their_identities(config, tmp_path, i
     assert naa_of(config) == before
 
 
-def test_a_new_image_is_never_an_old_disk(config, tmp_path):
-    """Neither one with the same name, nor one at the same path."""
+def test_new_image_never_inherits_the_identity_of_an_old_disk(config, tmp_path):
+    """This holds even if it has the same name or the same path."""
     red, _ = two_disks(config)
     before = naa_of(config)
     assert disk("detach", red, "--config", config).exit_code == 0
@@ -212,8 +210,8 @@ def test_a_new_image_is_never_an_old_disk(config, tmp_path):
     assert len({*before.values(), *naa_of(config).values()}) == 5
 
 
-def test_a_disk_of_an_older_version(config, tmp_path):
-    """It did not store the images. `detach` does so now."""
+def test_disk_from_an_older_version_keeps_its_identity(config, tmp_path):
+    """Older versions did not record the image of a disk, so `detach` does."""
     red, blue = two_disks(config)
     before = naa_of(config)
     store = StateStore(tmp_path / "state")
@@ -225,7 +223,7 @@ def test_a_disk_of_an_older_version(config, tmp_path):
     store.close()
     assert disk("detach", blue, "--config", config).exit_code == 0
     assert disk("attach", blue, "--config", config).stderr == ""
-    config.write_text(CONFIG)  # an editor has removed them
+    config.write_text(CONFIG)  # as if the disks were removed in an editor
     guessed = disk("attach", red, "--config", config)
     assert 'this is disk "disk", which an older version served' in guessed.stdout
     assert naa_of(config)["/red/disk.img"] == before["/red/disk.img"]
@@ -236,8 +234,8 @@ def test_a_disk_of_an_older_version(config, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_disk_that_no_host_has_looked_at(config, tmp_path):
-    """It needs no force, and its LUN is free again. Others are left alone, also by `attach`."""
+async def test_disk_that_no_host_has_used_is_detached_without_force(config, tmp_path):
+    """Its LUN can be reused, unlike that of a disk that a host has used."""
     async with serving(load_config(config), tmp_path) as live:
 
         async def run(command, name, *options):
@@ -258,11 +256,13 @@ async def test_a_disk_that_no_host_has_looked_at(config, tmp_path):
         refused = await run("attach", "e", "--size", "1M", "--lun", "1")
         assert "--force" in refused.stderr
         assert "as LUN 1" in (await run("attach", "c")).stdout
-        assert "would be removed" in (await run("detach", "c")).stderr  # the host knows it
+        assert (
+            "would be removed" in (await run("detach", "c")).stderr
+        )  # the host has used this disk before
 
 
-async def test_hosts_of_a_stopped_server(config, tmp_path):
-    """They come back by themselves, and must not take another disk for the one that they know."""
+async def test_used_lun_is_not_reassigned_while_the_server_is_stopped(config, tmp_path):
+    """Hosts reconnect automatically, and must not mistake another disk for the one they used."""
     assert "LUN 1" in disk("attach", tmp_path / "a.img", "--size", "1M", "--config", config).stdout
     async with serving(load_config(config), tmp_path) as live:
         await (await live.log_in()).ready(lun=1)
@@ -280,11 +280,11 @@ async def test_hosts_of_a_stopped_server(config, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_running_server_knows_the_images(config, tmp_path):
+async def test_reattached_image_gets_its_old_name_on_a_running_server(config, tmp_path):
     async with serving(load_config(config), tmp_path) as live:
 
         async def attach_and_detach(path):
-            """The name that the disk had."""
+            """Return the name that the disk was given."""
             size = ("--size", "1M")
             done = await asyncio.to_thread(disk, "attach", path, "--config", config, *size)
             assert done.exit_code == 0, done.output
@@ -300,7 +300,7 @@ async def test_a_running_server_knows_the_images(config, tmp_path):
         assert [await attach_and_detach(path) for path in reversed(images)] == ["data-2", "data"]
 
 
-def test_an_image_of_a_disk_with_large_blocks(config, tmp_path):
+def test_block_size_is_detected_from_the_partition_table(config, tmp_path):
     path = tmp_path / "data.img"
     path.write_bytes(bytes(4096) + b"EFI PART" + bytes(MIB - 4104))
     attached = disk("attach", path, "--config", config)
@@ -309,8 +309,8 @@ def test_an_image_of_a_disk_with_large_blocks(config, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["data.vhdx", "data.img"])
-def test_a_snapshot_is_not_attached(config, tmp_path, name):
-    """The refusal has the lines that attach a copy."""
+def test_snapshot_cannot_be_attached(config, tmp_path, name):
+    """The error includes the commands that attach a copy."""
     path = image(tmp_path / name)
     assert disk("snapshot", "monday", path).exit_code == 0
     snapshot = path.with_stem("data@monday")
@@ -322,11 +322,11 @@ def test_a_snapshot_is_not_attached(config, tmp_path, name):
         assert (program, group) == ("pyiscsi-target", "disk")
         assert disk(*arguments).exit_code == 0
     assert load_config(config).disks["data-monday"].path == str(path.with_stem("data-monday"))
-    mine = image(tmp_path / "me@home.img")  # no snapshot
+    mine = image(tmp_path / "me@home.img")  # not a snapshot
     assert disk("attach", mine, "--config", config).exit_code == 0
 
 
-async def test_a_disk_above_lun_255(config, tmp_path):
+async def test_lun_above_255_is_served(config, tmp_path):
     """Hosts address it with flat space addressing (SAM-6 clause 4.7)."""
     path = image(tmp_path / "data.img")
     assert disk("attach", path, "--config", config, "--lun", 16383).exit_code == 0

@@ -20,14 +20,14 @@ def options(ceph):
     return "--ceph-conf", ceph.conf, "--ceph-user", "admin"
 
 
-def test_there_and_back(ceph, options, tmp_path):
+def test_convert_to_ceph_and_back_preserves_the_data(ceph, options, tmp_path):
     source, image, back = tmp_path / "source.img", tmp_path / "image.vhdx", tmp_path / "back.img"
     source.write_bytes(bytes(8 * MIB) + DATA + bytes(23 * MIB))
     done("convert", source, image)
     assert "verified copy of" in done("convert", image, "rbd:rbd/copy", *options)
-    told = done("info", "rbd:rbd/copy", *options)
-    assert "rbd:rbd/copy" in told
-    assert "4 MiB of a 32 MiB image" in told  # an object
+    output = done("info", "rbd:rbd/copy", *options)
+    assert "rbd:rbd/copy" in output
+    assert "4 MiB of a 32 MiB image" in output  # one RADOS object
     ceph.rbd("snap", "create", "copy@then", "--no-progress")
     done("convert", "rbd:rbd/copy@then", back, *options)
     assert back.read_bytes() == source.read_bytes()
@@ -47,8 +47,8 @@ def test_a_failed_copy_leaves_no_image(ceph, options, tmp_path, monkeypatch):
     assert "failed" not in ceph.rbd("ls").split()
 
 
-def test_an_image_is_attached_from_any_folder(ceph, tmp_path):
-    """It is neither a file there, nor one beside the config."""
+def test_ceph_image_is_attached_from_any_directory(ceph, tmp_path):
+    """Its name is not resolved as a path, either in the working directory or next to the config."""
     ceph.rbd("create", "old", "--size", "64M")
     config = tmp_path / "config.toml"
     tables = {"server": {"ceph_conf": ceph.conf}, f'targets."{TARGET}"': {"initiators": ["*"]}}
@@ -70,7 +70,7 @@ def test_an_image_is_attached_from_any_folder(ceph, tmp_path):
 
 
 @pytest.mark.parametrize("path", ["ram:", "delay:50ms:ram:"])
-def test_a_disk_in_memory_is_attached(path, tmp_path):
+def test_ram_disk_can_be_attached(path, tmp_path):
     config = tmp_path / "config.toml"
     tables = {f'targets."{TARGET}"': {"initiators": ["*"]}}
     config.write_text(toml_document(tables), encoding="utf-8")

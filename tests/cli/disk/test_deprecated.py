@@ -11,7 +11,7 @@ initiators = ["*"]
 """
 
 
-def test_import_attaches_and_says_its_new_name(tmp_path):
+def test_import_attaches_and_reports_its_new_name(tmp_path):
     config, image = tmp_path / "config.toml", tmp_path / "data.vhdx"
     config.write_text(CONFIG)
     run = CliRunner().invoke

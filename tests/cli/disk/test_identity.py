@@ -1,4 +1,4 @@
-"""`disk new-identity`: copies get identities of their own, hosts that use a disk keep theirs."""
+"""`disk new-identity`: a copied disk gets a new serial number and WWN."""
 
 import pytest
 from click.testing import CliRunner
@@ -14,7 +14,7 @@ def new_identity(*arguments):
     return CliRunner().invoke(main, ["disk", "new-identity", *map(str, arguments)])
 
 
-async def test_the_disks_that_are_named(tmp_path):
+async def test_only_the_specified_disk_gets_a_new_identity(tmp_path):
     config, path = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
     assert '"a" has no identity yet' in new_identity("--all", "--config", path).stdout
 
@@ -34,7 +34,7 @@ async def test_the_disks_that_are_named(tmp_path):
         assert getattr(after["a"], key) != getattr(before["a"], key)
 
 
-async def test_what_stays(tmp_path):
+async def test_configured_serial_and_reservations_are_kept(tmp_path):
     disks = {"a": {**DISKS["a"], "serial": "S1"}}
     config, path = config_of(tmp_path, disks=disks), tmp_path / "config.toml"
     async with serving(config, tmp_path) as live:
@@ -51,6 +51,6 @@ async def test_what_stays(tmp_path):
 
 
 @pytest.mark.parametrize("arguments", [[], ["a", "--all"], ["c"]])
-def test_wrong_arguments(tmp_path, arguments):
+def test_invalid_arguments_are_a_usage_error(tmp_path, arguments):
     config_of(tmp_path, disks=DISKS)
     assert new_identity(*arguments, "--config", tmp_path / "config.toml").exit_code == 2

@@ -27,11 +27,11 @@ MIB = 1 << 20
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx", ".img", ""])
 @pytest.mark.parametrize("kind", ["fixed", "dynamic"])
-def test_create(tmp_path, suffix, kind):
+def test_create_writes_an_image_that_qemu_reads(tmp_path, suffix, kind):
     path = tmp_path / f"disk{suffix}"
     image_format = suffix[1:] if suffix.startswith(".v") else "raw"
-    said = done("create", path, "--size", "10MiB", "--kind", kind)
-    assert said == f"{path}: {kind} {image_format}, 10 MiB\n"
+    printed = done("create", path, "--size", "10MiB", "--kind", kind)
+    assert printed == f"{path}: {kind} {image_format}, 10 MiB\n"
     report = told(path)
     assert report["format"] == image_format
     assert report["kind"] == kind
@@ -43,7 +43,7 @@ def test_create(tmp_path, suffix, kind):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-def test_create_a_child(tmp_path, suffix):
+def test_create_with_a_parent_makes_a_differencing_image(tmp_path, suffix):
     parent, child = tmp_path / f"golden{suffix}", tmp_path / f"child{suffix}"
     done("create", parent, "--size", "10MiB")
     assert not disk("create", child, "--parent", parent).stderr
@@ -55,35 +55,35 @@ def test_create_a_child(tmp_path, suffix):
     assert "golden" in done("info", child)
 
 
-def test_a_vhd_that_others_cannot_open(tmp_path, monkeypatch):
-    """Above 2040 GiB; here 1 GiB stands for that, because a fixed image needs the space."""
+def test_create_warns_of_a_vhd_too_large_for_other_programs(tmp_path, monkeypatch):
+    """The limit is 2040 GiB. The test lowers it, because a fixed image needs the space."""
     monkeypatch.setattr(module, "DYNAMIC_MAX_BYTES", 1 << 30)
-    said = disk("create", tmp_path / "large.vhd", "--kind", "fixed", "--size", "1025MiB").stderr
-    assert "Hyper-V and QEMU cannot open a VHD larger than 1 GiB; use a .vhdx" in said
+    printed = disk("create", tmp_path / "large.vhd", "--kind", "fixed", "--size", "1025MiB").stderr
+    assert "Hyper-V and QEMU cannot open a VHD larger than 1 GiB; use a .vhdx" in printed
     assert not disk("create", tmp_path / "small.vhd", "--kind", "fixed", "--size", "8MiB").stderr
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
 def test_names_in_images_cannot_control_the_terminal(tmp_path, suffix):
-    """The name of a parent comes from the file of its child, which may be hostile."""
+    """A parent's name is read from the child image, which may be hostile."""
     hostile, shown = "\x1b[2J\n\u202e", r"\x1b[2J\n\u202e"
     parent, child = tmp_path / f"{hostile}{suffix}", tmp_path / f"child{suffix}"
-    said = done("create", parent, "--size", "10MiB") + done("create", child, "--parent", parent)
-    said += done("info", child)
+    printed = done("create", parent, "--size", "10MiB") + done("create", child, "--parent", parent)
+    printed += done("info", child)
     parent.unlink()
-    said += refused("info", child)
-    assert said.count(shown) == 4
-    assert all(line.isprintable() for line in said.splitlines())
+    printed += refused("info", child)
+    assert printed.count(shown) == 4
+    assert all(line.isprintable() for line in printed.splitlines())
 
 
-def test_sizes_of_blocks_and_sectors(tmp_path):
+def test_create_applies_the_block_and_sector_size(tmp_path):
     path = tmp_path / "d.vhdx"
     done("create", path, "--size", "1G", "--block-size", "4M", "--sector-size", 4096)
     report = told(path)
     assert (report["block_bytes"], report["sector_bytes"]) == (4 * MIB, 4096)
 
 
-def test_the_format_option(tmp_path):
+def test_format_option_overrides_the_extension(tmp_path):
     done("create", tmp_path / "disk.bin", "--size", "10M", "--format", "vhdx")
     assert (tmp_path / "disk.bin").read_bytes().startswith(b"vhdxfile")
 
@@ -108,7 +108,7 @@ def test_files_are_only_overwritten_with_force(tmp_path):
         (("--parent", "p.vhdx"), "the format of its parent"),
     ],
 )
-def test_options_that_do_not_fit(tmp_path, arguments, message):
+def test_invalid_create_options_are_a_usage_error(tmp_path, arguments, message):
     assert message in refused("create", tmp_path / "d.vhd", *arguments, status=2)
     assert names(tmp_path) == []
 
@@ -124,25 +124,25 @@ def test_a_failed_create_leaves_no_file(tmp_path):
 # info
 
 
-def test_the_map(tmp_path):
+def test_info_shows_the_allocation_map(tmp_path):
     assert bar([0.0, 0.001, 0.3, 0.5, 0.51, 1.0]) == " ░▒▒▓█"
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "256MiB")
     run_tool(["qemu-io", "-f", "vpc", "-c", "write 64M 64M", path])
     shares = told(path)["mapped"]
     assert shares == [0.0] * 16 + [1.0] * 16 + [0.0] * 32
-    said = done("info", path)
-    assert "[" + " " * 16 + "█" * 16 + " " * 32 + "] 25% mapped" in said
-    assert "dynamic" in said
-    assert "256 MiB (268435456 bytes)" in said
+    printed = done("info", path)
+    assert "[" + " " * 16 + "█" * 16 + " " * 32 + "] 25% mapped" in printed
+    assert "dynamic" in printed
+    assert "256 MiB (268435456 bytes)" in printed
 
 
 def test_a_damaged_image_is_an_error(tmp_path):
     path = tmp_path / "d.vhd"
     path.write_bytes(bytes(4096))
     assert f"{path}: is not a VHD, despite its extension" in refused("info", path)
-    said = refused("info", path, "--format", "vhd")
-    assert f"{path}: footer at byte 3584: the cookie" in said
+    printed = refused("info", path, "--format", "vhd")
+    assert f"{path}: footer at byte 3584: the cookie" in printed
 
 
 # convert
@@ -166,8 +166,8 @@ def test_convert_between_all_formats_and_kinds(source, tmp_path):
         [(".vhd", "dynamic"), (".vhdx", "dynamic"), (".vhd", "fixed"), (".vhdx", "fixed")]
     ):
         after = tmp_path / f"{number}{suffix}"
-        said = done("convert", before, after, "--kind", kind)
-        assert said == f"{after}: {kind} {suffix[1:]}, verified copy of {before}\n"
+        printed = done("convert", before, after, "--kind", kind)
+        assert printed == f"{after}: {kind} {suffix[1:]}, verified copy of {before}\n"
         before = after
     last = tmp_path / "last.img"
     done("convert", before, last)
@@ -189,7 +189,7 @@ def test_convert_refuses_an_image_that_looks_like_another_format(source, tmp_pat
     assert copy.read_bytes()[: foreign.stat().st_size] == foreign.read_bytes()
 
 
-def test_converting_a_child(source, tmp_path):
+def test_converting_a_child_flattens_the_chain(source, tmp_path):
     parent, child, copy = (tmp_path / f"{name}.vhd" for name in ("parent", "child", "copy"))
     done("convert", source, parent)
     done("create", child, "--parent", parent)
@@ -198,7 +198,7 @@ def test_converting_a_child(source, tmp_path):
     run_tool(["qemu-img", "compare", "-f", "vpc", "-F", "raw", copy, source])
 
 
-def test_a_raw_file_that_ends_within_a_sector(tmp_path):
+def test_convert_pads_a_raw_file_to_a_whole_sector(tmp_path):
     (tmp_path / "odd.img").write_bytes(b"x" * 1000)
     done("convert", tmp_path / "odd.img", tmp_path / "d.vhd")
     assert told(tmp_path / "d.vhd")["size_bytes"] == 1024
@@ -229,7 +229,7 @@ def test_convert_overwrites_only_with_force(source, tmp_path):
     assert told(target)["size_bytes"] == 12 * MIB
 
 
-def test_a_wrong_copy_is_an_error(source, tmp_path, monkeypatch):
+def test_convert_fails_if_the_copy_differs(source, tmp_path, monkeypatch):
     async def copy_badly(disk, copy, progress):
         await copy.write(3 * MIB, (b"no" * 256,))
 
@@ -240,10 +240,10 @@ def test_a_wrong_copy_is_an_error(source, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_an_interrupted_conversion_leaves_no_file(source, tmp_path, monkeypatch, number):
-    async def be_killed(disk, copy, progress):
+    async def send_signal(disk, copy, progress):
         os.kill(os.getpid(), number)
 
-    monkeypatch.setattr(module, "verify_copy", be_killed)
+    monkeypatch.setattr(module, "verify_copy", send_signal)
     before = signal.getsignal(number)
     if before is signal.SIG_IGN:  # the tests themselves run in the background
         signal.signal(number, signal.default_int_handler)
@@ -272,7 +272,7 @@ def qemu_write(path, *commands):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx", ".img"])
-def test_resize(tmp_path, suffix):
+def test_resize_expands_and_shrinks_an_image(tmp_path, suffix):
     path = tmp_path / f"d{suffix}"
     done("create", path, "--size", "10M")
     assert done("resize", path, "3G") == f'Resized disk "{path}" to 3 GiB.\n'
@@ -299,7 +299,7 @@ def damage(path, offset, data=bytes(512)):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx", ".img"])
-def test_a_good_image(tmp_path, suffix):
+def test_check_finds_no_errors_in_an_intact_image(tmp_path, suffix):
     path = tmp_path / f"d{suffix}"
     done("create", path, "--size", "10M")
     assert done("check", path) == f"{path}: no errors found\n"
@@ -314,7 +314,7 @@ def test_a_good_image(tmp_path, suffix):
 def test_footers_are_repaired(tmp_path, offset, which):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "10M")
-    whole = path.read_bytes()
+    intact = path.read_bytes()
     damage(path, offset)
     damaged = path.read_bytes()
     result = disk("check", path)
@@ -323,12 +323,12 @@ def test_footers_are_repaired(tmp_path, offset, which):
     assert "(run: pyiscsi-target disk repair)" in result.stdout
     assert path.read_bytes() == damaged
     assert f"{path}: repaired: " in done("repair", path)
-    assert path.read_bytes() == whole
+    assert path.read_bytes() == intact
 
 
 @pytest.mark.slow
-def test_a_log_is_replayed(tmp_path):
-    """Also if the file grows, or if the log is too large to check it in memory."""
+def test_repair_replays_the_log(tmp_path):
+    """This includes a log that extends the file, and one too large to check in memory."""
     path = tmp_path / "d.vhdx"
     done("create", path, "--size", "10M")
     for limit in (vhdx_replay._MEMORY_BYTES_MAX, 0):
@@ -343,7 +343,7 @@ def test_a_log_is_replayed(tmp_path):
         assert done("check", path) == f"{path}: no errors found\n"
 
 
-def test_damage_that_cannot_be_repaired(tmp_path):
+def test_unrepairable_damage_is_reported_and_left_unchanged(tmp_path):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "10M")
     damage(path, 512)
@@ -356,7 +356,7 @@ def test_damage_that_cannot_be_repaired(tmp_path):
     assert path.read_bytes() == damaged
 
 
-def test_data_in_sectors_that_the_bitmap_calls_unused(tmp_path):
+def test_check_reports_data_in_sectors_marked_as_unused(tmp_path):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "10M")
     qemu_write(path, "write -P 7 0 64k")
@@ -367,7 +367,7 @@ def test_data_in_sectors_that_the_bitmap_calls_unused(tmp_path):
     assert "block 0 has data in sectors that its bitmap marks as unused" in result.stdout
 
 
-def test_a_damaged_or_missing_parent(tmp_path):
+def test_check_reports_a_damaged_or_missing_parent(tmp_path):
     parent, child = tmp_path / "p.vhd", tmp_path / "c.vhd"
     done("create", parent, "--size", "10M")
     done("create", child, "--parent", parent)
@@ -382,7 +382,7 @@ def test_a_damaged_or_missing_parent(tmp_path):
 
 
 @pytest.mark.parametrize("command", ["info", "check", "repair", "compact", "merge"])
-def test_a_missing_image(tmp_path, command):
+def test_missing_image_is_an_error(tmp_path, command):
     path = tmp_path / "none.vhd"
     assert refused(command, path) == f"{path}: No such file or directory\n"
 
@@ -390,14 +390,14 @@ def test_a_missing_image(tmp_path, command):
 # compact
 
 
-def test_compact(tmp_path):
+def test_compact_shrinks_the_file_and_keeps_the_data(tmp_path):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "64M")
     qemu_write(path, "write -P 1 0 32M", "write -z 2M 16M", "write -P 2 30M 512")
     before = tmp_path / "before.img"
     done("convert", path, before)
-    said = done("compact", path)
-    assert "was 32" in said
+    printed = done("compact", path)
+    assert "was 32" in printed
     assert path.stat().st_size < 17 * MIB
     run_tool(["qemu-img", "compare", "-f", "vpc", "-F", "raw", path, before])
     assert done("check", path) == f"{path}: no errors found\n"
@@ -409,17 +409,17 @@ def test_unused_space_is_reported(tmp_path):
     qemu_write(path, "write -P 1 0 8M")
     table = 1536
     damage(path, table + 4, b"\xff" * 4)
-    said = done("check", path)  # no damage
+    printed = done("check", path)  # unused space is not damage
     assert (
         "the file has unused space for 1 blocks of 2097152 bytes (run: pyiscsi-target disk compact)"
-        in said
+        in printed
     )
     done("compact", path)
     assert done("check", path) == f"{path}: no errors found\n"
 
 
 @pytest.mark.parametrize(("name", "kind"), [("d.img", "dynamic"), ("d.vhd", "fixed")])
-def test_images_that_cannot_be_compacted(tmp_path, name, kind):
+def test_compact_rejects_raw_and_fixed_images(tmp_path, name, kind):
     done("create", tmp_path / name, "--size", "1M", "--kind", kind)
     assert "only dynamic and differencing" in refused("compact", tmp_path / name)
 
@@ -428,19 +428,19 @@ def test_images_that_cannot_be_compacted(tmp_path, name, kind):
 
 
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-def test_merge(tmp_path, suffix):
+def test_merge_writes_the_child_into_its_parent_and_deletes_it(tmp_path, suffix):
     parent, child, source = tmp_path / f"p{suffix}", tmp_path / f"c{suffix}", tmp_path / "s.img"
     random_image(source, 20 * MIB, holes=True)
     done("convert", source, parent)
     done("create", child, "--parent", parent)
-    said = done("merge", child)
-    assert said == f"{child}: merged into {parent} and deleted\n"
+    printed = done("merge", child)
+    assert printed == f"{child}: merged into {parent} and deleted\n"
     assert names(tmp_path) == [parent.name, "s.img"]
     done("convert", parent, tmp_path / "t.img")
     assert filecmp.cmp(source, tmp_path / "t.img", shallow=False)
 
 
-def test_merging_an_image_without_parent(tmp_path):
+def test_merge_rejects_an_image_without_a_parent(tmp_path):
     done("create", tmp_path / "d.vhd", "--size", "1M")
     assert "is not a differencing image" in refused("merge", tmp_path / "d.vhd")
     assert names(tmp_path) == ["d.vhd"]
@@ -449,15 +449,15 @@ def test_merging_an_image_without_parent(tmp_path):
 # parents
 
 
-def test_parents_in_other_folders(tmp_path):
-    """An image can name any file as its parent, also a disk of somebody else."""
+def test_parent_in_another_directory_must_be_allowed(tmp_path):
+    """An image can specify any file as its parent, including another user's disk."""
     for folder in ("golden", "mine"):
         (tmp_path / folder).mkdir()
     parent, child, copy = (
         tmp_path / name for name in ("golden/p.vhdx", "mine/c.vhdx", "mine/copy.img")
     )
     done("create", parent, "--size", "10M")
-    created = disk("create", child, "--parent", parent)  # naming it allows it
+    created = disk("create", child, "--parent", parent)  # an explicit parent is allowed
     assert created.exit_code == 0
     assert f"add '{parent.parent}' to parent_folders" in created.stderr
     commands = (
@@ -493,12 +493,12 @@ def test_deleting_a_snapshot_needs_allowed_parents(tmp_path):
     assert names(tmp_path / "mine") == ["c.vhdx"]
 
 
-def test_a_copy_that_stopped_half_way(tmp_path, caplog):
-    """Some programs give a copy its full length first, so only its footer is missing."""
-    whole, copy = tmp_path / "whole.vhd", tmp_path / "copy.vhd"
+def test_incomplete_copy_is_reported_and_repaired(tmp_path, caplog):
+    """Some programs preallocate a copy, so that only its footer appears to be missing."""
+    intact, copy = tmp_path / "whole.vhd", tmp_path / "copy.vhd"
     random_image(tmp_path / "data.img", 8 * MIB)
-    done("convert", tmp_path / "data.img", whole)
-    raw = whole.read_bytes()
+    done("convert", tmp_path / "data.img", intact)
+    raw = intact.read_bytes()
     copy.write_bytes(raw[: 5 * MIB].ljust(len(raw), b"\0"))
     what = "the image was not closed cleanly, or it is an incomplete copy"
     checked = disk("check", copy)
@@ -527,8 +527,9 @@ def test_a_copy_that_stopped_half_way(tmp_path, caplog):
         ("data.vhd", "data.img", "is not a VHD, despite its extension; if it is a raw disk"),
     ],
 )
-def test_files_with_misleading_names(tmp_path, command, name, made_as, message):
-    """The content is named, with what helps."""
+def test_misleading_extension_is_reported_with_the_real_format(
+    tmp_path, command, name, made_as, message
+):
     made, path = tmp_path / made_as, tmp_path / name
     if made.suffix == ".qcow2":
         run_tool(["qemu-img", "create", "-f", "qcow2", made, "8M"])

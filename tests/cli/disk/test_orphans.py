@@ -1,4 +1,4 @@
-"""Commands that would take the parent away from other images."""
+"""Commands that would orphan a differencing image."""
 
 import asyncio
 from typing import Any
@@ -20,8 +20,8 @@ def done(*arguments):
 
 
 @pytest.mark.parametrize("served", [False, True])
-async def test_a_snapshot_from_which_an_image_was_made(tmp_path, served):
-    """Beside the snapshot, or beside another disk of the config. Neither is served."""
+async def test_snapshot_with_a_child_image_cannot_be_deleted(tmp_path, served):
+    """The child is not served, and is next to the snapshot or next to another disk."""
     (tmp_path / "other").mkdir()
     disks: dict[str, dict[str, Any]] = {
         "data": {"path": "data.vhdx", "size": 8 * MIB},
@@ -38,9 +38,9 @@ async def test_a_snapshot_from_which_an_image_was_made(tmp_path, served):
             result = await asyncio.to_thread(disk, *delete)
             assert result.exit_code == 1
             assert f"{snapshot}: is the parent of {child}; first delete" in result.stderr
-            whole = child.with_stem("whole")
+            flattened = child.with_stem("whole")
             folder = ("--parent-folder", tmp_path)
-            await asyncio.to_thread(done, "convert", child, whole, *folder)
+            await asyncio.to_thread(done, "convert", child, flattened, *folder)
             child.unlink()
         await asyncio.to_thread(done, *delete)
         assert not snapshot.exists()

@@ -36,7 +36,7 @@ SIZES = {"data": {"path": "data.img", "size": 2 * MIB}, "memory": {"path": "ram:
 
 
 @pytest.mark.parametrize("running", [True, False])
-def test_a_disk_that_was_made_smaller_is_served(tmp_path, running):
+def test_shrunk_disk_is_still_served(tmp_path, running):
     """The config has no size, so the server compares with the stored size."""
     sparse_image(tmp_path / "data.img", 9 * MIB)
     config = config_of(tmp_path, disks={"data": {"path": "data.img"}})
@@ -81,7 +81,7 @@ def run(request, tmp_path):
 
 @pytest.fixture
 def refused_by(run, tmp_path):
-    """Run a command that must fail and change nothing. Returns its error message."""
+    """Return a function that runs a command that must fail and change nothing."""
 
     def refused(*arguments):
         before = contents(tmp_path)
@@ -99,7 +99,7 @@ def contents(folder):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
-def test_each_operation_with_and_without_a_server(tmp_path, run, suffix):
+def test_resize_and_snapshot_commands_work_with_and_without_a_server(tmp_path, run, suffix):
     disks = {name: {"path": f"{name}{suffix}", "size": 8 * MIB} for name in ("quorum", "data")}
     images = [tmp_path / f"{name}{suffix}" for name in disks]
     for image in images:
@@ -127,20 +127,20 @@ def test_each_operation_with_and_without_a_server(tmp_path, run, suffix):
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize("harm", [Path.unlink, lambda image: image.write_bytes(b"damaged")])
-def test_a_snapshot_replaces_a_disk_that_cannot_be_opened(tmp_path, run, harm):
+@pytest.mark.parametrize("damage", [Path.unlink, lambda image: image.write_bytes(b"damaged")])
+def test_a_snapshot_replaces_a_disk_that_cannot_be_opened(tmp_path, run, damage):
     image = tmp_path / "data.vhdx"
     create_image(image, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 8 * MIB))
     config_of(tmp_path, disks={"data": {"path": image.name}})
     assert run("snapshot", "one", "data").exit_code == 0
-    harm(image)
+    damage(image)
     result = run("restore", "one", "data")
     assert result.exit_code == 0, result.output
     open_image(image, read_only=True).close_blocking()
 
 
 @pytest.mark.parametrize("command", [("resize", "data", MIB), ("snapshot", "one", "data")])
-def test_a_command_creates_no_disk(tmp_path, command):
+def test_commands_do_not_create_a_missing_image(tmp_path, command):
     """Its file system may not be mounted."""
     config_of(tmp_path, disks=DISKS)
     result = disk(*command, "--config", tmp_path / "config.toml")
@@ -156,13 +156,13 @@ def test_a_command_creates_no_disk(tmp_path, command):
         ({"discard_on_exit": True}, 3 * MIB, "cannot be resized"),
     ],
 )
-def test_a_resize_that_is_refused(tmp_path, refused_by, more, size_bytes, message):
+def test_invalid_resize_changes_nothing(tmp_path, refused_by, more, size_bytes, message):
     sparse_image(tmp_path / "data.img", 2 * MIB)
     config_of(tmp_path, disks={"data": {"path": "data.img", "block_size": 4096, **more}})
     assert message in refused_by("resize", "data", size_bytes)
 
 
-def test_a_disk_that_is_not_served(tmp_path):
+def test_offline_resize_updates_the_image_and_the_config(tmp_path):
     config_of(tmp_path, disks=SIZES)
     config = tmp_path / "config.toml"
     text = config.read_text() + "# the end\n"
@@ -174,7 +174,7 @@ def test_a_disk_that_is_not_served(tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["config.toml", "data.img"]
 
 
-def test_a_config_with_a_byte_order_mark(tmp_path):
+def test_resize_accepts_a_config_with_a_byte_order_mark(tmp_path):
     """Editors on Windows write one."""
     config_of(tmp_path, disks=SIZES)
     config = tmp_path / "config.toml"
@@ -186,8 +186,8 @@ def test_a_config_with_a_byte_order_mark(tmp_path):
 
 @pytest.mark.parametrize("size", [3 * MIB, MIB])
 @pytest.mark.parametrize("options", [(), ("--dry-run",)])
-def test_a_config_that_cannot_be_written(tmp_path, size, options):
-    """The disk keeps the size that its config has."""
+def test_resize_fails_if_the_config_cannot_be_written(tmp_path, size, options):
+    """The disk keeps the size that is in the config."""
     config_of(tmp_path, disks=SIZES)
     config = tmp_path / "config.toml"
     (tmp_path / "data.img").write_bytes(bytes(2 * MIB))
@@ -198,8 +198,8 @@ def test_a_config_that_cannot_be_written(tmp_path, size, options):
     assert (tmp_path / "data.img").stat().st_size == 2 * MIB
 
 
-def test_the_config_has_the_larger_size_before_the_disk(tmp_path, monkeypatch):
-    """So the disk is served after a power cut in between."""
+def test_configured_size_is_never_smaller_than_the_image(tmp_path, monkeypatch):
+    """The disk can then be served after a power failure between the two steps."""
     config_of(tmp_path, disks=SIZES)
     config = tmp_path / "config.toml"
     (tmp_path / "data.img").write_bytes(bytes(2 * MIB))
@@ -221,7 +221,7 @@ def test_the_config_has_the_larger_size_before_the_disk(tmp_path, monkeypatch):
     assert sizes == [(before * MIB, after * MIB) for before, after in expected]
 
 
-def test_the_name_of_a_disk_without_its_config(tmp_path):
+def test_resize_by_name_without_a_config_suggests_the_option(tmp_path):
     result = disk("resize", tmp_path / "data", "3M")
     assert result.exit_code == 1
     assert result.stderr.endswith("data: no such file; to resize a disk by name, add --config\n")
@@ -230,7 +230,7 @@ def test_the_name_of_a_disk_without_its_config(tmp_path):
 # snapshots
 
 
-def test_snapshots_of_files(tmp_path):
+def test_snapshot_commands_work_on_image_files(tmp_path):
     images = [tmp_path / "a.img", tmp_path / "b.img"]
     for image in images:
         image.write_bytes(b"first")
@@ -250,8 +250,8 @@ def test_snapshots_of_files(tmp_path):
     assert disk("snapshots", images[0]).stdout == f"{images[0]}: no snapshots\n"
 
 
-async def test_a_file_that_was_not_closed_cleanly(tmp_path):
-    """Its log is replayed first, because the snapshot will be read-only."""
+async def test_snapshot_replays_the_log_of_an_unclean_image(tmp_path):
+    """The log cannot be replayed later, because the snapshot is read-only."""
     served, image = tmp_path / "served.vhdx", tmp_path / "a.vhdx"
     create_image(served, NewImage(format_of(served), ImageKind.DYNAMIC, 64 * MIB))
     store = open_image(served, read_only=False)
@@ -292,14 +292,14 @@ def test_an_error_is_one_line(tmp_path):
         ({"format": "raw"}, "snapshots need a file extension that indicates raw"),
     ],
 )
-def test_disks_that_have_no_snapshots(tmp_path, refused_by, command, more, message):
+def test_snapshots_of_unsupported_disks_are_rejected(tmp_path, refused_by, command, more, message):
     create_image(tmp_path / "data.vhdx", NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 8 * MIB))
     assert disk("snapshot", "one", tmp_path / "data.vhdx").exit_code == 0
     config_of(tmp_path, disks={"data": {"path": "data.vhdx", **more}})
     assert message in refused_by(command, "one" if command != "snapshot" else "two", "data")
 
 
-def test_a_disk_is_named_once(tmp_path):
+def test_disk_specified_twice_is_rejected(tmp_path):
     image, link = tmp_path / "a.img", tmp_path / "link.img"
     image.write_bytes(b"first")
     link.symlink_to(image)
@@ -311,8 +311,8 @@ def test_a_disk_is_named_once(tmp_path):
 
 
 @pytest.mark.parametrize("suffix", [".img", ".vhdx"])
-async def test_a_link_to_a_disk(tmp_path, suffix):
-    """Snapshots are beside the file, and the link does not change."""
+async def test_snapshots_follow_a_symbolic_link(tmp_path, suffix):
+    """They are stored next to the link's target, and the link is unchanged."""
     image, link = tmp_path / "there" / f"a{suffix}", tmp_path / f"link{suffix}"
     image.parent.mkdir()
     create_image(image, NewImage(format_of(image), ImageKind.DYNAMIC, 64 * MIB))

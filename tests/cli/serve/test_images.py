@@ -1,4 +1,4 @@
-"""`serve IMAGE...`: its config is found again, grows, and never loses a disk."""
+"""`serve IMAGE...`: the generated config is reused and extended, and never loses a disk."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ def luns(config):
     return target.luns
 
 
-def test_a_config_is_written_beside_the_first_image(tmp_path):
+def test_config_is_written_next_to_the_first_image(tmp_path):
     (tmp_path / "data.bin").write_bytes(bytes(MIB))
     path = config_for(images(tmp_path, "quorum.vhdx", "data.bin"), NEW)
     assert path == tmp_path / "quorum.toml"
@@ -64,21 +64,21 @@ def test_more_images_get_the_next_luns(tmp_path):
     assert str(config.server.portals[0]) == "127.0.0.1:3261"
 
 
-def test_a_target_in_capital_letters(tmp_path):
+def test_images_are_added_to_a_target_with_an_uppercase_name(tmp_path):
     path = config_for(images(tmp_path, "a.img"), NEW)
     path.write_text(path.read_text().replace("lab.example", "LAB.example"))
     config_for(images(tmp_path, "a.img", "b.img"), Options(size_bytes=MIB))
     assert luns(load_config(path)) == {0: "a", 1: "b"}
 
 
-def test_a_private_network_is_admitted_by_default(tmp_path, capsys):
+def test_private_networks_are_allowed_by_default(tmp_path, capsys):
     config = load_config(config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB)))
     (target,) = config.targets.values()
     assert [rule.address for rule in target.initiators] == [IPv4Network("10.1.2.0/24")]
     assert "private networks (see --allow): 10.1.2.0/24" in capsys.readouterr().out
 
 
-def test_nobody_is_admitted_by_default_in_a_container(tmp_path, monkeypatch):
+def test_allow_is_required_in_a_container(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "in_container", lambda: True)
     with pytest.raises(click.UsageError, match="such as --allow 192"):
         config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB))
@@ -86,7 +86,7 @@ def test_nobody_is_admitted_by_default_in_a_container(tmp_path, monkeypatch):
 
 
 def test_a_loopback_portal_in_a_container_needs_no_allow(tmp_path, monkeypatch):
-    """Nobody else can reach it."""
+    """No other machine can reach it."""
     monkeypatch.setattr(module, "in_container", lambda: True)
     options = Options(size_bytes=MIB, portals=("127.0.0.1:0", "[::1]:0"))
     assert luns(load_config(config_for(images(tmp_path, "a.img"), options))) == {0: "a"}
@@ -95,8 +95,8 @@ def test_a_loopback_portal_in_a_container_needs_no_allow(tmp_path, monkeypatch):
         config_for(images(tmp_path, "b.img"), options)
 
 
-def test_the_address_of_the_web_page(tmp_path):
-    """Its port may be taken on this host."""
+def test_web_option_sets_or_disables_the_web_ui_address(tmp_path):
+    """The default port may be in use."""
     path = config_for(images(tmp_path, "a.img"), Options(size_bytes=MIB, web="127.0.0.1:9861"))
     assert str(load_config(path).server.web) == "127.0.0.1:9861"
     assert config_for(images(tmp_path, "a.img"), Options(web="off")) == path
@@ -117,7 +117,7 @@ def test_the_address_of_the_web_page(tmp_path):
         (["a.img", "b.img", "x.img"], Options(), "belong to a.toml and x.toml"),
     ],
 )
-def test_what_contradicts_the_config_is_refused(tmp_path, names, options, message):
+def test_options_that_contradict_the_config_are_rejected(tmp_path, names, options, message):
     path = config_for(images(tmp_path, "a.img", "b.img"), NEW)
     config_for(images(tmp_path, "x.img"), NEW)
     text = path.read_text()
@@ -126,7 +126,7 @@ def test_what_contradicts_the_config_is_refused(tmp_path, names, options, messag
     assert path.read_text() == text
 
 
-def test_a_config_with_mistakes_is_not_passed_over(tmp_path):
+def test_invalid_existing_config_is_an_error(tmp_path):
     path = config_for(images(tmp_path, "a.img"), NEW)
     path.write_text(path.read_text().replace("portals", "portal"))
     with pytest.raises(ConfigError, match="did you mean 'portals'"):
@@ -145,7 +145,7 @@ def test_a_config_with_mistakes_is_not_passed_over(tmp_path):
         ("ram:", "init config.toml --disk ram:"),
     ],
 )
-def test_files_that_are_no_free_disk_images_are_refused(tmp_path, monkeypatch, name, message):
+def test_unusable_image_file_is_rejected(tmp_path, monkeypatch, name, message):
     monkeypatch.chdir(tmp_path)
     Path("text.conf").write_text("hello")
     Path("odd").write_bytes(bytes(5))
@@ -159,7 +159,7 @@ def test_files_that_are_no_free_disk_images_are_refused(tmp_path, monkeypatch, n
     assert set(tmp_path.iterdir()) == before
 
 
-def test_a_name_that_is_nearly_right_creates_no_empty_disk(tmp_path):
+def test_misspelled_name_creates_no_empty_disk(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(512))
     for name in ("Data.img", "data.img "):
         with pytest.raises(UsageError, match=f"{name}.*did you mean .*/data.img"):
@@ -168,13 +168,13 @@ def test_a_name_that_is_nearly_right_creates_no_empty_disk(tmp_path):
     assert config_for(images(tmp_path, "Data.img"), NEW) == tmp_path / "Data.toml"
 
 
-def test_a_folder_that_is_not_writable(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "access", lambda path, mode: False)  # root may write everywhere
+def test_unwritable_directory_is_a_usage_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "access", lambda path, mode: False)  # root can write everywhere
     with pytest.raises(click.UsageError, match=f"because {tmp_path} is not writable"):
         config_for(images(tmp_path, "a.img"), NEW)
 
 
-async def test_the_config_of_a_running_server_is_left_alone(tmp_path):
+async def test_config_of_a_running_server_is_not_changed(tmp_path):
     path = config_for(images(tmp_path, "a.img"), NEW)
     text = path.read_text()
     async with serving(load_config(path), tmp_path):
@@ -183,8 +183,8 @@ async def test_the_config_of_a_running_server_is_left_alone(tmp_path):
     assert path.read_text() == text
 
 
-async def test_another_image_is_another_disk(tmp_path, capsys):
-    """Also if the config was deleted, but not the state of its disks."""
+async def test_recreated_image_becomes_a_new_disk(tmp_path, capsys):
+    """This holds even if the config was deleted and the state was kept."""
     path = config_for(images(tmp_path, "a.img"), NEW)
     async with serving(load_config(path), tmp_path):
         pass

@@ -41,7 +41,7 @@ class Status:
 
 
 class Application:
-    """Serves nothing and stops at once."""
+    """A fake that serves nothing and stops immediately."""
 
     status = Status()
     fault: str | None = None
@@ -66,7 +66,7 @@ class Application:
         self.while_running()
 
     def while_running(self):
-        """Tests replace it."""
+        """A hook for tests."""
 
     async def drain(self):
         self.calls.append("drain")
@@ -90,7 +90,7 @@ def serve(directory, *options, config=CONFIG):
     return CliRunner().invoke(main, ["serve", str(path), *options])
 
 
-def test_it_prints_what_it_serves_and_drains(tmp_path, application):
+def test_serve_prints_an_overview_and_drains_on_exit(tmp_path, application):
     result = serve(tmp_path)
     assert result.exit_code == 0
     assert [line.split() for line in result.stdout.splitlines()[:3]] == [
@@ -103,14 +103,14 @@ def test_it_prints_what_it_serves_and_drains(tmp_path, application):
     assert application.calls == ["run", "drain"]
 
 
-def test_hosts_are_told_the_advertised_address(tmp_path):
+def test_connection_commands_use_the_advertised_address(tmp_path):
     result = serve(tmp_path, config=CONFIG.replace("web", 'advertise = ["192.0.2.10:3261"]\nweb'))
     assert "-T iqn.2026-11.lab.example:x -p 192.0.2.10:3261 --login" in result.stdout
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EPIPE])
-def test_it_serves_if_its_output_cannot_be_written(tmp_path, monkeypatch, application, error):
-    """The output goes to a full disk, or to a program that has ended."""
+def test_serve_runs_if_its_output_cannot_be_written(tmp_path, monkeypatch, application, error):
+    """The output goes to a full disk or a closed pipe."""
 
     class Unwritable(io.StringIO):
         def write(self, text):
@@ -118,7 +118,7 @@ def test_it_serves_if_its_output_cannot_be_written(tmp_path, monkeypatch, applic
 
     console = partial(Console, file=Unwritable())
     monkeypatch.setattr("rich.console.Console", console)
-    # Without closing the tests' own output. Old versions of rich do not close it.
+    # Exit without closing pytest's output. Old versions of rich do not close it.
     monkeypatch.setattr(Console, "on_broken_pipe", _exit, raising=False)
     assert serve(tmp_path).exit_code == 0
     assert application.calls == ["run", "drain"]
@@ -128,15 +128,15 @@ def _exit(console):
     raise SystemExit(1)
 
 
-def test_it_warns_of_a_target_without_initiators(tmp_path):
-    """Also under the name that the event had at first."""
+def test_serve_warns_of_a_target_without_initiators(tmp_path):
+    """The event is also logged under its old name."""
     line, former = serve(tmp_path).stderr.splitlines()
     assert "level=warning event=config_warning" in line
     assert 'message="allows no initiators; add' in line
     assert "event=target_admits_nobody target=iqn.2026-11.lab.example:x" in former
 
 
-def test_both_streams_are_json(tmp_path):
+def test_json_log_format_applies_to_stdout_and_stderr(tmp_path):
     result = serve(tmp_path, "--log-format", "json")
     fields, _ = map(json.loads, result.stderr.splitlines())
     assert (fields["event"], fields["line"]) == ("config_warning", 7)
@@ -144,14 +144,14 @@ def test_both_streams_are_json(tmp_path):
     assert result.stdout.count("\n") == 1
 
 
-def test_mistakes_in_the_config_are_json(tmp_path):
+def test_config_errors_are_logged_as_json(tmp_path):
     result = serve(tmp_path, "--log-format", "json", config="[disks.a]\nsise = 1")
     assert result.exit_code == 2
     messages = [json.loads(line)["message"] for line in result.stderr.splitlines()]
     assert any("config.toml:2: disks.a.sise: " in message for message in messages)
 
 
-def test_what_python_would_print_is_json(tmp_path, monkeypatch, application):
+def test_python_warnings_and_exceptions_are_logged_as_json(tmp_path, monkeypatch, application):
     """A warning, an exception in a thread, and one that ends the server."""
 
     def fail(where):
@@ -174,7 +174,7 @@ def test_what_python_would_print_is_json(tmp_path, monkeypatch, application):
     ]
 
 
-def test_a_failed_start_is_status_1(tmp_path, application):
+def test_failed_start_exits_with_status_1(tmp_path, application):
     application.fault = "127.0.0.1:3260: Address already in use"
     result = serve(tmp_path)
     assert result.exit_code == 1
@@ -188,13 +188,13 @@ def test_a_failed_start_is_status_1(tmp_path, application):
 
 @pytest.fixture
 def ready(tmp_path):
-    """The path of the file, where a killed server has left one."""
+    """The path of a stale ready file, as a killed server leaves it."""
     path = tmp_path / "ready.json"
     path.write_text("old")
     return path
 
 
-def test_the_ready_file_is_there_while_the_server_runs(tmp_path, monkeypatch, ready):
+def test_ready_file_exists_only_while_the_server_runs(tmp_path, monkeypatch, ready):
     found: list[object] = []
     monkeypatch.setattr(
         Application, "while_running", lambda _: found.append(json.loads(ready.read_text()))
@@ -207,28 +207,28 @@ def test_the_ready_file_is_there_while_the_server_runs(tmp_path, monkeypatch, re
     assert os.listdir(tmp_path) == ["config.toml"]
 
 
-def test_the_ready_file_overwrites_nothing_by_a_link(tmp_path, ready):
-    """In /tmp, others can make one with the name under which it is written."""
+def test_ready_file_is_not_written_through_a_link(tmp_path, ready):
+    """In /tmp, another user can create a link with the name of the temporary file."""
     (tmp_path / "other").write_text("linked")
     ready.with_name(f".{ready.name}.{os.getpid()}").symlink_to(tmp_path / "other")
     assert serve(tmp_path, "--ready-file", str(ready)).exit_code == 0
     assert (tmp_path / "other").read_text() == "linked"
 
 
-def test_the_ready_file_of_a_later_server_stays(tmp_path, monkeypatch, ready):
+def test_ready_file_of_a_later_server_is_not_removed(tmp_path, monkeypatch, ready):
     monkeypatch.setattr(Application, "while_running", lambda _: ready.write_text("new"))
     assert serve(tmp_path, "--ready-file", str(ready)).exit_code == 0
     assert ready.read_text() == "new"
 
 
-def test_no_ready_file_after_a_failed_start(tmp_path, application, ready):
+def test_failed_start_removes_the_ready_file(tmp_path, application, ready):
     application.fault = "127.0.0.1:3260: Address already in use"
     assert serve(tmp_path, "--ready-file", str(ready)).exit_code == 1
     assert not ready.exists()
 
 
-def test_a_ready_file_that_cannot_be_written_stops_the_server(tmp_path, application):
-    """Whoever waits for it must learn that it will never come."""
+def test_unwritable_ready_file_stops_the_server(tmp_path, application):
+    """Otherwise a program would wait for the file forever."""
     result = serve(tmp_path, "--ready-file", str(tmp_path / "missing" / "ready.json"))
     assert result.exit_code == 1
     assert "ready.json: No such file or directory" in result.stderr
@@ -238,7 +238,7 @@ def test_a_ready_file_that_cannot_be_written_stops_the_server(tmp_path, applicat
 @pytest.mark.parametrize("name", ["lab.conf", "lab"])
 def test_a_config_of_any_name_is_never_a_disk(tmp_path, application, name):
     path = tmp_path / name
-    path.write_text(CONFIG.ljust(512))  # whole blocks: it could be served
+    path.write_text(CONFIG.ljust(512))  # a multiple of the block size, so it could be served
     assert CliRunner().invoke(main, ["serve", str(path)]).exit_code == 0
     assert application.calls == ["run", "drain"]
     path.write_text("[targets]\nx = 1\n".ljust(512))
@@ -248,7 +248,7 @@ def test_a_config_of_any_name_is_never_a_disk(tmp_path, application, name):
     assert [file.name for file in tmp_path.iterdir()] == [name]
 
 
-def test_a_config_beside_an_image(tmp_path):
+def test_config_and_image_together_are_rejected(tmp_path):
     (tmp_path / "lab.conf").write_text(CONFIG)
     (tmp_path / "a.img").write_bytes(bytes(512))
     names = [str(tmp_path / name) for name in ("a.img", "lab.conf")]
@@ -257,8 +257,8 @@ def test_a_config_beside_an_image(tmp_path):
 
 
 @pytest.mark.slow
-def test_missing_disks_can_keep_the_server_from_starting(tmp_path):
-    """With a real server, since the fake one has no disks."""
+def test_require_disks_fails_the_start_if_a_disk_is_missing(tmp_path):
+    """This uses a real server, because the fake has no disks."""
     config = tmp_path / "config.toml"
     config.write_text(
         '[server]\nportals = ["127.0.0.1:0"]\nweb = false\n[disks.a]\npath = "a.img"\n'
@@ -270,8 +270,8 @@ def test_missing_disks_can_keep_the_server_from_starting(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_disk_whose_image_was_deleted_begins_empty(tmp_path):
-    """Without the option, an image that was moved by mistake must not come back empty."""
+def test_create_missing_recreates_a_deleted_image(tmp_path):
+    """Without the option, an accidentally moved image must not be replaced by an empty one."""
     setup = Setup({"a": {"path": "a.img", "size": "1 MiB"}})
     with serving(setup, tmp_path):
         pass

@@ -1,4 +1,4 @@
-"""Which initiators a target admits."""
+"""Which initiators a target allows."""
 
 import pytest
 
@@ -64,26 +64,26 @@ def test_the_first_matching_rule_decides(targets, initiator, address, luns):
     assert targets.luns_for(NAMED, initiator, address) == luns
 
 
-def test_without_rules_nobody_is_admitted(targets):
+def test_target_without_rules_allows_nobody(targets):
     assert targets.luns_for(CLOSED, "iqn.1991-05.com.microsoft:node1.lab", "127.0.0.1") is None
 
 
-def test_an_unknown_target_admits_nobody(targets):
+def test_unknown_target_allows_nobody(targets):
     assert targets.luns_for("iqn.2026-11.lab.example:none", "iqn.x", "127.0.0.1") is None
     assert targets.get("iqn.2026-11.lab.example:none") is None
 
 
-def test_target_names_in_upper_case(targets):
+def test_target_names_are_case_insensitive(targets):
     assert targets.luns_for(OPEN.upper(), "iqn.x", "127.0.0.1") == {0: "b"}
     assert targets.get(OPEN.upper()) is targets.get(OPEN) is not None
 
 
-def test_discovery_shows_targets_that_admit_the_initiator(targets):
+def test_discovery_shows_only_targets_that_allow_the_initiator(targets):
     assert targets.visible_targets("iqn.1993-08.org.debian:x", "192.0.2.9") == [OPEN]
     assert targets.visible_targets("iqn.1994-05.com.redhat:x", "192.0.2.9") == [NAMED, OPEN]
 
 
-def test_credentials_and_limits_for_the_engine(tmp_path):
+def test_config_is_converted_to_engine_credentials_and_limits(tmp_path):
     for name in ("one", "two"):
         (tmp_path / name).write_text(f"secret-number-{name}")
     (tmp_path / "config.toml").write_text(

@@ -1,4 +1,4 @@
-"""Rules are looked up, and still decide as if all of them were read in order."""
+"""The rule index gives the same result as checking all rules in order."""
 
 import ipaddress
 from fnmatch import fnmatchcase
@@ -28,18 +28,18 @@ NAMES = ("iqn.2026-11.lab.example:a1", "iqn.2026-11.lab.example:b1", "iqn.2026-1
 ADDRESSES = ("192.0.2.7", "192.0.2.8", "203.0.113.1", "2001:db8::1", "2001:db9::1", "fe80::7%eth0")
 
 
-def _reads(rule, name, address):
+def _rule_matches(rule, name, address):
     return fnmatchcase(name, rule.name or "*") and (
         rule.address is None or (address is not None and address in rule.address)
     )
 
 
 @pytest.mark.parametrize("first", range(len(RULES)))
-def test_the_first_rule_decides(first):
+def test_index_finds_the_first_matching_rule(first):
     rules = [InitiatorRule.model_validate(rule) for rule in (*RULES[first:], *RULES[:first])]
     index = RuleIndex(rules)
     for name, source in product(NAMES, (None, *map(ipaddress.ip_address, ADDRESSES))):
-        expected = next((rule for rule in rules if _reads(rule, name, source)), None)
+        expected = next((rule for rule in rules if _rule_matches(rule, name, source)), None)
         assert index.first(name, source) is expected, (name, source)
     for name in NAMES:
         found = {id(rule) for rule in index.of_name(name)}
@@ -50,7 +50,7 @@ def test_the_first_rule_decides(first):
     "form",
     ["iqn.2026-11.lab.example:host{}", "*:host{}", "iqn.2026-11.lab.example:host{}*", "10.0.0.{}"],
 )
-def test_a_login_looks_at_few_of_many_rules(form, monkeypatch):
+def test_lookup_compares_only_candidate_rules(form, monkeypatch):
     index = RuleIndex([InitiatorRule.model_validate(form.format(n)) for n in range(100, 250)])
     compared: list[InitiatorRule] = []
     matches = acl_index._matches

@@ -1,4 +1,4 @@
-"""Who was refused lately, and why: in the log and in a list for the operator."""
+"""Recently denied logins and their reasons, in the log and in the operator's list."""
 
 from typing import Any
 
@@ -11,7 +11,7 @@ from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 
-STRANGER = "iqn.2026-11.example.test:stranger"
+UNKNOWN = "iqn.2026-11.example.test:stranger"
 OTHER = "iqn.2026-11.example.test:other"
 SECRET = "a-secret-of-16-b"
 
@@ -30,17 +30,17 @@ async def test_a_discovery_that_finds_nothing_is_listed(tmp_path):
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         assert await discover(live, INITIATOR)
         assert not live.events("discovery_empty")
-        assert await discover(live, STRANGER) == []
+        assert await discover(live, UNKNOWN) == []
         (line,) = live.events("discovery_empty")
-        assert line["initiator"] == STRANGER
+        assert line["initiator"] == UNKNOWN
         assert str(line["peer"]).startswith("127.0.0.1:")
         assert "pyiscsi-target allow" in line["hint"]
         assert refused(live) == [
-            (STRANGER, "discovery", "the initiator is not allowed on any target")
+            (UNKNOWN, "discovery", "the initiator is not allowed on any target")
         ]
 
 
-async def test_the_news_of_another_gateway_is_no_refusal(tmp_path):
+async def test_notice_from_another_gateway_is_not_a_denied_login(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         with pytest.raises(LoginRefused):
             await live.log_in(REPLACED)
@@ -48,8 +48,8 @@ async def test_the_news_of_another_gateway_is_no_refusal(tmp_path):
         assert refused(live) == []
 
 
-async def test_refused_logins_are_listed(tmp_path):
-    """The list has the last refusal of each initiator at each target, until it gets in there."""
+async def test_denied_logins_are_listed_until_the_initiator_logs_in(tmp_path):
+    """The list has the last denial of each initiator at each target."""
     (tmp_path / "secret").write_text(SECRET)
     chap = {"user": "host", "secret_file": "secret"}
     targets: dict[str, dict[str, Any]] = {
@@ -58,7 +58,7 @@ async def test_refused_logins_are_listed(tmp_path):
     }
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         for initiator, target in (
-            (STRANGER, TARGET),
+            (UNKNOWN, TARGET),
             (INITIATOR, "iqn.2026-11.example.test:typo"),
             (INITIATOR, OTHER),
         ):
@@ -66,16 +66,16 @@ async def test_refused_logins_are_listed(tmp_path):
                 await live.log_in(target, initiator=initiator)
         hints = ["hint" in line and line["hint"] for line in live.events("login_denied")]
         assert [bool(hint) for hint in hints] == [True, False, False]
-        stranger, typo, without_password = refused(live)
-        assert stranger == (STRANGER, TARGET, "the initiator is not allowed on this target")
-        assert (typo[1], without_password[1]) == ("iqn.2026-11.example.test:typo", OTHER)
+        unknown, typo, without_secret = refused(live)
+        assert unknown == (UNKNOWN, TARGET, "the initiator is not allowed on this target")
+        assert (typo[1], without_secret[1]) == ("iqn.2026-11.example.test:typo", OTHER)
         await live.log_in()
-        assert refused(live) == [stranger, without_password]
+        assert refused(live) == [unknown, without_secret]
 
 
-async def test_a_host_that_may_use_only_one_of_its_targets(tmp_path):
-    """Each login tells about its own target, in both orders."""
-    targets = {TARGET: {}, OTHER: {"initiators": [STRANGER]}}
+async def test_login_to_one_target_keeps_the_denial_at_another(tmp_path):
+    """This holds in either order."""
+    targets = {TARGET: {}, OTHER: {"initiators": [UNKNOWN]}}
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         for target in (OTHER, TARGET, OTHER):
             if target == TARGET:
@@ -88,7 +88,7 @@ async def test_a_host_that_may_use_only_one_of_its_targets(tmp_path):
             ]
 
 
-def test_a_flood_from_one_address_leaves_the_others():
+def test_flood_from_one_address_does_not_evict_other_entries():
     refusals = DeniedLogins()
     refusals.add("iqn.node", "192.0.2.1", TARGET, "")
     for number in range(3 * DENIED_LOGINS_MAX):

@@ -1,4 +1,4 @@
-"""Initiators of one target can have passwords of their own, next to LUNs of their own."""
+"""Initiators of one target can have their own CHAP secrets and their own LUNs."""
 
 import json
 import re
@@ -50,7 +50,7 @@ async def log_in(live, name, user, *, mutual=False):
         pass
 
 
-async def test_each_initiator_needs_its_own(folder):
+async def test_each_initiator_needs_its_own_secret(folder):
     target = {"chap": chap("all"), "initiators": RULES}
     async with serving(config_of(folder, disks=DISKS, targets={TARGET: target}), folder) as live:
         await log_in(live, ONE, "one", mutual=True)
@@ -61,7 +61,7 @@ async def test_each_initiator_needs_its_own(folder):
                 await log_in(live, name, user)
 
 
-async def test_others_need_none_if_the_target_has_none(folder):
+async def test_other_initiators_need_no_secret_if_the_target_has_none(folder):
     config = config_of(folder, disks=DISKS, targets={TARGET: {"initiators": RULES}})
     async with serving(config, folder) as live:
         await log_in(live, GUEST, None)
@@ -70,8 +70,8 @@ async def test_others_need_none_if_the_target_has_none(folder):
 
 
 @pytest.mark.parametrize("user", ["one", None])
-async def test_the_log_of_a_login(folder, user):
-    """Both formats are those of the last releases, with the keys in this order."""
+async def test_login_event_keeps_its_released_format(folder, user):
+    """This includes the order of the keys, in both log formats."""
     targets = {TARGET: {"initiators": RULES}}
     name = GUEST if user is None else ONE
     async with serving(config_of(folder, disks=DISKS, targets=targets), folder) as live:
@@ -96,6 +96,6 @@ async def test_the_log_of_a_login(folder, user):
         ({"chap": chap("one"), "mutual_chap": chap("one")}, "has the same secret as a chap"),
     ],
 )
-def test_mistakes(folder, rule, message):
+def test_invalid_initiator_chap_is_rejected(folder, rule, message):
     with pytest.raises(ConfigError, match=message):
         config_of(folder, targets={TARGET: {"initiators": [{"name": ONE, **rule}]}})

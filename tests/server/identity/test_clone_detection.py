@@ -1,4 +1,4 @@
-"""A copied state directory is noticed, a moved or restored one is not a copy."""
+"""A copied state directory is detected, but a moved or restored one is not a copy."""
 
 import shutil
 from collections.abc import Callable
@@ -20,7 +20,7 @@ Start = Callable[..., str | None]
 
 @pytest.fixture
 def start(tmp_path):
-    """Start a server with the state directory `name`. Returns why it is a copy."""
+    """Return a function that starts a server in `name`, and returns why it is a copy."""
 
     def started(name, machine=HERE, *, moves=False):
         store = StateStore(tmp_path / name)
@@ -33,17 +33,17 @@ def start(tmp_path):
     return started
 
 
-def test_a_copy_beside_the_original(start, tmp_path):
+def test_copy_is_reported_until_all_identities_are_regenerated(start, tmp_path):
     shutil.copytree(tmp_path / "lab", tmp_path / "copy")
-    for _ in range(2):  # until somebody does something about it
+    for _ in range(2):  # the warning persists
         assert start("lab") is None
         assert start("copy") == f"the disks recorded in {tmp_path / 'lab'} have the same identities"
     store = StateStore(tmp_path / "copy")
     before = identities_of(DISKS, store)
-    drawn = regenerate_identities({"a": DISKS["a"]}, store)
-    assert drawn == {"a": (before["a"], identities_of(DISKS, store)["a"])}
-    assert drawn["a"][0].naa != drawn["a"][1].naa
-    assert drawn["a"][0].serial != drawn["a"][1].serial
+    regenerated = regenerate_identities({"a": DISKS["a"]}, store)
+    assert regenerated == {"a": (before["a"], identities_of(DISKS, store)["a"])}
+    assert regenerated["a"][0].naa != regenerated["a"][1].naa
+    assert regenerated["a"][0].serial != regenerated["a"][1].serial
     store.close()
     assert start("copy") is not None  # the other disk
     store = StateStore(tmp_path / "copy")
@@ -53,22 +53,22 @@ def test_a_copy_beside_the_original(start, tmp_path):
     assert start("lab") is None
 
 
-def test_a_moved_directory(start, tmp_path):
+def test_moved_directory_is_not_a_copy(start, tmp_path):
     (tmp_path / "lab").rename(tmp_path / "moved")
     assert start("moved") is None
-    shutil.copytree(tmp_path / "moved", tmp_path / "lab")  # the new place is known
+    shutil.copytree(tmp_path / "moved", tmp_path / "lab")  # the new path is recorded
     assert start("moved") is None
     assert start("lab") is not None
 
 
-def test_a_restored_directory(start, tmp_path):
+def test_restored_directory_is_not_a_copy(start, tmp_path):
     shutil.copytree(tmp_path / "lab", tmp_path / "backup")
     shutil.rmtree(tmp_path / "lab")
     shutil.copytree(tmp_path / "backup", tmp_path / "lab")
     assert start("lab") is None
 
 
-def test_another_path_to_the_directory(start, tmp_path):
+def test_link_to_the_directory_is_not_a_copy(start, tmp_path):
     (tmp_path / "link").symlink_to("lab")
     assert start("link") is None
 
@@ -77,22 +77,22 @@ def test_another_path_to_the_directory(start, tmp_path):
     ("machine", "is_other"),
     [
         (HERE, False),
-        (["machine", "card 2", "card 3"], False),  # one card was exchanged
+        (["machine", "card 2", "card 3"], False),  # one network card was replaced
         (["machine"], False),
         ([], False),  # in a container
         (["machine", "card 3"], True),  # a clone
         (["other", "card 1"], True),
     ],
 )
-def test_another_machine(start, machine, is_other):
-    """It is told once, because the directory may have been moved there."""
+def test_other_machine_is_reported_once(start, machine, is_other):
+    """The directory may have been moved there."""
     why = start("lab", machine)
     assert (why is not None and "another machine" in why) == is_other
     assert start("lab", machine) is None
 
 
-def test_two_machines_in_turn(start, tmp_path):
-    """With `moves`, only a third machine or another path is a sign of a copy."""
+def test_moves_allows_two_machines_to_alternate(start, tmp_path):
+    """Only a third machine or another path indicates a copy."""
     other, third = ["other", "card 3"], ["third", "card 4"]
     for machine in (other, HERE, HERE, other, HERE):
         assert start("lab", machine, moves=True) is None
@@ -104,11 +104,11 @@ def test_two_machines_in_turn(start, tmp_path):
     assert start("lab", HERE) is not None
 
 
-def test_this_machine_is_always_the_same():
+def test_machine_fingerprint_is_stable():
     assert this_machine() == this_machine()
 
 
-async def test_a_server_warns_once(tmp_path):
+async def test_server_logs_one_warning_for_a_copied_directory(tmp_path):
     lab, copy = tmp_path / "lab", tmp_path / "copy"
     lab.mkdir()
     async with serving(config_of(lab), lab) as live:

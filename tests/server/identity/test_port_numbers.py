@@ -17,11 +17,11 @@ def store(tmp_path):
     opened.close()
 
 
-def test_the_first_numbers_follow_the_list(store):
+def test_portals_are_first_numbered_in_list_order(store):
     assert number_portals([B, A, C], store) == [1, 2, 3]
 
 
-def test_numbers_stay_when_the_list_is_sorted(store):
+def test_numbers_survive_reordering(store):
     number_portals([A, B, C], store)
     assert number_portals([C, A, B], store) == [3, 1, 2]
 
@@ -37,12 +37,12 @@ def test_a_replaced_address_keeps_the_number(store):
     assert number_portals([B, A, C], store) == [2, 3, 1]
 
 
-def test_several_portals_with_port_0(store):
+def test_portals_with_port_0_get_distinct_numbers(store):
     assert number_portals([FREE, A, FREE], store) == [1, 2, 3]
     assert number_portals([FREE, FREE, A], store) == [1, 3, 2]
 
 
-def test_invalid_stored_numbers(store):
+def test_invalid_stored_numbers_are_rejected(store):
     store.save("portals", {"numbers": {"192.0.2.1:3260": None}})
     with pytest.raises(StateError, match="portals"):
         number_portals([A], store)
@@ -53,7 +53,7 @@ def test_each_target_has_a_port_at_each_portal(store):
     assert ports == {("iqn.a", 1): 1, ("iqn.a", 2): 2, ("iqn.b", 1): 3, ("iqn.b", 2): 4}
 
 
-def test_ports_keep_their_numbers_beside_new_ones(store):
+def test_ports_keep_their_numbers_when_others_are_added(store):
     number_ports(["iqn.a"], [1], store)
     ports = number_ports(["iqn.b", "iqn.a"], [2, 1], store)
     assert ports[("iqn.a", 1)] == 1

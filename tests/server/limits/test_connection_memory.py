@@ -1,4 +1,4 @@
-"""Large buffers are used again, but only when their read has ended and their answer is sent."""
+"""A large buffer is reused only after its read has completed and its response is sent."""
 
 import random
 import socket
@@ -15,7 +15,7 @@ BLOCKS = MIB // 512
 
 
 def fill(directory):
-    """The content of the disk that the server will open, by MiB."""
+    """Write the disk image, and return its content in 1 MiB pieces."""
     content = [random.Random(n).randbytes(MIB) for n in range(32)]
     (directory / "disk.img").write_bytes(b"".join(content))
     return content
@@ -35,7 +35,7 @@ def free_buffers(live):
     return len(live.app.connections._arenas._free)
 
 
-async def test_unsent_answers_keep_their_buffers(tmp_path):
+async def test_unsent_responses_keep_their_buffers(tmp_path):
     content = fill(tmp_path)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         for listener in live.app._portals.listeners.values():
@@ -58,7 +58,7 @@ async def test_unsent_answers_keep_their_buffers(tmp_path):
             await store.begun.get()
             store.gate.set()
             assert (await other.finish(tag)).data == content[n]
-            await live.until(lambda: free_buffers(live) > 0)  # the next read uses it again
+            await live.until(lambda: free_buffers(live) > 0)  # the next read reuses it
             store.gate.clear()
         store.gate.set()
         for n, (tag, _) in enumerate(requests):
@@ -66,7 +66,7 @@ async def test_unsent_answers_keep_their_buffers(tmp_path):
 
 
 @pytest.mark.parametrize("lost", [False, True], ids=["aborted", "lost connection"])
-async def test_reads_that_nobody_waits_for_keep_their_buffers(tmp_path, lost):
+async def test_abandoned_reads_keep_their_buffers(tmp_path, lost):
     """The disk still writes to them."""
     content = fill(tmp_path)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
@@ -80,9 +80,9 @@ async def test_reads_that_nobody_waits_for_keep_their_buffers(tmp_path, lost):
             await live.until(lambda: len(live.app.connections.sessions.by_tsih) == 1)
         else:
             assert await peer.manage(TaskManagement.ABORT_TASK, tag=tag) == 0
-        answers = [request(other, n) for n in range(4)]
-        await other.send(*[pdu for _, pdu in answers])
+        reads = [request(other, n) for n in range(4)]
+        await other.send(*[pdu for _, pdu in reads])
         store.gate.set()
         await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
-        for n, (tag, _) in enumerate(answers):
+        for n, (tag, _) in enumerate(reads):
             assert (await other.finish(tag)).data == content[n]

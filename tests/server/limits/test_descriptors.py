@@ -1,4 +1,4 @@
-"""The limit on open files is raised, and connections cannot use it up."""
+"""The open file limit is raised, and connections cannot exhaust it."""
 
 import contextlib
 import os
@@ -44,7 +44,7 @@ def room(monkeypatch, soft, connections=0):
     ("hard", "files", "is_enough"),
     [(1024, 400, True), (1024, 510, False), (100, 60, False), (Limits.RLIM_INFINITY, 9999, True)],
 )
-def test_images_need_open_files(monkeypatch, hard, files, is_enough):
+def test_shortage_is_reported_if_the_images_exceed_the_limit(monkeypatch, hard, files, is_enough):
     monkeypatch.setattr(descriptors, "resource", Limits(64, hard))
     why = descriptor_shortage(files)
     assert (why is None) == is_enough
@@ -67,7 +67,7 @@ def test_open_files_and_a_reserve_are_subtracted(monkeypatch, system):
     ("soft", "expected"),
     [(1 << 20, CONNECTIONS_MAX), (Limits.RLIM_INFINITY, CONNECTIONS_MAX), (4, 1)],
 )
-def test_the_minimum_and_maximum(monkeypatch, soft, expected):
+def test_connection_limit_is_clamped(monkeypatch, soft, expected):
     assert room(monkeypatch, soft) == expected
 
 
@@ -85,25 +85,25 @@ def test_the_soft_limit_is_raised_to_the_hard_one():
 
 
 @pytest.mark.slow
-async def test_a_host_can_log_in_while_others_hold_all_connections(tmp_path):
-    """They hold more connections than the server may open files."""
+async def test_host_can_log_in_during_a_connection_flood(tmp_path):
+    """The flood has more connections than the server may open files."""
     setup = Setup(
         {"disk": {"path": tmp_path / "disk.img", "size": MIB}}, server={"login_timeout_s": 600}
     )
     command = [tool("prlimit"), "--nofile=160:160"]
-    with serving(setup, tmp_path, command=command) as server, contextlib.ExitStack() as strangers:
+    with serving(setup, tmp_path, command=command) as server, contextlib.ExitStack() as flood:
         (warning,) = events(server.process, "few_descriptors")
         assert 0 < int(warning["possible"]) < 160
         for number in range(200):
-            stranger = strangers.enter_context(socket.create_connection(server.address))
+            idle = flood.enter_context(socket.create_connection(server.address))
             if number % 2:
-                stranger.sendall(b"\x43")
+                idle.sendall(b"\x43")
         async with Session.connect(Portal(*server.address), TARGET) as node:
             await node.ready(0)
             for key in range(1, 41):
                 await Reservations(node, 0).register_and_ignore(key)
 
 
-def test_an_event_loop_on_windows_watches_few_sockets(monkeypatch):
+def test_connection_limit_on_windows_fits_select(monkeypatch):
     monkeypatch.setattr(descriptors, "resource", None)
     assert descriptors.room_for_connections(0) < 512

@@ -1,4 +1,4 @@
-"""The available memory and processors, with control groups of both versions and without."""
+"""Available memory and processors, with cgroup v1, cgroup v2 and neither."""
 
 import os
 
@@ -19,11 +19,11 @@ def write(path, text):
     path.write_text(text)
 
 
-def test_without_control_groups(cgroups):
+def test_physical_memory_is_used_without_cgroups(cgroups):
     assert host.available_bytes() > 1 << 26
 
 
-def test_the_lowest_limit_of_all_groups_counts(cgroups):
+def test_lowest_limit_of_the_cgroup_ancestors_applies(cgroups):
     write(cgroups / "own", "0::/system.slice/target.service\n")
     write(cgroups / "cgroup/system.slice/target.service/memory.max", "max\n")
     write(cgroups / "cgroup/system.slice/memory.max", "1048576\n")
@@ -31,7 +31,7 @@ def test_the_lowest_limit_of_all_groups_counts(cgroups):
     assert host.available_bytes() == 1048576
 
 
-def test_cgroup_v1_in_a_container(cgroups):
+def test_cgroup_v1_memory_limit_is_found_in_a_container(cgroups):
     """The path is that of the host, but the container sees its own group as the root."""
     write(cgroups / "own", "5:devices:/docker/1f\n4:cpu,memory:/docker/1f\n0::/\n")
     write(cgroups / "cgroup/memory/memory.limit_in_bytes", "2097152\n")
@@ -48,7 +48,7 @@ def test_a_quota_limits_the_processors(cgroups, monkeypatch, quota, processors):
     assert host.available_processors() == processors
 
 
-def test_a_quota_of_cgroup_v1(cgroups, monkeypatch):
+def test_cgroup_v1_quota_limits_the_processors(cgroups, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
     write(cgroups / "own", "4:cpu,cpuacct:/docker/1f\n")
     write(cgroups / "cgroup/cpu/cpu.cfs_quota_us", "50000\n")

@@ -25,24 +25,24 @@ FREE_LENGTH = 16 * MIB
 
 
 class Client:
-    """A share that counts how often it may retry."""
+    """A share that counts how often it is told to retry."""
 
     def __init__(self, budget):
-        self.told = 0
-        self.share = Share(budget, self._go_on)
+        self.retries = 0
+        self.share = Share(budget, self._retry)
 
-    def _go_on(self):
-        self.told += 1
+    def _retry(self):
+        self.retries += 1
 
 
 def budget_for(clients):
-    """A budget with 16 MiB, besides the memory that each client always has."""
+    """Return a budget with 16 MiB in addition to each client's guaranteed memory."""
     budget = MemoryBudget(RESERVE_LENGTH + FREE_LENGTH + clients * OWN_LENGTH)
     return budget, [Client(budget) for _ in range(clients)]
 
 
-def jam():
-    """Three clients: the first exceeds the budget, and the others wait."""
+def exhausted_budget():
+    """Return three clients, of which the first exceeds the budget and the others wait."""
     budget, clients = budget_for(3)
     budget.free_length = 0
     assert [client.share.ask(MIB, stuck=True) for client in clients] == [True, False, False]
@@ -56,25 +56,25 @@ def test_small_commands_always_have_memory():
     assert not budget.short
 
 
-def test_a_connection_leaves_as_much_as_it_takes():
+def test_connection_takes_at_most_half_of_the_free_memory():
     budget, (greedy, other) = budget_for(2)
     length = MIB
     while greedy.share.ask(length, stuck=False):
         length += MIB
     assert budget.free_length >= FREE_LENGTH // 2
-    assert not budget.short, "it can go on with what it has"
+    assert not budget.short, "it can continue with what it has"
     assert other.share.ask(8 * MIB, stuck=True)
 
 
 def test_stuck_connections_wait_or_exceed_the_budget():
     budget, (first, second, third) = budget_for(3)
     assert first.share.ask(FREE_LENGTH, stuck=True)
-    assert second.share.ask(FREE_LENGTH, stuck=True), "its turn to exceed"
+    assert second.share.ask(FREE_LENGTH, stuck=True), "one client may exceed the budget"
     assert not second.share.ask(2 * FREE_LENGTH, stuck=False), "one command only"
     assert not third.share.ask(FREE_LENGTH, stuck=True)
     assert list(budget.waiting) == [third.share]
     second.share.give_back(0)
-    assert third.told
+    assert third.retries
     assert third.share.ask(FREE_LENGTH, stuck=True)
     assert not budget.waiting
 
@@ -88,14 +88,14 @@ def test_the_queue_keeps_its_order():
     clients[0].share.close()
     assert not clients[3].share.ask(MIB, stuck=True), "the one before it comes first"
     for client in clients[2:]:
-        assert client.told
+        assert client.retries
         assert client.share.ask(MIB, stuck=True)
     clients[1].share.give_back(0)
     assert not budget.short
 
 
 def test_a_closed_connection_leaves_the_queue():
-    budget, (first, second, third) = jam()
+    budget, (first, second, third) = exhausted_budget()
     second.share.close()
     first.share.close()
     assert third.share.ask(MIB, stuck=True)
@@ -134,14 +134,14 @@ def test_all_commands_finish_and_all_memory_is_returned(seed):
     assert not budget.short
 
 
-def test_a_connection_that_stops_waiting():
-    _, (first, second, third) = jam()
+def test_connection_that_stops_waiting_leaves_the_queue():
+    _, (first, second, third) = exhausted_budget()
     second.share.stop_waiting()
     first.share.give_back(0)
     assert third.share.ask(MIB, stuck=True)
 
 
-def test_the_default_limit():
+def test_default_limit_is_half_the_memory_within_bounds():
     assert default_limit_bytes(512 * MIB) == 256 * MIB
     assert default_limit_bytes(64 * 1024 * MIB) == 1024 * MIB
     assert default_limit_bytes(64 * MIB) == MIN_MEMORY_LIMIT_BYTES
@@ -161,16 +161,16 @@ FROZEN, GOOD = 0, 1  # LUNs
 
 
 @pytest.fixture
-def patient(monkeypatch):
-    """No host seems to have given up its path, however slow this machine is."""
+def no_path_timeouts(monkeypatch):
+    """Never mark a path as in doubt, however slow this machine is."""
     monkeypatch.setattr(liveness, "DOUBT_S", math.inf)
 
 
 @contextlib.asynccontextmanager
-async def jammed(directory, *, memory_left):
-    """A server with three sessions that write more to a frozen disk than fits into memory.
+async def server_out_of_memory(directory, *, memory_left):
+    """Yield a server whose three sessions write more to a frozen disk than fits in memory.
 
-    At the end the disk answers, and all writes end well. Then all memory is free again.
+    Afterwards, check that all writes succeed once the disk responds, and that all memory is freed.
     """
     disks = {name: {"path": f"{name}.img", "size": 64 * MIB} for name in ("frozen", "good")}
     config = config_of(directory, disks=disks, server={"memory_limit": MIN_MEMORY_LIMIT_BYTES})
@@ -181,7 +181,7 @@ async def jammed(directory, *, memory_left):
         free_length = budget.free_length
         writers = [await live.log_in(isid=bytes(5) + bytes([n])) for n in range(3)]
         store = live.hold("frozen")
-        writing = [asyncio.create_task(write_much(writer, FROZEN)) for writer in writers]
+        writing = [asyncio.create_task(write_16_mib(writer, FROZEN)) for writer in writers]
         await live.until(lambda: bool(budget.waiting))
         yield live
         assert not any(task.done() for task in writing)
@@ -194,8 +194,8 @@ async def jammed(directory, *, memory_left):
         assert not budget.short
 
 
-async def write_much(peer, lun):
-    """Sixteen writes of 1 MiB at once, each with as much immediate data as possible."""
+async def write_16_mib(peer, lun):
+    """Send sixteen 1 MiB writes together, each with the maximum of immediate data."""
     data = bytes(MIB)
     writes = [
         peer.scsi(write_16(n * 2048, 2048), data=data, immediate_bytes=262144, lun=lun)
@@ -207,11 +207,11 @@ async def write_much(peer, lun):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("no_path_timeouts")
 @pytest.mark.parametrize("memory_left", [True, False])
-async def test_a_disk_that_does_not_answer_does_not_block_others(tmp_path, memory_left):
+async def test_hung_disk_does_not_block_other_disks(tmp_path, memory_left):
     """Commands of every size work on the other disk, with immediate and solicited data."""
-    async with jammed(tmp_path, memory_left=memory_left) as live:
+    async with server_out_of_memory(tmp_path, memory_left=memory_left) as live:
         peer = await live.log_in(isid=bytes(5) + b"\x10")
         await peer.ready(lun=GOOD)
         for length in (262144, 16 * MIB):
@@ -228,25 +228,25 @@ async def test_a_disk_that_does_not_answer_does_not_block_others(tmp_path, memor
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("no_path_timeouts")
 async def test_a_busy_session_leaves_memory_for_others(tmp_path):
     """Another session can use the same disk, although the first one is always busy."""
-    async with jammed(tmp_path, memory_left=True) as live:
+    async with server_out_of_memory(tmp_path, memory_left=True) as live:
         busy, other = [await live.log_in(isid=bytes(5) + bytes([n])) for n in (16, 17)]
         for peer in (busy, other):
             await peer.ready(lun=GOOD)
-        going_on = asyncio.create_task(write_without_end(busy))
+        writing_forever = asyncio.create_task(write_forever(busy))
         await live.until(lambda: len(busy.finished) > 50)
-        await write_much(other, GOOD)
-        assert not going_on.done()
-        going_on.cancel()
+        await write_16_mib(other, GOOD)
+        assert not writing_forever.done()
+        writing_forever.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await going_on
+            await writing_forever
         busy.close()
         live.peers.remove(busy)
 
 
-async def write_without_end(peer):
+async def write_forever(peer):
     """Keep sixteen writes running."""
     tags: deque[int] = deque()
     while True:

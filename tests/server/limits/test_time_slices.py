@@ -5,33 +5,33 @@ import asyncio
 from pyiscsi_target.server.limits import time_slices
 from tests.support.servers.live import config_of, serving
 
-CROWD = 100
+CONNECTIONS = 100
 
 
 async def test_a_command_does_not_wait_for_many_logins(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        honest = await live.log_in()
-        crowd = [await live.connect() for _ in range(CROWD)]
-        await live.until(lambda: len(live.app.connections.open) == CROWD + 1)
-        for number, peer in enumerate(crowd):
+        session = await live.log_in()
+        peers = [await live.connect() for _ in range(CONNECTIONS)]
+        await live.until(lambda: len(live.app.connections.open) == CONNECTIONS + 1)
+        for number, peer in enumerate(peers):
             peer.send_now(peer.login_request(isid=b"\x80" + number.to_bytes(5)))
-        tag, command = honest.scsi(bytes(6))
-        honest.send_now(command)
-        assert (await honest.finish(tag)).status == 0
-        assert len(live.app.connections.sessions.by_key) < CROWD // 2
+        tag, command = session.scsi(bytes(6))
+        session.send_now(command)
+        assert (await session.finish(tag)).status == 0
+        assert len(live.app.connections.sessions.by_key) < CONNECTIONS // 2
 
         async def logged_in(peer):
             response, _ = await peer.receive()
             assert response.status == 0
 
-        await asyncio.gather(*map(logged_in, crowd))
+        await asyncio.gather(*map(logged_in, peers))
 
 
-async def test_connections_that_end_while_they_wait(tmp_path):
+async def test_waiting_connections_can_be_closed(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
-        crowd = [await live.connect() for _ in range(CROWD)]
-        await live.until(lambda: len(live.app.connections.open) == CROWD)
-        for peer in crowd:
+        peers = [await live.connect() for _ in range(CONNECTIONS)]
+        await live.until(lambda: len(live.app.connections.open) == CONNECTIONS)
+        for peer in peers:
             peer.send_now(peer.login_request())
         await live.until(lambda: bool(live.app.connections.time_slices._waiting))
         for connection in list(live.app.connections.open):
@@ -40,7 +40,7 @@ async def test_connections_that_end_while_they_wait(tmp_path):
         await live.log_in()
 
 
-async def test_turns_are_short_after_long_ones(monkeypatch):
+async def test_time_slices_shorten_after_a_long_round(monkeypatch):
     shared = time_slices.TimeSlices()
     assert not shared.are_short(1.0)
     monkeypatch.setattr(time_slices, "ROUND_S", -1.0)
@@ -48,7 +48,7 @@ async def test_turns_are_short_after_long_ones(monkeypatch):
     assert not shared.are_short(0.0)
 
 
-async def test_short_turns_finish_all_commands(tmp_path, monkeypatch):
+async def test_short_time_slices_finish_all_commands(tmp_path, monkeypatch):
     monkeypatch.setattr(time_slices, "ROUND_S", -1.0)
     monkeypatch.setattr(time_slices, "SHORT_TURN_S", 0.0)
     async with serving(config_of(tmp_path), tmp_path) as live:

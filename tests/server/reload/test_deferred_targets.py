@@ -1,4 +1,4 @@
-"""A server that starts while its Ceph cluster does not answer."""
+"""A server that starts while its Ceph cluster is unreachable."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from tests.support.servers.server import TARGET
 FILES = "iqn.2026-11.example.test:files"
 
 
-async def test_hosts_wait_for_ceph_and_others_do_not(ceph, tmp_path):
+async def test_only_logins_to_ceph_targets_wait_for_the_cluster(ceph, tmp_path):
     ceph.rbd("create", "late", "--size", "64M")
     conf = tmp_path / "ceph.conf"
     conf.write_text("[global]\nmon_host = v2:127.0.0.1:1\n", encoding="utf-8")
@@ -39,7 +39,7 @@ async def test_hosts_wait_for_ceph_and_others_do_not(ceph, tmp_path):
         await live.drain()
 
 
-async def test_a_missing_pool_keeps_no_other_disk_from_being_served(ceph, tmp_path):
+async def test_missing_pool_does_not_block_other_disks(ceph, tmp_path):
     ceph.rbd("create", "there", "--size", "64M")
     there, gone = "iqn.2026-11.example.test:there", "iqn.2026-11.example.test:gone"
     config = config_of(
@@ -56,14 +56,12 @@ async def test_a_missing_pool_keeps_no_other_disk_from_being_served(ceph, tmp_pa
             ceph.ceph("osd", "pool", "create", "gone", "1")
             async with Session.connect(portal, gone, timeout_s=60) as other:
                 await other.ready(0)
-            await session.ready(0)  # it has not ended
+            await session.ready(0)  # the session is still up
         assert live.app.status.problems.find() == []
 
 
-async def test_an_osd_that_stands_still_at_the_start_holds_up_only_its_disks(
-    ceph, tmp_path, monkeypatch
-):
-    """Later, one that cannot be opened holds up none of the others, as at any start."""
+async def test_osd_that_hangs_at_startup_blocks_only_its_disks(ceph, tmp_path, monkeypatch):
+    """Once it responds, an image that cannot be opened does not block the others."""
     monkeypatch.setattr(pools, "ANSWER_S", 0.5)
     for name in ("frozen", "locked"):
         ceph.rbd("create", name, "--size", "64M")
@@ -91,4 +89,6 @@ async def test_an_osd_that_stands_still_at_the_start_holds_up_only_its_disks(
     finally:
         ceph.osd.send_signal(signal.SIGCONT)
         [lock] = json.loads(ceph.rbd("lock", "ls", "locked", "--format", "json"))
-        ceph.rbd("lock", "rm", "locked", lock["id"], lock["locker"])  # or nobody can remove it
+        ceph.rbd(
+            "lock", "rm", "locked", lock["id"], lock["locker"]
+        )  # or the image cannot be removed

@@ -1,4 +1,4 @@
-"""What a reload says that it would change, without a server."""
+"""The plan of a reload, computed without a server."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ Tables = dict[str, Any]
 
 
 def tables(disks=None, targets=None, **server):
-    """Two disks in two targets, with changes."""
+    """Return the tables for two disks in two targets, with these overrides."""
     return {
         "server": {"portals": ["127.0.0.1:3260"], **server},
         "disks": {name: {"path": f"{name}.img"} for name in "ab"} | dict(disks or {}),
@@ -58,7 +58,7 @@ def test_the_same_config_changes_nothing(tmp_path):
     assert plan(tmp_path, tables()) == Plan(())
 
 
-def test_only_sessions_that_notice_something_are_listed(tmp_path):
+def test_only_affected_sessions_are_listed(tmp_path):
     targets = {ONE: {"luns": {0: "a"}, "initiators": [NODE_A]}}
     found = plan(tmp_path, tables(targets=targets))
     assert not found.harmful
@@ -87,7 +87,7 @@ def test_only_sessions_that_notice_something_are_listed(tmp_path):
     ]
 
 
-def test_a_removed_target_and_its_disk(tmp_path):
+def test_removing_a_target_and_its_disk_in_use_is_harmful(tmp_path):
     after = without(without(tables(), "targets", TWO), "disks", "b")
     found = plan(tmp_path, after)
     assert [(change.action, change.what) for change in found.changes] == [
@@ -112,7 +112,7 @@ def test_a_removed_target_and_its_disk(tmp_path):
         ({"path": "other.img"}, DiskUse(None, (NODE_A,)), ""),  # it is not ready
     ],
 )
-def test_changes_of_a_disk_that_is_in_use(tmp_path, disk, use, harm):
+def test_reopening_a_disk_in_use_is_harmful(tmp_path, disk, use, harm):
     found = plan(tmp_path, tables(disks={"a": disk}), {**USE, "a": use})
     assert [change.what for change in found.changes] == ["disk a"]
     assert not found.impossible
@@ -120,7 +120,7 @@ def test_changes_of_a_disk_that_is_in_use(tmp_path, disk, use, harm):
     assert all(harm in why for _, why in found.harmful)
 
 
-def test_what_cannot_change(tmp_path):
+def test_state_directory_and_smaller_size_cannot_be_reloaded(tmp_path):
     after = tables(disks={"a": {"path": "a.img", "size": MIB}}, state_dir="elsewhere")
     (state_dir, restart), (size, smaller) = plan(tmp_path, after).impossible
     assert state_dir == ("server", "state_dir")
@@ -149,13 +149,13 @@ def test_secrets_are_not_shown(tmp_path):
         (None, Fate.ENDS),
     ],
 )
-def test_the_fate_of_a_session(after, expected):
+def test_lun_changes_decide_what_happens_to_a_session(after, expected):
     session = OpenSession(NODE_A, "192.0.2.1", ONE, {0: "a", 1: "b"}, lost_luns={3: "x", 1: "b"})
     assert fate(session, after) is expected
 
 
-def test_only_these_keys_of_a_disk_change_while_it_is_open():
-    """A new key belongs here, or gets the mark `Reopens`."""
+def test_only_known_disk_keys_can_change_without_reopening():
+    """Add a new key here, or mark it with `Reopens`."""
     live = DiskConfig.model_fields.keys() - set(keys_with(Effect.REOPENS, DiskConfig))
     assert live == {
         "size_bytes",

@@ -26,41 +26,50 @@ def target_name(number):
     return f"iqn.2026-11.example.test:{number}"
 
 
-def some(source, table):
-    """Some of the keys."""
+def random_subset(source, table):
+    """Return a random subset of the table."""
     return {key: value for key, value in table.items() if source.random() < 0.5}
 
 
 def random_tables(source):
-    """A config in which each host keeps its target and its LUN 0. For host 0 nothing changes."""
+    """Return a config in which each host keeps its target and LUN 0, and host 0 is unaffected."""
     disks: dict[str, Table] = {f"host{n}": {"path": f"host{n}.img"} for n in range(HOSTS)}
     spare = {
         f"spare{n}": {"path": f"spare{n}.{kind}"} for n, kind in enumerate(["img", "vhdx"] * 3)
     }
-    disks.update(some(source, {name: {**disk, "size": MIB} for name, disk in spare.items()}))
+    disks.update(
+        random_subset(source, {name: {**disk, "size": MIB} for name, disk in spare.items()})
+    )
     for name, disk in disks.items():
         if name != "host0":
             keys = {"write_cache": False, "thin": False, "space_warning": 1, "max_iops": 2000}
-            disk |= some(source, keys)
+            disk |= random_subset(source, keys)
     targets: dict[str, Table] = {}
     for number in range(HOSTS + 4):
         name = target_name(number)
         if number >= HOSTS and source.random() < 0.5:
             continue  # a target that nobody uses
-        luns = some(source, {HOSTS + n: name for n, name in enumerate(spare) if name in disks})
-        targets[name] = {"luns": luns, **some(source, {"alias": "x", "data_digest": "off"})}
+        luns = random_subset(
+            source, {HOSTS + n: name for n, name in enumerate(spare) if name in disks}
+        )
+        targets[name] = {
+            "luns": luns,
+            **random_subset(source, {"alias": "x", "data_digest": "off"}),
+        }
         if number < HOSTS:
             luns[0] = f"host{number}"
             others = [f"{INITIATOR}-{n}" for n in source.sample(range(10, 20), 2)]
             targets[name]["initiators"] = [*others, f"{INITIATOR}{number}"]
     targets[target_name(0)] = {"luns": {0: "host0"}, "initiators": [f"{INITIATOR}0"]}
     portals = ["127.0.0.1:0", *["127.0.0.1:0"] * source.randrange(3)]
-    timeouts = some(source, {"login_timeout_s": 20, "ping_interval_s": 60, "max_connections": 99})
+    timeouts = random_subset(
+        source, {"login_timeout_s": 20, "ping_interval_s": 60, "max_connections": 99}
+    )
     return {"server": {"portals": portals, **timeouts}, "disks": disks, "targets": targets}
 
 
 class Host:
-    """Writes random blocks of its LUN 0, and reads others again."""
+    """A host that writes random blocks of its LUN 0 and verifies others."""
 
     def __init__(self, peer, seed):
         self._peer = peer
@@ -72,14 +81,14 @@ class Host:
     async def work(self, stop):
         while not stop.is_set():
             lba = self._source.randrange(BLOCKS - 8)
-            place = slice(lba * BLOCK, (lba + 8) * BLOCK)
+            extent = slice(lba * BLOCK, (lba + 8) * BLOCK)
             if self._source.random() < 0.5:
                 data = self._source.randbytes(8 * BLOCK)
                 await self._do(write_16(lba, 8), data=data, immediate_bytes=len(data))
-                self._content[place] = data
+                self._content[extent] = data
             else:
                 read = await self._do(read_16(lba, 8), read_bytes=8 * BLOCK)
-                assert read == self._content[place]
+                assert read == self._content[extent]
             self.commands += 1
         read = await self._do(read_16(0, BLOCKS), read_bytes=BLOCKS * BLOCK)
         assert read == self._content
@@ -107,7 +116,7 @@ def have_worked(hosts, before):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
-async def test_hosts_work_during_reloads(tmp_path, seed, monkeypatch):
+async def test_io_stays_correct_during_random_reloads(tmp_path, seed, monkeypatch):
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", 0)
     source = random.Random(seed)
     for number in range(HOSTS):

@@ -1,4 +1,4 @@
-"""Changing everything while hosts work."""
+"""Reloading the config while hosts do I/O."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ from tests.support.system.loop_device import loop_device
 
 OTHER = "iqn.2026-11.example.test:other"
 BLOCK = 512
-GONE = (0x25, 0x00)
+LUN_NOT_SUPPORTED = (0x25, 0x00)
 LUNS_CHANGED = (0x3F, 0x0E)
 DISKS: dict[str, dict[str, Any]] = {
     name: {"path": f"{name}.img", "size": 8 * MIB} for name in ("a", "b")
@@ -38,8 +38,8 @@ async def reload(live, directory, *, force=False, **tables):
     return await asyncio.to_thread(ask, directory / "state", "reload", force=force)
 
 
-async def heard(peer, lun=0):
-    """The pending unit attentions."""
+async def attentions_of(peer, lun=0):
+    """Return the pending unit attentions."""
     attentions = []
     while (done := await peer.command(bytes(6), lun=lun)).status:
         attentions.append(done.asc)
@@ -57,26 +57,26 @@ async def read(peer, lun=0):
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    """Drop sessions at once if they do not log out."""
+def no_logout_timeout(monkeypatch):
+    """Drop sessions immediately if they do not log out."""
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", 0)
 
 
-async def test_a_new_lun(tmp_path):
+async def test_new_lun_is_announced_only_to_its_sessions(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
-        concerned, other = await live.log_in(), await live.log_in(OTHER)
+        affected, other = await live.log_in(), await live.log_in(OTHER)
         targets = {**TARGETS, TARGET: {"luns": {0: "a", 3: "new"}}}
         disks = {**DISKS, "new": {"path": "new.vhdx", "size": MIB}}
         answer = await reload(live, tmp_path, disks=disks, targets=targets)
         assert answer["applied"]
-        assert await heard(concerned) == [LUNS_CHANGED]
-        await concerned.ready(lun=3)
-        assert not await write(concerned, b"there", lun=3)
-        assert await heard(other) == []
+        assert await attentions_of(affected) == [LUNS_CHANGED]
+        await affected.ready(lun=3)
+        assert not await write(affected, b"there", lun=3)
+        assert await attentions_of(other) == []
 
 
-async def test_a_lun_that_is_taken_away(tmp_path):
-    """Its commands end first. A write that is still being transferred is refused."""
+async def test_removing_a_lun_waits_for_its_running_commands(tmp_path):
+    """A write whose data is still being transferred is rejected."""
     luns = {"luns": {0: "a", 1: "b"}}
     config = config_of(tmp_path, disks=DISKS, targets={TARGET: luns})
     async with serving(config, tmp_path) as live:
@@ -91,18 +91,18 @@ async def test_a_lun_that_is_taken_away(tmp_path):
             reload(live, tmp_path, disks=DISKS, targets={TARGET: {"luns": {0: "a"}}})
         )
         await live.until(lambda: live.app.service.config is not config)
-        assert (await peer.command(bytes(6), lun=1)).asc == GONE
+        assert (await peer.command(bytes(6), lun=1)).asc == LUN_NOT_SUPPORTED
         assert not asked.done()
         store.gate.set()
         assert (await peer.finish(begun)).status == 0
         assert (await asked)["applied"]
         await peer.send(peer.data_out(r2t, bytes([7]) * MIB))
-        assert (await peer.finish(late)).asc == GONE
+        assert (await peer.finish(late)).asc == LUN_NOT_SUPPORTED
         assert (tmp_path / "b.img").read_bytes() == (b"b" * BLOCK).ljust(8 * MIB, b"\0")
 
 
-async def test_a_lun_that_comes_back_as_another_disk(tmp_path):
-    """A write for the old disk may still be on its way."""
+async def test_reusing_a_lun_for_another_disk_needs_force(tmp_path):
+    """A write for the old disk may still be in transit."""
     disks = {**DISKS, "c": {"path": "c.img", "size": 8 * MIB}}
     config = config_of(tmp_path, disks=disks, targets={TARGET: {"luns": {0: "a", 1: "b"}}})
     async with serving(config, tmp_path) as live:
@@ -122,8 +122,8 @@ async def test_a_lun_that_comes_back_as_another_disk(tmp_path):
         assert not any((tmp_path / "c.img").read_bytes())
 
 
-async def test_an_initiator_that_is_not_admitted_any_more(tmp_path):
-    """Its last write has ended when the reload answers."""
+async def test_removed_initiator_is_disconnected_before_the_reload_returns(tmp_path):
+    """Its last write has completed by then."""
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(OTHER)
         store = live.hold("a")
@@ -143,11 +143,11 @@ async def test_an_initiator_that_is_not_admitted_any_more(tmp_path):
         assert (tmp_path / "a.img").read_bytes()[:BLOCK] == b"w" * BLOCK
         with pytest.raises(LoginRefused):
             await live.log_in()
-        assert await heard(other) == []
+        assert await attentions_of(other) == []
 
 
-async def test_a_disk_goes_from_one_host_to_another(tmp_path, monkeypatch):
-    """The old one is asked to log out. Meanwhile the new one works, and no older write follows."""
+async def test_old_hosts_write_never_follows_the_new_hosts_write(tmp_path, monkeypatch):
+    """The old host is asked to log out, and meanwhile the new one can use the disk."""
     monkeypatch.setattr(connections, "LOGOUT_TIMEOUT_S", PATIENCE_S)
     old, new = ({"luns": {0: "a"}, "initiators": [INITIATOR + end]} for end in ("", "2"))
     config = config_of(tmp_path, disks=DISKS, targets={TARGET: old})
@@ -161,7 +161,7 @@ async def test_a_disk_goes_from_one_host_to_another(tmp_path, monkeypatch):
             reload(live, tmp_path, force=True, disks=DISKS, targets={TARGET: new})
         )
         await live.until(lambda: live.app.service.config is not config)
-        assert (await peer.command(write_16(1, 1), data=bytes(BLOCK))).asc == GONE
+        assert (await peer.command(write_16(1, 1), data=bytes(BLOCK))).asc == LUN_NOT_SUPPORTED
         other = await live.log_in(initiator=INITIATOR + "2")
         tags = []
         for lba in (0, 5):
@@ -177,8 +177,8 @@ async def test_a_disk_goes_from_one_host_to_another(tmp_path, monkeypatch):
         assert (tmp_path / "a.img").read_bytes()[:BLOCK] == b"n" * BLOCK
 
 
-async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
-    """When it comes back, it is the same disk, with the same reservations."""
+async def test_removing_a_disk_in_use_needs_force(tmp_path):
+    """When it is added again, it has the same identity and reservations."""
     register = bytes([0x5F, 6, 0, 0, 0, 0, 0, 0, 24, 0])
     inquiry = bytes([0x12, 1, 0x83, 0, 255, 0])
     both: dict[str, Any] = {"disks": DISKS, "targets": TARGETS}
@@ -192,7 +192,7 @@ async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
         answer = await reload(live, tmp_path, **without)
         assert not answer["applied"]
         assert INITIATOR in answer["harmful"][0]["message"]
-        assert await heard(peer) == []
+        assert await attentions_of(peer) == []
         assert (await reload(live, tmp_path, force=True, **without))["applied"]
         await peer.ended()
         assert list(live.app._units) == ["b"]
@@ -205,8 +205,8 @@ async def test_a_disk_in_use_is_removed_by_force_only(tmp_path):
         ]
 
 
-async def test_a_missing_file_is_found_elsewhere(tmp_path):
-    """Hosts that wait for the disk do not stand in the way."""
+async def test_path_of_a_missing_disk_can_change_without_force(tmp_path):
+    """Hosts that are waiting for the disk do not count as using it."""
     config = config_of(tmp_path, disks=DISKS, targets=TARGETS)
     async with serving(config, tmp_path):
         pass
@@ -220,7 +220,7 @@ async def test_a_missing_file_is_found_elsewhere(tmp_path):
 
 
 async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
-    """Both get no write cache any more, so both are flushed."""
+    """The reload disables the write cache of both disks, so both are flushed."""
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         live.allowed_error = "reload_failed"
         peer = await live.log_in()
@@ -242,8 +242,8 @@ async def test_a_disk_that_hangs_does_not_stop_others(tmp_path, monkeypatch):
         monkeypatch.undo()
 
 
-async def test_a_disk_that_hangs_is_removed(tmp_path, monkeypatch):
-    """It is closed when its last command has ended. Other changes do not wait for that."""
+async def test_hung_disk_can_be_removed(tmp_path, monkeypatch):
+    """It is closed when its last command completes. Other changes do not wait for that."""
     monkeypatch.setattr(reloader, "END_TIMEOUT_S", 0)
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         live.allowed_error = "reload_"  # unfinished, or failed
@@ -264,7 +264,7 @@ async def test_a_disk_that_hangs_is_removed(tmp_path, monkeypatch):
         assert (await reload(live, tmp_path, disks=DISKS, targets=TARGETS))["applied"]
 
 
-async def test_sizes(tmp_path):
+async def test_reload_expands_a_disk_but_never_shrinks_it(tmp_path):
     def resized(size_bytes):
         return {"disks": {**DISKS, "a": {"path": "a.img", "size": size_bytes}}, "targets": TARGETS}
 
@@ -272,13 +272,13 @@ async def test_sizes(tmp_path):
         peer, other = await live.log_in(), await live.log_in(OTHER)
         assert (await reload(live, tmp_path, **resized(16 * MIB)))["applied"]
         assert (tmp_path / "a.img").stat().st_size == 16 * MIB
-        assert await heard(peer) == [(0x2A, 0x09)]
+        assert await attentions_of(peer) == [(0x2A, 0x09)]
         answer = await reload(live, tmp_path, **resized(8 * MIB))
         assert not answer["applied"]
         (problem,) = answer["problems"]
         assert problem["key"] == "disks.a.size"
         assert problem["line"] is not None
-        assert await heard(peer) == await heard(other) == []
+        assert await attentions_of(peer) == await attentions_of(other) == []
     async with serving(config_of(tmp_path, **resized(32 * MIB)), tmp_path):
         assert (tmp_path / "a.img").stat().st_size == 32 * MIB
     async with serving(config_of(tmp_path, **resized(16 * MIB)), tmp_path) as live:
@@ -286,18 +286,18 @@ async def test_sizes(tmp_path):
         assert f"disk resize a {16 * MIB}" in live.app.disks_not_ready()["a"]
 
 
-async def test_settings_of_a_disk(tmp_path):
+async def test_write_cache_change_raises_a_unit_attention(tmp_path):
     disks = {**DISKS, "a": {**DISKS["a"], "write_cache": False}}
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(OTHER)
         assert (await reload(live, tmp_path, disks=disks, targets=TARGETS))["applied"]
-        assert await heard(peer) == [(0x2A, 0x01)]
-        assert await heard(other) == []
+        assert await attentions_of(peer) == [(0x2A, 0x01)]
+        assert await attentions_of(other) == []
         assert not live.app._units["a"].mode.write_cache_enabled
 
 
-async def test_from_now_on_two_machines_have_the_folder_in_turn(tmp_path, monkeypatch):
-    """So hosts rely on every write. What they wrote before is flushed, too."""
+async def test_enabling_moves_disables_the_default_write_cache(tmp_path, monkeypatch):
+    """Hosts then rely on every write being durable, so earlier writes are flushed too."""
     disks = {**DISKS, "a": {**DISKS["a"], "write_cache": True}}
     async with serving(config_of(tmp_path, disks=disks, targets=TARGETS), tmp_path) as live:
         flushed = []
@@ -318,7 +318,7 @@ async def test_from_now_on_two_machines_have_the_folder_in_turn(tmp_path, monkey
         assert set(flushed) == {"b"}
 
 
-async def test_disks_exchange_their_files_and_names(tmp_path):
+async def test_disks_can_swap_their_files(tmp_path):
     """Each file is in use by another disk until that is closed."""
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         for target in (TARGET, OTHER):
@@ -335,8 +335,8 @@ async def test_disks_exchange_their_files_and_names(tmp_path):
         assert await read(await live.log_in(OTHER)) == TARGET.encode()
 
 
-async def test_a_device_is_opened_again(tmp_path):
-    """Linux lets nobody open a device twice with O_EXCL, and the lock is kept meanwhile."""
+async def test_block_device_can_be_reopened(tmp_path):
+    """Linux rejects a second open with O_EXCL, and the lock must be held throughout."""
     with loop_device(tmp_path) as device:
         disks = {"a": {"path": str(device)}}
         targets = {TARGET: {"luns": {0: "a"}}}
@@ -347,8 +347,8 @@ async def test_a_device_is_opened_again(tmp_path):
             assert live.app._units["a"].store.is_ready
 
 
-async def test_nobody_writes_the_parent_of_a_new_disk(tmp_path):
-    """Also if the disk that writes the parent is opened again by the same reload."""
+async def test_new_disk_is_rejected_if_its_parent_is_served_writable(tmp_path):
+    """This holds even if the same reload reopens the parent's disk."""
     create_image(tmp_path / "a.vhdx", NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, 8 * MIB))
     create_child(tmp_path / "child.vhdx", tmp_path / "a.vhdx")
     disks = {"a": {"path": "a.vhdx", "ignore_children": True}}
@@ -359,12 +359,11 @@ async def test_nobody_writes_the_parent_of_a_new_disk(tmp_path):
         with pytest.raises(ControlError, match=r"a\.vhdx: in use"):
             await reload(live, tmp_path, disks=disks, targets=targets)
         peer = await live.log_in()
-        await heard(peer)
+        await attentions_of(peer)
         assert await write(peer, b"still served") == 0
 
 
-async def test_writes_for_the_old_file_of_a_disk(tmp_path):
-    """Those that wait while the file is exchanged do not reach the new one."""
+async def test_queued_writes_never_reach_the_new_file_of_a_disk(tmp_path):
     (tmp_path / "new.img").write_bytes(bytes(8 * MIB))
     async with serving(config_of(tmp_path, disks=DISKS, targets=TARGETS), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(OTHER)
@@ -387,29 +386,28 @@ async def test_writes_for_the_old_file_of_a_disk(tmp_path):
         await peer.ended()
         assert (tmp_path / "a.img").read_bytes()[:BLOCK] == b"w" * BLOCK
         assert not any((tmp_path / "new.img").read_bytes())
-        assert await heard(other) == []
+        assert await attentions_of(other) == []
 
 
-async def test_a_portal_replaces_a_wildcard(tmp_path):
+async def test_specific_portal_can_replace_a_wildcard_on_the_same_port(tmp_path):
     config = config_of(tmp_path, server={"portals": ["0.0.0.0:0"]})
     async with serving(config, tmp_path) as live:
         _, port = live.address()
         peer = await live.log_in(address=("127.0.0.1", port))
         server = {"portals": [f"127.0.0.1:{port}", "127.0.0.1:0"]}
         assert (await reload(live, tmp_path, server=server))["applied"]
-        assert await heard(peer) == []
+        assert await attentions_of(peer) == []
         for portal in (0, 1):
             assert await live.log_in(address=live.address(portal), isid=bytes([0, 0, 0, 0, 0, 1]))
 
 
-async def test_a_removed_portal(tmp_path):
-    """Its sessions continue, and there are no new ones."""
+async def test_removed_portal_keeps_its_sessions_and_rejects_new_ones(tmp_path):
     config = config_of(tmp_path, server={"portals": ["127.0.0.1:0"] * 2})
     async with serving(config, tmp_path) as live:
         address = live.address(1)
         peer, late = await live.log_in(address=address), await live.connect(address=address)
         assert (await reload(live, tmp_path))["applied"]
-        assert await heard(peer) == []
+        assert await attentions_of(peer) == []
         with pytest.raises(LoginRefused):
             await late.log_in(isid=bytes([0, 0, 0, 0, 0, 1]))
         with pytest.raises(ConnectionRefusedError):
@@ -420,12 +418,12 @@ def missing_disk(directory):
     return {"disks": {**DISKS, "x": {"path": "x.img"}}}
 
 
-def no_own_address(directory):
+def no_local_address(directory):
     return {"server": {"portals": ["192.0.2.1:3260", "[2001:db8::1]:3260"]}}
 
 
 def wrong_image(directory):
-    """The last disk fails when others are closed already."""
+    """The last disk fails to open after others have been closed."""
     (directory / "bad.img").write_bytes(bytes(100))
     return {"disks": {"a": {"path": "b.img"}, "b": {"path": "bad.img"}}}
 
@@ -437,8 +435,10 @@ def full_state_directory(directory):
     return {"disks": {**DISKS, "x": {"path": "x.img", "size": MIB}}}
 
 
-@pytest.mark.parametrize("harm", [missing_disk, no_own_address, wrong_image, full_state_directory])
-async def test_all_or_nothing(tmp_path, harm):
+@pytest.mark.parametrize(
+    "harm", [missing_disk, no_local_address, wrong_image, full_state_directory]
+)
+async def test_failed_reload_changes_nothing(tmp_path, harm):
     config = config_of(tmp_path, disks=DISKS, targets=TARGETS)
     async with serving(config, tmp_path) as live:
         live.allowed_error = "reload_failed"
@@ -448,15 +448,14 @@ async def test_all_or_nothing(tmp_path, harm):
         with pytest.raises(ControlError, match="nothing has changed"):
             await reload(live, tmp_path, force=True, **tables)
         assert live.app.service.config is config
-        assert {(0x28, 0)} >= set(await heard(peer))
+        assert {(0x28, 0)} >= set(await attentions_of(peer))
         assert await read(peer) == b"mine"
         assert not await write(peer, b"still mine")
         assert list(live.app._units) == ["a", "b"]
         assert not live.app.disks_not_ready()
 
 
-async def test_a_reload_while_the_server_stops(tmp_path):
-    """The request came before, and waited for another one."""
+async def test_queued_reload_is_rejected_when_the_server_stops(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.allowed_error = "reload_failed"
         async with live.app._disks.locks.hold(EVERYTHING, "testing"):
@@ -469,7 +468,7 @@ async def test_a_reload_while_the_server_stops(tmp_path):
         await drain
 
 
-async def test_a_disk_of_another_kind(tmp_path):
+async def test_disk_can_switch_between_file_and_ram(tmp_path):
     file, memory = {"a": DISKS["a"]}, {"a": {"path": "ram:", "size": 8 * MIB}}
     async with serving(config_of(tmp_path, disks=file), tmp_path) as live:
         for disks, content in ((file, b""), (memory, b""), (file, b"kept"), (memory, b"")):
@@ -483,21 +482,20 @@ async def test_a_disk_of_another_kind(tmp_path):
 # Files that were replaced
 
 
-def put_in_place(directory, text, size_bytes=8 * MIB):
+def replace_image(directory, text, size_bytes=8 * MIB):
     """Replace the file of disk `a`, as `mv` does."""
     new = directory / "new.img"
     new.write_bytes(text.ljust(size_bytes, b"\0"))
     new.replace(directory / "a.img")
 
 
-async def test_a_file_that_was_replaced(tmp_path):
-    """The new one is served, but not while a host uses the old one."""
+async def test_replaced_file_is_served_only_when_no_host_uses_the_old_one(tmp_path):
     disks = {"a": DISKS["a"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_file_lost"
         peer = await live.log_in()
         assert not await write(peer, b"old")
-        put_in_place(tmp_path, b"new")
+        replace_image(tmp_path, b"new")
         refused = await reload(live, tmp_path, disks=disks)
         assert not refused["applied"]
         assert "would be replaced, but is in use by iqn." in refused["harmful"][0]["message"]
@@ -510,8 +508,8 @@ async def test_a_file_that_was_replaced(tmp_path):
         assert not (await reload(live, tmp_path, disks=disks))["changes"]
 
 
-async def test_a_file_that_was_replaced_by_one_that_cannot_be_served(tmp_path):
-    """The old one has no name any more, so it stays open."""
+async def test_invalid_replacement_leaves_the_old_file_in_service(tmp_path):
+    """The old file has been unlinked, so it must stay open."""
     disks = {"a": DISKS["a"]}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         live.allowed_error = "disk_file_lost"
@@ -522,7 +520,7 @@ async def test_a_file_that_was_replaced_by_one_that_cannot_be_served(tmp_path):
             (4 * MIB, "has been truncated"),
             (9 * MIB, "configured size is"),
         ):
-            put_in_place(tmp_path, b"new", size_bytes)
+            replace_image(tmp_path, b"new", size_bytes)
             with pytest.raises(ControlError, match=rf"nothing has changed: .*{reason}"):
                 await reload(live, tmp_path, disks=disks)
         live.allowed_error = ""

@@ -40,7 +40,7 @@ def ends(request):
 
 
 def pieces(seed, count, longest):
-    """Buffers of every type and length, also empty ones."""
+    """Return buffers of every type and length, including empty ones."""
     source = random.Random(seed)
     kinds = (bytes, bytearray, lambda data: memoryview(data))
     return [
@@ -49,7 +49,7 @@ def pieces(seed, count, longest):
 
 
 def drain(ours, theirs, buffers):
-    """Send all buffers while reading a little at a time. Gives what has arrived."""
+    """Send all buffers while reading a little at a time, and return what arrived."""
     send, received = sender_of(ours), bytearray()
     while not send_all_now(send, buffers):
         received += theirs.recv(50_000)
@@ -62,7 +62,7 @@ def drain(ours, theirs, buffers):
 @pytest.mark.parametrize(
     ("count", "longest"), [(1, 0), (1, 1), (3, 2_000_000), (64, 70_000), (3 * IOV_MAX + 7, 900)]
 )
-def test_all_arrives_in_order(ends, count, longest):
+def test_all_data_arrives_in_order(ends, count, longest):
     ours, theirs = ends
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     buffers = pieces(count, count, longest)
@@ -71,7 +71,7 @@ def test_all_arrives_in_order(ends, count, longest):
     assert buffers == []
 
 
-def test_what_cannot_be_sent_stays_in_the_queue(ends):
+def test_unsent_data_stays_in_the_queue(ends):
     ours, _ = ends
     data = bytes(range(256)) * 16384
     buffers: list[bytes | bytearray | memoryview] = [data, b"tail"]
@@ -81,7 +81,7 @@ def test_what_cannot_be_sent_stays_in_the_queue(ends):
     assert (data + b"tail").endswith(left)
 
 
-def test_a_full_socket(ends):
+def test_full_socket_leaves_the_queue_unchanged(ends):
     ours, _ = ends
     send = sender_of(ours)
     assert not send_all_now(send, [bytes(1 << 23)])
@@ -90,7 +90,7 @@ def test_a_full_socket(ends):
     assert buffers == [b"one", b"two"]
 
 
-def test_more_buffers_than_one_call_accepts(ends):
+def test_more_buffers_than_iov_max_are_sent_in_batches(ends):
     """The kernel refuses a longer list with EMSGSIZE."""
     ours, theirs = ends
     buffers: list[bytes | bytearray | memoryview] = [bytes([n & 255]) for n in range(5 * IOV_MAX)]
@@ -126,15 +126,15 @@ def counting(limit):
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 5, 7, 1000])
-def test_partial_sends_of_every_length(limit):
+def test_partial_sends_of_any_length_deliver_everything(limit):
     send, taken = counting(limit)
     buffers: list[bytes | bytearray | memoryview] = [b"ab", b"", b"c", bytearray(b"defg"), b"", b""]
     assert send_all_now(send, buffers)
     assert taken == b"abcdefg"
 
 
-def test_a_fast_reader_does_not_occupy_the_server():
-    """Other connections have their turn even if the socket never becomes full."""
+def test_fast_reader_does_not_monopolize_the_server():
+    """Other connections get to run even if the socket never fills up."""
     buffers: list[bytes | bytearray | memoryview] = [bytes(BUFFERS_PER_SEND)] * 3
     sent = 0
 

@@ -37,7 +37,7 @@ def fd(tmp_path):
 
 
 class Fallocate:
-    """Fails with each of `codes` in turn, then succeeds."""
+    """A fake `fallocate` that fails with each of `codes` in turn, and then succeeds."""
 
     def __init__(self, *codes):
         self.codes = list(codes)
@@ -51,70 +51,70 @@ class Fallocate:
         return -1
 
 
-def use(monkeypatch, *codes):
+def fake_fallocate(monkeypatch, *codes):
     made = Fallocate(*codes)
     monkeypatch.setattr(holes, "fallocate", made)
     return made
 
 
-def test_modes_keep_the_size(fd, monkeypatch):
-    seen = use(monkeypatch)
+def test_punch_and_zero_keep_the_file_size(fd, monkeypatch):
+    seen = fake_fallocate(monkeypatch)
     assert allocate_mode(fd, PUNCH, 512, 1024)
     assert allocate_mode(fd, ZERO, 512, 1024)
     assert seen.calls == [(0x03, 512, 1024), (0x11, 512, 1024)]
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL])
-def test_not_supported(fd, monkeypatch, code):
-    use(monkeypatch, code)
+def test_unsupported_mode_returns_false(fd, monkeypatch, code):
+    fake_fallocate(monkeypatch, code)
     assert not allocate_mode(fd, PUNCH, 0, 512)
 
 
-def test_no_such_function(fd, monkeypatch):
+def test_missing_fallocate_returns_false(fd, monkeypatch):
     monkeypatch.setattr(holes, "fallocate", None)
     assert not allocate_mode(fd, PUNCH, 0, 512)
     assert not can_punch(fd, SIZE_BYTES)
 
 
-def test_interrupted_calls_are_made_again(fd, monkeypatch):
-    seen = use(monkeypatch, errno.EINTR, errno.EINTR)
+def test_interrupted_call_is_retried(fd, monkeypatch):
+    seen = fake_fallocate(monkeypatch, errno.EINTR, errno.EINTR)
     assert allocate_mode(fd, PUNCH, 0, 512)
     assert len(seen.calls) == 3
 
 
 def test_real_failures_are_raised(fd, monkeypatch):
-    use(monkeypatch, errno.ENOSPC)
+    fake_fallocate(monkeypatch, errno.ENOSPC)
     with pytest.raises(OSError) as caught:  # noqa: PT011
         allocate_mode(fd, ZERO, 0, 512)
     assert caught.value.errno == errno.ENOSPC
 
 
 @pytest.mark.parametrize("size_bytes", [SIZE_BYTES, SIZE_BYTES - 512])
-def test_probing_is_harmless(fd, size_bytes):
+def test_punch_probe_does_not_change_the_file(fd, size_bytes):
     os.ftruncate(fd, size_bytes)
     can_punch(fd, size_bytes)
     assert os.fstat(fd).st_size == size_bytes
     assert os.pread(fd, size_bytes, 0) == b"a" * size_bytes
 
 
-def test_a_file_open_for_reading_is_taken_to_take_holes(tmp_path, fd):
+def test_read_only_file_is_assumed_to_support_holes(tmp_path, fd):
     reading = os.open(tmp_path / "disk.img", os.O_RDONLY)
     assert can_punch(reading, SIZE_BYTES) is (holes.fallocate is not None)
     os.close(reading)
 
 
-def test_a_file_that_cannot_be_asked_for_another_reason_takes_none(fd, monkeypatch):
-    use(monkeypatch, errno.EPERM)
+def test_other_probe_error_means_no_hole_support(fd, monkeypatch):
+    fake_fallocate(monkeypatch, errno.EPERM)
     assert not can_punch(fd, SIZE_BYTES)
 
 
-def test_no_data_behind_the_last(fd):
+def test_sparse_file_has_no_data_runs(fd):
     os.ftruncate(fd, 0)
     os.ftruncate(fd, SIZE_BYTES)
     assert list(data_runs(fd, 0, SIZE_BYTES)) in ([], [(0, SIZE_BYTES)])
 
 
-def test_all_is_data_where_nobody_can_tell(fd, monkeypatch):
+def test_without_seek_data_everything_is_data(fd, monkeypatch):
     def lseek(fd, position, whence):
         raise OSError(errno.EINVAL, "what is SEEK_DATA?")
 
@@ -122,7 +122,7 @@ def test_all_is_data_where_nobody_can_tell(fd, monkeypatch):
     assert list(data_runs(fd, 512, 4096)) == [(512, 4096)]
 
 
-def test_other_failures_are_raised(fd, monkeypatch):
+def test_other_seek_errors_are_raised(fd, monkeypatch):
     def lseek(fd, position, whence):
         raise OSError(errno.EIO, "bad sector")
 
@@ -134,9 +134,9 @@ def test_other_failures_are_raised(fd, monkeypatch):
 # Anchoring
 
 
-def test_extents_tell_space_without_data(fd, tmp_path):
+def test_extents_report_unwritten_space_as_anchored(fd, tmp_path):
     if not can_anchor(fd, tmp_path):
-        pytest.skip("the file system of the temporary directory cannot anchor")
+        pytest.skip("needs a file system that can preallocate")
     os.ftruncate(fd, 0)
     os.ftruncate(fd, SIZE_BYTES)
     os.pwrite(fd, b"d" * 65536, 0)
@@ -147,7 +147,7 @@ def test_extents_tell_space_without_data(fd, tmp_path):
         Extent(131072, 65536, ANCHORED),
         Extent(196608, SIZE_BYTES - 196608, DEALLOCATED),
     ]
-    os.pwrite(fd, b"d" * 65536, 131072)  # the cache alone has it
+    os.pwrite(fd, b"d" * 65536, 131072)  # only in the page cache
     assert list(extents(fd, 131072, 196608, anchors=True)) == [Extent(131072, 65536, MAPPED)]
     assert list(extents(fd, 65536, SIZE_BYTES, anchors=False)) == [
         Extent(65536, 65536, DEALLOCATED),
@@ -156,27 +156,27 @@ def test_extents_tell_space_without_data(fd, tmp_path):
     ]
 
 
-def test_reserving_changes_nothing_that_is_read(fd, tmp_path):
+def test_reserve_keeps_content_and_size(fd, tmp_path):
     if not can_anchor(fd, tmp_path):
-        pytest.skip("the file system of the temporary directory cannot anchor")
+        pytest.skip("needs a file system that can preallocate")
     allocate_mode(fd, PUNCH, 65536, 65536)
     assert allocate_mode(fd, RESERVE, 0, SIZE_BYTES)
     assert os.pread(fd, SIZE_BYTES, 0) == b"a" * 65536 + bytes(65536) + b"a" * (SIZE_BYTES - 131072)
     assert os.fstat(fd).st_size == SIZE_BYTES
 
 
-def test_trying_to_anchor_leaves_nothing_behind(fd, tmp_path):
+def test_anchor_probe_leaves_nothing_behind(fd, tmp_path):
     before = os.listdir(tmp_path), os.fstat(fd).st_mtime_ns
     can_anchor(fd, tmp_path)
     assert (os.listdir(tmp_path), os.fstat(fd).st_mtime_ns) == before
 
 
-def tells(monkeypatch, *runs):
+def fake_fiemap(monkeypatch, *runs):
     monkeypatch.setattr(holes, "has_fiemap", lambda fd: True)
     monkeypatch.setattr(holes, "unwritten_runs", lambda *_: iter(runs))
 
 
-@pytest.mark.skipif(not hasattr(os, "O_TMPFILE"), reason="there are no files without a name")
+@pytest.mark.skipif(not hasattr(os, "O_TMPFILE"), reason="needs O_TMPFILE")
 @pytest.mark.parametrize(
     ("codes", "runs", "anchors"),
     [
@@ -190,26 +190,28 @@ def tells(monkeypatch, *runs):
     ],
     ids=["both", "gives space back", "in part", "writes zeroes", "full", "quota", "broken"],
 )
-def test_what_a_file_system_must_do_to_anchor(fd, tmp_path, monkeypatch, codes, runs, anchors):
-    use(monkeypatch, *codes)
-    tells(monkeypatch, *runs)
+def test_anchoring_needs_zero_range_and_unwritten_extents(
+    fd, tmp_path, monkeypatch, codes, runs, anchors
+):
+    fake_fallocate(monkeypatch, *codes)
+    fake_fiemap(monkeypatch, *runs)
     assert can_anchor(fd, tmp_path) is anchors
 
 
-def test_nothing_anchors_where_it_cannot_be_tried(fd, tmp_path, monkeypatch):
-    tells(monkeypatch, (0, 65536))
+def test_anchoring_is_off_if_it_cannot_be_probed(fd, tmp_path, monkeypatch):
+    fake_fiemap(monkeypatch, (0, 65536))
     assert not can_anchor(fd, tmp_path / "missing")
     monkeypatch.delattr(os, "O_TMPFILE", raising=False)
     assert not can_anchor(fd, tmp_path)
 
 
-def test_a_file_system_that_is_copy_on_write(fd, tmp_path):
+def test_btrfs_is_copy_on_write_and_ext4_is_not(fd, tmp_path):
     with small_file_system(tmp_path, "btrfs") as directory, (directory / "x").open("wb") as file:
         assert is_copy_on_write(file.fileno())
     with small_file_system(tmp_path, "ext4") as directory, (directory / "x").open("wb") as file:
         assert not is_copy_on_write(file.fileno())
 
 
-def test_nobody_knows_where_it_writes(fd, monkeypatch):
+def test_unknown_file_system_is_not_copy_on_write(fd, monkeypatch):
     monkeypatch.setattr(file_system, "c_library", lambda: None)
     assert not is_copy_on_write(fd)

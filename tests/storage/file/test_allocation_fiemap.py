@@ -1,4 +1,4 @@
-"""What FIEMAP says, of real files and of file systems that are made up."""
+"""FIEMAP results, from real files and from a fake ioctl."""
 
 import errno
 import os
@@ -28,9 +28,9 @@ def fd(tmp_path):
     os.close(opened)
 
 
-def test_space_without_data(fd, tmp_path):
+def test_unwritten_runs_follow_zero_write_and_punch(fd, tmp_path):
     if not can_anchor(fd, tmp_path):
-        pytest.skip("the file system of the temporary directory does not tell")
+        pytest.skip("needs a file system that can preallocate")
     assert list(unwritten_runs(fd, 0, SIZE_BYTES)) == []
     allocate_mode(fd, ZERO, 64 * KIB, 128 * KIB)
     assert list(unwritten_runs(fd, 0, SIZE_BYTES)) == [(64 * KIB, 192 * KIB)]
@@ -43,9 +43,9 @@ def test_space_without_data(fd, tmp_path):
     assert list(unwritten_runs(fd, 0, SIZE_BYTES)) == [(160 * KIB, 192 * KIB)]
 
 
-def test_more_pieces_than_one_call_tells(fd, tmp_path):
+def test_runs_beyond_one_fiemap_call_are_found(fd, tmp_path):
     if not can_anchor(fd, tmp_path):
-        pytest.skip("the file system of the temporary directory does not tell")
+        pytest.skip("needs a file system that can preallocate")
     count = 2 * allocation._EXTENTS_PER_CALL + 3
     for index in range(count):
         allocate_mode(fd, ZERO, index * 64 * KIB, 32 * KIB)
@@ -87,7 +87,7 @@ def fake(monkeypatch):
     return use
 
 
-def test_the_layout_is_the_kernels():
+def test_structure_sizes_match_the_kernel():
     assert (allocation._HEADER.size, allocation._EXTENT.size) == (32, 56)
 
 
@@ -103,17 +103,17 @@ UNWRITTEN = allocation.EXTENT_UNWRITTEN
         UNWRITTEN | allocation.EXTENT_UNKNOWN,
     ],
 )
-def test_only_space_of_its_own_counts(fake, flags):
+def test_only_unshared_unwritten_extents_count(fake, flags):
     fake([(0, 4096, flags), (4096, 4096, UNWRITTEN), (8192, 4096, flags)])
     assert list(unwritten_runs(0, 0, 1 << 20)) == [(4096, 8192)]
 
 
-def test_a_run_may_lie_in_several_places(fake):
+def test_adjacent_extents_are_merged_into_one_run(fake):
     fake([(at, 4096, UNWRITTEN) for at in (0, 4096, 8192, 16384, 20480)])
     assert list(unwritten_runs(0, 0, 1 << 20)) == [(0, 12288), (16384, 24576)]
 
 
-def test_nothing_follows_the_last_extent(fake):
+def test_search_stops_at_the_last_extent_flag(fake):
     fake([(0, 4096, UNWRITTEN | allocation.EXTENT_LAST), (4096, 4096, UNWRITTEN)])
     assert list(unwritten_runs(0, 512, 1 << 20)) == [(512, 4096)]
 
@@ -123,25 +123,25 @@ def test_nothing_follows_the_last_extent(fake):
     [[(4096, 0, UNWRITTEN)], [(0, 512, UNWRITTEN)], [(1 << 30, 512, UNWRITTEN)]],
     ids=["empty", "before", "behind"],
 )
-def test_an_answer_of_no_use_ends_the_search(monkeypatch, extents):
+def test_invalid_fiemap_result_ends_the_search(monkeypatch, extents):
     monkeypatch.setattr(allocation, "_fiemap", lambda *_: extents)
     assert list(unwritten_runs(0, 4096, 1 << 20)) == []
 
 
 @pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL])
-def test_not_supported(fake, fd, tmp_path, code):
+def test_unsupported_fiemap_disables_anchoring(fake, fd, tmp_path, code):
     fake([], code)
     assert not has_fiemap(fd)
     assert not can_anchor(fd, tmp_path)
 
 
-def test_no_such_platform(monkeypatch, fd, tmp_path):
+def test_missing_fcntl_disables_anchoring(monkeypatch, fd, tmp_path):
     monkeypatch.setattr(allocation, "fcntl", None)
     assert not has_fiemap(fd)
     assert not can_anchor(fd, tmp_path)
 
 
-def test_other_failures_are_raised(fake):
+def test_other_fiemap_errors_are_raised(fake):
     fake([], errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
         list(unwritten_runs(0, 0, 4096))

@@ -18,12 +18,12 @@ MIB = 1 << 20
 
 @pytest.fixture(params=[512, 4096])
 def device(request, tmp_path):
-    """A loop device of 16 MiB with this logical block size, where one may be made."""
+    """A 16 MiB loop device with this logical block size."""
     with loop_device(tmp_path, request.param) as device:
         yield str(device)
 
 
-async def test_a_disk_on_a_device(device, opener):
+async def test_device_can_be_written_and_reopened(device, opener):
     store = opener(device, None)
     assert store.size_bytes == 16 * MIB
     assert store.write_now(512, [b"a" * 512, b"b" * 1024])
@@ -40,7 +40,7 @@ async def test_a_disk_on_a_device(device, opener):
 
 
 @pytest.mark.parametrize("operation", ["deallocate", "write_zeroes"])
-async def test_zeroing_a_part(device, opener, operation):
+async def test_zeroing_changes_exactly_its_range(device, opener, operation):
     store = opener(device, 16 * MIB)
     assert store.write_now(0, [b"x" * MIB])
     await getattr(store, operation)(512, MIB - 1024)
@@ -53,7 +53,7 @@ async def test_zeroing_a_part(device, opener, operation):
 async def test_deallocated_space_reaches_the_medium(device, opener, tmp_path):
     store = opener(device, None)
     if not store.capabilities.deallocate_granularity_bytes:
-        pytest.skip("this loop device takes no discards")
+        pytest.skip("needs a loop device with discard")
     await store.write(0, [b"x" * 8 * MIB], durable=True)
     full = (tmp_path / "loop.img").stat().st_blocks
     await store.deallocate(0, 16 * MIB)
@@ -62,14 +62,14 @@ async def test_deallocated_space_reaches_the_medium(device, opener, tmp_path):
 
 
 def block_sizes(device):
-    """(logical, physical) as another program sees them."""
+    """Return the logical and physical block size that `blockdev` reports."""
     command = ["blockdev", "--getss", "--getpbsz", device]
     found = subprocess.run(command, capture_output=True, text=True, check=True)
     logical, physical = map(int, found.stdout.split())
     return logical, physical
 
 
-async def test_block_sizes(device, opener):
+async def test_block_sizes_match_blockdev(device, opener):
     logical, physical = block_sizes(device)
     store = opener(device, None)
     assert store.capabilities.logical_block_bytes == logical
@@ -100,13 +100,13 @@ async def test_readers_share_a_device(device, opener):
         await store.close()
 
 
-def test_another_size(device, opener):
+def test_device_with_another_size_is_rejected(device, opener):
     with pytest.raises(StorageError, match=f"{device}: has {16 * MIB} bytes") as caught:
         opener(device, 32 * MIB)
     assert caught.value.fault is StorageFault.INVALID
 
 
-def test_no_answers(tmp_path, monkeypatch):
+def test_failed_queries_fall_back_to_defaults(tmp_path, monkeypatch):
     fd = os.open(tmp_path, os.O_RDONLY)  # not a block device
     monkeypatch.setattr(allocation, "SYSFS", tmp_path)
     assert logical_block_bytes(fd) == 512

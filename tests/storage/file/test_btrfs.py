@@ -1,4 +1,4 @@
-"""Fixed disks and copies on btrfs, which writes changes to new places unless it is told."""
+"""Fixed disks and copies on btrfs, which is copy-on-write by default."""
 
 import asyncio
 import subprocess
@@ -16,7 +16,7 @@ MIB = 1 << 20
 
 @pytest.mark.parametrize("suffix", [".img", ".vhd", ".vhdx"])
 def test_a_fixed_disk_on_btrfs_never_runs_out_of_space(tmp_path, suffix):
-    """It is overwritten where it is. Others are not, because they would lose their checksums."""
+    """It is overwritten in place. Dynamic disks are not, because they would lose checksums."""
 
     async def rewrite(image):
         async with open_image(image, read_only=False) as disk:
@@ -36,16 +36,16 @@ def test_a_fixed_disk_on_btrfs_never_runs_out_of_space(tmp_path, suffix):
 
 
 @pytest.mark.parametrize("in_place", [False, True])
-@pytest.mark.parametrize("folder_says", [False, True])
-def test_copies_on_btrfs_share_their_blocks(tmp_path, in_place, folder_says):
-    """Also if the folder has got `chattr +C` since, as libvirt does."""
+@pytest.mark.parametrize("directory_is_nocow", [False, True])
+def test_copies_on_btrfs_share_their_blocks(tmp_path, in_place, directory_is_nocow):
+    """This holds even if the directory was given `chattr +C` later, as libvirt does."""
     with small_file_system(tmp_path, "btrfs") as folder:
         image, copy = folder / "a.img", folder / "copy.img"
         kind = ImageKind.FIXED if in_place else ImageKind.DYNAMIC
         create_image(image, NewImage(ImageFormat.RAW, kind, 8 * MIB))
         with image.open("r+b") as file:
             file.write(b"data" * MIB)
-        if folder_says:
+        if directory_is_nocow:
             subprocess.run(["chattr", "+C", folder], check=True)
         copy_file(image, copy, copy_limit_bytes=0)
         assert copy.read_bytes() == image.read_bytes()

@@ -1,4 +1,4 @@
-"""Copies of whole files: what is in them, their holes, and what is left of a copy that failed."""
+"""Copying whole files: their content, their holes, and cleanup after a failure."""
 
 import errno
 import os
@@ -14,12 +14,12 @@ MIB = 1 << 20
 
 @pytest.fixture
 def source(tmp_path):
-    """64 MiB with data at two places."""
+    """A 64 MiB sparse file with two runs of data."""
     path = tmp_path / "source.img"
     with open(path, "wb") as file:
         file.truncate(64 * MIB)
-        for place in (0, 40 * MIB + 4096):
-            file.seek(place)
+        for offset in (0, 40 * MIB + 4096):
+            file.seek(offset)
             file.write(b"data" * 3 * MIB)
     path.chmod(0o640)
     return path
@@ -36,8 +36,8 @@ def test_a_copy_has_the_data_and_the_holes(source, tmp_path):
     assert sorted(path.name for path in tmp_path.iterdir()) == ["source.img", "target.img"]
 
 
-def test_nobody_else_has_the_copy_open(source, tmp_path):
-    """Another user of the folder can know the name under which it is written."""
+def test_copy_is_not_written_to_an_existing_temporary_file(source, tmp_path):
+    """Another user of the directory can predict the temporary name."""
     target, other = tmp_path / "target.img", tmp_path / "other"
     replacement_for(target).write_bytes(b"open")
     with open(replacement_for(target), "rb") as already_open:
@@ -50,7 +50,7 @@ def test_nobody_else_has_the_copy_open(source, tmp_path):
     assert not target.is_symlink()
 
 
-def test_a_copy_that_would_be_too_long(source, tmp_path, monkeypatch):
+def test_copy_over_the_limit_is_rejected(source, tmp_path, monkeypatch):
     monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
     with pytest.raises(StorageError, match=f"{24 * MIB} bytes are too many to copy") as refused:
         copy_file(source, tmp_path / "target.img", copy_limit_bytes=24 * MIB - 1)
@@ -59,9 +59,7 @@ def test_a_copy_that_would_be_too_long(source, tmp_path, monkeypatch):
     copy_file(source, tmp_path / "target.img", copy_limit_bytes=24 * MIB)
 
 
-def test_files_that_share_their_blocks(source, tmp_path, monkeypatch):
-    """As on a file system that can: nothing is copied, whatever the limit."""
-
+def test_reflink_copy_ignores_the_limit(source, tmp_path, monkeypatch):
     def share(source, target):
         os.write(target, b"shared")
         return True
@@ -71,7 +69,7 @@ def test_files_that_share_their_blocks(source, tmp_path, monkeypatch):
     assert (tmp_path / "target.img").read_bytes() == b"shared"
 
 
-def test_a_full_disk_leaves_what_was_there(source, tmp_path, monkeypatch):
+def test_full_file_system_keeps_the_old_target(source, tmp_path, monkeypatch):
     target = tmp_path / "target.img"
     target.write_bytes(b"before")
 
@@ -87,7 +85,7 @@ def test_a_full_disk_leaves_what_was_there(source, tmp_path, monkeypatch):
     assert len(list(tmp_path.iterdir())) == 2
 
 
-def test_no_such_file(tmp_path):
+def test_missing_source_fails_with_missing(tmp_path):
     for act in (
         lambda: copy_file(tmp_path / "a", tmp_path / "b"),
         lambda: allocated_bytes(tmp_path / "a"),

@@ -14,7 +14,7 @@ from pyiscsi_target.storage.file.workers import Job, Workers
 
 
 class Medium:
-    """Counts syncs; each waits until it may go on, and fails if told."""
+    """A fake sync that is counted, waits for `may_end`, and raises `error` if it is set."""
 
     def __init__(self):
         self.begun = 0
@@ -52,7 +52,7 @@ async def test_one_flush_is_one_sync(durability, medium):
     assert medium.begun == 2
 
 
-async def test_flushes_asked_for_together_share_a_sync(durability, medium):
+async def test_concurrent_flushes_share_a_sync(durability, medium):
     await asyncio.gather(*(durability.flush() for _ in range(10)))
     assert medium.begun == 2  # the first does not wait for the others
 
@@ -102,7 +102,7 @@ async def test_the_failure_of_a_cancelled_flush_is_not_forgotten(durability, med
 async def test_a_failed_flush_is_never_forgotten(durability, medium):
     medium.error = OSError(errno.EIO, "x")
     together = await asyncio.gather(durability.flush(), durability.flush(), return_exceptions=True)
-    medium.error = None  # as Linux does: reported once
+    medium.error = None  # Linux reports it only once
     with pytest.raises(StorageError, match=r"/a/disk: flush: .* flushes fail until") as caught:
         await durability.flush()
     assert caught.value.fault is StorageFault.MEDIUM
@@ -110,7 +110,7 @@ async def test_a_failed_flush_is_never_forgotten(durability, medium):
     assert medium.begun == 1
 
 
-async def test_a_failed_durable_write_puts_the_file_in_doubt(durability, medium):
+async def test_failed_durable_write_fails_later_flushes(durability, medium):
     durability.fail_from_now_on(OSError(errno.ENOSPC, "x"))
     with pytest.raises(StorageError) as caught:
         await durability.flush()
@@ -122,7 +122,7 @@ async def test_a_failed_durable_write_puts_the_file_in_doubt(durability, medium)
     ("hidden", "called"),
     [((), "fdatasync"), (("fdatasync",), "fsync")],
 )
-def test_the_lightest_sync_there_is(monkeypatch, hidden, called):
+def test_fdatasync_is_preferred_to_fsync(monkeypatch, hidden, called):
     seen: list[tuple[str, int]] = []
     monkeypatch.setattr(os, "fdatasync", lambda fd: seen.append(("fdatasync", fd)), raising=False)
     monkeypatch.setattr(os, "fsync", lambda fd: seen.append(("fsync", fd)))
@@ -132,7 +132,7 @@ def test_the_lightest_sync_there_is(monkeypatch, hidden, called):
     assert seen == [(called, 7)]
 
 
-def test_macos_empties_the_drives_cache(monkeypatch):
+def test_macos_uses_full_fsync(monkeypatch):
     seen: list[tuple[int, int]] = []
     monkeypatch.setattr("fcntl.F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr("fcntl.fcntl", lambda *call: seen.append(call))
@@ -141,8 +141,8 @@ def test_macos_empties_the_drives_cache(monkeypatch):
 
 
 @pytest.mark.parametrize("code", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL])
-def test_macos_flushes_volumes_that_only_know_fsync(monkeypatch, code):
-    """SMB and NTFS volumes do not know F_FULLFSYNC. macOS has no `fdatasync`."""
+def test_macos_falls_back_to_fsync(monkeypatch, code):
+    """SMB and NTFS volumes do not support F_FULLFSYNC, and macOS has no `fdatasync`."""
     seen: list[int] = []
 
     def refuse(fd, request):
@@ -156,7 +156,7 @@ def test_macos_flushes_volumes_that_only_know_fsync(monkeypatch, code):
     assert seen == [7]
 
 
-def test_macos_tells_of_lost_data(monkeypatch):
+def test_macos_does_not_retry_after_an_io_error(monkeypatch):
     """The drive reports it only once, so a second sync would hide it."""
 
     def fail(fd, request):
@@ -170,7 +170,7 @@ def test_macos_tells_of_lost_data(monkeypatch):
 
 
 @pytest.mark.parametrize(("code", "is_error"), [(errno.EINVAL, False), (errno.EIO, True)])
-def test_directories_that_cannot_be_synced(tmp_path, monkeypatch, code, is_error):
+def test_directory_sync_ignores_only_unsupported_errors(tmp_path, monkeypatch, code, is_error):
     def refuse(fd):
         raise OSError(code, os.strerror(code))
 
@@ -179,7 +179,7 @@ def test_directories_that_cannot_be_synced(tmp_path, monkeypatch, code, is_error
         sync_directory(tmp_path)
 
 
-def test_windows_has_no_fcntl(monkeypatch):
+def test_windows_uses_fsync(monkeypatch):
     seen: list[int] = []
     monkeypatch.setattr(durability_module, "fcntl", None)
     monkeypatch.delattr(os, "fdatasync", raising=False)

@@ -21,7 +21,7 @@ from pyiscsi_target.storage.file.errors import open_error, storage_error
         (errno.ETIMEDOUT, StorageFault.MEDIUM),
     ],
 )
-def test_operations(code, fault):
+def test_io_errno_maps_to_its_fault(code, fault):
     error = storage_error(OSError(code, os.strerror(code)), "read", "/a/disk", 512)
     assert error.fault is fault
     assert error.offset_bytes == 512
@@ -40,13 +40,13 @@ def test_operations(code, fault):
         (errno.ENOSPC, StorageFault.OUT_OF_SPACE),
     ],
 )
-def test_opening(code, fault):
+def test_open_errno_maps_to_its_fault(code, fault):
     error = open_error(OSError(code, os.strerror(code)), "/a/disk")
     assert error.fault is fault
     assert "/a/disk" in str(error)
 
 
-def test_an_error_without_a_number_is_the_mediums():
+def test_error_without_an_errno_is_a_medium_error():
     error = storage_error(OSError("odd"), "flush", "/a/disk")
     assert error.fault is StorageFault.MEDIUM
     assert str(error) == "/a/disk: flush: odd"

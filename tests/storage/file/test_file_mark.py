@@ -1,4 +1,4 @@
-"""The mark tells a file from the next one at its path, and from nothing else."""
+"""A file's mark distinguishes it from a later file at the same path."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from pyiscsi_target.storage.file.file_mark import file_mark
 
 
-def test_it_belongs_to_the_file(tmp_path):
+def test_mark_survives_writes_and_renames(tmp_path):
     path = tmp_path / "a"
     path.write_bytes(b"1")
     mark = file_mark(path)
@@ -18,8 +18,8 @@ def test_it_belongs_to_the_file(tmp_path):
     assert file_mark(path) != mark
 
 
-def test_a_new_file_with_the_number_of_the_old_one(tmp_path):
-    """File systems count births in steps of some milliseconds."""
+def test_new_file_with_a_reused_inode_gets_another_mark(tmp_path):
+    """Birth times have a resolution of a few milliseconds."""
     path = tmp_path / "a"
     path.touch()
     mark = file_mark(path)
@@ -33,5 +33,5 @@ def test_a_new_file_with_the_number_of_the_old_one(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["/dev/null", "/no/such/file"])
-def test_what_has_none(path):
+def test_device_and_missing_file_have_no_mark(path):
     assert file_mark(Path(path)) is None

@@ -31,34 +31,34 @@ def file_in(directory):
 
 
 def refuse(*arguments):
-    """In the place of `io_uring_probe` where the system calls are not allowed."""
+    """A replacement for `io_uring_probe` where the system calls are denied."""
     raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
 
 
 @pytest.fixture(params=["io_uring", "access_time"])
-def way(request, monkeypatch):
-    """How the kernel is asked."""
+def method(request, monkeypatch):
+    """How the probe queries the kernel."""
     if request.param == "access_time":
         monkeypatch.setattr(freeze, "io_uring_probe", refuse)
     return str(request.param)
 
 
-def probe_of(fd, way):
-    if way == "io_uring":
+def probe_of(fd, method):
+    if method == "io_uring":
         try:
             with ExitStack() as opened:
                 io_uring.io_uring_probe(fd, -1, opened)
         except OSError:
-            pytest.skip("io_uring is not allowed here")
+            pytest.skip("needs io_uring")
     probe = freeze_probe(fd)
     assert probe is not None
     return probe
 
 
 @pytest.mark.slow(after=3)
-def test_the_probe_knows_a_frozen_file_system(mounted, way):
+def test_probe_detects_a_frozen_file_system(mounted, method):
     fd = file_in(mounted)
-    probe = probe_of(fd, way)
+    probe = probe_of(fd, method)
     for _ in range(3):
         assert probe.may_write()
         assert probe.may_write()
@@ -72,7 +72,7 @@ def test_the_probe_knows_a_frozen_file_system(mounted, way):
     os.close(fd)
 
 
-def test_a_disk_is_opened_while_its_file_system_is_frozen(mounted):
+def test_probe_can_be_created_while_frozen(mounted):
     fd = file_in(mounted)
     probe_of(fd, "io_uring").close()
     with frozen(mounted):
@@ -83,10 +83,10 @@ def test_a_disk_is_opened_while_its_file_system_is_frozen(mounted):
     os.close(fd)
 
 
-def test_each_file_has_the_answer_of_its_file_system(tmp_path, way):
+def test_each_probe_reports_its_own_file_system(tmp_path, method):
     with small_file_system(tmp_path) as one, small_file_system(tmp_path, "xfs") as other:
         fds = file_in(one), file_in(other)
-        probes = [probe_of(fd, way) for fd in fds]
+        probes = [probe_of(fd, method) for fd in fds]
         with frozen(one):
             assert [probe.may_write() for probe in probes] == [False, True]
         assert [probe.may_write() for probe in probes] == [True, True]
@@ -95,9 +95,9 @@ def test_each_file_has_the_answer_of_its_file_system(tmp_path, way):
             os.close(fd)
 
 
-async def test_writes_wait_in_threads_and_reads_go_on(mounted, way):
+async def test_frozen_writes_wait_in_threads_and_reads_continue(mounted, method):
     fd = file_in(mounted)
-    probe_of(fd, way).close()
+    probe_of(fd, method).close()
     io = FileIo(fd, "disk")
     into = memoryview(bytearray(512))
     assert io.write_now(0, [b"b" * 512])
@@ -118,19 +118,19 @@ async def test_writes_wait_in_threads_and_reads_go_on(mounted, way):
 
 
 @pytest.mark.slow(after=3)
-async def test_a_thaw_leaves_the_disk_as_fast_as_it_was(mounted, way):
+async def test_writes_are_inline_again_after_a_thaw(mounted, method):
     fd = file_in(mounted)
-    probe_of(fd, way).close()
+    probe_of(fd, method).close()
     io = FileIo(fd, "disk")
     with frozen(mounted):
         waiting = asyncio.create_task(io.write(0, [b"c" * 512]))
-        await asyncio.sleep(0.1)  # what a slow disk would be sent to the threads for
+        await asyncio.sleep(0.1)  # long enough to mark a disk as slow
     await waiting
     assert io.write_now(0, [b"d" * 512])
     await io.close()
 
 
-def test_where_nothing_tells_of_a_freeze_the_log_says_so_once(mounted, monkeypatch, caplog):
+def test_undetectable_freeze_is_logged_once(mounted, monkeypatch, caplog):
     monkeypatch.setattr(freeze, "io_uring_probe", refuse)
     subprocess.run(["mount", "-o", "remount,noatime", str(mounted)], check=True)
     caplog.set_level("INFO")
@@ -144,7 +144,7 @@ def test_where_nothing_tells_of_a_freeze_the_log_says_so_once(mounted, monkeypat
 
 
 @pytest.mark.parametrize("kind", [0x6969, 0xFF534D42, 0xFE534D42, 0x65735546])
-async def test_files_of_servers_are_read_and_written_in_threads(tmp_path, monkeypatch, kind):
+async def test_remote_files_are_read_and_written_in_threads(tmp_path, monkeypatch, kind):
     monkeypatch.setattr(file_system, "file_system_type", lambda fd: kind)
     io = FileIo(file_in(tmp_path), "disk")
     into = memoryview(bytearray(512))
@@ -156,7 +156,7 @@ async def test_files_of_servers_are_read_and_written_in_threads(tmp_path, monkey
     await io.close()
 
 
-def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
+def test_probe_result_is_cached_until_the_root_is_opened(mounted, monkeypatch):
     now_s, asked = 1000.0, 0
 
     def ask():
@@ -195,8 +195,8 @@ def test_answers_are_trusted_until_the_root_is_opened(mounted, monkeypatch):
 
 
 @pytest.mark.parametrize("opened", [".", "disks"])
-def test_folders_can_be_frozen_and_files_are_only_used(mounted, opened):
-    """`fsfreeze` accepts any folder. Those below a folder of the root cannot all be watched."""
+def test_opening_a_directory_hints_at_a_freeze_but_a_file_does_not(mounted, opened):
+    """`fsfreeze` accepts any directory, but only the root and its children are watched."""
     openings = FreezeHints()
     folder = mounted / "disks"
     folder.mkdir()
@@ -209,7 +209,7 @@ def test_folders_can_be_frozen_and_files_are_only_used(mounted, opened):
     os.close(fd)
 
 
-def test_folders_of_the_system_are_only_used(mounted):
+def test_opening_a_system_directory_is_not_a_hint(mounted):
     openings = FreezeHints()
     folder = mounted / "tmp"
     folder.mkdir()
@@ -224,14 +224,14 @@ def test_folders_of_the_system_are_only_used(mounted):
 
 
 def test_a_file_in_the_root_is_not_watched(mounted):
-    """Each of its reads and writes would cost more; it is asked before every write instead."""
+    """A watch would slow down all its I/O, so it is probed before every write instead."""
     fd = file_in(mounted)
     assert not FreezeHints().watch(fd)
     os.close(fd)
 
 
-def test_a_part_of_a_file_system_is_not_watched(mounted):
-    """Containers are given a folder, and the root is opened elsewhere."""
+def test_bind_mounted_directory_is_not_watched(mounted):
+    """A container gets only a directory, and the root is opened outside it."""
     folder = mounted / "given" / "disks"
     folder.mkdir(parents=True)
     given = mounted.with_name("a folder")
@@ -246,7 +246,7 @@ def test_a_part_of_a_file_system_is_not_watched(mounted):
 
 
 def test_an_overlay_is_not_watched(tmp_path):
-    """It is the file system below that is frozen."""
+    """It is the underlying file system that gets frozen."""
     with small_file_system(tmp_path) as mounted:
         lower, upper, work, overlay = folders = [mounted / name for name in "luwo"]
         for folder in folders:
@@ -254,7 +254,7 @@ def test_an_overlay_is_not_watched(tmp_path):
         options = f"lowerdir={lower},upperdir={upper},workdir={work}"
         command = ["mount", "-t", "overlay", "-o", options, "overlay", str(overlay)]
         if subprocess.run(command, capture_output=True).returncode:
-            pytest.skip("there are no overlays here")
+            pytest.skip("needs overlayfs")
         try:
             disks = overlay / "disks"
             disks.mkdir()
@@ -271,7 +271,7 @@ def test_an_overlay_is_not_watched(tmp_path):
             subprocess.run(["umount", "--lazy", str(overlay)], check=True)
 
 
-def test_a_root_is_watched_whatever_its_name_is(tmp_path):
+def test_mount_point_with_special_characters_is_watched(tmp_path):
     parent = tmp_path / "a b\tc\\d\u00e9"
     parent.mkdir()
     with small_file_system(parent) as mounted:

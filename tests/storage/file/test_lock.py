@@ -101,7 +101,7 @@ def test_a_lock_does_not_outlive_its_process(image):
     os.close(fd)
 
 
-def test_no_locks_at_all_is_a_warning(image, monkeypatch, caplog):
+def test_missing_lock_support_logs_a_warning(image, monkeypatch, caplog):
     monkeypatch.setattr(lock, "fcntl", None)
     fd = open_image(image, shared=False)
     lock_image(fd, "disk", shared=False)
@@ -109,8 +109,8 @@ def test_no_locks_at_all_is_a_warning(image, monkeypatch, caplog):
     assert "disk: this file system has no locks" in caplog.text
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="QEMU locks these bytes on Linux")
-def test_qemu_sees_the_lock_and_may_still_look(image):
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_qemu_sees_the_lock_and_can_force_a_read(image):
     fd = open_image(image, shared=False)
     lock_image(fd, str(image), shared=False)
 

@@ -1,4 +1,4 @@
-"""Locks that outlive the files they were taken on, seen by who takes part and by everybody else."""
+"""Locks that outlive the open file, as seen by their holder and by other processes."""
 
 import errno
 import os
@@ -36,8 +36,8 @@ def open_and_close(path, locks=None, *, read_only=False):
     open_image(path, read_only=read_only, locks=locks).close_blocking()
 
 
-def others_find_it_busy(path, *, read_only=False):
-    """Whether others, in this process or another, cannot open it because it is in use."""
+def is_busy(path, *, read_only=False):
+    """Return whether opening the image without the locks fails because it is in use."""
     try:
         open_and_close(path, read_only=read_only)
     except StorageError as error:
@@ -45,24 +45,24 @@ def others_find_it_busy(path, *, read_only=False):
     return False
 
 
-async def test_an_image_is_locked_from_one_opening_to_the_next(image, newer):
+async def test_image_stays_locked_between_close_and_reopen(image, newer):
     disk = open_image(image, read_only=False)
     with Locks() as locks:
         locks.keep(image, disk.locked_fd)
         await disk.close()
-        assert others_find_it_busy(image)
-        assert others_find_it_busy(image, read_only=True)
+        assert is_busy(image)
+        assert is_busy(image, read_only=True)
         open_and_close(image, locks, read_only=True)
-        assert others_find_it_busy(image)
+        assert is_busy(image)
         replace_file(newer, image, locks)
-        assert others_find_it_busy(image)
+        assert is_busy(image)
         disk = open_image(image, read_only=False, locks=locks)
-    assert others_find_it_busy(image)
+    assert is_busy(image)
     into = bytearray(3)
     await disk.read(0, memoryview(into))
     assert into == b"new"
     await disk.close()
-    assert not others_find_it_busy(image)
+    assert not is_busy(image)
 
 
 def test_an_image_that_is_not_opened_again_is_unlocked(image):
@@ -70,28 +70,28 @@ def test_an_image_that_is_not_opened_again_is_unlocked(image):
     with Locks() as locks:
         locks.keep(image, disk.locked_fd)
         disk.close_blocking()
-        with locks:  # as in a function that is called with them
+        with locks:  # nested, as in a function that receives them
             pass
-        assert others_find_it_busy(image)
-    assert not others_find_it_busy(image)
-    open_and_close(image, locks)  # they keep nothing any more
-    assert not others_find_it_busy(image)
+        assert is_busy(image)
+    assert not is_busy(image)
+    open_and_close(image, locks)  # they no longer hold anything
+    assert not is_busy(image)
 
 
-def test_who_opens_it_to_read_leaves_it_to_other_readers(image):
+def test_reopening_read_only_downgrades_the_lock(image):
     with Locks() as locks:
         locks.lock(image)
-        assert others_find_it_busy(image, read_only=True)
+        assert is_busy(image, read_only=True)
         disk = open_image(image, read_only=True, locks=locks)
-        assert others_find_it_busy(image, read_only=True)
-    assert others_find_it_busy(image)
-    assert not others_find_it_busy(image, read_only=True)
+        assert is_busy(image, read_only=True)
+    assert is_busy(image)
+    assert not is_busy(image, read_only=True)
     disk.close_blocking()
-    assert not others_find_it_busy(image)
+    assert not is_busy(image)
 
 
-def test_an_image_has_one_writer_even_among_those_with_the_locks(image):
-    """Such as two disks that a reload opens again."""
+def test_lock_holder_cannot_open_an_image_twice(image):
+    """This happens when a reload reopens two disks."""
     with Locks() as locks:
         locks.lock(image)
         disk = open_image(image, read_only=False, locks=locks)
@@ -99,32 +99,32 @@ def test_an_image_has_one_writer_even_among_those_with_the_locks(image):
         for read_only in (False, True):
             with pytest.raises(StorageError, match="in use"):
                 open_image(image, read_only=read_only, locks=locks)
-    assert others_find_it_busy(image, read_only=True)
+    assert is_busy(image, read_only=True)
     disk.close_blocking()
 
 
-def test_an_image_that_was_moved_is_not_kept(image, newer):
+def test_lock_is_not_kept_for_a_replaced_image(image, newer):
     disk = open_image(image, read_only=False)
     newer.replace(image)
     with Locks() as locks:
         locks.keep(image, disk.locked_fd)
         disk.close_blocking()
-        assert not others_find_it_busy(image)
+        assert not is_busy(image)
 
 
 def test_the_file_that_was_replaced_may_be_read_but_not_written(image, newer, tmp_path):
-    """As the parent of the new one."""
+    """It becomes the parent of the new file."""
     snapshot = tmp_path / "snapshot.img"
     os.link(image, snapshot)
     with Locks() as locks:
         locks.lock(image)
         replace_file(newer, image, locks)
-        assert others_find_it_busy(snapshot)
-        assert not others_find_it_busy(snapshot, read_only=True)
-    assert not others_find_it_busy(snapshot)
+        assert is_busy(snapshot)
+        assert not is_busy(snapshot, read_only=True)
+    assert not is_busy(snapshot)
 
 
-def test_a_file_that_somebody_reads_takes_nobodys_place(image, newer):
+def test_file_in_use_cannot_replace_another(image, newer):
     reader = open_image(newer, read_only=True)
     with Locks() as locks:
         locks.lock(image)
@@ -134,8 +134,8 @@ def test_a_file_that_somebody_reads_takes_nobodys_place(image, newer):
     assert image.read_bytes().startswith(b"old")
 
 
-def test_a_file_that_came_meanwhile_is_not_replaced(image, newer):
-    """It was moved there by a program that knows no locks, and may be in use."""
+def test_file_that_appeared_meanwhile_is_not_replaced(image, newer):
+    """A program that ignores locks put it there, and it may be in use."""
     with Locks() as locks:
         locks.lock(image)
         image.unlink()
@@ -145,8 +145,8 @@ def test_a_file_that_came_meanwhile_is_not_replaced(image, newer):
     assert image.read_bytes() == b"third"
 
 
-def test_where_open_files_cannot_be_replaced(image, newer, monkeypatch):
-    """As on Windows: it is unlocked for the moment, and locked again."""
+def test_replace_works_where_open_files_cannot_be_renamed(image, newer, monkeypatch):
+    """As on Windows, the file is unlocked briefly and locked again."""
     replace = Path.replace
 
     def refuse_open_files(source, target):
@@ -159,11 +159,11 @@ def test_where_open_files_cannot_be_replaced(image, newer, monkeypatch):
     with Locks() as locks:
         locks.lock(image)
         replace_file(newer, image, locks)
-        assert others_find_it_busy(image)
+        assert is_busy(image)
     assert image.read_bytes().startswith(b"new")
 
 
-def test_a_file_that_cannot_be_put_there(image, newer, monkeypatch):
+def test_failed_replace_keeps_the_old_lock_only(image, newer, monkeypatch):
     def fail(source, target):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
@@ -172,12 +172,12 @@ def test_a_file_that_cannot_be_put_there(image, newer, monkeypatch):
         monkeypatch.setattr(Path, "replace", fail)
         with pytest.raises(OSError, match="Input/output"):
             replace_file(newer, image, locks)
-        assert others_find_it_busy(image)
-    assert not others_find_it_busy(newer)
+        assert is_busy(image)
+    assert not is_busy(newer)
 
 
-async def test_a_file_that_was_replaced_before_its_lock_was_free(image, newer, monkeypatch):
-    """Who waited for it gets the file that has its name now."""
+async def test_open_retries_if_the_file_was_replaced_before_locking(image, newer, monkeypatch):
+    """The caller gets the file that has the name now."""
     open_file = os.open
 
     def open_slowly(path, *arguments, **more):
@@ -194,7 +194,7 @@ async def test_a_file_that_was_replaced_before_its_lock_was_free(image, newer, m
     assert into == b"new"
 
 
-def test_a_file_that_is_replaced_all_the_time(image, monkeypatch):
+def test_constantly_replaced_file_is_busy(image, monkeypatch):
     monkeypatch.setattr(module, "_has_name", lambda *_: False)
     with pytest.raises(StorageError, match="is being replaced") as refused:
         open_image(image, read_only=False)

@@ -1,4 +1,4 @@
-"""Files that are whole or not there."""
+"""Atomic file creation: a file is complete or absent."""
 
 import errno
 import os
@@ -16,7 +16,7 @@ def names(directory):
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_it_has_its_name_when_it_is_complete(tmp_path):
+def test_file_appears_only_when_complete(tmp_path):
     path = tmp_path / "disk.vhd"
     with new_file(path) as temporary:
         temporary.write_bytes(b"whole")
@@ -26,7 +26,7 @@ def test_it_has_its_name_when_it_is_complete(tmp_path):
 
 
 @pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
-def test_nothing_is_left_of_what_was_given_up(tmp_path, error):
+def test_failed_creation_leaves_no_file(tmp_path, error):
     def give_up():
         with new_file(tmp_path / "disk.vhd") as temporary:
             temporary.write_bytes(b"half")
@@ -37,18 +37,18 @@ def test_nothing_is_left_of_what_was_given_up(tmp_path, error):
     assert names(tmp_path) == []
 
 
-def test_nothing_is_overwritten(tmp_path):
+def test_existing_file_is_not_overwritten(tmp_path):
     path = tmp_path / "disk.vhd"
     path.write_bytes(b"old")
     with pytest.raises(StorageError, match="already exists") as caught, new_file(path):
-        pytest.fail("it began")
+        pytest.fail("the block must not run")
     assert caught.value.fault is StorageFault.INVALID
     assert path.read_bytes() == b"old"
     assert names(tmp_path) == ["disk.vhd"]
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
-def test_nothing_that_came_meanwhile_is_overwritten(tmp_path, overwrite):
+def test_file_created_meanwhile_is_not_overwritten(tmp_path, overwrite):
     path = tmp_path / "disk.vhd"
     with (
         pytest.raises(StorageError, match="another process created this file"),
@@ -59,7 +59,7 @@ def test_nothing_that_came_meanwhile_is_overwritten(tmp_path, overwrite):
     assert names(tmp_path) == ["disk.vhd"]
 
 
-def test_with_overwrite_the_old_one_stays_until_the_new_one_is_whole(tmp_path):
+def test_overwrite_keeps_the_old_file_until_the_new_one_is_complete(tmp_path):
     path = tmp_path / "disk.vhd"
     path.write_bytes(b"old")
     with new_file(path, overwrite=True) as temporary:
@@ -71,21 +71,21 @@ def test_with_overwrite_the_old_one_stays_until_the_new_one_is_whole(tmp_path):
     assert path.read_bytes() == b"new"
 
 
-def test_what_is_in_use_is_not_replaced(tmp_path):
+def test_file_in_use_is_not_replaced(tmp_path):
     path = tmp_path / "disk.vhd"
     path.touch()
     fd = os.open(path, os.O_RDWR)
     lock_image(fd, str(path), shared=False)
     try:
         with pytest.raises(StorageError) as caught, new_file(path, overwrite=True):
-            pytest.fail("it began")
+            pytest.fail("the block must not run")
     finally:
         os.close(fd)
     assert caught.value.fault is StorageFault.BUSY
 
 
-def test_nobody_opens_what_is_being_replaced(tmp_path):
-    """What a server wrote to it would be gone."""
+def test_file_being_replaced_cannot_be_opened(tmp_path):
+    """Anything that a server wrote to it would be lost."""
     path = tmp_path / "disk.img"
     path.write_bytes(bytes(512))
     with new_file(path, overwrite=True) as temporary:
@@ -97,16 +97,16 @@ def test_nobody_opens_what_is_being_replaced(tmp_path):
 
 def test_only_files_are_replaced(tmp_path):
     with pytest.raises(StorageError, match="not a file"), new_file(tmp_path, overwrite=True):
-        pytest.fail("it began")
+        pytest.fail("the block must not run")
 
 
-def test_a_missing_directory(tmp_path):
+def test_missing_directory_fails_with_missing(tmp_path):
     with pytest.raises(StorageError) as caught, new_file(tmp_path / "none" / "disk.vhd"):
-        pytest.fail("it began")
+        pytest.fail("the block must not run")
     assert caught.value.fault is StorageFault.MISSING
 
 
-def test_where_there_are_no_links_it_is_renamed(tmp_path, monkeypatch):
+def test_file_is_renamed_where_hard_links_are_unsupported(tmp_path, monkeypatch):
     def refuse(*_):
         raise PermissionError(1, "no links here")
 
@@ -116,8 +116,8 @@ def test_where_there_are_no_links_it_is_renamed(tmp_path, monkeypatch):
     assert names(tmp_path) == ["disk.vhd"]
 
 
-def test_where_no_file_can_be_made(tmp_path, monkeypatch):
-    """The message names the file that was asked for, not a temporary one."""
+def test_creation_error_names_the_requested_file(tmp_path, monkeypatch):
+    """It must not mention the temporary file."""
 
     def refuse(suffix, prefix, directory):
         name = f"{directory}/{prefix}random{suffix}"

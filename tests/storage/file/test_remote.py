@@ -1,4 +1,4 @@
-"""Images on a real FUSE file system, which stands for all that can hang or cache on their own."""
+"""Images on a real FUSE file system, which represents all that can hang or cache data."""
 
 import asyncio
 import os

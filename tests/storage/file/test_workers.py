@@ -17,7 +17,7 @@ async def workers():
 
 
 class Gate:
-    """A call that says when it has begun and ends when told."""
+    """A call that sets `begun` and returns when `may_end` is set."""
 
     def __init__(self):
         self.begun = threading.Event()
@@ -34,7 +34,7 @@ class Gate:
         await asyncio.to_thread(self.begun.wait, 10)
 
 
-async def test_returns_the_result_of_another_thread(workers):
+async def test_call_runs_in_another_thread(workers):
     assert await workers.run(threading.get_ident) != threading.get_ident()
 
 
@@ -43,7 +43,7 @@ async def test_raises_what_the_call_raises(workers):
         await workers.run(divmod, 1, 0)
 
 
-async def test_a_store_that_hangs_does_not_hold_up_another(workers):
+async def test_hung_store_does_not_block_another(workers):
     gate, other = Gate(), Workers("other", limit=1)
     hanging = asyncio.create_task(workers.run(gate))
     await gate.has_begun()
@@ -101,7 +101,7 @@ async def test_a_cancelled_call_that_waits_never_runs(workers):
     assert not waiting.begun.is_set()
 
 
-async def test_close_waits_and_then_refuses(workers):
+async def test_close_waits_and_then_rejects_calls(workers):
     gate = Gate()
     task = asyncio.create_task(workers.run(gate))
     await gate.has_begun()
@@ -147,7 +147,7 @@ async def test_threads_start_when_needed_and_end_at_close():
     assert threading.active_count() == before
 
 
-async def test_a_call_that_runs_alone_answers_or_raises():
+async def test_run_in_thread_returns_or_raises():
     assert await run_in_thread(lambda: 5, discard=print) == 5
     with pytest.raises(StorageError, match="broken"):
         await run_in_thread(_break, discard=print)
@@ -157,12 +157,12 @@ def _break():
     raise StorageError(StorageFault.MEDIUM, "broken")
 
 
-async def test_what_nobody_waits_for_any_more_is_discarded():
+async def test_result_of_a_cancelled_call_is_discarded():
     gate, discarded = Gate(), queue.SimpleQueue[str]()
     waiting = asyncio.create_task(run_in_thread(gate, discarded.put))
     await asyncio.to_thread(gate.begun.wait, 10)
     waiting.cancel()
-    with pytest.raises(asyncio.CancelledError):  # at once: the call may never end
+    with pytest.raises(asyncio.CancelledError):  # immediately: the call may never return
         await waiting
     assert not gate.ended
     gate.may_end.set()

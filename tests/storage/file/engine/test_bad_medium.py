@@ -28,14 +28,14 @@ def half_bad(tmp_path):
 
 
 @pytest.mark.parametrize("little_bytes", [LITTLE_BYTES, 0])
-async def test_no_write_takes_the_error_of_another_one(
+async def test_write_error_is_reported_only_to_the_failing_write(
     half_bad, io_engine, monkeypatch, little_bytes
 ):
     """Acknowledged writes are on the medium, and only writes to bad sectors fail."""
     device, medium = half_bad
     disk = open_image(device, read_only=False)
     monkeypatch.setattr(flushes, "LITTLE_BYTES", 0)
-    await disk.write(0, [bytes(512)])  # if that is much, each write syncs its own range
+    await disk.write(0, [bytes(512)])  # with much dirty data, each write syncs its own range
     await disk.write(0, [bytes(512)], durable=True)
     monkeypatch.setattr(flushes, "LITTLE_BYTES", little_bytes)
     offsets = [at * 64 * KIB for at in range(2 * GOOD_BYTES // (64 * KIB))]

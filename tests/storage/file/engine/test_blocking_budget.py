@@ -16,7 +16,7 @@ from pyiscsi_target.storage.file.engine.blocking_budget import (
 
 
 class Machine:
-    """A clock and a thread that waits only in the calls made here."""
+    """A clock and a thread that waits only in the calls that `takes` returns."""
 
     def __init__(self):
         self.now_s = 1000.0
@@ -42,116 +42,116 @@ def machine():
 
 
 @pytest.fixture
-def pace(machine):
+def budget(machine):
     made = BlockingBudget(machine.clock, lambda: machine.waits)
     made.slow_call()
     return made
 
 
-def pause_s(pace, machine):
-    """How long the store stays in threads from now on, to a millisecond."""
+def pause_s(budget, machine):
+    """Return how long the store will stay on threads, to the millisecond."""
     began_s, made = machine.now_s, machine.calls
-    while not pace.attempt(machine.takes(0.0, waiting=False)):
+    while not budget.attempt(machine.takes(0.0, waiting=False)):
         assert machine.calls == made
         machine.now_s += 0.001
     paused_s, machine.now_s = machine.now_s - began_s, began_s
     return paused_s
 
 
-def test_begins_with_confidence():
+def test_new_budget_is_not_wary():
     assert not BlockingBudget().wary
 
 
-def test_a_slow_call_makes_wary_and_no_more(pace, machine):
-    assert pace.wary
-    assert pause_s(pace, machine) == 0
+def test_one_slow_call_makes_it_wary_without_a_pause(budget, machine):
+    assert budget.wary
+    assert pause_s(budget, machine) == 0
 
 
-def test_fast_calls_restore_confidence(pace, machine):
+def test_fast_calls_end_wariness(budget, machine):
     for _ in range(WARY_CALLS):
-        assert pace.wary
-        assert pace.attempt(machine.takes(SLOW_S * 0.9))
-    assert not pace.wary
+        assert budget.wary
+        assert budget.attempt(machine.takes(SLOW_S * 0.9))
+    assert not budget.wary
 
 
-def test_the_answer_is_that_of_the_call(pace):
-    assert pace.attempt(lambda: True)
-    assert not pace.attempt(lambda: False)
+def test_attempt_passes_on_the_result_or_exception(budget):
+    assert budget.attempt(lambda: True)
+    assert not budget.attempt(lambda: False)
     with pytest.raises(ZeroDivisionError):
-        pace.attempt(lambda: bool(1 // 0))
+        budget.attempt(lambda: bool(1 // 0))
 
 
-def test_a_busy_processor_changes_nothing(pace, machine):
+def test_time_lost_to_preemption_is_not_charged(budget, machine):
     for _ in range(WARY_CALLS):
-        assert pace.attempt(machine.takes(0.05, waiting=False))
-    assert not pace.wary
+        assert budget.attempt(machine.takes(0.05, waiting=False))
+    assert not budget.wary
 
 
-def test_a_failure_that_took_its_time_counts(pace, machine):
+def test_slow_failure_is_charged(budget, machine):
     def fails():
         machine.takes(0.05)()
         raise OSError
 
     with pytest.raises(OSError):  # noqa: PT011
-        pace.attempt(fails)
-    assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
+        budget.attempt(fails)
+    assert pause_s(budget, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
 
 
-def test_one_short_wait_is_forgiven(pace, machine):
-    assert pace.attempt(machine.takes(CREDIT_S * 0.9))
-    assert pause_s(pace, machine) == 0
-    assert pace.wary
+def test_one_short_wait_causes_no_pause(budget, machine):
+    assert budget.attempt(machine.takes(CREDIT_S * 0.9))
+    assert pause_s(budget, machine) == 0
+    assert budget.wary
 
 
-def test_a_stall_is_paid_back_in_full(pace, machine):
-    assert pace.attempt(machine.takes(0.05))
-    assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
+def test_stall_causes_a_proportional_pause(budget, machine):
+    assert budget.attempt(machine.takes(0.05))
+    assert pause_s(budget, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
 
 
-def test_short_waits_in_a_row_add_up(pace, machine):
+def test_short_waits_in_a_row_add_up(budget, machine):
     for _ in range(2):
-        assert pace.attempt(machine.takes(0.009))
-    assert pause_s(pace, machine) == pytest.approx((0.018 - 0.009 / 30) / REPAYMENT, abs=0.002)
+        assert budget.attempt(machine.takes(0.009))
+    assert pause_s(budget, machine) == pytest.approx((0.018 - 0.009 / 30) / REPAYMENT, abs=0.002)
 
 
-def test_short_waits_far_apart_do_not(pace, machine):
+def test_infrequent_short_waits_cause_no_pause(budget, machine):
     for _ in range(100):
-        assert pace.attempt(machine.takes(0.004))
+        assert budget.attempt(machine.takes(0.004))
         machine.now_s += 0.004 / REPAYMENT
 
 
-def test_the_loop_keeps_its_share_whatever_the_store_does(pace, machine):
+def test_blocking_time_stays_within_the_budget(budget, machine):
     began_s = machine.now_s
     for _ in range(20_000):
-        if not pace.attempt(machine.takes(0.05)):
+        if not budget.attempt(machine.takes(0.05)):
             machine.now_s += 0.02
     assert machine.calls * 0.05 <= (machine.now_s - began_s) * REPAYMENT * 1.1
 
 
-def test_a_store_that_is_still_slow_in_threads_stays_there(pace, machine):
-    pace.attempt(machine.takes(0.05))
+def test_a_store_that_is_still_slow_in_threads_stays_there(budget, machine):
+    budget.attempt(machine.takes(0.05))
     machine.now_s += 1.0
-    pace.threaded_call(0.05)
-    assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
+    budget.threaded_call(0.05)
+    assert pause_s(budget, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
 
 
-def test_a_slow_thread_is_enough(machine):
-    pace = BlockingBudget(machine.clock, lambda: machine.waits)
-    pace.threaded_call(0.05)
-    assert pace.wary
-    assert pause_s(pace, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
+def test_slow_threaded_call_starts_a_pause(machine):
+    budget = BlockingBudget(machine.clock, lambda: machine.waits)
+    budget.threaded_call(0.05)
+    assert budget.wary
+    assert pause_s(budget, machine) == pytest.approx(0.05 / REPAYMENT, abs=0.002)
 
 
 def test_waits_for_the_interpreter_lock_do_not_count(machine):
-    pace = BlockingBudget(machine.clock, lambda: machine.waits)
-    pace.threaded_call(SLOW_IN_THREAD_S)
-    assert not pace.wary
+    budget = BlockingBudget(machine.clock, lambda: machine.waits)
+    budget.threaded_call(SLOW_IN_THREAD_S)
+    assert not budget.wary
 
 
-def test_a_pause_never_shrinks_and_has_a_bound(pace, machine):
-    pace.attempt(machine.takes(3600.0))
-    pace.threaded_call(0.03)
-    assert pause_s(pace, machine) == pytest.approx(LONGEST_PAUSE_S, abs=0.002)
+def test_pause_never_shrinks_and_is_bounded(budget, machine):
+    budget.attempt(machine.takes(3600.0))
+    budget.threaded_call(0.03)
+    assert pause_s(budget, machine) == pytest.approx(LONGEST_PAUSE_S, abs=0.002)
 
 
 def test_waits_of_this_thread_are_counted():
@@ -159,37 +159,37 @@ def test_waits_of_this_thread_are_counted():
     before = waits()
     thread = threading.Thread(target=lambda: None)
     gate = threading.Event()
-    gate.wait(0.001)  # a wait is what is counted here
+    gate.wait(0.001)  # a voluntary wait
     thread.start()
     thread.join()
     assert waits() > before
 
 
-def test_where_waits_are_not_counted_every_slow_call_waited(machine, monkeypatch):
+def test_without_wait_counts_every_slow_call_is_charged(machine, monkeypatch):
     monkeypatch.setattr(module, "resource", None)
-    pace = BlockingBudget(machine.clock)
-    pace.slow_call()
-    assert pace.attempt(machine.takes(0.05, waiting=False))
-    assert not pace.attempt(machine.takes(0.0))
+    budget = BlockingBudget(machine.clock)
+    budget.slow_call()
+    assert budget.attempt(machine.takes(0.05, waiting=False))
+    assert not budget.attempt(machine.takes(0.0))
 
 
-def fast_calls_until_resumed(pace):
+def fast_calls_until_resumed(budget):
     calls = 0
-    while pace.is_paused:
-        pace.threaded_call(SLOW_S / 10)
+    while budget.is_paused:
+        budget.threaded_call(SLOW_S / 10)
         calls += 1
     return calls
 
 
-def test_a_disk_that_is_fast_again_leaves_its_threads(pace, machine):
-    pace.attempt(machine.takes(2.0))
-    assert fast_calls_until_resumed(pace) == module.RECOVERY_CALLS
+def test_pause_ends_after_enough_fast_threaded_calls(budget, machine):
+    budget.attempt(machine.takes(2.0))
+    assert fast_calls_until_resumed(budget) == module.RECOVERY_CALLS
 
 
-def test_each_relapse_needs_more_proof_until_the_debt_is_repaid(pace, machine):
+def test_each_relapse_needs_more_fast_calls_until_the_debt_is_repaid(budget, machine):
     needed = []
     for wait_s in (0, 0, 0, LONGEST_PAUSE_S):
         machine.now_s += wait_s
-        pace.attempt(machine.takes(0.05))
-        needed.append(fast_calls_until_resumed(pace) // module.RECOVERY_CALLS)
+        budget.attempt(machine.takes(0.05))
+        needed.append(fast_calls_until_resumed(budget) // module.RECOVERY_CALLS)
     assert needed == [1, 4, 16, 1]

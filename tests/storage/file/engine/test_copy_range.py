@@ -41,14 +41,14 @@ async def test_no_write_on_the_event_loop_waits_for_a_copy(tmp_path, monkeypatch
             assert disk.write_now(LENGTH // 2, [b"x"])
 
 
-async def test_an_older_linux_reads_and_writes(tmp_path, monkeypatch):
+async def test_copy_is_declined_without_copy_file_range(tmp_path, monkeypatch):
     monkeypatch.setattr(copy_range, "IS_POSSIBLE", False)
     async with new_disk(tmp_path / "one") as one, new_disk(tmp_path / "two") as two:
         assert await one.copy_to(0, LENGTH, two, 0, thin=True) == 0
 
 
-async def test_another_file_system_is_read(tmp_path, monkeypatch):
-    """It may be on a disk that hangs, and must not hold up this one. Linux 5.3 to 5.18 copy it."""
+async def test_copy_across_file_systems_is_declined(tmp_path, monkeypatch):
+    """The other one may hang, and must not block this disk. Linux 5.3 to 5.18 would copy it."""
     monkeypatch.setattr(os, "copy_file_range", lambda source, target, length, *places: length)
     with small_file_system(tmp_path) as mounted:
         async with new_disk(mounted / "one") as one, new_disk(tmp_path / "two") as two:

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(real_preadv is len, reason="these calls are repl
 
 
 class Clock:
-    """Stands still unless told; `steps_s` are added one a reading. Its thread always waits."""
+    """A manual clock. Each reading adds the next of `steps_s`, and counts as a wait."""
 
     def __init__(self):
         self.now_s = 0.0
@@ -48,18 +48,18 @@ Maker = Callable[..., FileIo]
 
 @pytest.fixture
 async def make(tmp_path, clock):
-    """Makes a FileIo on a file full of `a`; all are closed at the end, whatever they think."""
+    """Return a factory for a FileIo on a file full of `a`. All are closed afterwards."""
     made: list[FileIo] = []
 
     def maker(**options):
         path = tmp_path / "disk.img"
         path.write_bytes(b"a" * LENGTH_BYTES)
         fd = os.open(path, os.O_RDWR)
-        paces = {
+        budgets = {
             "read_budget": BlockingBudget(clock, clock.waits),
             "write_budget": BlockingBudget(clock, clock.waits),
         }
-        made.append(FileIo(fd, "/a/disk", **{**paces, **options}))
+        made.append(FileIo(fd, "/a/disk", **{**budgets, **options}))
         return made[-1]
 
     yield maker
@@ -82,7 +82,7 @@ def buffer(length_bytes=512):
 # Reads
 
 
-def test_remaining():
+def test_remaining_skips_the_written_bytes():
     data = [b"abc", b"", b"de", b"f"]
     joined = b"abcdef"
     for written in range(7):
@@ -91,7 +91,7 @@ def test_remaining():
         assert all(map(len, left))
 
 
-async def test_what_is_not_cached_is_read_in_a_thread(make, monkeypatch):
+async def test_uncached_data_is_read_in_a_thread(make, monkeypatch):
     io = make()
     threads: list[bool] = []
 
@@ -109,13 +109,13 @@ async def test_what_is_not_cached_is_read_in_a_thread(make, monkeypatch):
     assert threads == [False, True]
 
 
-async def test_what_is_cached_in_part_is_not_read_now(make, monkeypatch):
+async def test_partly_cached_read_is_not_done_inline(make, monkeypatch):
     io = make()
     monkeypatch.setattr(os, "preadv", lambda *_: 100)
     assert not io.read_now(0, buffer())
 
 
-async def test_a_cached_read_asks_for_no_more_than_the_cache(make, monkeypatch):
+async def test_inline_read_uses_rwf_nowait(make, monkeypatch):
     io = make()
     seen: list[object] = []
 
@@ -125,12 +125,12 @@ async def test_a_cached_read_asks_for_no_more_than_the_cache(make, monkeypatch):
 
     monkeypatch.setattr(os, "preadv", preadv)
     if io.read_now.__name__ != "_read_cached":
-        pytest.skip("this file system does not know RWF_NOWAIT")
+        pytest.skip("needs a file system with RWF_NOWAIT")
     assert io.read_now(0, buffer())
     assert seen == [os.RWF_NOWAIT]
 
 
-async def test_short_reads_go_on_where_they_stopped(make, monkeypatch):
+async def test_short_reads_are_resumed(make, monkeypatch):
     io = make()
 
     def preadv(fd, buffers, offset, flags=0):
@@ -142,7 +142,7 @@ async def test_short_reads_go_on_where_they_stopped(make, monkeypatch):
     assert into == b"a" * 4096
 
 
-async def test_a_medium_error_says_where(make, monkeypatch):
+async def test_medium_error_reports_its_offset(make, monkeypatch):
     io = make()
 
     def preadv(fd, buffers, offset, flags=0):
@@ -165,7 +165,7 @@ async def test_without_nowait_a_slow_file_reads_in_threads(make, clock, monkeypa
     hide(monkeypatch, NOWAIT)
     io = make()
     assert io.read_now(0, buffer())
-    for _ in range(2):  # the first makes wary
+    for _ in range(2):  # the first only makes it wary
         clock.steps_s = [0.0, 0.05]  # the call takes 50 ms
         assert io.read_now(0, buffer())
     assert not io.read_now(0, buffer())
@@ -173,14 +173,14 @@ async def test_without_nowait_a_slow_file_reads_in_threads(make, clock, monkeypa
     assert io.read_now(0, buffer())
 
 
-async def test_where_calls_take_turns_nothing_runs_on_the_loop(make, monkeypatch):
+async def test_without_pread_nothing_runs_on_the_event_loop(make, monkeypatch):
     hide(monkeypatch, POSITIONED)
     io = make()
     assert not io.read_now(0, buffer())
     assert not io.write_now(0, [b"x" * 512])
 
 
-async def test_reads_of_threads_that_take_turns_do_not_mix(make, monkeypatch):
+async def test_without_pread_concurrent_io_does_not_mix(make, monkeypatch):
     hide(monkeypatch, POSITIONED)
     io = make()
     blocks = [bytes([number]) * 512 for number in range(64)]
@@ -196,7 +196,7 @@ async def test_reads_of_threads_that_take_turns_do_not_mix(make, monkeypatch):
 async def test_a_slow_file_is_written_in_threads_for_a_while(make, clock):
     io = make()
     assert io.write_now(0, [b"b" * 512])
-    for _ in range(2):  # the first makes wary
+    for _ in range(2):  # the first only makes it wary
         clock.steps_s = [0.0, 0.05]  # the call takes 50 ms
         assert io.write_now(0, [b"c" * 512])
     assert not io.write_now(0, [b"d" * 512])
@@ -207,7 +207,7 @@ async def test_a_slow_file_is_written_in_threads_for_a_while(make, clock):
     assert io.write_now(0, [b"e" * 512])
 
 
-async def test_a_slow_file_is_not_asked_whether_it_is_frozen(make, clock):
+async def test_slow_file_is_not_probed_for_a_freeze(make, clock):
     """The probe may have to wait for the disk."""
     io = make()
     for _ in range(2):
@@ -222,7 +222,7 @@ async def test_a_slow_file_is_not_asked_whether_it_is_frozen(make, clock):
     await io.write(0, [b"c" * 512])
 
 
-async def test_a_slow_failure_makes_wary(make, clock, monkeypatch):
+async def test_slow_failures_move_writes_to_threads(make, clock, monkeypatch):
     io = make()
 
     def pwritev(fd, data, offset, flags=0):
@@ -236,7 +236,7 @@ async def test_a_slow_failure_makes_wary(make, clock, monkeypatch):
     assert not io.write_now(0, [bytes(512)])
 
 
-async def test_short_writes_go_on_where_they_stopped(make, monkeypatch):
+async def test_short_writes_are_resumed(make, monkeypatch):
     io = make()
 
     def pwritev(fd, data, offset, flags=0):
@@ -263,7 +263,7 @@ async def test_a_write_that_writes_nothing_is_an_error(make, monkeypatch):
     ("code", "fault"),
     [(errno.EIO, StorageFault.MEDIUM), (errno.ENOSPC, StorageFault.OUT_OF_SPACE)],
 )
-async def test_failed_writes(make, monkeypatch, code, fault):
+async def test_failed_write_reports_its_fault_and_offset(make, monkeypatch, code, fault):
     io = make()
 
     def pwritev(fd, data, offset, flags=0):
@@ -277,17 +277,17 @@ async def test_failed_writes(make, monkeypatch, code, fault):
         with pytest.raises(StorageError) as caught:
             await io.write(512, [bytes(512)], durable=durable)
         assert (caught.value.fault, caught.value.offset_bytes) == (fault, 512)
-    await io.flush()  # a write that failed by itself says nothing about others
+    await io.flush()  # a failed write does not fail later flushes
 
 
 @pytest.fixture
 def full_device():
     if not os.path.exists("/dev/full"):
-        pytest.skip("there is no /dev/full")
+        pytest.skip("needs /dev/full")
     return os.open("/dev/full", os.O_RDWR)
 
 
-async def test_a_device_that_is_full(full_device):
+async def test_full_device_fails_with_out_of_space(full_device):
     io = FileIo(full_device, "/dev/full")
     with pytest.raises(StorageError) as caught:
         io.write_now(0, [bytes(512)])
@@ -295,27 +295,27 @@ async def test_a_device_that_is_full(full_device):
     with pytest.raises(StorageError) as caught:
         await io.write(0, [bytes(512)])
     assert caught.value.fault is StorageFault.OUT_OF_SPACE
-    with pytest.raises(StorageError):  # it has no sync either
+    with pytest.raises(StorageError):  # it does not support sync either
         await io.close()
 
 
 @pytest.fixture
 def tiny_file_system(tmp_path):
-    """A file system of 1 MiB, where this may mount one."""
+    """A 1 MiB tmpfs."""
     mount = tmp_path / "tiny"
     mount.mkdir()
     command = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(mount)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     except FileNotFoundError:
-        pytest.skip("there is no mount command")
+        pytest.skip("needs the mount command")
     if done.returncode:
-        pytest.skip(f"mounting is not allowed: {done.stderr.strip()}")
+        pytest.skip("needs root")
     yield mount
     subprocess.run(["umount", mount], check=True)
 
 
-async def test_a_file_system_that_is_full(tiny_file_system):
+async def test_full_file_system_fails_writes_until_space_is_freed(tiny_file_system):
     path = tiny_file_system / "disk.img"
     fd = os.open(path, os.O_RDWR | os.O_CREAT)
     os.ftruncate(fd, 4 << 20)
@@ -326,9 +326,9 @@ async def test_a_file_system_that_is_full(tiny_file_system):
     with pytest.raises(StorageError) as caught:
         await io.write(2 << 20, [b"x" * 4096], durable=True)
     assert caught.value.fault is StorageFault.OUT_OF_SPACE
-    await io.flush()  # the failed writes put nothing in doubt
+    await io.flush()  # the failed writes lost no acknowledged data
     await io.punch(0, 4 << 20)
-    assert io.write_now(2 << 20, [b"x" * 4096])  # and with space the disk works again
+    assert io.write_now(2 << 20, [b"x" * 4096])  # writes succeed again
     await io.close()
 
 
@@ -342,7 +342,7 @@ def syncs_in_threads():
 
 
 class Calls:
-    """Records writes and syncs, in order. What `fails` chooses fails as on a bad medium."""
+    """Records writes and syncs in order, and fails those that `fails` selects with EIO."""
 
     def __init__(self, monkeypatch):
         self.seen: list[object] = []
@@ -386,12 +386,12 @@ async def test_durable_writes_share_a_sync_that_begins_after_them(make, calls):
     }
 
 
-async def test_with_much_cached_a_durable_write_syncs_only_itself(make, calls):
-    """It does not wait for a flush of all that is cached, either."""
+async def test_with_much_dirty_data_a_durable_write_syncs_only_itself(make, calls):
+    """It does not wait for a running flush either."""
     io = make()
     assert io.write_now(0, [bytes(LITTLE_BYTES)])
     await io.write(0, [bytes(512)], durable=True)
-    assert calls.seen[-1] == "sync"  # that is still little
+    assert calls.seen[-1] == "sync"  # still below the threshold
     assert io.write_now(0, [bytes(LITTLE_BYTES)])
     assert io.write_now(0, [bytes(512)])
     calls.may_sync.clear()
@@ -406,7 +406,7 @@ async def test_with_much_cached_a_durable_write_syncs_only_itself(make, calls):
     assert calls.seen[-1] == "sync"
 
 
-async def test_after_a_failed_sync_each_write_finds_out_about_itself(make, calls):
+async def test_after_a_failed_sync_each_write_is_retried_alone(make, calls):
     """Linux may report an error to any sync of the file, so they run one at a time."""
     io = make()
 
@@ -524,7 +524,7 @@ async def test_devices_are_punched_in_whole_logical_blocks(make, monkeypatch):
     assert into == expected
 
 
-async def test_a_failed_punch(make, monkeypatch):
+async def test_failed_punch_is_a_medium_error(make, monkeypatch):
     io = make()
 
     def fails(fd, mode, offset_bytes, length_bytes):
@@ -537,7 +537,7 @@ async def test_a_failed_punch(make, monkeypatch):
     assert caught.value.fault is StorageFault.MEDIUM
 
 
-async def test_extents_of_several_ranges(make):
+async def test_extents_cover_several_ranges_up_to_the_limit(make):
     io = make()
     await io.set_size(4 * LENGTH_BYTES)
     found = await io.extents([(0, 4096), (8192, 8192 + 512), (LENGTH_BYTES - 512, LENGTH_BYTES)], 9)
@@ -549,7 +549,7 @@ async def test_extents_of_several_ranges(make):
     assert await io.extents([(0, 4096), (8192, 8192 + 512)], 1) == found[:1]
 
 
-async def test_a_run_of_data_is_looked_for_once(make, monkeypatch):
+async def test_run_of_data_is_scanned_once(make, monkeypatch):
     io = make()
     asked: list[int] = []
     real_lseek = os.lseek
@@ -565,7 +565,7 @@ async def test_a_run_of_data_is_looked_for_once(make, monkeypatch):
     assert max(asked) < 4096 + 512
 
 
-async def test_what_lies_behind_the_end_is_no_hole(make):
+async def test_range_beyond_the_end_is_not_a_hole(make):
     """It cannot be read, and must not pass for zeroes."""
     io = make()
     end = LENGTH_BYTES
@@ -579,7 +579,7 @@ async def test_a_read_only_file_reserves_nothing(make):
     assert caught.value.fault is StorageFault.READ_ONLY
 
 
-async def test_no_space_to_reserve(make, monkeypatch):
+async def test_reserve_fails_when_space_runs_out(make, monkeypatch):
     def full(fd, mode, offset_bytes, length_bytes):
         assert mode == 0x01
         raise OSError(errno.ENOSPC, "full")

@@ -1,4 +1,4 @@
-"""Files that another program cuts short, while they are served and while they are not."""
+"""Files that another program truncates, while they are served and while they are not."""
 
 import os
 import shutil
@@ -28,12 +28,12 @@ async def write(store, offset_bytes, data):
 
 
 async def close(store):
-    with pytest.raises(StorageError):  # what was written is not all there
+    with pytest.raises(StorageError):  # written data was lost
         await store.close()
 
 
 async def assert_lost(store):
-    """Nothing behind the cut can be read or changed."""
+    """Check that nothing beyond the truncation can be read or changed."""
     for offset in LOST:
         for attempt in (
             write(store, offset, b"w" * 512),
@@ -49,9 +49,9 @@ async def assert_lost(store):
 
 
 @pytest.mark.parametrize("first", ["read", "write"])
-async def test_what_was_cut_off_stays_lost(opener, variant, tmp_path, first):
+async def test_truncated_range_stays_unreadable(opener, variant, tmp_path, first):
     if variant.path != "disk.img":
-        pytest.skip("no file of its own")
+        pytest.skip("not applicable to this kind of disk")
     store = opener(size_bytes=SIZE_BYTES)
     for offset in range(0, SIZE_BYTES, MIB):
         await write(store, offset, b"a" * MIB)
@@ -60,7 +60,7 @@ async def test_what_was_cut_off_stays_lost(opener, variant, tmp_path, first):
         await (read(store, SIZE_BYTES - 512) if first == "read" else write(store, LOST[0], b"w"))
     await assert_lost(store)
     assert (tmp_path / "disk.img").stat().st_size == CUT_BYTES
-    os.truncate(tmp_path / "disk.img", SIZE_BYTES)  # by which no data comes back
+    os.truncate(tmp_path / "disk.img", SIZE_BYTES)  # this brings no data back
     await assert_lost(store)
     await write(store, CUT_BYTES - 512, b"b" * 512)
     assert await read(store, CUT_BYTES - 1024, 1024) == b"a" * 512 + b"b" * 512
@@ -71,7 +71,7 @@ async def test_what_was_cut_off_stays_lost(opener, variant, tmp_path, first):
     await close(store)
 
 
-async def test_the_log_says_it_once(opener, tmp_path, caplog):
+async def test_truncation_is_logged_once(opener, tmp_path, caplog):
     store = opener(size_bytes=SIZE_BYTES)
     os.truncate(tmp_path / "disk.img", CUT_BYTES)
     await assert_lost(store)
@@ -85,7 +85,9 @@ async def test_the_log_says_it_once(opener, tmp_path, caplog):
     ("name", "cut_bytes"),
     [("disk.vhd", 3 * MIB), ("disk.vhdx", 40 * MIB)],  # in the second block
 )
-async def test_images_do_not_grow_over_what_they_lost(opener, tmp_path, name, cut_bytes):
+async def test_truncated_image_does_not_allocate_over_its_lost_blocks(
+    opener, tmp_path, name, cut_bytes
+):
     store = opener(name, size_bytes=512 * MIB)
     blocks = range(0, 128 * MIB, 32 * MIB)
     for offset in blocks:
@@ -106,7 +108,7 @@ async def test_images_do_not_grow_over_what_they_lost(opener, tmp_path, name, cu
 @pytest.mark.parametrize("closed", [True, False])
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 @pytest.mark.parametrize("suffix", [".vhd", ".vhdx"])
-async def test_an_image_that_was_cut_short_is_whole_or_refused(tmp_path, suffix, kind, closed):
+async def test_truncated_image_opens_intact_or_is_rejected(tmp_path, suffix, kind, closed):
     image, cut = tmp_path / f"disk{suffix}", tmp_path / f"cut{suffix}"
     create_image(image, NewImage(format_of(image), kind, SIZE_BYTES))
     store = open_image(image, read_only=False)
