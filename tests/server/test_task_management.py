@@ -293,16 +293,12 @@ async def test_function_affects_each_of_three_sessions_as_specified(tmp_path, ro
         assert await requester.attentions() == ([row.own_attention] if row.own_attention else [])
         other_attention = row.other_attention_with_tas if tas else row.other_attention
         for member in others:
-            assert await member.attentions() == (
-                [other_attention] if other_attention else []
-            )
+            assert await member.attentions() == ([other_attention] if other_attention else [])
         theirs: int | None = GOOD
         if row.aborts_others:
             theirs = TASK_ABORTED if tas else NO_RESPONSE
         for member in (requester, *others):
-            await member.peer.send(
-                member.burst
-            )  # late data is discarded or completes the write
+            await member.peer.send(member.burst)  # late data is discarded or completes the write
         await live.until(lambda: not live.app._units["disk"].tasks.unfinished)
         for member, outcomes in (
             (requester, row.requester),
@@ -313,9 +309,7 @@ async def test_function_affects_each_of_three_sessions_as_specified(tmp_path, ro
                 await member.outcome(member.in_flight),
                 await member.outcome(member.in_transfer),
             ) == (outcomes)
-            written = await requester.peer.command(
-                read_16(member.lba + 8, 1), read_bytes=BLOCK
-            )
+            written = await requester.peer.command(read_16(member.lba + 8, 1), read_bytes=BLOCK)
             assert written.data == (member.data if outcomes[1] == GOOD else bytes(BLOCK))
 
 

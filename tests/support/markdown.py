@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Make a Markdown table with aligned columns."""
+    """Return a Markdown table with aligned columns."""
     lines = [head, ["---" for _ in head], *rows]
     widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
     padded = (

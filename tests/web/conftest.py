@@ -1,4 +1,4 @@
-"""One browser for all tests of a process: its start costs more than most tests."""
+"""One browser for all tests of a process, because starting it costs more than most tests."""
 
 import pytest_asyncio
 

@@ -1,4 +1,4 @@
-"""`demo failover --web` in a browser, and what is left of it after Ctrl-C."""
+"""`demo failover --web` in a browser, and its cleanup after Ctrl-C."""
 
 import os
 import re
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.mark.slow
-async def test_it_plays_the_seed_of_the_address(tmp_path, browser):
+async def test_demo_plays_the_seed_in_the_url_and_cleans_up(tmp_path, browser):
     command = [sys.executable, "-m", "pyiscsi_target", "demo", "failover", "--web"]
     with child(command, env={"TMPDIR": str(tmp_path)}, merge=True) as process:
         address = process.wait_for_line("http://.*")[0]

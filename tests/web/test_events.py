@@ -1,4 +1,4 @@
-"""The page has a sentence for each event of the log."""
+"""The web UI has a sentence for each log event."""
 
 import ast
 import re
@@ -12,7 +12,7 @@ SENTENCES = PACKAGE / "web/static/parts/event_text.js"
 
 
 def _logged():
-    """The names of events in calls of `log_event`, and of methods `_log` that pass them on."""
+    """Yield the event names in calls of `log_event` and of `_log` methods."""
     for file in PACKAGE.rglob("*.py"):
         for call in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
             if isinstance(call, ast.Call) and re.search(
@@ -23,7 +23,7 @@ def _logged():
 
 
 @pytest.mark.slow
-def test_each_event_has_one():
+def test_each_event_has_a_sentence():
     table = (
         SENTENCES.read_text(encoding="utf-8")
         .partition("const SENTENCES = {")[2]

@@ -1,4 +1,4 @@
-"""How often the server is asked."""
+"""How often the web process queries the server."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from pyiscsi_target.web.feed import INTERVAL_S, SHARE_MAX, Shared
 
 
 class Server:
-    """Counts questions. It is busy with an answer for `busy_s`."""
+    """A fake that counts requests, and reports that each took `busy_s`."""
 
     def __init__(self):
         self.now_s = 1000.0
@@ -30,7 +30,7 @@ def server(monkeypatch):
     return server
 
 
-async def test_many_share_an_answer_for_an_interval(server):
+async def test_clients_share_one_response_per_interval(server):
     shared = Shared(server.answer)
     assert set(await asyncio.gather(*(shared.get() for _ in range(100)))) == {b"1"}
     server.now_s += INTERVAL_S - 0.01
@@ -49,7 +49,7 @@ async def test_a_busy_server_is_asked_less_often(server):
     assert await shared.get() == b"2"
 
 
-async def test_after_an_error_the_next_interval_asks_again(server):
+async def test_error_is_cached_for_one_interval(server):
     async def fail():
         server.asked += 1
         raise ControlError("no")

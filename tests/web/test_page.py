@@ -1,4 +1,4 @@
-"""The web page in a browser: a real server, real sessions, and what a person sees of them."""
+"""The web UI in a browser, against a real server with real sessions."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 @contextlib.contextmanager
 def served(directory, web="127.0.0.1:0", options=(), disk="data", target=None):
-    """A server, and the address of its page."""
+    """Yield a server, and the URL of its web UI."""
     disks = {disk: {"path": "ram:", "size": "64 MiB"}}
     setup = Setup(disks, server={"web": web}, target=target or {})
     with serving(setup, directory, options=options) as server:
@@ -36,8 +36,8 @@ def served(directory, web="127.0.0.1:0", options=(), disk="data", target=None):
 
 
 @pytest.fixture(scope="module")
-def calm(tmp_path_factory):
-    """A server that no host uses, the address of its page, and its folder."""
+def idle_server(tmp_path_factory):
+    """An idle server, the URL of its web UI, and its directory."""
     folder = tmp_path_factory.mktemp("calm")
     with served(folder, options=["--allow-faults"]) as (server, url):
         yield server, url, folder
@@ -64,7 +64,7 @@ class Node:
 
 @contextlib.asynccontextmanager
 async def failed_over(server):
-    """The second node, which has taken the disk from the first one and has not written yet."""
+    """Yield the second node, which has taken over the disk but has not written yet."""
     first, second = Node(server, "node1", 1), Node(server, "node2", 2)
     for node in (first, second):
         await node.join()
@@ -77,7 +77,7 @@ async def failed_over(server):
     await second.session.close()
 
 
-async def test_a_failover_and_its_file(tmp_path, browser):
+async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
         async with showing(browser, url) as page, failed_over(server) as second:
             await expect(page.locator(".state")).to_have_text("Failover in progress")
@@ -107,8 +107,8 @@ async def test_a_failover_and_its_file(tmp_path, browser):
         assert min(gap["width"], gap["height"]) > 50
 
 
-async def test_everybody_can_read_it(tmp_path, browser):
-    """Also on a phone, and with a screen reader."""
+async def test_overview_is_accessible_and_fits_the_screen(tmp_path, browser):
+    """This includes a phone screen and a screen reader."""
     with served(tmp_path) as (server, url):
         async with failed_over(server), showing(browser, url) as page:
             await page.get_by_role("button", name="Full IQNs").click()
@@ -121,8 +121,8 @@ async def test_everybody_can_read_it(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_a_fault_needs_the_token(calm, browser):
-    _, url, folder = calm
+async def test_a_fault_needs_the_token(idle_server, browser):
+    _, url, folder = idle_server
     async with showing(browser, url) as page:
         await page.get_by_label("Fault type").select_option("busy")
         await page.get_by_role("button", name="Inject fault").click()
@@ -145,9 +145,8 @@ async def test_a_fault_needs_the_token(calm, browser):
         assert await (await corrupting.value).json() == {"corrupted": 0}
 
 
-async def test_a_problem_comes_with_its_remedy(tmp_path, browser):
-    """Until somebody has solved it. Names stay text, also in a command to paste into a shell, and
-    if JavaScript knows them."""
+async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
+    """Names stay text, even in a shell command and even if they are JavaScript properties."""
     name = "<img/src=x/onerror=alert(1)>"
     with served(tmp_path, disk="constructor") as (server, url):
         async with showing(browser, url) as page:
@@ -173,9 +172,9 @@ async def test_a_problem_comes_with_its_remedy(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_the_lines_that_connect_a_host(calm, browser):
+async def test_connection_commands_can_be_copied(idle_server, browser):
     options = {"permissions": ["clipboard-read"]}
-    server, url, _ = calm
+    server, url, _ = idle_server
     async with showing(browser, url, **options) as page:
         await go_to(page, "Targets", "disks")
         await page.get_by_role("button", name="Linux").click()
@@ -185,8 +184,7 @@ async def test_the_lines_that_connect_a_host(calm, browser):
 
 
 @pytest.mark.slow
-async def test_a_host_without_the_password(tmp_path, browser):
-    """What needs somebody has the steps that help."""
+async def test_missing_chap_alert_shows_setup_steps_without_the_secret(tmp_path, browser):
     (tmp_path / "secret").write_text("never-shown-16-b")
     chap = {"user": "cluster", "secret_file": "secret"}
     with served(tmp_path, target={"chap": chap}) as (server, url):
@@ -202,12 +200,12 @@ async def test_a_host_without_the_password(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_a_hidden_page_leaves_its_connection_to_others(calm, browser):
+async def test_hidden_page_closes_its_stream(idle_server, browser):
     hide = """(hidden) => {
         Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
         document.dispatchEvent(new Event("visibilitychange"));
     }"""
-    _, url, _ = calm
+    _, url, _ = idle_server
     async with showing(browser, url) as page:
         await expect(page.locator(".state")).to_have_text("Healthy")
         async with page.expect_event("requestfailed"):
@@ -217,7 +215,7 @@ async def test_a_hidden_page_leaves_its_connection_to_others(calm, browser):
 
 
 @pytest.mark.slow
-async def test_a_server_that_comes_back(tmp_path, browser):
+async def test_page_recovers_after_the_server_restarts(tmp_path, browser):
     with served(tmp_path) as (server, url):
         web = url.removeprefix("http://").rstrip("/")
         async with showing(browser, url) as page:

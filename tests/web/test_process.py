@@ -1,4 +1,4 @@
-"""The web page of a real server: its answers, hostile clients, and its end."""
+"""The web process of a real server: its responses, hostile clients, and shutdown."""
 
 import json
 import os
@@ -31,7 +31,7 @@ TIMEOUT_S = 30
 
 
 class Page:
-    """The web page of a server."""
+    """The web UI of a server."""
 
     def __init__(self, server, directory):
         self.server = server
@@ -42,7 +42,7 @@ class Page:
 
     @contextmanager
     def ask(self, path, method="GET", body=None, token=""):
-        """The answer, whose body can be read during the block."""
+        """Yield the response, whose body can be read during the block."""
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         data = None if body is None else json.dumps(body)
         with closing(HTTPConnection(self.address, timeout=TIMEOUT_S)) as connection:
@@ -57,7 +57,7 @@ class Page:
         return content
 
     def token(self):
-        """As a person gets it."""
+        """Return the token, as a user would obtain it."""
         command: list[str | Path] = [sys.executable, "-m", "pyiscsi_target", "web", self.config]
         url, _, token = run_tool(command).stdout.strip().partition("#token=")
         assert url == self.url
@@ -68,7 +68,7 @@ class Page:
         return socket.create_connection((host, int(port)), TIMEOUT_S, (source, 0))
 
     def process(self):
-        """The pid of the web process."""
+        """Return the PID of the web process."""
         children = run_tool(["pgrep", "-P", str(self.server.process.pid)]).stdout.split()
         return int(children[0])
 
@@ -76,7 +76,7 @@ class Page:
 @pytest.fixture(scope="module")
 def page(tmp_path_factory):
     directory = tmp_path_factory.mktemp("page")
-    (directory / "uvicorn.py").touch()  # the current directory, whose modules must not be loaded
+    (directory / "uvicorn.py").touch()  # a decoy in the current directory, never loaded
     with serving(WITH_PAGE, directory, options=["--allow-faults"]) as server:
         yield Page(server, directory)
 
@@ -94,7 +94,7 @@ def test_the_page_loads_nothing_from_elsewhere(page):
 
 
 @pytest.mark.slow
-def test_the_status_is_that_of_the_command(page):
+def test_status_matches_the_control_socket(page):
     found, expected = page.json("/api/status"), ask(page.state_dir, "status")
     assert found["server"] == expected["server"]
     assert found["server"]["web"] == page.url
@@ -112,7 +112,7 @@ def test_the_stream_has_status_and_samples(page):
             assert answer.readline() == b"\n"
 
 
-def test_the_history_of_a_disk(page):
+def test_history_returns_the_samples_of_a_disk(page):
     history = page.json("/api/history?disk=data&span=hour")
     assert history["step_s"] == 15
     assert all(len(sample) == 6 for sample in history["samples"])
@@ -122,7 +122,7 @@ def test_the_history_of_a_disk(page):
 
 
 @pytest.mark.slow
-def test_the_lines_that_connect_a_host(page):
+def test_connect_returns_the_commands_for_a_target(page):
     lines = page.json(f"/api/connect?target={TARGET}")["lines"]
     assert f"iscsiadm -m node -T {TARGET} -p {page.server.portal} --login" in lines
     unknown = page.json("/api/connect?target=x", status=400)
@@ -139,7 +139,7 @@ def test_metrics_are_those_of_the_server(page):
 
 
 @pytest.mark.slow
-def test_the_api_is_described(page):
+def test_openapi_document_describes_the_routes(page):
     document = page.json("/api/openapi.json")
     assert {"/api/status", "/api/stream", "/metrics", "/api/faults"} <= document["paths"].keys()
     problem = document["components"]["schemas"]["DiskReport"]["properties"]["problem"]
@@ -155,7 +155,7 @@ def test_the_api_document_keeps_what_generated_clients_use(page):
 
 
 @pytest.mark.slow
-def test_faults(page):
+def test_faults_are_added_and_cleared_with_the_token(page):
     token, slow = page.token(), {"disk": "data", "latency": "1ms"}
     page.json("/api/faults", "POST", slow, status=401)
     assert not ask(page.state_dir, "status")["faults"]
@@ -172,17 +172,17 @@ def test_faults(page):
 
 
 @pytest.mark.parametrize(
-    "said", [b"", b"GET / HTTP/1.1\r\nX: ", b"GET /api/stream HTTP/1.0\r\n\r\n"]
+    "sent", [b"", b"GET / HTTP/1.1\r\nX: ", b"GET /api/stream HTTP/1.0\r\n\r\n"]
 )
-def test_silent_clients_do_not_keep_others_out(page, said):
+def test_silent_clients_do_not_keep_others_out(page, sent):
     with ExitStack() as stack:
         for _ in range(2 * CONNECTIONS_MAX):
-            stack.enter_context(page.connect()).sendall(said)
+            stack.enter_context(page.connect()).sendall(sent)
         page.json("/api/status")
 
 
 @pytest.mark.slow
-def test_a_host_with_many_connections_leaves_those_of_others(page):
+def test_connection_flood_does_not_evict_other_hosts(page):
     with page.ask("/api/stream") as stream, ExitStack() as stack:
         for _ in range(2 * CONNECTIONS_MAX):
             stack.enter_context(page.connect("127.0.0.2"))
@@ -192,7 +192,7 @@ def test_a_host_with_many_connections_leaves_those_of_others(page):
                 assert line
 
 
-def test_a_request_without_end(page):
+def test_endless_request_is_disconnected(page):
     with page.connect() as client, pytest.raises(ConnectionError):
         client.sendall(b"GET / HTTP/1.1\r\nX: " + bytes(64 << 20))
 
@@ -207,8 +207,8 @@ def test_a_process_that_dies_is_replaced(page):
 
 
 @pytest.mark.slow
-def test_metrics_have_an_address_of_their_own(tmp_path):
-    """Everybody gets them, and nothing else. So a name other than this host's is fine."""
+def test_metrics_address_serves_only_metrics(tmp_path):
+    """It needs no token, so any Host header is accepted."""
     address = Endpoint("127.0.0.1", 0)
     with serving(Setup(DISKS), tmp_path):
         web = WebProcess(None, tmp_path / "state", metrics=address)
@@ -227,7 +227,7 @@ def test_metrics_have_an_address_of_their_own(tmp_path):
     assert f'pyiscsi_errors_total{{disk="data",lun="0",target="{TARGET}"}} 0.0' in text
 
 
-def test_python_itself_is_started_from_a_virtual_environment_on_windows(monkeypatch):
+def test_windows_venv_starts_the_base_interpreter(monkeypatch):
     monkeypatch.setattr(sys, "platform", "win32")
     monkeypatch.setattr(sys, "executable", r"C:\iscsi\Scripts\python.exe")
     monkeypatch.setattr(sys, "_base_executable", r"C:\Python313\python.exe")
@@ -239,7 +239,7 @@ def test_python_itself_is_started_from_a_virtual_environment_on_windows(monkeypa
     assert web_process._python() == (program, None)
 
 
-# Start and end
+# Startup and shutdown
 
 
 @pytest.mark.slow
@@ -256,7 +256,7 @@ def test_a_stop_does_not_wait_for_clients(tmp_path):
 
 
 @pytest.mark.slow
-def test_it_ends_with_a_killed_server(tmp_path):
+def test_web_process_exits_with_a_killed_server(tmp_path):
     with serving(WITH_PAGE, tmp_path) as server:
         page = Page(server, tmp_path)
         with page.ask("/api/stream") as stream:
@@ -268,8 +268,7 @@ def test_it_ends_with_a_killed_server(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_port_in_use(tmp_path):
-    """Disks are served all the same."""
+def test_disks_are_served_if_the_web_port_is_in_use(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with serving(Setup(DISKS, server={"web": address}), tmp_path) as server:
@@ -280,8 +279,8 @@ def test_a_port_in_use(tmp_path):
 
 @pytest.mark.slow
 @needs_root
-def test_an_address_that_the_host_gets_later(tmp_path):
-    """Such as that of a network for the administration, whose cable is plugged in later."""
+def test_web_ui_listens_on_an_address_that_appears_later(tmp_path):
+    """This happens if a management network is connected after startup."""
     addresses = {"web": "192.0.2.1:9860", "metrics": "[2001:db8::1]:9861"}
     setup = Setup(DISKS, server=addresses)
     with own_network(), serving(setup, tmp_path, source=ROOT) as server:
@@ -296,7 +295,7 @@ def test_an_address_that_the_host_gets_later(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_token_that_cannot_be_read(tmp_path):
+def test_unreadable_token_file_is_logged(tmp_path):
     token = tmp_path / "state" / "web" / "token"
     token.mkdir(parents=True)
     with serving(WITH_PAGE, tmp_path) as server:

@@ -11,7 +11,7 @@ HOST_1, HOST_2 = "iqn.1994-05.com.redhat:host-1", "iqn.1994-05.com.redhat:host-2
 WWN = "fc1071d-7e2f-4df0-95c8-925a617e2d62"  # without its first digit
 ADDRESSES = ["192.0.2.1", "192.0.2.2"]
 TIME = "2024/05/17 08:30:00"
-ENCRYPTED = base64.b64encode(bytes(range(256))).decode()  # by a key of 2048 bits
+ENCRYPTED = base64.b64encode(bytes(range(256))).decode()  # with a 2048-bit key
 
 Password = tuple[str, str]
 
@@ -19,7 +19,7 @@ Password = tuple[str, str]
 def auth(
     version: int, login: Password = ("", ""), mutual: Password = ("", "")
 ) -> dict[str, object]:
-    """The names and passwords of one client or target. Long ones are encrypted."""
+    """Return the CHAP settings of a client or target. Long secrets are marked as encrypted."""
     sides = {"": login, "mutual_": mutual}
     if version < 8:
         texts = {prefix: "/".join(side) if side[0] else "" for prefix, side in sides.items()}
@@ -69,7 +69,7 @@ def target(
 def stored(
     version: int, images: Sequence[str], targets: Mapping[str, dict[str, Any]], /, **more: object
 ) -> dict[str, Any]:
-    """The whole document. Up to version 3 it has one target."""
+    """Return the whole document. Up to version 3, it has only one target."""
     disks: dict[str, dict[str, object]] = {}
     for number, image in enumerate(images):
         pool, name = image.split("/")
@@ -101,7 +101,7 @@ def stored(
 
 
 def write(folder: Path, document: object) -> Path:
-    """The file that `rados get` would write."""
+    """Write the file that `rados get` would produce."""
     path = folder / "gateway.conf"
     path.write_text(json.dumps(document, indent=4, sort_keys=True), encoding="utf-8")
     return path

@@ -1,7 +1,7 @@
-"""Two gateways with one disk in Ceph, as processes on this machine.
+"""Two gateway processes that share one Ceph disk.
 
-`python -m tests.support.ceph.pair`, as root, cuts the active one off from the cluster alone, and
-then from its hosts alone. It needs `unshare --net`: all of this runs in a network of its own.
+`python -m tests.support.ceph.pair` isolates the active gateway, first only from the cluster and
+then only from its hosts. Run it as root under `unshare --net`.
 """
 
 import asyncio
@@ -25,24 +25,24 @@ from tests.support.system.process import Child, run_tool
 ACTIVE, STANDBY = r"event=active\b", r"event=standby\b"
 HOST_GIVES_UP_S = 60.0  # as Windows does, and Linux with the documented settings
 
-_USER = 1234  # whose packets to the cluster are dropped
-_RIGHTS = "+dac_override,+dac_read_search,+fowner,+chown"
+_USER = 1234  # the user whose packets to the cluster are dropped
+_CAPABILITIES = "+dac_override,+dac_read_search,+fowner,+chown"
 _numbers = count()
 
 
 def block(number: int, version: int) -> bytes:
-    """A block that says which it is, and how often it was written."""
+    """Return a block that is labeled with its number and version."""
     return (b"%d %d " % (number, version)).ljust(512, b".")
 
 
 def _free_portal(address: str) -> Portal:
-    """Other programs take ports of 127.0.0.1 for their connections, so take other addresses."""
+    """Return a free portal. Avoid 127.0.0.1, whose ports other programs may take meanwhile."""
     with socket.create_server((address, 0)) as probe:
         return Portal(address, int(probe.getsockname()[1]))
 
 
 class Pair:
-    """`tables`: the config of both."""
+    """Two gateways, "a" and "b". `tables` is their shared config."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Pair:
         closing: contextlib.ExitStack,
         portals: Sequence[Portal] = (),
     ) -> None:
-        """`portals`: of the two; by default on loopback."""
+        """Create the disk. `portals` has one portal per gateway, by default on loopback."""
         name = f"pair-{next(_numbers)}"
         ceph.rbd("create", name, "--size", "64M")
         free = map(_free_portal, ("127.0.0.2", "127.0.0.3"))
@@ -74,7 +74,7 @@ class Pair:
         return config
 
     def start(self, name: str, *, prefix: Sequence[str] = (), source: Path | None = None) -> Child:
-        """`source`: the checkout of the version that runs."""
+        """Start a gateway, from the checkout `source` if one is given."""
         config = self.write_config(name)
         environment = {"PYISCSI_TARGET_GATEWAY": name, "PYTHONPATH": str(source or ROOT)}
         is_forked = not prefix and source is None
@@ -84,7 +84,7 @@ class Pair:
         return gateway
 
     def start_both(self, *, prefix: Sequence[str] = ()) -> tuple[Child, Child]:
-        """The first one, which has the `prefix`, is active."""
+        """Start the active gateway, with `prefix`, and then the standby."""
         active = self.start("a", prefix=prefix)
         active.wait_for_line(ACTIVE)
         standby = self.start("b")
@@ -103,7 +103,7 @@ async def write_until_lost(host: Session, data: bytes) -> None:
 
 
 class Cut:
-    """Packets that are dropped during a `with` block. `rules`: which ones, for `ip rule`."""
+    """Drops the packets that match the `ip rule` selectors during a `with` block."""
 
     def __init__(self, *rules: str) -> None:
         self._rules = rules
@@ -118,7 +118,7 @@ class Cut:
 
 
 def cut_from_cluster(ceph: CephCluster) -> Cut:
-    """Of a gateway that was started with `as_user`."""
+    """Isolate a gateway that was started with `as_user` from the cluster."""
     monitor = re.search(r"mon_host = v2:127\.0\.0\.1:(\d+)", ceph.conf.read_text("utf-8"))
     assert monitor is not None
     user = f"uidrange {_USER}-{_USER} ipproto tcp dport"
@@ -130,13 +130,13 @@ def cut_from_hosts(portal: Portal) -> Cut:
 
 
 def as_user() -> list[str]:
-    """A command that starts a program as a user of its own."""
-    rights = f"--inh-caps={_RIGHTS}", f"--ambient-caps={_RIGHTS}"
-    return ["setpriv", f"--reuid={_USER}", *rights]
+    """Return a command prefix that runs a program as a dedicated user."""
+    capabilities = f"--inh-caps={_CAPABILITIES}", f"--ambient-caps={_CAPABILITIES}"
+    return ["setpriv", f"--reuid={_USER}", *capabilities]
 
 
 async def _lose_cluster(ceph: CephCluster, pair: Pair) -> None:
-    """The active gateway still answers its hosts, so only the other one can tell it."""
+    """The active gateway still serves its hosts, so only the other one can make it step down."""
     active, _ = pair.start_both(prefix=as_user())
     victim = await pair.connect("a", "victim")
     await victim.ready(0)
@@ -145,7 +145,7 @@ async def _lose_cluster(ceph: CephCluster, pair: Pair) -> None:
         async with pair.connect("b") as host:
             await host.ready(0)
             await host.write(0, 0, block(0, 2))
-            await writing  # until the old one has dropped its hosts
+            await writing  # until the old gateway has dropped its hosts
             active.wait_for_line("event=replaced")
     active.wait_for_line(STANDBY)
     async with pair.connect("a") as host:
@@ -156,7 +156,7 @@ async def _lose_cluster(ceph: CephCluster, pair: Pair) -> None:
 
 
 async def _lose_hosts(pair: Pair) -> None:
-    """The active gateway still answers the other one. A host tries both until it gives up."""
+    """The active gateway still responds to the other one. A host tries both until it times out."""
     pair.tables["server"]["ping_interval_s"] = 0.5
     active, standby = pair.start_both()
     victim = await pair.connect("a")
@@ -174,7 +174,7 @@ async def _lose_hosts(pair: Pair) -> None:
 
 
 def own_network() -> None:
-    """Let `Cut` work in a new network namespace."""
+    """Set up routing in a new network namespace, so that `Cut` works."""
     for command in ("link set lo up", "rule add pref 10 lookup local", "rule del pref 0"):
         run_tool(["ip", *command.split()])
 
@@ -186,9 +186,9 @@ def _main() -> None:
         folder.chmod(0o755)
         (folder / "ceph").mkdir()
         with running_ceph(folder / "ceph") as ceph:
-            for story in partial(_lose_cluster, ceph), _lose_hosts:
+            for scenario in partial(_lose_cluster, ceph), _lose_hosts:
                 with contextlib.ExitStack() as closing:
-                    asyncio.run(story(Pair(ceph, folder, closing)))
+                    asyncio.run(scenario(Pair(ceph, folder, closing)))
 
 
 if __name__ == "__main__":

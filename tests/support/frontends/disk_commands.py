@@ -34,5 +34,5 @@ def told(path: Path) -> dict[str, object]:
 
 
 def names(directory: Path) -> list[str]:
-    """Return the names of the files in a folder."""
+    """Return the sorted names of the files in a directory."""
     return sorted(path.name for path in directory.iterdir())

@@ -27,7 +27,7 @@ QUICK: dict[str, Any] = {
     "idle": True,
 }
 
-# The id of a check, and what makes it fail.
+# The ID of a check, and a function that makes it fail.
 Breakage = tuple[str, Callable[[Breaker], None]]
 
 

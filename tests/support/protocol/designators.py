@@ -1,4 +1,4 @@
-"""Make designation descriptors of page 83h, also wrong ones."""
+"""Build designation descriptors for VPD page 83h, including invalid ones."""
 
 T10, EUI64, NAA, RELATIVE_PORT, NAME = 1, 2, 3, 4, 8
 BINARY, ASCII, UTF8 = 1, 2, 3

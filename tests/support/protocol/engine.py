@@ -61,7 +61,7 @@ def write_10(lba: int, blocks: int) -> bytes:
 
 
 class Randomness:
-    """A random source with a seed: each call returns new bytes, and each run the same ones."""
+    """A seeded random source: each call returns new bytes, and each run the same sequence."""
 
     def __init__(self, seed: int = 1) -> None:
         self._state = seed
@@ -77,7 +77,7 @@ def _as_list(credentials: Credentials | None) -> tuple[Credentials, ...]:
 
 @dataclass
 class Policy:
-    """One target and discovery for all initiators. `refusals` has a status for each exception."""
+    """A login policy with one target. `refusals` maps denied initiators to a login status."""
 
     limits: Limits = field(default_factory=Limits)
     credentials: Credentials | None = None
@@ -120,14 +120,14 @@ class Policy:
 class Disk:
     """A disk that supports READ(10) and WRITE(10).
 
-    `asks` replaces the calculation of how much data-out a CDB needs.
+    If set, `asks` overrides how much data-out a CDB needs.
     """
 
     content: bytearray = field(default_factory=lambda: bytearray(4096 * BLOCK_LENGTH))
     asks: Callable[[Command], int | None] | None = None
 
     def wanted(self, command: Command) -> int | None:
-        """The length of the data-out that the CDB needs, or None to refuse the command."""
+        """Return the length of the data-out that the CDB needs, or None to reject the command."""
         if self.asks is not None:
             return self.asks(command)
         return self._length(command) if command.cdb[0] == 0x2A else None
@@ -211,7 +211,7 @@ class Target:
             piece = piece[length:]
 
     def sent(self) -> bytes:
-        """What the target has to send now."""
+        """Return the bytes that the target has to send now."""
         return take_all(self.connection)
 
     def _handle(self, event: Event) -> None:
@@ -321,7 +321,7 @@ class Pair:
 
 
 class EnginePeer:
-    """Sends a `Target` exactly the PDUs that a test makes. `request` numbers them."""
+    """Sends a `Target` exactly the PDUs that a test builds. `request` assigns their CmdSN."""
 
     def __init__(self, target: Target | None = None) -> None:
         self.target = target or Target()
@@ -372,14 +372,14 @@ class EnginePeer:
 
 
 def bytes_from(peer: EnginePeer, pdu: Pdu, data: bytes = b"") -> bytes:
-    """A PDU with the digests of the peer's session."""
+    """Encode a PDU with the digests of the peer's session."""
     return frame(pdu, data, b"", **peer.digests)
 
 
 def names(
     target_name: str = TARGET_NAME, initiator_name: str = INITIATOR_NAME
 ) -> list[tuple[str, str]]:
-    """The first keys of every login to a target."""
+    """Return the first keys of every login to a target."""
     return [
         ("InitiatorName", initiator_name),
         ("SessionType", "Normal"),

@@ -1,4 +1,4 @@
-"""Disks with different names, and EXTENDED COPY commands for them."""
+"""Disks with distinct identifiers, and EXTENDED COPY commands for them."""
 
 from pyiscsi_target.scsi.commands.extended_copy import BLOCKS, BY_DESIGNATOR, CSCD, HEADER, SEGMENT
 from pyiscsi_target.scsi.identifiers import Identity
@@ -13,7 +13,7 @@ BINARY, NAA = 1, 3
 def make_named_disk(
     number: int, settings: DiskSettings | None = None, reservations: State = NOTHING
 ) -> LogicalUnit:
-    """As `make_disk`, but disks with different numbers have different names."""
+    """Like `make_disk`, but the name and identifiers are derived from `number`."""
     lu = make_disk(settings, reservations=reservations)
     lu.name = f"disk{number}"
     lu.identity = Identity.from_seed(number)
@@ -21,23 +21,23 @@ def make_named_disk(
 
 
 def named(naa: bytes) -> bytes:
-    """The CSCD descriptor of the disk with this NAA designator."""
+    """Return the CSCD descriptor of the disk with this NAA designator."""
     return CSCD.pack(BY_DESIGNATOR, 0, BINARY, NAA, len(naa), naa)
 
 
 def segment(
     first: int, to: int, blocks: int, *, source: int = 0, destination: int = 1, flags: int = 0
 ) -> bytes:
-    """Copy blocks between disks that are given by their places in the list of CSCDs."""
+    """Return a block-to-block segment. `source` and `destination` index the CSCD list."""
     return SEGMENT.pack(BLOCKS, flags, 24, source, destination, blocks, first, to)
 
 
 def copy_list(cscds: list[bytes], segments: list[bytes], identifier: int = 1) -> bytes:
-    """A parameter list as QEMU sends it."""
+    """Return a parameter list as QEMU sends it."""
     lengths = sum(map(len, cscds)), sum(map(len, segments))
     return b"".join((HEADER.pack(identifier, 0x10, *lengths, 0), *cscds, *segments))
 
 
 def extended_copy(data: bytes) -> bytes:
-    """The CDB for a parameter list."""
+    """Return the CDB for a parameter list."""
     return b"\x83" + bytes(9) + len(data).to_bytes(4, "big") + bytes(2)

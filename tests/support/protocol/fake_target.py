@@ -1,7 +1,7 @@
-"""A target on a real socket that answers as the test wants, also wrongly.
+"""A target on a real socket whose responses the test controls, including invalid ones.
 
-Each connection has its own `engine.Target`, an engine without a server. With `silent` it does not
-answer, `script` answers instead of it, and `say` sends any bytes.
+Each connection has its own `engine.Target`. With `silent` it does not respond, `script` responds in
+its place, and `say` sends raw bytes.
 """
 
 import asyncio

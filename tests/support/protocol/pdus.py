@@ -1,4 +1,4 @@
-"""Encode, decode and make PDUs. Both `peer.Peer` and `engine.EnginePeer` use this."""
+"""Encode, decode and build PDUs, for `peer.Peer` and `engine.EnginePeer`."""
 
 import re
 from typing import Any
@@ -77,13 +77,13 @@ def _item_values(count: str, kind: str) -> st.SearchStrategy[Any]:
 
 
 def pdus_of(cls: type[Pdu]) -> st.SearchStrategy[Pdu]:
-    """Headers of one class with arbitrary values in every field."""
+    """Return a strategy for headers of one class, with arbitrary values in every field."""
     items = [item for item in _ITEM.findall(cls.LAYOUT.format) if item[1] != "x"]
     return st.tuples(*(_item_values(*item) for item in items)).map(lambda values: cls(*values))
 
 
 def any_pdu() -> st.SearchStrategy[Pdu]:
-    """Headers of any class with its own opcode, with or without the I bit."""
+    """Return a strategy for headers of any class, with or without the I bit."""
 
     def with_opcode(pdu: Any, immediate: bool) -> Pdu:
         pdu.opcode = pdu.OPCODE | (IMMEDIATE if immediate else 0)
@@ -94,7 +94,7 @@ def any_pdu() -> st.SearchStrategy[Pdu]:
 
 
 def read_command(itt: int, cdb: bytes, expected_length: int, **fields: Any) -> ScsiCommand:
-    """A SCSI Command that reads."""
+    """Return a SCSI Command that reads."""
     return ScsiCommand(
         flags=FINAL | READ,
         itt=itt,
@@ -107,7 +107,7 @@ def read_command(itt: int, cdb: bytes, expected_length: int, **fields: Any) -> S
 def write_command(
     itt: int, cdb: bytes, expected_length: int, *, final: bool = True, **fields: Any
 ) -> ScsiCommand:
-    """A SCSI Command that writes. Without `final`, unsolicited Data-Out follows."""
+    """Return a SCSI Command that writes. Without `final`, unsolicited Data-Out follows."""
     return ScsiCommand(
         flags=(FINAL if final else 0) | WRITE,
         itt=itt,
@@ -120,18 +120,18 @@ def write_command(
 def data_out(
     itt: int, offset: int, data_sn: int = 0, ttt: int = RESERVED_TAG, *, final: bool = True
 ) -> DataOut:
-    """A Data-Out header. It is unsolicited unless it has a TTT."""
+    """Return a Data-Out header. It is unsolicited unless it has a TTT."""
     return DataOut(
         flags=FINAL if final else 0, itt=itt, ttt=ttt, data_sn=data_sn, buffer_offset=offset
     )
 
 
 def immediate(pdu: Any) -> Any:
-    """The same PDU with its I bit set."""
+    """Set the I bit of a PDU, and return it."""
     pdu.opcode |= IMMEDIATE
     return pdu
 
 
 def manage(function: int, itt: int, **fields: Any) -> TaskManagementRequest:
-    """A Task Management Request."""
+    """Return a Task Management Request."""
     return TaskManagementRequest(flags=FINAL | function, itt=itt, **fields)

@@ -1,8 +1,8 @@
-"""An initiator that sends exactly what a test tells it, over a real socket.
+"""An initiator that sends exactly what a test specifies, over a real socket.
 
-Use it for what the package's client never does: wrong, incomplete or badly timed PDUs. Some methods
-only make a request with its tag and CmdSN, and `send` sends it. So a test decides which PDUs arrive
-together. Nothing is received until the test asks for it.
+Use it for what the package's client never sends: invalid, incomplete or badly timed PDUs. Some
+methods only build a request with its tag and CmdSN, and `send` sends it, so that a test decides
+which PDUs arrive together. Nothing is received until the test asks for it.
 """
 
 import asyncio
@@ -50,7 +50,7 @@ from tests.support.servers.server import TARGET
 INITIATOR = "iqn.2026-11.example.test:host"
 ISID = bytes.fromhex("400001370000")
 SEGMENT_LENGTH = 262144  # bytes of a Data-Out's data segment
-PATIENCE_S = 10.0  # the time limit for everything that must happen
+PATIENCE_S = 10.0  # the timeout for anything that must happen
 
 PREFERRED_KEYS = {
     "HeaderDigest": "None",
@@ -73,7 +73,7 @@ Address = tuple[str, int]
 
 
 class Done:
-    """The answer to a request: its last PDU, and all data that came for it."""
+    """The response to a request: its last PDU, and all data that was received for it."""
 
     def __init__(self, pdu: Any, data: bytes) -> None:
         self.pdu = pdu
@@ -107,7 +107,7 @@ class Peer:
         self.pings: list[NopIn] = []
         self.messages: list[AsyncMessage] = []
         self.r2ts: list[ReadyToTransfer] = []
-        self.finished: list[int] = []  # task tags in the order of their ends
+        self.finished: list[int] = []  # task tags in completion order
         self._loop = asyncio.get_running_loop()
         self._tag = 0
         self._writes: dict[int, memoryview] = {}  # served when R2Ts ask for it
@@ -155,7 +155,7 @@ class Peer:
         self.sent_bytes += sum(map(len, pdus))
 
     def send_now(self, *pdus: bytes) -> None:
-        """Send without giving control to the event loop, so a server in it gets all at once."""
+        """Send without yielding to the event loop, so that the server reads it all together."""
         data = b"".join(pdus)
         assert self.socket.send(data) == len(data)
 
@@ -194,7 +194,7 @@ class Peer:
                     pass
 
     async def send_what_fits(self, *pdus: bytes, patience: int = 200) -> int:
-        """Send until the server takes no more. Return how many bytes were sent."""
+        """Send until the server stops reading. Return how many bytes were sent."""
         data = memoryview(b"".join(pdus))
         sent = refused = 0
         while sent < len(data) and refused < patience:
@@ -249,9 +249,9 @@ class Peer:
         keys: Mapping[str, str] | None = None,
         **fields: int,
     ) -> bytes:
-        """A Login Request from the operational stage to the full feature phase.
+        """Return a Login Request that goes from the operational stage to full feature phase.
 
-        `target` None is for discovery. `keys` come on top of PREFERRED_KEYS.
+        A `target` of None means discovery. `keys` override PREFERRED_KEYS.
         """
         pairs = [("InitiatorName", initiator or self.initiator)]
         if target is None:
@@ -263,7 +263,7 @@ class Peer:
         request = LoginRequest(flags=flags, isid=isid or self.isid, cmd_sn=self.cmd_sn, **fields)
         return frame(request, encode_pairs(pairs))
 
-    # Make requests, for `send` or `send_now`
+    # Build requests, for `send` or `send_now`
 
     def next_tag(self) -> int:
         self._tag += 1
@@ -354,10 +354,10 @@ class Peer:
         opcode = Opcode.LOGOUT_REQUEST | IMMEDIATE
         return itt, frame(LogoutRequest(opcode, FINAL | reason, itt=itt, cmd_sn=self.cmd_sn))
 
-    # Send requests and wait for the answer
+    # Send requests and wait for the response
 
     async def finish(self, tag: int) -> Done:
-        """Receive PDUs, and answer R2Ts and pings, until the request `tag` has ended."""
+        """Receive PDUs, and answer R2Ts and pings, until the request `tag` has completed."""
         while tag not in self._done:
             await self.take_one()
         return self._done.pop(tag)

@@ -1,4 +1,4 @@
-"""A server that redirects logins, as one does that shares its targets with another server."""
+"""A server that redirects logins, like a standby gateway."""
 
 from pyiscsi_target.client import Portal
 from pyiscsi_target.config.values import Endpoint
@@ -10,7 +10,7 @@ TWO_PORTALS = {"portals": ["127.0.0.1:0", "127.0.0.1:0"]}
 
 
 def redirect_to_second_portal(live: Live) -> Portal:
-    """The first portal, which is returned, sends all logins to the second one."""
+    """Make the first portal redirect all logins to the second, and return the first."""
     first, second = (portal.endpoint for portal in live.app.service.portals)
 
     async def find_target(login: LoginHeld, peer: Peer) -> Endpoint | None:

@@ -1,4 +1,4 @@
-"""Send PERSISTENT RESERVE OUT by a `Peer`."""
+"""Send PERSISTENT RESERVE OUT through a `Peer`."""
 
 from pyiscsi_target.scsi.task import TaskAttribute
 from tests.support.protocol.peer import Done, Peer
@@ -19,7 +19,7 @@ async def persistent_reserve_out(
     more: bytes = b"",
     lun: int = 0,
 ) -> Done:
-    """Send it with HEAD OF QUEUE and immediate data, as clusters do."""
+    """Send the command with HEAD OF QUEUE and immediate data, as clusters do."""
     parameters = key.to_bytes(8) + action_key.to_bytes(8) + bytes((0, 0, 0, 0, flags, 0, 0, 0))
     parameters += more
     cdb = bytes((0x5F, action, kind, 0, 0)) + len(parameters).to_bytes(4) + b"\0"

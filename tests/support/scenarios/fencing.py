@@ -1,9 +1,9 @@
-"""Two nodes with two paths each fence each other, in rounds, while they write to a slow disk.
+"""Two nodes with two paths each take turns fencing each other while they write to a slow disk.
 
-The owner of the disk keeps many writes of 4 KiB in flight. Each has its node and number in its
-data. At a random moment the challenger preempts the owner, and reads everything when the preempt is
-GOOD. Later, when no write can be in flight any more, the disk must still have the same content: all
-acknowledged writes, completely, and no refused write. Then the nodes change their roles.
+The owner keeps many 4 KiB writes in flight, each stamped with its node and number. At a random
+moment the challenger preempts the owner, and reads the disk as soon as the preempt returns GOOD.
+Once no write can still be in flight, the disk must have the same content: every acknowledged write
+in full, and no rejected write. Then the nodes swap roles.
 
 A seed determines all decisions, but not the timing of threads and sockets.
 """
@@ -35,30 +35,30 @@ from pyiscsi_target.storage.filters import FilterStore
 BLOCK_BYTES = 512
 WRITE_BYTES = 4096
 WRITE_BLOCKS = WRITE_BYTES // BLOCK_BYTES
-SLOTS_A_PATH = 12  # the maximum of writes in flight on a path
+SLOTS_PER_PATH = 12  # the maximum number of writes in flight per path
 PATHS = 2
-SLOTS = SLOTS_A_PATH * PATHS
+SLOTS = SLOTS_PER_PATH * PATHS
 SLOWEST_S = 0.003
-SETTLED_BY_ONE = (ReservationType.WRITE_EXCLUSIVE, ReservationType.EXCLUSIVE_ACCESS)
+SINGLE_WRITER_TYPES = (ReservationType.WRITE_EXCLUSIVE, ReservationType.EXCLUSIVE_ACCESS)
 REFUSALS = (Status.RESERVATION_CONFLICT, Status.TASK_ABORTED, Status.CHECK_CONDITION)
 
 
 class Violation(AssertionError):
-    """A promise of fencing was broken."""
+    """A fencing guarantee was violated."""
 
 
-def demand(kept: bool, promise: str) -> None:
-    if not kept:
-        raise Violation(promise)
+def require(condition: bool, message: str) -> None:
+    if not condition:
+        raise Violation(message)
 
 
 class SlowStore(FilterStore):
-    """Does some writes at once, and others in threads, as two halves with a delay before each."""
+    """Completes some writes inline, and others in threads as two delayed halves."""
 
     def __init__(self, inner: BackingStore, source: random.Random) -> None:
         super().__init__(inner)
         self.slow_share = 0.0
-        self.under_way = self.submitted = 0
+        self.in_progress = self.submitted = 0
         self.submits = False
         self._source = source
         self._workers = Workers("slow")
@@ -71,8 +71,8 @@ class SlowStore(FilterStore):
         """Pass half of the writes to the real I/O engine, if `submits`."""
 
         def completed(completions):
-            self.under_way -= 1
-            if not self.under_way:
+            self.in_progress -= 1
+            if not self.in_progress:
                 self._idle.set()
             on_complete(completions)
 
@@ -81,14 +81,14 @@ class SlowStore(FilterStore):
         if not self.inner.submit_write(offset_bytes, data, durable, completed, token):
             return False
         self.submitted += 1
-        self.under_way += 1
+        self.in_progress += 1
         self._idle.clear()
         return True
 
     async def write(
         self, offset_bytes: int, data: Sequence[Buffer], *, durable: bool = False
     ) -> None:
-        self.under_way += 1
+        self.in_progress += 1
         self._idle.clear()
         whole = memoryview(b"".join(data))
         half = len(whole) // 2
@@ -97,13 +97,13 @@ class SlowStore(FilterStore):
                 await self._workers.run(time.sleep, self._source.random() * SLOWEST_S)
                 await super().write(offset_bytes + start, [part], durable=durable)
         finally:
-            self.under_way -= 1
-            if not self.under_way:
+            self.in_progress -= 1
+            if not self.in_progress:
                 self._idle.set()
 
     async def idle(self) -> None:
         """Wait until no write is in progress."""
-        while self.under_way:
+        while self.in_progress:
             await self._idle.wait()
 
     async def close(self) -> None:
@@ -167,12 +167,12 @@ class Node:
         write.status = result.status
         if result.good:
             self.acknowledged += 1
-            demand(not write.begun_after_good, "a write begun after the fence was acknowledged")
+            require(not write.begun_after_good, "a write begun after the fence was acknowledged")
         else:
-            demand(result.status in REFUSALS, f"a write ended with {result}")
+            require(result.status in REFUSALS, f"a write ended with {result}")
 
     async def end_all(self) -> None:
-        """End all commands of this node, by ABORT TASK SET or a new login."""
+        """Abort all commands of this node, with ABORT TASK SET or a new login."""
         for path in self.paths:
             if path.closed:
                 await path.reconnect()
@@ -198,8 +198,8 @@ class Rounds:
         for name in "ab":
             paths = []
             for number in range(PATHS):
-                unasked = number == 0
-                limits = Limits(initial_r2t=not unasked, immediate_data=unasked)
+                unsolicited = number == 0
+                limits = Limits(initial_r2t=not unsolicited, immediate_data=unsolicited)
                 isid = bytes([0x80, 0, 0, 0, number, ord(name)])
                 initiator = Initiator(f"iqn.2026-11.example.test:{name}", isid, limits=limits)
                 paths.append(await Session.connect(portal, target, initiator))
@@ -210,7 +210,7 @@ class Rounds:
         return rounds
 
     async def play(self) -> None:
-        """One round. Raises Violation."""
+        """Run one round. Raises Violation."""
         self.number += 1
         source, owner, challenger = self.source, self.owner, self.challenger
         self.store.slow_share = source.choice((0.0, 0.1, 0.5, 1.0))
@@ -222,7 +222,7 @@ class Rounds:
 
         writers = self._start_writers()
         fence = asyncio.create_task(self._fence(owner_key))
-        end = asyncio.create_task(self._end_of_owner())
+        end = asyncio.create_task(self._drop_owner_paths())
         at_good = await fence
         await end
         for _ in range(source.randrange(4)):
@@ -233,27 +233,27 @@ class Rounds:
         await self.store.idle()
         later = await self._read(challenger)
 
-        demand(later == at_good, "the disk changed after the GOOD of the preempt")
+        require(later == at_good, "the disk changed after the GOOD of the preempt")
         self._check(before, at_good)
         self._count()
         self.owner, self.challenger = challenger, owner
 
     def _start_writers(self) -> list["asyncio.Task[None]"]:
-        depth = self.source.randint(1, SLOTS_A_PATH)
-        paths = 1 if self.kind in SETTLED_BY_ONE else PATHS  # then only one nexus may write
+        depth = self.source.randint(1, SLOTS_PER_PATH)
+        paths = 1 if self.kind in SINGLE_WRITER_TYPES else PATHS  # then only one nexus may write
         return [
-            asyncio.create_task(self.owner.write_on(path, number * SLOTS_A_PATH + slot))
+            asyncio.create_task(self.owner.write_on(path, number * SLOTS_PER_PATH + slot))
             for number, path in enumerate(self.owner.paths[:paths])
             for slot in range(depth)
         ]
 
-    async def _moment(self) -> None:
-        """Wait for a random number of writes of the owner and turns of the event loop."""
+    async def _random_delay(self) -> None:
+        """Wait for a random number of the owner's writes and of event loop iterations."""
         enough = self.owner.acknowledged + self.source.choice((0, 0, 1, 5, 20))
-        turns = self.source.randrange(60)
-        while self.owner.acknowledged < enough or turns > 0:
-            turns -= 1
-            if turns < -2000:  # the owner has been cut off
+        iterations = self.source.randrange(60)
+        while self.owner.acknowledged < enough or iterations > 0:
+            iterations -= 1
+            if iterations < -2000:  # the owner has been cut off
                 return
             await asyncio.sleep(0)
 
@@ -262,17 +262,17 @@ class Rounds:
         challenger = self.challenger
         abort = self.source.random() < 0.8
         self.kind = self.source.choice(list(ReservationType))
-        await self._moment()
+        await self._random_delay()
         await Reservations(challenger.paths[0], 0).preempt(
             challenger.key, owner_key, self.kind, abort=abort
         )
         self.owner.fenced = True
         return await self._read(challenger)
 
-    async def _end_of_owner(self) -> None:
+    async def _drop_owner_paths(self) -> None:
         """Cut none, one or both of the owner's connections, mostly none."""
         cut = self.source.choice((0, 0, 0, 0, 0, 0, 1, 2))
-        await self._moment()
+        await self._random_delay()
         for path in self.source.sample(self.owner.paths, cut):
             path.drop()
 
@@ -281,16 +281,16 @@ class Rounds:
 
     def _check(self, before: bytes, after: bytes) -> None:
         for slot, history in self.owner.writes.items():
-            place = slice(slot * WRITE_BYTES, (slot + 1) * WRITE_BYTES)
-            allowed = [before[place]]
+            extent = slice(slot * WRITE_BYTES, (slot + 1) * WRITE_BYTES)
+            allowed = [before[extent]]
             for write in history:
                 if write.status == Status.GOOD:
                     allowed = [write.stamp]
                 elif write.status in (None, Status.TASK_ABORTED):
                     allowed.append(write.stamp)  # it may have been done completely
-            demand(
-                after[place] in allowed,
-                f"round {self.number}, slot {slot}: {after[place][:32].hex()} ..., not one of "
+            require(
+                after[extent] in allowed,
+                f"round {self.number}, slot {slot}: {after[extent][:32].hex()} ..., not one of "
                 + ", ".join(block[:16].hex() for block in allowed),
             )
 

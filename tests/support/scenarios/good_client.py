@@ -18,7 +18,7 @@ PATIENCE_S = 60.0
 
 
 class GoodClient:
-    """Writes and reads, one command after the other."""
+    """Writes and reads with one command at a time."""
 
     def __init__(self, session: Session, lun: int, lengths: Sequence[int], seed: int) -> None:
         self._session = session
@@ -27,11 +27,11 @@ class GoodClient:
         self._source = random.Random(seed)
         self._model = bytearray(4 * max(lengths))
         self._done = 0
-        self._news = asyncio.Condition()
+        self._progress = asyncio.Condition()
         self.latencies_s: list[float] = []
 
     async def work(self) -> None:
-        """Run until it is cancelled. Raises for wrong data and a lost session."""
+        """Run until cancelled. Raises if data is wrong or the session is lost."""
         session, lun, model = self._session, self._lun, self._model
         await session.write(lun, 0, bytes(model))
         while True:
@@ -47,15 +47,15 @@ class GoodClient:
                 found = await session.read(lun, lba, length // BLOCK_LENGTH)
                 assert found == model[at : at + length], f"wrong data at LBA {lba}"
             self.latencies_s.append(time.monotonic() - started_s)
-            async with self._news:
+            async with self._progress:
                 self._done += 1
-                self._news.notify_all()
+                self._progress.notify_all()
 
     async def goes_on(self, commands: int = 50) -> None:
-        """Wait until it has done this number of further commands."""
+        """Wait until this many more commands have completed."""
         until = self._done + commands
-        async with self._news:
-            await self._news.wait_for(lambda: self._done >= until)
+        async with self._progress:
+            await self._progress.wait_for(lambda: self._done >= until)
 
 
 @contextlib.asynccontextmanager
@@ -66,7 +66,7 @@ async def good_client(
     lengths: Sequence[int] = (4 * KIB, 64 * KIB),
     seed: int = 1,
 ) -> AsyncIterator[GoodClient]:
-    """Run a client during the block. Wrong data or a lost session end the block with an error."""
+    """Run a client during the block, which fails if data is wrong or the session is lost."""
     initiator = Initiator(name=f"iqn.2026-11.example.test:good{seed}")
     portal = Portal(*address)
     async with Session.connect(portal, TARGET, initiator, timeout_s=PATIENCE_S) as session:

@@ -1,6 +1,6 @@
-"""Break a running server on purpose, to see whether the validator notices.
+"""Inject bugs into a running server, to check that the validator detects them.
 
-Each method of `Breaker` adds one fault, as an initiator would see it. The monkeypatch removes it.
+Each method of `Breaker` adds one bug that an initiator can observe. The monkeypatch removes it.
 """
 
 from collections.abc import Callable, Coroutine
@@ -32,7 +32,7 @@ CONFLICT = Result(Status.RESERVATION_CONFLICT)
 
 
 def illegal_request(task: Task, result: Result) -> Result:
-    """Answer like a target that does not know the command."""
+    """Respond like a target that does not support the command."""
     error = ScsiError(SenseKey.ILLEGAL_REQUEST, Asc.INVALID_COMMAND_OPERATION_CODE)
     return Result(Status.CHECK_CONDITION, sense=encode_sense(error, descriptor=False))
 
@@ -90,10 +90,10 @@ class Breaker:
         """Replace the content of a vital product data page, as a nexus sees it."""
         real = vpd.PAGES.get(code)
 
-        def bent(lu: LogicalUnit, nexus: Nexus) -> bytes:
+        def broken(lu: LogicalUnit, nexus: Nexus) -> bytes:
             return content(nexus, real(lu, nexus) if real else b"")
 
-        self.patch.setitem(vpd.PAGES, code, bent)
+        self.patch.setitem(vpd.PAGES, code, broken)
 
     def designations(self, build: Callable[[Any], bytes]) -> None:
         """Replace the logical unit's designators in page 83h."""
@@ -104,7 +104,7 @@ class Breaker:
     def reservations(self, rule: Rule, *actions: ServiceAction) -> None:
         """Replace the effect of PERSISTENT RESERVE OUT, for all service actions or only some."""
 
-        def bent(
+        def broken(
             state: State, requester: NexusKey, request: Request, ports: tuple[int, ...] = ()
         ) -> Change:
             if actions and request.action not in actions:
@@ -113,12 +113,12 @@ class Breaker:
                 right = change(state, requester, request, ports)
             except ReservationConflict:
                 right = Change(REFUSED)
-            bent = rule(state, requester, request, right)
-            if bent.state is REFUSED:
+            broken = rule(state, requester, request, right)
+            if broken.state is REFUSED:
                 raise ReservationConflict
-            return bent
+            return broken
 
-        self.patch.setattr(logical_unit, "change", bent)
+        self.patch.setattr(logical_unit, "change", broken)
 
     def access(self, conflicts: Callable[[State, NexusKey, Access], bool]) -> None:
         """Replace the decision whether a command conflicts."""

@@ -1,4 +1,4 @@
-"""Run a server process that kills itself at a certain step of saving reservations, after `arm`."""
+"""A server process that, once armed, kills itself at a given step of saving reservations."""
 
 import asyncio
 import contextlib
@@ -178,7 +178,7 @@ class DyingServer:
         self._armed.unlink()
 
     def wait(self) -> int:
-        """Wait until it ends. Return its exit status, which is negative for a signal."""
+        """Wait until it exits. Return its exit status, which is negative for a signal."""
         self._process.join(PATIENCE_S)
         status = self._process.exitcode
         assert status is not None, "the server is still running"

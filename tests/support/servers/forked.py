@@ -1,7 +1,6 @@
-"""Processes of this project's program that start in a tenth of the time.
+"""Start `pyiscsi-target` processes ten times faster, by forking a preloaded process.
 
-A process that has imported the program makes them: it forks. To the tests, they are like those of
-`subprocess.Popen`.
+They have the same interface as `subprocess.Popen`.
 """
 
 import os
@@ -18,7 +17,7 @@ CONTEXT.set_forkserver_preload(["pyiscsi_target.app", "pyiscsi_target.cli.serve"
 
 
 def _run(arguments: list[str], folder: Path, env: dict[str, str], stderr: Connection) -> None:
-    """What `python -m pyiscsi_target` does."""
+    """Do what `python -m pyiscsi_target` does."""
     os.environ.clear()
     os.environ.update(env)
     os.chdir(folder)
@@ -26,14 +25,14 @@ def _run(arguments: list[str], folder: Path, env: dict[str, str], stderr: Connec
         os.dup2(nowhere.fileno(), 1)
     os.dup2(stderr.fileno(), 2)
     stderr.close()
-    sys.orig_argv = [sys.executable, "-m", "pyiscsi_target", *arguments]  # to start again
+    sys.orig_argv = [sys.executable, "-m", "pyiscsi_target", *arguments]  # for restarts
     from pyiscsi_target.cli import main
 
     main(arguments, prog_name="pyiscsi-target")
 
 
 class Forked:
-    """A process of `pyiscsi-target`. Its standard error is a pipe, and its output goes nowhere."""
+    """A `pyiscsi-target` process. Its stderr is a pipe, and its stdout is discarded."""
 
     def __init__(self, arguments: Sequence[str], folder: Path, env: Mapping[str, str]) -> None:
         self._arguments = list(arguments)

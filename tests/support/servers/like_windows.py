@@ -3,12 +3,12 @@
 What Windows lacks is removed before the package is imported, and these things fail or change data
 as they do there:
 
-- A file that was opened without O_BINARY gets line ends of its own.
+- A file that was opened without O_BINARY has its line endings translated.
 - An open file can be neither deleted nor renamed nor replaced, a read-only file not deleted either.
 - Directories cannot be opened.
-- Writing into a pipe that nobody reads any more is an invalid argument.
+- Writing to a closed pipe fails with EINVAL.
 
-It is no Windows: paths, sockets and errors are those of Linux.
+Paths, sockets and other errors still behave as on Linux.
 """
 
 import _socket
@@ -35,11 +35,11 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock
 
-O_BINARY = 1 << 30  # Linux does not get to see it
+O_BINARY = 1 << 30  # never passed to Linux
 CTRL_BREAK = signal.SIGUSR1
-_LAST_BYTE = 1 << 40  # Linux's file systems end before those of Windows
+_LAST_BYTE = 1 << 40  # Linux file systems have a lower maximum size
 
-# The libraries choose their platform when they are imported, so that comes first.
+# These libraries detect the platform on import, so they are imported first.
 _LIBRARIES = (
     "click", "construct", "crc32c", "ifaddr", "multiprocessing", "prometheus_client", "pydantic",
     "rich.console", "rich.progress", "rich.table", "tempfile", "tomlkit", "wsgiref.simple_server",
@@ -96,7 +96,7 @@ def _restrict_sockets() -> None:
 
 
 def _restrict_processes() -> None:
-    """Children are as on Windows, too. They inherit no sockets, but a socket can be shared."""
+    """Make child processes behave as on Windows: they inherit no sockets, but can share one."""
 
     class Popen(subprocess.Popen[bytes]):
         def __init__(self, command: list[str], **options: Any) -> None:
@@ -158,7 +158,7 @@ def _require_free(path: Any, *, deletes: bool) -> None:
 
 
 def _restrict_files() -> None:
-    """Also for `pathlib`, which calls these functions."""
+    """Apply Windows' rules for open files. They also affect `pathlib`, which calls `os`."""
     unlink, replace, rename = os.unlink, os.replace, os.rename
 
     def unlink_closed(path: Any, **options: Any) -> None:
@@ -186,7 +186,7 @@ def _restrict_files() -> None:
 
 
 def _os() -> ModuleType:
-    """The module `os` for the package; the standard library keeps its own."""
+    """Return a Windows-like `os` for the package. The standard library keeps the real one."""
     windows = ModuleType("os")
     for name, value in vars(os).items():
         if not _NOT_IN_OS.fullmatch(name):
@@ -225,7 +225,7 @@ def _os() -> ModuleType:
 
 
 def _windows() -> ModuleType:
-    """The module of the package that calls Win32 functions, with those of Linux."""
+    """Return a Linux implementation of the package's Win32 module."""
     module = ModuleType("windows")
 
     def lock_byte(fd: int, shared: bool) -> bool:

@@ -13,16 +13,16 @@ from pyiscsi_target.storage.open import open_image
 
 
 def _wait_for(image: Path) -> BackingStore:
-    said = False
+    has_reported = False
     while True:
         try:
             return open_image(image, read_only=False)
         except StorageError as error:
             if error.fault is not StorageFault.BUSY:
                 raise
-        if not said:
+        if not has_reported:
             print("waiting", file=sys.stderr, flush=True)
-            said = True
+            has_reported = True
 
 
 async def _main(image: Path) -> None:

@@ -33,12 +33,12 @@ def _control(number: int, *arguments: str | Path) -> bool:
 def tgtd(
     images: Sequence[Path], *, command: Sequence[str] = (), uncached: Container[int] = ()
 ) -> Iterator[Server]:
-    """Run tgtd during the block, with the images as LUN 1, 2, ...
+    """Run tgtd during the block, with the images as LUN 1, 2 and so on.
 
-    Those with a number (from 0) in `uncached` have no write cache.
+    Images whose index is in `uncached` have no write cache.
     """
     port = _free_port()
-    number = port % 32768  # nobody else has the port, so nobody has this number
+    number = port % 32768  # the port is unique, so this number is too
     full = [*command, tool("tgtd"), "-f", "-C", str(number), "--iscsi", f"portal=127.0.0.1:{port}"]
     with child(full) as process:
         new_target = ("--op", "new", "--mode", "target", "--tid", "1", "-T", TARGET)

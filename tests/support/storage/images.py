@@ -12,7 +12,7 @@ GIB = 1 << 30
 
 
 def sparse_image(path: Path, size_bytes: int) -> Path:
-    """Make a file that is one hole."""
+    """Create a file that is one hole."""
     with path.open("wb") as file:
         file.truncate(size_bytes)
     return path

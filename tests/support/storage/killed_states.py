@@ -1,10 +1,10 @@
-"""Make all states in which a killed process can leave a folder.
+"""Generate every state in which a killed process can leave a directory.
 
-A killed process leaves the content of the host's cache. So a copy of the folder, made just before a
-system call that changes it, is the state after a kill at that call.
+A kill does not lose the page cache, so a copy made just before a modifying system call is the state
+after a kill at that call.
 
-After a power cut, a real file system may have the data of a file, but not its new length. These
-states can be made too.
+After a power cut, a real file system may have a file's data but not its new length. These states
+can be generated too.
 """
 
 import os
@@ -29,10 +29,10 @@ _FLUSHES = ("fsync", "fdatasync")
 def killed_states(
     directory: Path, copies: Path, *, loses_growth: bool = False
 ) -> Iterator[list[Path]]:
-    """Copy the folder before every change during the block. Yields the copies in their order.
+    """Copy the directory before every change during the block, and yield the list of copies.
 
-    With `loses_growth`, files in a copy have the length of their last flush, and there are only
-    copies in which this makes a difference.
+    With `loses_growth`, each file is truncated to its length at its last flush, and only copies in
+    which that makes a difference are made.
     """
     found: list[Path] = []
     flushed: dict[int, int] = {}
@@ -61,7 +61,7 @@ def killed_states(
     flushes = {name: noted(getattr(os, name)) for name in _FLUSHES if loses_growth}
     originals = {name: getattr(os, name) for name in _CHANGING if hasattr(os, name)}
     with (
-        without_aio(),  # its syncs call no function
+        without_aio(),  # AIO syncs cannot be intercepted
         mock.patch.dict(vars(os), {name: before(call) for name, call in originals.items()}),
         mock.patch.dict(vars(os), flushes),
         mock.patch.object(holes, "fallocate", _wrapped(before, holes.fallocate)),

@@ -1,4 +1,4 @@
-"""Logical units over a `MemoryStore`, and short ways to give them commands and read the results."""
+"""Logical units on a `MemoryStore`, and helpers to run commands and read their results."""
 
 import asyncio
 from collections.abc import Sequence
@@ -82,13 +82,13 @@ def task_for(
 
 
 def run(lu: LogicalUnit, nexus: Nexus, cdb: bytes | str, data_out: Sequence[Buffer] = ()) -> Result:
-    """Execute one command to its end, outside of an event loop."""
+    """Execute one command to completion, outside an event loop."""
     outcome = execute(lu, task_for(nexus, cdb, data_out))
     return outcome if isinstance(outcome, Result) else asyncio.run(outcome)
 
 
 def start(outcome: Outcome) -> asyncio.Task[Result]:
-    """Run a command that did not finish at once in a task of the event loop."""
+    """Run a command that did not complete inline as a task."""
     assert not isinstance(outcome, Result)
     return asyncio.get_running_loop().create_task(outcome)
 

@@ -1,8 +1,8 @@
-"""An image file in memory that can lose power.
+"""An in-memory image file that can lose power.
 
-It records the changes since the last flush. `crash_states` has possible contents of the medium
-after a power cut: all flushed data, any part of the later writes, cut at any sector, and the old or
-the new file size. `killed` is the content after a kill of the process: everything that was written.
+It records the changes since the last flush. `crash_states` yields possible contents of the medium
+after a power cut: all flushed data, any subset of the sectors written later, and the old or the new
+size. `killed` returns the content after a kill, which is everything that was written.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ class Change:
 
 
 def apply_change(content: bytearray, change: Change) -> None:
-    """Make the change."""
+    """Apply the change to `content`."""
     if change.data is None:
         del content[change.offset_bytes :]
         content.extend(bytes(change.offset_bytes - len(content)))
@@ -60,14 +60,14 @@ class RecordingFile:
         self.space_bytes: int | None = None
         self.fail: StorageError | None = None
 
-    # What a crash leaves
+    # States after a crash
 
     def killed(self) -> bytes:
-        """The file after the process was killed."""
+        """Return the content after the process was killed."""
         return bytes(self.content)
 
     def prefixes(self) -> Iterator[bytes]:
-        """The file after each power cut that loses all changes from some point on."""
+        """Yield the content after each prefix of the unflushed changes."""
         content = bytearray(self.durable)
         yield bytes(content)
         for change in self.changes:
@@ -75,14 +75,14 @@ class RecordingFile:
             yield bytes(content)
 
     def crash_states(self, count: int, seed: int = 0) -> Iterator[bytes]:
-        """The prefixes, the states in which one change is lost, and `count` random states."""
+        """Yield the prefixes, each state with one lost change, and `count` random states."""
         yield from self.prefixes()
         for lost in range(len(self.changes)):
             yield self._with(self.changes[:lost] + self.changes[lost + 1 :])
         yield from self.random_states(count, seed)
 
     def random_states(self, count: int, seed: int = 0) -> Iterator[bytes]:
-        """States in which random sectors were written."""
+        """Yield states in which a random subset of the sectors was written."""
         source = random.Random(seed)
         for _ in range(count):
             yield self._with(self._random_part(source))
@@ -94,7 +94,7 @@ class RecordingFile:
         return bytes(content)
 
     def _random_part(self, source: random.Random) -> list[Change]:
-        """Choose changes. Only writes to the same sector stay in order."""
+        """Return random changes. Only writes to the same sector keep their order."""
         kept_share = source.choice((0.1, 0.5, 0.9))
         last: dict[int, Change] = {}
         sizes: list[Change] = []

@@ -1,4 +1,4 @@
-"""A store in memory that does what a test tells it."""
+"""An in-memory store whose failures and delays the test controls."""
 
 import asyncio
 from collections.abc import Collection, Sequence
@@ -58,7 +58,7 @@ class MemoryStore(BackingStore):
     def flushes(self) -> int:
         return len(self.asked("flush"))
 
-    def _fail_if_told(self, operation: Operation) -> None:
+    def _fail_if_configured(self, operation: Operation) -> None:
         if operation in self.failing:
             raise StorageError(self.fault, "injected", self.fault_offset_bytes)
 
@@ -66,14 +66,14 @@ class MemoryStore(BackingStore):
         if operation in self.slow:
             return False
         self.log.append((operation, offset_bytes, length_bytes))
-        self._fail_if_told(operation)
+        self._fail_if_configured(operation)
         return True
 
     async def _begin(self, operation: Operation, offset_bytes: int, length_bytes: int) -> None:
         self.log.append((operation, offset_bytes, length_bytes))
         if operation in self.slow:
             await self.gate.wait()
-        self._fail_if_told(operation)
+        self._fail_if_configured(operation)
 
     def _get(self, offset_bytes: int, into: memoryview) -> None:
         into[:] = self.content[offset_bytes : offset_bytes + len(into)]

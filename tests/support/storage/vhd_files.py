@@ -1,4 +1,4 @@
-"""VHDs in memory and in files, also with blocks that are smaller than anybody makes them."""
+"""VHDs in memory and in files, including ones with unrealistically small blocks."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -21,7 +21,7 @@ PATHS = ParentPaths((".\\parent.vhd",), ("C:\\parent.vhd",))
 
 
 def contents(new: NewVhd) -> bytes:
-    """The new file's bytes."""
+    """Return the bytes of the new file."""
     raw = bytearray(new.file_bytes)
     for offset, data in new.pieces:
         raw[offset : offset + len(data)] = data
@@ -29,7 +29,7 @@ def contents(new: NewVhd) -> bytes:
 
 
 def put(path: Path, new: NewVhd) -> Path:
-    """Write the new file, sparse."""
+    """Write the new file as a sparse file."""
     with path.open("wb") as file:
         file.truncate(new.file_bytes)
         for offset, data in new.pieces:
@@ -39,7 +39,7 @@ def put(path: Path, new: NewVhd) -> Path:
 
 
 def made_by(creator: bytes, new: NewVhd) -> NewVhd:
-    """The new file as another program makes it, which may round its size."""
+    """Return the file with another creator application, which may imply a rounded size."""
     pieces = tuple(
         (at, replace(parse_footer(data), creator_application=creator).pack())
         if data.startswith(b"conectix")
@@ -51,19 +51,19 @@ def made_by(creator: bytes, new: NewVhd) -> NewVhd:
 
 @contextlib.contextmanager
 def small_blocks() -> Iterator[None]:
-    """New images may have blocks of any size."""
+    """Allow any block size for new images during the block."""
     with mock.patch.object(vhd_create, "BLOCK_BYTES_MIN", 512):
         yield
 
 
 def small_dynamic(size_bytes: int, block_bytes: int) -> bytes:
-    """A new dynamic disk."""
+    """Return a new dynamic disk."""
     with small_blocks():
         return contents(vhd_create.new_dynamic(size_bytes, block_bytes))
 
 
 def small_child(size_bytes: int, block_bytes: int, footer: Footer) -> bytes:
-    """A new child of the disk with this footer."""
+    """Return a new child of the disk with this footer."""
     parent = ParentOfNew("parent.vhd", footer, PATHS)
     with small_blocks():
         return contents(vhd_create.new_dynamic(size_bytes, block_bytes, parent=parent))
@@ -79,7 +79,7 @@ def open_blocks(
 
 
 def open_parent(raw: bytes) -> Callable[[ParentPaths], FixedVhd | VhdDisk]:
-    """A `find_parent` that always finds this one."""
+    """Return a `find_parent` that always opens this image."""
 
     def find(paths: ParentPaths) -> FixedVhd | VhdDisk:
         disk = open_vhd(RecordingFile(raw, "parent.vhd", read_only=True))
@@ -90,7 +90,7 @@ def open_parent(raw: bytes) -> Callable[[ParentPaths], FixedVhd | VhdDisk]:
 
 
 async def read_all(disk: BackingStore, offset: int = 0, length: int | None = None) -> bytes:
-    """All bytes of the disk, or some."""
+    """Read a range, by default the whole disk."""
     data = bytearray(disk.size_bytes - offset if length is None else length)
     if not disk.read_now(offset, memoryview(data)):
         await disk.read(offset, memoryview(data))
@@ -100,6 +100,6 @@ async def read_all(disk: BackingStore, offset: int = 0, length: int | None = Non
 async def write_bytes(
     disk: BackingStore, offset: int, data: bytes, *, durable: bool = False
 ) -> None:
-    """As the device server does: at once, if that is possible."""
+    """Write as the device server does: inline if possible."""
     if durable or not disk.write_now(offset, (data,)):
         await disk.write(offset, (data,), durable=durable)

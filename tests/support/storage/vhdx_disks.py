@@ -1,4 +1,4 @@
-"""VHDX disks in recorded files, and a model of what they must hold after any crash."""
+"""VHDX disks in recording files, and a model of what they must contain after any crash."""
 
 import asyncio
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ def new_file(
     sector_bytes: int = SECTOR,
     parent: VhdxDisk | None = None,
 ) -> RecordingFile:
-    """A file with a new disk in it; a child's parent is `parent`."""
+    """Return a file with a new disk, which is a child of `parent` if one is given."""
     link = None
     if parent is not None:
         kind = ImageKind.DIFFERENCING
@@ -35,13 +35,13 @@ def new_file(
 
 
 def open_disk(file: RecordingFile, parent: BackingStore | None = None) -> VhdxDisk:
-    """The disk in the file."""
+    """Open the disk in the file."""
     find = None if parent is None else lambda paths: parent
     return open_vhdx(file, find_parent=find)
 
 
 def reopened(content: bytes, parent: BackingStore | None = None) -> VhdxDisk:
-    """The disk in a file with this content."""
+    """Open a disk from a file with this content."""
     return open_disk(RecordingFile(content), parent)
 
 
@@ -60,7 +60,7 @@ async def write(disk: BackingStore, offset_bytes: int, *data: bytes) -> None:
 
 
 def differing(left: bytes | bytearray, right: bytes | bytearray) -> list[int]:
-    """The sectors in which two equally long contents differ."""
+    """Return the sectors in which two contents of equal length differ."""
     assert len(left) == len(right)
     found = []
     for start in range(0, len(left), 1 << 16):
@@ -75,7 +75,7 @@ def differing(left: bytes | bytearray, right: bytes | bytearray) -> list[int]:
 
 @dataclass
 class Model:
-    """What a disk must hold: now, and after a loss of power."""
+    """The expected content of a disk, now and after a power cut."""
 
     content: bytearray
     durable: bytearray = field(init=False)
@@ -85,7 +85,7 @@ class Model:
         self.durable = bytearray(self.content)
 
     def put(self, offset_bytes: int, data: bytes, *, durable: bool = False) -> None:
-        """Something was acknowledged."""
+        """Record an acknowledged write."""
         end = offset_bytes + len(data)
         self.content[offset_bytes:end] = data
         for at in range(offset_bytes, end, SECTOR):
@@ -97,12 +97,12 @@ class Model:
                 self.later.setdefault(at // SECTOR, set()).add(sector)
 
     def flush(self) -> None:
-        """Everything acknowledged is on the medium."""
+        """Record that all acknowledged writes are durable."""
         self.durable[:] = self.content
         self.later.clear()
 
     def wrong_after_power_loss(self, found: bytes) -> list[int]:
-        """Sectors that hold neither what is durable nor anything written after it."""
+        """Return the sectors that have neither their durable data nor any later write."""
         return [
             sector
             for sector in differing(found, self.durable)
@@ -117,10 +117,10 @@ async def check_crashes(
     seed: int,
     parent: BackingStore | None = None,
 ) -> int:
-    """Kill the process, and lose power in many ways; how many were tried.
+    """Check the disk after a kill and after many power cuts, and return their number.
 
-    After more than a few changes only random ways are tried. What is left is opened for writing and
-    read-only by turns.
+    With more than a few changes, only random states are tried. The states are opened alternately
+    for writing and read-only.
     """
     size = len(model.content)
     killed = reopened(file.killed(), parent)
@@ -137,7 +137,7 @@ async def check_crashes(
 async def apply_step(
     disk: BackingStore, model: Model, step: str, offset_bytes: int, data: bytes
 ) -> None:
-    """Do one thing to disk and model alike."""
+    """Apply one step to both the disk and the model."""
     zeroes = bytes(len(data))
     match step:
         case "write":
@@ -181,7 +181,7 @@ def fill(byte: int, length_bytes: int = MIB) -> bytes:
 
 
 async def made_child() -> tuple[RecordingFile, VhdxDisk, Model]:
-    """A child of a disk whose first two blocks are full of 200 and 201."""
+    """Return a child of a disk whose first two blocks are filled with 200 and 201."""
     parent_file = new_file(4 * MIB)
     parent, model = open_disk(parent_file), Model(bytearray(4 * MIB))
     for block in (0, 1):
@@ -194,11 +194,11 @@ async def made_child() -> tuple[RecordingFile, VhdxDisk, Model]:
 
 
 class PowerLost(Exception):
-    """The host is gone."""
+    """A simulated power cut."""
 
 
 class CrashingFile(RecordingFile):
-    """Loses power instead of its `flushes_left`th flush."""
+    """Loses power at the first flush after `flushes_left` successful ones."""
 
     def __init__(self, content: bytes, flushes_left: int) -> None:
         super().__init__(content)
@@ -212,9 +212,9 @@ class CrashingFile(RecordingFile):
 
 
 def lose_power(path: Path) -> bytes:
-    """Leave the image as a power cut does while its second block is written; its file then.
+    """Simulate a power cut during a write to the second block, and return the file's content.
 
-    The log has the block, and the file is too short for it. Children of the image go on to fit.
+    The log has the block, and the file is too short for it. Children of the image remain valid.
     """
 
     async def work() -> bytes:

@@ -1,4 +1,4 @@
-"""An image file in memory that keeps what a power cut may leave of it, at any instant."""
+"""An in-memory image file that collects the states that a power cut could leave."""
 
 import random
 
@@ -6,8 +6,7 @@ from tests.support.storage.recording_file import RecordingFile
 
 
 class WatchedFile(RecordingFile):
-    """`states` has `share` of the possible contents before each flush, each with `count` random
-    ones."""
+    """Before each flush, adds `share` of the crash states (`count` of them random) to `states`."""
 
     def __init__(self, content: bytes, count: int = 5, share: float = 1.0) -> None:
         super().__init__(content)
@@ -22,5 +21,5 @@ class WatchedFile(RecordingFile):
 
 
 def forget(done: int, total: int) -> None:
-    """Take the progress of a long change."""
+    """A progress callback that only checks its arguments."""
     assert 0 <= done <= total

@@ -1,4 +1,4 @@
-"""A folder that imitates what Linux tells of its block devices in /sys, /proc and /dev."""
+"""A directory that imitates Linux's block device information in /sys, /proc and /dev."""
 
 import os
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.support.storage.images import MIB, sparse_image
 
 
 class FakeDevices:
-    """The block devices of a machine, in the folder `root`."""
+    """The block devices of a fake machine, below the directory `root`."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         for module in (device, identity, refusals, uses, writers):
@@ -27,7 +27,7 @@ class FakeDevices:
             (root / "sys" / folder).mkdir(parents=True)
 
     def add(self, name: str, below: Device | None = None, **attributes: str) -> Device:
-        """A disk, or a part `below` one. In the attributes' names, `__` stands for a slash."""
+        """Add a disk, or a partition `below` one. In attribute names, `__` stands for a slash."""
         number = f"8:{len(list((self._root / 'sys/class/block').iterdir()))}"
         above = below.folder if below else self._root / "sys/devices/bus" / name / "block"
         folder = above / name.replace("/", "!")
@@ -48,7 +48,7 @@ class FakeDevices:
         return Device(folder)
 
     def add_usb(self, name: str, serial: str | None, **attributes: str) -> Device:
-        """A USB disk, connected to a root hub that has a serial number."""
+        """Add a USB disk, connected to a root hub that has a serial number."""
         disk = self.add(name, None, **attributes)
         for folder, number in zip(disk.folder.parents[1:3], (serial, "0000:00:14.0"), strict=True):
             (folder / "idProduct").write_text("5567\n")
@@ -57,34 +57,34 @@ class FakeDevices:
         return disk
 
     def plug(self, path: Path, found: Device, size_bytes: int = MIB) -> None:
-        """Let a path lead to a device from now on. What is written there is in a file."""
+        """Make a path refer to a device, whose data is stored in a file at that path."""
         self._at[sparse_image(path, size_bytes)] = found
 
     def make_of(self, holder: Device, *parts: Device) -> None:
-        """Let a device be made of others."""
+        """Stack a device on top of others."""
         for part in parts:
             (part.folder / "holders").mkdir(exist_ok=True)
             (part.folder / "holders" / holder.folder.name).symlink_to(holder.folder)
 
     def link(self, name: str, device: Device) -> Path:
-        """A link below /dev, as udev makes it."""
+        """Create a link below /dev, as udev does."""
         link = self._root / "dev" / name
         link.parent.mkdir(parents=True, exist_ok=True)
         link.symlink_to(os.path.relpath(device.node, link.parent))
         return link
 
     def mount(self, device: Device, folder: str, *, number: str | None = None) -> None:
-        """Mount a device. btrfs shows another `number`."""
+        """Mount a device. `number` overrides its device number, as btrfs does."""
         source = Path("/") / device.node.relative_to(self._root)
-        self._note_mount(number or device.read("dev"), "/", folder, source)
+        self._record_mount(number or device.read("dev"), "/", folder, source)
 
-    def bind(self, folder: str, place: Path) -> None:
-        """Let a folder of the host be at another place, as in a container."""
-        self._note_mount("254:0", folder, place, "/dev/vda")
+    def bind(self, folder: str, mount_point: Path) -> None:
+        """Bind-mount a directory, as in a container."""
+        self._record_mount("254:0", folder, mount_point, "/dev/vda")
 
-    def _note_mount(self, *words: object) -> None:
-        number, folder, place, source = (str(word).replace(" ", "\\040") for word in words)
-        line = f"30 1 {number} {folder} {place} rw shared:1 - ext4 {source} rw\n"
+    def _record_mount(self, *words: object) -> None:
+        number, folder, mount_point, source = (str(word).replace(" ", "\\040") for word in words)
+        line = f"30 1 {number} {folder} {mount_point} rw shared:1 - ext4 {source} rw\n"
         with (self._root / "proc/self/mountinfo").open("a") as file:
             file.write(line)
 

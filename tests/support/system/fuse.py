@@ -130,7 +130,7 @@ def fuse_mount(source, *, writeback, fsync_delay_s=0):
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
         assert daemon.stdout is not None
         if not daemon.stdout.readline():
-            pytest.skip("FUSE cannot be mounted here")
+            pytest.skip("needs root and FUSE")
         try:
             yield mounted, requests
         finally:

@@ -10,7 +10,7 @@ _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pid: int) -> float:
-    """Return the user and system time of all threads, also of ended ones."""
+    """Return the user and system time of all threads, including those that have exited."""
     stat = Path(f"/proc/{pid}/stat").read_text("ascii", "replace")
     fields = stat.rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / _TICKS_PER_S
@@ -33,7 +33,7 @@ def peak_resident_bytes(pid: int) -> int:
 
 
 def reset_peak(pid: int) -> None:
-    """Forget the peak so far. Without the permission, this does nothing."""
+    """Reset the peak resident size. Without permission, this does nothing."""
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/clear_refs").write_text("5")
 

@@ -37,7 +37,7 @@ def power_cut(mounted: Path, at_flush: int) -> Iterator[list[int]]:
         return called
 
     with (
-        without_aio(),  # its syncs call no function
+        without_aio(),  # AIO syncs cannot be intercepted
         mock.patch.dict(vars(os), {name: cutting(getattr(os, name)) for name in _FLUSHES}),
     ):
         yield done
@@ -53,7 +53,7 @@ def _cut(mounted: Path) -> None:
 
 
 def cut_power(mounted: Path) -> None:
-    """Lose all that is not on the medium yet."""
+    """Discard everything that has not reached the medium."""
     descriptor = os.open(mounted, os.O_RDONLY)
     try:
         fcntl.ioctl(descriptor, _SHUTDOWN, _WITHOUT_JOURNAL)

@@ -28,8 +28,8 @@ def traced_system_calls() -> Iterator[list[str]]:
         output = Path(directory, "trace")
         thread = str(threading.get_native_id())
         with child([tool("strace"), "-y", "-s", "0", "-o", output, "-p", thread]) as tracer:
-            if not (line := tracer.wait_for_line(".+")[0]).endswith(" attached"):
-                pytest.skip(f"this process cannot be traced: {line}")
+            if not tracer.wait_for_line(".+")[0].endswith(" attached"):
+                pytest.skip("needs ptrace")
             yield calls
             tracer.stop()
         calls += output.read_text(errors="replace").splitlines()

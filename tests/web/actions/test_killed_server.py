@@ -1,4 +1,4 @@
-"""A server that ends in the middle of an action starts again, with all its disks."""
+"""A server that is stopped or killed during an action restarts with all its disks."""
 
 import json
 import random
@@ -27,7 +27,7 @@ ACTIONS: list[dict[str, Any]] = [
 
 
 class Changed(Setup):
-    """The config as the action has left it."""
+    """The config as the action left it."""
 
     def write(self, directory):
         return directory / "config.toml"
@@ -43,17 +43,17 @@ def post(server, token, path, body):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-def test_it_starts_again(tmp_path, seed):
-    chance = random.Random(seed)
+def test_server_restarts_after_an_interrupted_action(tmp_path, seed):
+    source = random.Random(seed)
     action = ACTIONS[seed % len(ACTIONS)]
     setup = Setup(DISKS, server={"web": "127.0.0.1:0"})
     with serving(setup, tmp_path) as server:
-        server.web()  # it has drawn its token
+        server.web()  # its token now exists
         token = token_of(tmp_path / "state", ADMIN_TOKEN_FILE)
         preview = post(server, token, "/api/actions", action)
         assert "id" in preview, preview
         number = signal.SIGKILL if seed % 2 else signal.SIGTERM
-        end = threading.Timer(chance.uniform(0, 0.15), server.process.send_signal, [number])
+        end = threading.Timer(source.uniform(0, 0.15), server.process.send_signal, [number])
         end.start()
         with suppress(OSError, HTTPException, ValueError):
             post(server, token, f"/api/actions/{preview['id']}", {})

@@ -1,4 +1,4 @@
-"""What can go wrong between two clicks gets a clear answer, and nothing is lost."""
+"""If anything changes between a preview and its confirmation, nothing is lost."""
 
 import asyncio
 from pathlib import Path
@@ -19,12 +19,12 @@ DISKS = {"data": {"path": "data.vhdx", "size": 8 * MIB}}
 NODE = "iqn.2026-11.example.test:node{}"
 
 
-def admitted(page):
+def allowed(page):
     return [str(rule) for rule in load_config(page.config).targets[TARGET].initiators]
 
 
-async def test_a_repeated_click(tmp_path):
-    """It gets the answer of the first one, also if that is still on its way."""
+async def test_repeated_confirmation_runs_the_action_once(tmp_path):
+    """It gets the result of the first one, even if that is still running."""
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("snapshot", disk="data", snapshot="a")
         first, second = await asyncio.gather(page.do(preview), page.do(preview))
@@ -33,8 +33,8 @@ async def test_a_repeated_click(tmp_path):
         assert len(page.live.events("snapshot_taken")) == 1
 
 
-async def test_a_client_that_goes_away(tmp_path):
-    """What it has asked for is done all the same, and it can get the answer later."""
+async def test_action_completes_after_the_client_disconnects(tmp_path):
+    """The client can fetch the result later."""
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("grow", disk="data", size="16 MiB")
         asking = asyncio.create_task(page.do(preview))
@@ -44,7 +44,7 @@ async def test_a_client_that_goes_away(tmp_path):
 
 
 async def outdated(page, preview):
-    """Why the action is not done any more."""
+    """Check that the preview is rejected as outdated, and return the reason."""
     before = page.config.read_text()
     status, answer = await page.ask(f"{PATH}/{preview['id']}", {})
     assert status == 409, answer
@@ -52,7 +52,7 @@ async def outdated(page, preview):
     return str(answer["detail"])
 
 
-async def test_two_administrators(tmp_path):
+async def test_preview_is_outdated_after_another_action(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         first = await page.look("grow", disk="data", size="16 MiB")
         second = await page.look("grow", disk="data", size="32 MiB")
@@ -62,8 +62,8 @@ async def test_two_administrators(tmp_path):
 
 
 @pytest.mark.slow
-async def test_two_administrators_who_replace_a_password(tmp_path):
-    """The first one may have given the new one to a host already."""
+async def test_second_secret_replacement_is_outdated(tmp_path):
+    """The first administrator may already have given the new secret to a host."""
     async with administered(tmp_path, disks=DISKS) as page:
         await page.do(await page.look("password"))
         first, second = [await page.look("password") for _ in range(2)]
@@ -72,7 +72,7 @@ async def test_two_administrators_who_replace_a_password(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_snapshot_that_is_another_one_now(tmp_path):
+async def test_restore_is_outdated_if_its_snapshot_was_recreated(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         about = {"disk": "data", "snapshot": "a"}
         await page.do(await page.look("snapshot", **about))
@@ -86,7 +86,7 @@ async def test_a_snapshot_that_is_another_one_now(tmp_path):
 
 
 @pytest.mark.slow
-async def test_an_administrator_with_commands(tmp_path):
+async def test_preview_is_outdated_after_a_cli_command(tmp_path):
     targets = {TARGET: {"initiators": [INITIATOR]}}
     async with administered(tmp_path, disks=DISKS, targets=targets) as page:
         preview = await page.look("admit", initiator=NODE.format(1))
@@ -94,12 +94,12 @@ async def test_an_administrator_with_commands(tmp_path):
         assert not (await asyncio.to_thread(CliRunner().invoke, main, words)).exit_code
         assert "nothing was changed" in await outdated(page, preview)
         await page.do(await page.look("admit", initiator=NODE.format(1)))
-        assert admitted(page) == [INITIATOR, NODE.format(2), NODE.format(1)]
+        assert allowed(page) == [INITIATOR, NODE.format(2), NODE.format(1)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["# a comment\n", "nonsense"])
-async def test_a_config_that_is_edited_by_hand(tmp_path, change):
+async def test_preview_is_outdated_after_a_manual_config_edit(tmp_path, change):
     async with administered(tmp_path, disks=DISKS) as page:
         for action in ({"action": "detach", "disk": "data"}, {"action": "password"}):
             preview = await page.look(**action)
@@ -111,22 +111,22 @@ async def test_a_config_that_is_edited_by_hand(tmp_path, change):
 
 
 @pytest.mark.slow
-async def test_hosts_that_log_in_meanwhile(tmp_path):
+async def test_detach_is_outdated_after_a_host_logs_in(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("detach", disk="data")
         await page.live.log_in()
         assert "nothing was changed" in await outdated(page, preview)
 
 
-async def test_a_page_that_is_restarted_meanwhile(tmp_path):
+async def test_preview_is_outdated_after_the_web_process_restarts(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("grow", disk="data", size="16 MiB")
         page.restart()
         assert "the server was restarted" in await outdated(page, preview)
 
 
-async def test_a_server_that_is_gone(tmp_path):
-    """The page never opens disks itself: the next server may be about to."""
+async def test_action_is_rejected_if_the_server_has_stopped(tmp_path):
+    """The web UI never opens disks itself, because the next server may be about to."""
     async with administered(tmp_path, disks=DISKS) as page:
         previews = [
             await page.look("grow", disk="data", size="16 MiB"),
@@ -136,8 +136,8 @@ async def test_a_server_that_is_gone(tmp_path):
         assert "no server is running" in await outdated(page, preview)
 
 
-async def test_an_action_that_fails(tmp_path):
-    """The answer is what the command prints, also for a repeated click."""
+async def test_failed_action_returns_the_cli_error(tmp_path):
+    """A repeated confirmation gets the same error."""
     async with administered(tmp_path, disks=DISKS) as page:
         preview = await page.look("grow", disk="data", size="16 MiB")
         (tmp_path / ".config.toml.old").mkdir()  # so the config cannot change
@@ -150,10 +150,10 @@ async def test_an_action_that_fails(tmp_path):
         assert page.live.app._units["data"].store.size_bytes == 8 * MIB
 
 
-# Who may act
+# Authorization
 
 
-async def test_the_token_for_reading_does_not_act(tmp_path):
+async def test_read_only_token_cannot_run_actions(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         body = {"action": "detach", "disk": "data"}
         preview = await page.look(**body)
@@ -163,13 +163,11 @@ async def test_the_token_for_reading_does_not_act(tmp_path):
                 assert status == 401
                 assert "pyiscsi-target web --admin" in answer["detail"]
         assert (await page.ask("/api/status", authorization=f"Bearer {TOKEN}"))[0] == 200
-        assert (await page.ask("/api/status", client="192.0.2.7"))[
-            0
-        ] == 200  # with that of the admin
+        assert (await page.ask("/api/status", client="192.0.2.7"))[0] == 200  # with the admin token
 
 
-async def test_requests_that_another_site_could_send(tmp_path):
-    """Also if it knew the token."""
+async def test_cross_site_requests_are_rejected(tmp_path):
+    """This holds even if the other site knows the token."""
     async with administered(tmp_path, disks=DISKS) as page:
         body = {"action": "detach", "disk": "data"}
         for headers, expected in (
@@ -184,7 +182,7 @@ async def test_requests_that_another_site_could_send(tmp_path):
 
 
 @pytest.mark.slow
-async def test_hosts_that_a_new_password_would_lock_out(tmp_path):
+async def test_new_secret_warns_of_the_hosts_that_it_locks_out(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         await page.live.log_in()
         for old, are_warned in (
@@ -198,7 +196,7 @@ async def test_hosts_that_a_new_password_would_lock_out(tmp_path):
             await page.do(preview)
 
 
-async def test_a_new_secret_is_shown_once_and_only_here(tmp_path):
+async def test_new_secret_is_shown_once_and_only_locally(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         here, there = {}, {"client": "192.0.2.7"}
         through_a_proxy = {"x_forwarded_for": "192.0.2.7"}

@@ -1,4 +1,4 @@
-"""The page refuses what the command line refuses, and some things more."""
+"""The web UI rejects everything that the CLI rejects, and more."""
 
 import os
 from typing import Any
@@ -25,7 +25,7 @@ def read_only_image(tmp_path):
     (tmp_path / "disks" / "fixed.img").write_bytes(bytes(MIB))
 
 
-async def test_what_commands_may_do_and_the_page_not(tmp_path):
+async def test_web_ui_rejects_some_actions_that_the_cli_allows(tmp_path):
     targets = {TARGET: {"initiators": [INITIATOR]}}
     async with administered(tmp_path, disks=DISKS, targets=targets) as page:
         for action, message in (
@@ -74,8 +74,7 @@ ODD = [
 
 
 @pytest.mark.slow
-async def test_any_text_gets_an_answer(tmp_path):
-    """A short one, and nothing changes."""
+async def test_any_input_gets_a_short_response_and_changes_nothing(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         await page.do(await page.look("snapshot", disk="data", snapshot="a"))
         text = page.config.read_text()
@@ -91,8 +90,8 @@ async def test_any_text_gets_an_answer(tmp_path):
         assert answer["detail"] == "image: must not be empty"
 
 
-async def test_only_images_beside_others_are_attached(tmp_path):
-    """Whoever has the token reaches no other file of the host through a disk."""
+async def test_only_images_in_known_directories_can_be_attached(tmp_path):
+    """The token must not give access to other files on the server through a disk."""
     async with administered(tmp_path, disks=DISKS) as page:
         (tmp_path / "disks" / "folder.img").mkdir()
         for name in ("other.img", "disks/notes.txt", "disks/notes"):
@@ -100,29 +99,29 @@ async def test_only_images_beside_others_are_attached(tmp_path):
         (tmp_path / "disks" / "link.img").symlink_to(tmp_path / "other.img")
         for image in (
             "/etc/other.img",
-            "./other.img",  # the folder of the config, which has no images here
+            "./other.img",  # the config's directory, which has no images here
             "disks/../other.img",
             "disks/link.img",  # to a file elsewhere
             "disks/folder.img",
             "disks/notes.txt",
             "disks/notes",
-            "disks/rbd:pool.img",  # would be an image in Ceph
+            "disks/rbd:pool.img",  # would be a Ceph image
             "state/web/token",
             "/dev/null",
             "ram:",
         ):
             for size in ({}, {"size": "1 MiB"}):
-                said = await page.refused("attach", image=image, **size)
-                assert "that the config uses" in said or "not an image file name" in said
+                error = await page.refused("attach", image=image, **size)
+                assert "that the config uses" in error or "not an image file name" in error
 
 
-async def test_a_name_alone_is_beside_the_other_images(tmp_path):
+async def test_bare_file_name_is_placed_next_to_the_other_images(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         await page.do(await page.look("attach", image="new.vhdx", size="8 MiB"))
     assert (tmp_path / "disks" / "new.vhdx").exists()
 
 
-async def test_images_to_choose_from(tmp_path):
+async def test_choices_list_only_attachable_images(tmp_path):
     async with administered(tmp_path, disks=DISKS) as page:
         for name in ("b.img", "a.vhdx", "data@old.img", "notes.txt"):
             (tmp_path / "disks" / name).write_bytes(bytes(MIB))
@@ -133,8 +132,7 @@ async def test_images_to_choose_from(tmp_path):
         assert choices["targets"] == {TARGET: 0}
 
 
-async def test_a_dead_node(tmp_path):
-    """Its problem names what to free: the whole node, or one port if the node is back."""
+async def test_free_previews_and_removes_the_registrations_of_a_node(tmp_path):
     async with administered(tmp_path, disks={"data": DISKS["data"]}) as page:
         peer = await page.live.log_in()
         await reserve_out(peer, REGISTER, 0, 1)
@@ -153,7 +151,7 @@ async def test_a_dead_node(tmp_path):
         assert not page.live.app._units["data"].reservations.registrations
 
 
-async def test_names_that_no_config_or_file_can_have(tmp_path):
+async def test_unusable_file_names_are_not_offered_or_accepted(tmp_path):
     (tmp_path / "disks" / os.fsdecode(b"caf\xe9.img")).write_bytes(bytes(MIB))
     async with administered(tmp_path, disks=DISKS) as page:
         status, choices = await page.ask()

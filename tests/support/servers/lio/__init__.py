@@ -12,9 +12,9 @@ START_S = 600  # without KVM, on a busy machine
 
 @contextlib.contextmanager
 def lio(directory: Path) -> Iterator[tuple[Server, Sequence[str]]]:
-    """Run the target during the block. It has one disk, LUN 0.
+    """Run the target during the block, with one disk at LUN 0.
 
-    The second value goes before a command that shall reach it.
+    Also yields a command prefix that runs a program in the target's network.
     """
     with child([Path(__file__).with_name("run"), directory], merge=True) as process:
         process.wait_for_line("is ready", timeout_s=START_S)
