@@ -190,8 +190,11 @@ class DiskChanges:
         for disk in self._removed:
             await disk.unit.tasks.ended(list(disk.unit.tasks.unfinished))
             await disk.stop_opening()
+            # The file system of a disk that could not be opened may hang.
+            was_available = disk.store is not None or disk in self._closed or is_released(disk)
             await disk.close()
-            await run_in_thread(disk.backend.record_detachment)
+            if was_available:
+                await run_in_thread(disk.backend.record_detachment)
             self._disks.removed.remove(disk)
 
     async def grow(self) -> list[str]:

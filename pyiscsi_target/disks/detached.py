@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from ..config.model import DiskConfig
 from ..state.store import StateReader
 from ..storage.file.file_mark import file_mark
 from .images import DOCUMENT, Image, has_same_path
@@ -30,12 +31,19 @@ class DetachedImage:
     is_created: bool
     is_modified: bool
     """Whether something has written to it since it was detached."""
+    was_read_only: bool
 
 
-def detachment_of(image: Path) -> dict[str, Any] | None:
+def detachment_of(image: Path, disk: DiskConfig) -> dict[str, Any] | None:
     """Return the value of `DETACHED` for a closed image, or None if it is missing. Blocking."""
+    if (modified_ns := _modified_ns(image)) is None:
+        return None
+    return {"time_s": time.time(), "modified_ns": modified_ns, "read_only": disk.read_only}
+
+
+def _modified_ns(image: Path) -> int | None:
     try:
-        return {"time_s": time.time(), "modified_ns": image.stat().st_mtime_ns}
+        return image.stat().st_mtime_ns
     except OSError:
         return None
 
@@ -48,7 +56,7 @@ def is_same_file(stored: Image | None, now: Image) -> bool:
 
 
 def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
-    """Yield the image files that are still where they were last served, even if they still are.
+    """Yield the images that are still where they were last served, including attached ones.
 
     Blocking. Raises StateError.
     """
@@ -57,13 +65,13 @@ def recorded_images(state_dir: Path) -> Iterator[DetachedImage]:
         image, detached = entry.get("image") or {}, entry.get(DETACHED) or {}
         if not image.get("file") or (path := _locate(image, state_dir)) is None:
             continue
-        now = detachment_of(path) or {}
         yield DetachedImage(
             name,
             path,
             detached.get("time_s"),
             is_created=entry.get(CREATED) is True,
-            is_modified=detached.get("modified_ns") != now.get("modified_ns"),
+            is_modified=detached.get("modified_ns") != _modified_ns(path),
+            was_read_only=bool(detached.get("read_only")),
         )
 
 

@@ -264,7 +264,7 @@ class File(Backend):
 
     def record_detachment(self) -> None:
         with suppress(StateError):  # without the record, the image only cannot be deleted
-            self.records.change(self.name, {DETACHED: detachment_of(self._path)})
+            self.records.change(self.name, {DETACHED: detachment_of(self._path, self.config)})
 
     async def remember_size(self, size_bytes: int) -> None:
         await run_in_thread(partial(self._remember, size_bytes))

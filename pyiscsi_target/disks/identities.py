@@ -95,7 +95,7 @@ def record_image(name: str, disk: DiskConfig, directory: Path) -> None:
                 disks[name].pop(CREATED, None)
             assign_images(disks, {name: image})
         if image.get("file"):
-            disks[name][DETACHED] = detachment_of(Path(image["path"]))
+            disks[name][DETACHED] = detachment_of(Path(image["path"]), disk)
         store.save(DOCUMENT, {"disks": disks})
     finally:
         store.close()

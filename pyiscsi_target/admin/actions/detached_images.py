@@ -157,10 +157,8 @@ class DeleteImage(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         if self.confirm != self.name:
-            raise UsageError(
-                f'nothing was deleted; to confirm, repeat the name "{self.name}"'
-                + ("" if context.web_state_dir else " with --confirm")
-            )
+            how = "" if context.web_state_dir else " with --confirm"
+            raise UsageError(f'nothing was deleted; to confirm, repeat the name "{self.name}"{how}')
         with context.edit() as edit:  # so that no other action attaches the image meanwhile
             path = self._deletable(edit.config, context.file)
             try:

@@ -1,5 +1,6 @@
 """Actions that add disks to a config, remove them, and accept replaced devices."""
 
+import logging
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -12,6 +13,7 @@ from ...config.fields import MAX_LUN
 from ...config.load import config_error
 from ...config.model import DiskConfig
 from ...config.values import format_size
+from ...disks.detached import recorded_images
 from ...disks.identities import record_image
 from ...disks.images import KnownDisks
 from ...server.reload.change import Difference, Subject
@@ -45,6 +47,16 @@ def _explain_rescan(outcome: Outcome, context: ActionContext) -> None:
     sessions = [session for one in outcome.changes for session in one["sessions"]]
     if sessions:
         context.explain(f"If the new disk does not appear, {rescan_advice(sessions)}.")
+
+
+def _warn_if_protection_is_lost(image: Path, state_dir: Path, context: ActionContext) -> None:
+    for one in recorded_images(state_dir):
+        if one.was_read_only and os.path.realpath(one.path) == os.path.realpath(image):
+            context.inform(
+                logging.WARNING,
+                f'{image}: disk "{one.name}" was read-only, but is attached as writable; to protect'
+                " it, set read_only = true in the config",
+            )
 
 
 class CreateDisk(Action):
@@ -186,6 +198,7 @@ class Attach(Action):
         )
         if self.name:
             warn_of_known_name(name, image, known, context.inform)
+        _warn_if_protection_is_lost(image, config.server.state_dir, context)
         add_disk(edit.document, name, new.path, new.block_size, self.format, new.size_bytes)
         if self.ignore_children:
             edit.document["disks"][name]["ignore_children"] = True

@@ -146,6 +146,16 @@ async def test_clone_is_detached_and_deleted_without_a_server(tmp_path):
     assert [path.name for path in (tmp_path / "disks").iterdir()] == ["data.vhdx"]
 
 
+@pytest.mark.slow
+async def test_attaching_a_formerly_read_only_image_warns_that_it_is_writable(tmp_path):
+    (tmp_path / "base.img").write_bytes(bytes(MIB))
+    disks = {"base": {"path": "base.img", "read_only": True}}
+    async with administered(tmp_path, disks=disks) as page:
+        await act(page, "detach", disk="base")
+        assert "read_only" in " ".join((await page.look("attach", image="base.img"))["warnings"])
+
+
+@pytest.mark.slow(after=1)
 @pytest.mark.parametrize(
     ("path", "typed"), [("disks/data.vhdx", "data.vhdx"), ("old/data.vhdx", "old/data.vhdx")]
 )

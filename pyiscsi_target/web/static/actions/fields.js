@@ -27,7 +27,7 @@ const CHOICES = {
   }),
 
   "directories": (_, { directories }) => directories?.length > 0 && {
-    options: directories.map(({ path, free_bytes: free }) => [path, `${path} (${free === null ? "unavailable" : `${bytes(free)} free`})`]),
+    options: directories.map(({ path, free_bytes: free }) => [path, `${free === null ? "Unavailable" : `${bytes(free)} free`}: ${path}`]),
   },
 
   "confirmation": ({ name }) => ({ required: true, hint: `All data on disk "${name}" will be lost. This cannot be undone.` }),

@@ -101,7 +101,7 @@ function validateStep(_, target) {
   return {
     title: "Validate",
     isDone: report?.conclusion === "ready",
-    text: "Simulated nodes test what a failover cluster requires. They write nothing, and reserve only an empty disk that no node has registered on, so validate before you format the disk.",
+    text: "Simulated nodes test what a failover cluster requires, in about 20 seconds. They write nothing, and reserve only an empty disk that no node has registered on, so validate before you format the disk.",
     form: isUsable(target) && target.luns.length > 0 && ["validate", { about: { target: target.name }, subject: target }],
     more: report?.checks && drawValidation(report),
   };

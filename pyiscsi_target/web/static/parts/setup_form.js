@@ -8,6 +8,7 @@ import { drawField, fieldsOf, valuesOf } from "../actions/fields.js";
 import { h, redraw } from "../dom.js";
 import { Unauthorized, send } from "../feed.js";
 import { sentence } from "../format.js";
+import { shorten } from "../names.js";
 import { invalidate } from "../resources.js";
 
 const PATH = "api/actions";
@@ -34,16 +35,20 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
     const element = event.target;
     if (lastRun(action).isBusy) return;
     if (!await run(form, { ...about, ...valuesOf(element, fields) })) return;
-    element.reset();
-    element.elements[0].focus();
+    // Prepare for the next entry. Selections stay, because they probably apply to it too.
+    const texts = element.querySelectorAll("input, textarea");
+    for (const text of texts) text.value = "";
+    texts[0]?.focus();
   };
-  const notes = [error, ...done?.warnings ?? []].filter(Boolean);
+  // The result confirms the entry before the next status lists it. A report is shown by its step.
+  const result = !done?.result.checks && done?.text.split("\n")[0];
+  const notes = [error, result, ...done?.warnings ?? []].filter(Boolean);
   return h("form.inline", { key: action, onsubmit, "aria-label": label ?? form.verb },
     fields.map((field) => drawField(field, null, action)),
     h("div.tools", { key: "tools" },
       h("button", { class: isMain && "main", "aria-disabled": isBusy && "true" }, label ?? form.verb),
       isBusy && h("span.soft", { role: "status" }, "Working…")),
-    notes.map((text) => h("p", { class: text === error ? "complaint" : "soft", role: "alert" }, sentence(text))));
+    notes.map((text) => h("p", { class: text === error ? "complaint" : "soft", role: text === error ? "alert" : "status" }, shorten(sentence(text)))));
 }
 
 // Return whether the form's content has been dealt with.
@@ -59,7 +64,7 @@ async function run(form, values) {
       continueInDialog(form, values);
     } else {
       const done = await send("POST", `${PATH}/${id}`, {});
-      result = { done, error: done.result?.checks ? null : done.errors.join("; ") };
+      result = { done, error: done.result.checks ? null : done.errors.join("; ") };
     }
   } catch (error) {
     if (error instanceof Unauthorized) continueInDialog(form, values);

@@ -1,0 +1,57 @@
+"""Detached images, directories and pending edits in the web UI."""
+
+import pytest
+from playwright.async_api import expect
+
+from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.servers.server import Setup, serving
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+NODES = ["iqn.2026-11.lab.example:node1", "iqn.2026-11.lab.example:node2"]
+
+
+async def test_images_are_managed_and_edits_applied_in_the_browser(tmp_path, browser):
+    (tmp_path / "foreign.img").write_bytes(bytes(1 << 20))
+    disks = {"data": {"path": "data.vhdx", "size": "8 MiB"}, "foreign": {"path": "foreign.img"}}
+    settings = {"web": "127.0.0.1:0", "disk_folders": ["ssd", "hdd"]}
+    with serving(Setup(disks, target={"initiators": NODES}, server=settings), tmp_path) as server:
+        url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
+        async with showing(browser, url, viewport={"width": 390, "height": 800}) as page:
+            for name in disks:
+                await go_to(page, "Disks", name)
+                await press(page, "Detach")
+                await confirm(page)
+                await press(page, "Close")
+            detached = page.get_by_role("region", name="Detached images")
+            await expect(detached.get_by_role("button")).to_contain_text(["Attach", "Attach"])
+            await expect(detached.get_by_role("button", name="Delete")).to_have_count(1)
+            await press(detached.get_by_role("row").filter(has_text="foreign"), "Attach")
+            await confirm(page)
+            await press(page, "Close")
+            await press(detached, "Delete")
+            await confirm(page, {"Type the name": "data"})
+            await press(page, "Close")
+            await expect(detached).to_have_count(0)
+            assert not (tmp_path / "data.vhdx").exists()
+
+            await press(page, "Create disk")
+            await page.get_by_role("dialog").get_by_label("Directory").select_option(index=1)
+            await confirm(page, {"Name": "logs", "Size": "8 MiB"})
+            await press(page, "Close")
+            assert (tmp_path / "hdd/logs.vhdx").exists()
+
+            config = tmp_path / "config.toml"
+            config.write_text(config.read_text().replace("node2", "node3"))
+            pending = page.get_by_role("region", name="Pending edits")
+            await expect(pending).to_contain_text("node2")
+            await go_to(page, "Targets", "disks")
+            allowed = page.get_by_role("region", name="Allowed initiators")
+            await expect(allowed).to_contain_text(NODES[1])
+            assert await barriers(page) == []
+            await press(pending, "Apply edits")
+            await confirm(page)
+            await press(page, "Close")
+            await expect(allowed).to_contain_text("node3")
+            await expect(pending).to_have_count(0)
