@@ -171,9 +171,7 @@ class DeleteImage(Action):
                         return self._preview(path, used_bytes).with_result(**facts)
                     if os.name != "nt":
                         path.unlink()
-                if (
-                    os.name == "nt"
-                ):  # it cannot delete an open file, which also protects other users
+                if os.name == "nt":  # Windows cannot delete a file while anyone has it open
                     path.unlink()
                 sync_directory(path.parent)
             except OSError as error:

@@ -17,9 +17,9 @@ from ...validate import validate as run_checks
 from ...validate.report import Verdict
 from ...validate.reports.json import as_json
 from ..control import ControlError
-from ..own_target import find_access
 from .action import Action, Button, FormField, Target
 from .context import ActionContext, Outcome, change
+from .own_target import find_access
 
 _running = Lock()  # two runs would use the same initiator ports, and close each other's sessions
 

@@ -8,17 +8,17 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..client import Credentials, Portal, TargetUrl
-from ..config.iscsi_names import check_name
-from ..config.load import load_config
-from ..config.model import TargetConfig, is_pattern
-from ..config.values import parse_endpoint
-from ..server.access.acl import ConfiguredTargets, credentials
-from ..server.local_addresses import address
-from ..util.errors import UsageError
-from .actions.configs import require_target
-from .command_line import command_line
-from .inventory import current_status
+from ...client import Credentials, Portal, TargetUrl
+from ...config.iscsi_names import check_name
+from ...config.load import load_config
+from ...config.model import TargetConfig, is_pattern
+from ...config.values import parse_endpoint
+from ...server.access.acl import ConfiguredTargets, credentials
+from ...server.local_addresses import address
+from ...util.errors import UsageError
+from ..command_line import command_line
+from ..inventory import current_status
+from .configs import require_target
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
