@@ -112,18 +112,20 @@ class Job:
         geometry = base and (base.entry.size_bytes, base.entry.block_size)
         return base if geometry == (disk.size_bytes, disk.block_size) else None
 
-    def unfit_disks(self, served: PointInTime) -> dict[str, str]:
+    def too_large_disks(self, served: PointInTime) -> dict[str, str]:
         """Return the disks that the destination cannot hold, with the reasons."""
-        unfit, reserve_bytes = {}, served.reserves.get(self.file_system.device, 0)
+        too_large, reserve_bytes = {}, served.reserves.get(self.file_system.device, 0)
         for disk in served.disks:
             size = format_size(disk.size_bytes)
             if self.format == "vhdx" and disk.size_bytes > DISK_BYTES_MAX:
-                unfit[disk.name] = f"a VHDX image cannot hold {size}; use --format raw"
+                too_large[disk.name] = f"a VHDX image cannot hold {size}; use --format raw"
             elif self.format == "raw" and not self.file_system.fits_raw(
                 disk.size_bytes, reserve_bytes
             ):
-                unfit[disk.name] = f"a raw image of {size} does not fit there; use --format vhdx"
-        return unfit
+                too_large[disk.name] = (
+                    f"a raw image of {size} does not fit there; use --format vhdx"
+                )
+        return too_large
 
     def require_same_server(self, served: PointInTime) -> None:
         """Raise StorageError if the destination has the backups of another server.

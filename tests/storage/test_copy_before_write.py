@@ -213,12 +213,12 @@ async def test_without_space_the_backup_fails_and_not_the_write(tmp_path):
 
 @pytest.mark.parametrize("is_overwritten", [False, True])
 async def test_a_bad_sector_costs_one_chunk(old, is_overwritten):
-    def judge(operation, offset, length):
+    def fault_for(operation, offset, length):
         is_bad = operation is Operation.READ and offset <= MIB + 512 < offset + length
         return StorageFault.MEDIUM if is_bad else None
 
     inner = filled()
-    expected, store = bytearray(inner.content), copied(ErrorStore(inner, judge), old)
+    expected, store = bytearray(inner.content), copied(ErrorStore(inner, fault_for), old)
     expected[MIB : MIB + CHUNK_BYTES] = bytes(CHUNK_BYTES)
     if is_overwritten:
         await store.write(MIB, (b"n" * 64 * KIB,))

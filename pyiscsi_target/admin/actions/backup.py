@@ -64,12 +64,12 @@ class _Plan:
 
     job: Job
     served: PointInTime  # without content
-    unfit: dict[str, str]  # the disks that the destination cannot hold, with the reasons
+    too_large: dict[str, str]  # the disks that the destination cannot hold, with the reasons
     pruner: Pruner
 
     @property
     def disks(self) -> list[str]:
-        return [disk.name for disk in self.served.disks if disk.name not in self.unfit]
+        return [disk.name for disk in self.served.disks if disk.name not in self.too_large]
 
 
 class BackUp(Action):
@@ -205,8 +205,8 @@ class BackUp(Action):
         configured = configured_files(config, folder_of(context.file))
         pruner = Pruner(earlier, configured, context.inform, reserve_bytes)
         try:
-            plan = _Plan(job, served, job.unfit_disks(served), pruner)
-            require_some_disk(plan.disks, {**served.not_ready, **plan.unfit})
+            plan = _Plan(job, served, job.too_large_disks(served), pruner)
+            require_some_disk(plan.disks, {**served.not_ready, **plan.too_large})
             require_space(folder if folder.is_dir() else folder.parent, reserve_bytes, 1)
             small_files(job, served)
         except OSError as error:
@@ -230,7 +230,7 @@ class BackUp(Action):
                 context.explain(f"{old.path} will be kept: {why}")
             else:
                 changes.append(change("removed", f"backup {old.path}"))
-        missing = {**plan.served.not_ready, **plan.unfit}
+        missing = {**plan.served.not_ready, **plan.too_large}
         errors = (f'disk "{name}" will be missing: {why}' for name, why in missing.items())
         outcome = Outcome(errors=tuple(errors), changes=tuple(changes))
         return outcome.with_result(format=job.format, disks=plan.disks, missing=[*missing])
@@ -310,7 +310,7 @@ class BackUp(Action):
                         context.file,
                         self.disk,
                         needs_server=context.web_state_dir is not None,
-                        skip=[*plan.unfit],
+                        skip=[*plan.too_large],
                         destination=job.destination_id if job.is_incremental else None,
                         backup=job.id,
                         since=since,
@@ -325,7 +325,7 @@ class BackUp(Action):
                                 why = "its periodic comparison with the last backup is due"
                             text = f"{why}, so all of it is read"
                             context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
-                    return write_backup(job, served, plan.unfit, progress)
+                    return write_backup(job, served, plan.too_large, progress)
             except ServerStarting:
                 context.inform(
                     logging.INFO, "A server is starting; the backup restarts through it."

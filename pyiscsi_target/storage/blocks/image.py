@@ -152,9 +152,9 @@ class BlockImage(BackingStore):
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
         block, start = offset_bytes >> self._shift, offset_bytes & self._mask
-        place = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK]
-        if place > 0 and start + len(into) <= self.block_bytes:
-            return self._file_read_now(place + start, into)
+        file_offset = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK]
+        if file_offset > 0 and start + len(into) <= self.block_bytes:
+            return self._file_read_now(file_offset + start, into)
         return all(
             self._read_block_now(block, start, into[first : first + end - start])
             for block, start, end, first in self._split(offset_bytes, len(into))
@@ -259,10 +259,10 @@ class BlockImage(BackingStore):
         piece = self._single_piece(block, start, end)
         return piece.at_bytes if piece is not None and piece.source is Source.FILE else 0
 
-    def _is_contiguous(self, block: int, place: int, length_bytes: int) -> bool:
+    def _is_contiguous(self, block: int, file_offset: int, length_bytes: int) -> bool:
         """Return whether the first `length_bytes` from `block` on are contiguous in the file."""
         return all(
-            self.table[block + index] == place + (index << self._shift)
+            self.table[block + index] == file_offset + (index << self._shift)
             for index in range(1, -(-length_bytes >> self._shift))
         )
 
@@ -284,14 +284,14 @@ class BlockImage(BackingStore):
     ) -> bool:
         """Write within one block. Returns whether the data is known to be on the medium."""
         with self.in_use.using(block):  # before the lookup, or the space could be freed meanwhile
-            place = self.table[block]
-            if place <= 0:
+            file_offset = self.table[block]
+            if file_offset <= 0:
                 if all_zero(data) and await self._reads_zero(block, start, end):
                     return True
-                place = await uninterrupted(self._prepare(block, start, end))
+                file_offset = await uninterrupted(self._prepare(block, start, end))
             durable = durable and self._metadata_is_durable()  # otherwise one flush covers both
-            if durable or not self._file_write_now(place + start, data):
-                await self.file.write(place + start, data, durable=durable)
+            if durable or not self._file_write_now(file_offset + start, data):
+                await self.file.write(file_offset + start, data, durable=durable)
             return durable
 
     async def _reads_zero(self, block: int, start: int, end: int) -> bool:
@@ -337,10 +337,12 @@ class BlockImage(BackingStore):
         received = 0
         for block, start, end, first in self._split(offset_bytes, length_bytes):
             with self.in_use.using(block):
-                place = self.table[block]
-                if place <= 0:
-                    place = await uninterrupted(self._prepare(block, start, end))
-                done = await self.file.receive(fd, from_bytes + first, place + start, end - start)
+                file_offset = self.table[block]
+                if file_offset <= 0:
+                    file_offset = await uninterrupted(self._prepare(block, start, end))
+                done = await self.file.receive(
+                    fd, from_bytes + first, file_offset + start, end - start
+                )
             received += done
             if done < end - start:
                 break
@@ -403,11 +405,13 @@ class BlockImage(BackingStore):
 
     async def _zero_part(self, block: int, start: int, end: int, *, keep: bool) -> None:
         with self.in_use.using(block):
-            place = self.table[block]
-            if place <= 0:
-                place = await uninterrupted(self._prepare(block, start, end, becomes_zero=True))
+            file_offset = self.table[block]
+            if file_offset <= 0:
+                file_offset = await uninterrupted(
+                    self._prepare(block, start, end, becomes_zero=True)
+                )
             zero = self.file.zero if keep else self.file.punch
-            await zero(place + start, end - start)
+            await zero(file_offset + start, end - start)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
         if self.parent is not None:  # otherwise its data would be copied and then zeroed

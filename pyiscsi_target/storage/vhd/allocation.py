@@ -38,7 +38,7 @@ class _Change:
     done: asyncio.Future[None]
     ranges: list[tuple[int, int]] = field(default_factory=list)
     zeroed: bool = False
-    place: int = 0
+    file_offset: int = 0
     is_new: bool = False
     bitmap: bytearray = field(default_factory=bytearray)
 
@@ -58,9 +58,9 @@ class Allocator:
         """See `BlockImage._prepare`."""
         first, stop = start // SECTOR, -(-end // SECTOR)
         # Looked up again after each change: the block may have been freed before this task ran.
-        while not (place := self._tables.offset_if_present(block, first, stop)):
+        while not (file_offset := self._tables.offset_if_present(block, first, stop)):
             await self._change(block, first, stop)
-        return place
+        return file_offset
 
     async def _change(self, block: int, first: int, end: int, *, zeroed: bool = False) -> None:
         change = self._waiting.get(block)
@@ -111,19 +111,19 @@ class Allocator:
 
     def _fail(self, change: _Change, error: Exception) -> None:
         if change.is_new:
-            self._tables.space.give_back(change.place)
+            self._tables.space.free(change.file_offset)
         change.done.set_exception(error)
         change.done.exception()  # retrieved, so that asyncio does not log it if nobody is waiting
 
     async def _find_offset(self, change: _Change) -> None:
         """Set the change's file offset and its current bitmap."""
         if self._tables.blocks[change.block] == ABSENT:
-            change.place = await self._tables.space.take()
+            change.file_offset = await self._tables.space.take()
             change.is_new = True
             change.bitmap = bytearray(self._tables.bitmap_bytes)
         else:
             change.bitmap = await self._tables.bitmap_to_change(change.block)
-            change.place = self._tables.place(change.block)
+            change.file_offset = self._tables.data_offset(change.block)
 
     async def _fill(self, change: _Change) -> bool:
         """Write the old content of missing sectors, and return whether that must be flushed.
@@ -134,7 +134,7 @@ class Allocator:
         if change.zeroed:
             change.ranges = [(0, sectors)]
             if not change.is_new:
-                await self._tables.file.punch(change.place, self._tables.block_bytes)
+                await self._tables.file.punch(change.file_offset, self._tables.block_bytes)
             return not change.is_new
         if self._disk.parent is None or (change.is_new and await self.is_zero_below(change.block)):
             change.ranges = [(0, sectors)]
@@ -154,22 +154,22 @@ class Allocator:
         """Copy [start, end) of the block from the parent, or write zeroes if there is none."""
         offset, file = change.block * self._tables.block_bytes, self._tables.file
         if await parent_is_zero(self._disk.parent, offset + start, end - start):
-            await file.punch(change.place + start, end - start)
+            await file.punch(change.file_offset + start, end - start)
             return
         while start < end:
             data = bytearray(min(_COPY_BYTES, end - start))
             await read_parent(self._disk.parent, offset + start, memoryview(data))
-            await file.write(change.place + start, (data,))
+            await file.write(change.file_offset + start, (data,))
             start += len(data)
 
     async def _commit(self, change: _Change) -> None:
         """Set the bits, then write the table entry of a new block."""
         for first, end in change.ranges:
             set_run(change.bitmap, first, end)
-        bitmap = await self._tables.write_bitmap(change.block, change.place, change.bitmap)
+        bitmap = await self._tables.write_bitmap(change.block, change.file_offset, change.bitmap)
         if change.is_new:
             change.is_new = False  # the file may refer to it, even after an error
-            await self._tables.write_entry(change.block, change.place)
+            await self._tables.write_entry(change.block, change.file_offset)
         self._tables.changed(change.block, bitmap)
         change.done.set_result(None)
 
@@ -193,15 +193,15 @@ class Allocator:
         Raises StorageError.
         """
         tables = self._tables
-        places: dict[int, int] = {}
+        file_offsets: dict[int, int] = {}
         async with self._disk.changing:
             for block in blocks:
                 if tables.blocks[block] != ABSENT:
-                    places[block] = await tables.remove(block)
-        await self._disk.in_use.wait(places)
-        for place in places.values():
-            await tables.file.punch(place, tables.block_bytes)
-            tables.space.give_back(place)
+                    file_offsets[block] = await tables.remove(block)
+        await self._disk.in_use.wait(file_offsets)
+        for file_offset in file_offsets.values():
+            await tables.file.punch(file_offset, tables.block_bytes)
+            tables.space.free(file_offset)
 
 
 def _missing(change: _Change, sectors: int) -> list[tuple[int, int]]:

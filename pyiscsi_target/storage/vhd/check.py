@@ -58,7 +58,7 @@ async def _hidden_data(tables: Tables) -> AsyncIterator[Finding]:
 
 async def _is_zero_in_file(tables: Tables, block: int, first: int, end: int) -> bool:
     """Whether the file has only zeroes in these sectors of the block."""
-    start, stop = (tables.place(block) + sector * SECTOR for sector in (first, end))
+    start, stop = (tables.data_offset(block) + sector * SECTOR for sector in (first, end))
     for at in range(start, stop, CHUNK_BYTES):
         data = bytearray(min(CHUNK_BYTES, stop - at))
         await tables.file.read(at, memoryview(data))

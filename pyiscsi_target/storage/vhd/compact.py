@@ -57,11 +57,11 @@ async def _bring_table_to_front(tables: Tables) -> None:
         return
     for data_offset in tables.space.drain():
         if data_offset - tables.bitmap_bytes >= end:
-            tables.space.give_back(data_offset)
+            tables.space.free(data_offset)
     in_the_way = [
         block
         for block in tables.blocks_in_file()
-        if tables.place(block) - tables.bitmap_bytes < end
+        if tables.data_offset(block) - tables.bitmap_bytes < end
     ]
     await _move(tables, [(block, await tables.space.take()) for block in in_the_way])
     await tables.put_table(start, entries)
@@ -71,9 +71,9 @@ def _moves(tables: Tables) -> list[tuple[int, int]]:
     """Return (block, new offset) pairs that move the last blocks into the first gaps."""
     tables.space.drain()
     gaps = free_offsets(tables.layout, tables.layout.used_end_bytes())
-    last = sorted(tables.blocks_in_file(), key=tables.place, reverse=True)
+    last = sorted(tables.blocks_in_file(), key=tables.data_offset, reverse=True)
     pairs = zip(last, gaps, strict=False)
-    return [(block, gap) for block, gap in pairs if gap < tables.place(block)]
+    return [(block, gap) for block, gap in pairs if gap < tables.data_offset(block)]
 
 
 async def _move(tables: Tables, moves: Sequence[tuple[int, int]]) -> None:
@@ -90,7 +90,10 @@ async def _move(tables: Tables, moves: Sequence[tuple[int, int]]) -> None:
 async def _copy(tables: Tables, block: int, data_offset: int) -> None:
     """Copy a block's bitmap and data, leaving holes in place of zeroes."""
     length = tables.bitmap_bytes + tables.block_bytes
-    source, target = tables.place(block) - tables.bitmap_bytes, data_offset - tables.bitmap_bytes
+    source, target = (
+        tables.data_offset(block) - tables.bitmap_bytes,
+        data_offset - tables.bitmap_bytes,
+    )
     await tables.file.punch(target, length)
     for start in range(0, length, CHUNK_BYTES):
         data = bytearray(min(CHUNK_BYTES, length - start))

@@ -57,7 +57,7 @@ async def _clear_tail(tables: Tables, size_bytes: int) -> None:
     """Zero the rest of the disk's last block."""
     block, cut = divmod(size_bytes, tables.block_bytes)
     if cut and tables.is_in_file(block):
-        await tables.file.punch(tables.place(block) + cut, tables.block_bytes - cut)
+        await tables.file.punch(tables.data_offset(block) + cut, tables.block_bytes - cut)
 
 
 async def _mask_parent(disk: BlockImage, tables: Tables, size_bytes: int) -> None:

@@ -22,7 +22,7 @@ LARGEST_BATCH_BYTES = 1 << 30  # of holes
 class Space:
     """The block slots of a file whose footer is at `end_bytes`.
 
-    A slot is identified by the offset of its data (`place`), which its bitmap precedes. `free`
+    A slot is identified by the offset of its data (`offset`), which its bitmap precedes. `free`
     lists unused slots, which may contain anything. `missing` is the number of unallocated blocks.
     """
 
@@ -56,21 +56,21 @@ class Space:
             assert self._refilling is not None
             await asyncio.shield(self._refilling)
         self._missing -= 1
-        place = self._ready.pop()
+        offset = self._ready.pop()
         if len(self._ready) < min(self._batch // 2, self._missing):
             self._refill_soon()
-        return place
+        return offset
 
-    def give_back(self, place: int) -> None:
+    def free(self, offset: int) -> None:
         """Free a slot that is no longer referenced, read or written."""
         self._missing += 1
-        self._free.append(place)
+        self._free.append(offset)
 
     def drain(self) -> list[int]:
         """Remove and return all unused slots."""
-        places = self._free + self._ready
+        offsets = self._free + self._ready
         self._free, self._ready = [], []
-        return places
+        return offsets
 
     async def replace_footer(self, footer: Footer) -> None:
         """Write the footer and its copy durably. Raises StorageError."""
@@ -137,16 +137,16 @@ class Space:
         async with self._lock:
             count = max(1, min(self._batch, self._missing - len(self._ready)))
             try:
-                places = await self._make_ready(count)
+                offsets = await self._make_ready(count)
             except StorageError as error:
                 if error.fault is not StorageFault.OUT_OF_SPACE or count == 1:
                     raise
                 self._batch = 1  # there may be room for one block
-                places = await self._make_ready(1)
+                offsets = await self._make_ready(1)
             else:
                 largest = max(1, LARGEST_BATCH_BYTES // self._block_bytes)
                 self._batch = min(self._batch * 2, largest)
-            self._ready[:0] = reversed(places)
+            self._ready[:0] = reversed(offsets)
         if not self._ready:
             message = f"{self._file.name}: block tables reach no further than 2 TiB into the file"
             raise StorageError(StorageFault.OUT_OF_SPACE, message)
@@ -155,9 +155,9 @@ class Space:
         """Return up to `count` slots that are durably zeroed."""
         reused = [self._free.pop() for _ in range(min(count, len(self._free)))]
         try:
-            for place in reused:
+            for offset in reused:
                 length = self._bitmap_bytes + self._block_bytes
-                await self._file.punch(place - self._bitmap_bytes, length)
+                await self._file.punch(offset - self._bitmap_bytes, length)
             grown = await self._grow(count - len(reused))
             await self._file.flush()
         except BaseException:
@@ -167,21 +167,21 @@ class Space:
 
     async def _grow(self, count: int) -> list[int]:
         """Append up to `count` slots to the file, followed by the footer."""
-        places: list[int] = []
+        offsets: list[int] = []
         end = self._end_bytes
         for _ in range(count):
-            place = aligned_offset(end, self._bitmap_bytes)
-            if place // SECTOR >= UNUSED:
+            offset = aligned_offset(end, self._bitmap_bytes)
+            if offset // SECTOR >= UNUSED:
                 break
-            places.append(place)
-            end = place + self._block_bytes
-        if places:
+            offsets.append(offset)
+            end = offset + self._block_bytes
+        if offsets:
             await self._file.set_size(end + FOOTER_BYTES)
             await self._file.write(end, (self.footer.pack(),))
             # If the power fails before the new footer is on the medium, the copy is used.
             await self._file.write(self._end_bytes, (bytes(FOOTER_BYTES),))
             self._end_bytes = end
-        return places
+        return offsets
 
 
 def _forget_failure(task: asyncio.Task[None]) -> None:

@@ -85,7 +85,7 @@ class Tables:
     def is_in_file(self, block: int) -> bool:
         return self._entries[block] != UNUSED
 
-    def place(self, block: int) -> int:
+    def data_offset(self, block: int) -> int:
         """Return the file offset of an allocated block's data."""
         return self._entries[block] * SECTOR + self.bitmap_bytes
 
@@ -103,11 +103,11 @@ class Tables:
         bitmap = self._bitmaps.get(block)
         if bitmap is None:
             return None
-        place = self.place(block)
+        file_offset = self.data_offset(block)
         pieces: list[Piece] = []
         for is_set, first, stop in runs(bitmap, start // SECTOR, -(-end // SECTOR)):
             low, high = max(start, first * SECTOR), min(end, stop * SECTOR)
-            source, at = (Source.FILE, place + low) if is_set else (self._absent, 0)
+            source, at = (Source.FILE, file_offset + low) if is_set else (self._absent, 0)
             pieces.append(Piece(high - low, source, at))
         return pieces
 
@@ -118,7 +118,7 @@ class Tables:
         bitmap = self._bitmaps.get(block)
         if bitmap is None or clear_runs(bitmap, first, end):
             return 0
-        return self.place(block)
+        return self.data_offset(block)
 
     def run_without_space(self, block: int) -> int:
         """Return how many consecutive blocks, starting at this one, are unallocated."""
@@ -170,7 +170,7 @@ class Tables:
                 self._bitmaps.popitem(last=False)
         else:
             self._bitmaps.pop(block, None)
-            self.blocks[block] = self.place(block)
+            self.blocks[block] = self.data_offset(block)
 
     def forget(self, block: int) -> None:
         """Force a reload of the block's bitmap, because more of it is now within the disk."""
@@ -188,7 +188,7 @@ class Tables:
     def _all_set(self) -> bytearray:
         return bytearray(b"\xff" * self.bitmap_bytes)
 
-    async def write_bitmap(self, block: int, place: int, bitmap: bytearray) -> bytearray:
+    async def write_bitmap(self, block: int, file_offset: int, bitmap: bytearray) -> bytearray:
         """Write the bitmap of the block at this file offset, and return it as written.
 
         Call `changed` once all of the block's metadata is written. Raises StorageError.
@@ -196,15 +196,15 @@ class Tables:
         if not clear_runs(bitmap, 0, self.sectors(block)):
             bitmap = self._all_set()
         self._changes += 1
-        await self._write(place - self.bitmap_bytes, bitmap)
+        await self._write(file_offset - self.bitmap_bytes, bitmap)
         return bitmap
 
-    async def write_entry(self, block: int, place: int | None) -> None:
+    async def write_entry(self, block: int, file_offset: int | None) -> None:
         """Write the block's BAT entry. None marks the block as unallocated.
 
         Raises StorageError.
         """
-        entry = UNUSED if place is None else (place - self.bitmap_bytes) // SECTOR
+        entry = UNUSED if file_offset is None else (file_offset - self.bitmap_bytes) // SECTOR
         self._changes += 1
         await self._write(self.layout.header.table_offset + block * 4, struct.pack(">I", entry))
         self._entries[block] = entry
@@ -223,12 +223,12 @@ class Tables:
 
         Raises StorageError.
         """
-        place = self.place(block)
+        file_offset = self.data_offset(block)
         await self.write_entry(block, None)
         self._changes += 1  # as in `changed`
         self.blocks[block] = ABSENT
         self._bitmaps.pop(block, None)
-        return place
+        return file_offset
 
     async def move_table(self, entries: int) -> None:
         """Write a longer BAT at the end of the file, and then its offset to the header.

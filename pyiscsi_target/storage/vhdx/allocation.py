@@ -18,7 +18,7 @@ from ..blocks.image import BlockImage
 from ..blocks.layout import Source
 from ..blocks.parent import parent_is_zero, read_parent
 from ..blocks.table import UNKNOWN
-from .bat import placed
+from .bat import offset_and_state
 from .format import BITMAP_BYTES, MIB, BlockState
 from .tables import Tables, runs
 
@@ -42,7 +42,7 @@ class _PartialBlock:
     """A block of a child. `own` has a bit for each sector that will be present, from bit 0."""
 
     number: int
-    place: int
+    file_offset: int
     own: int
     is_new: bool = False  # its space has just been allocated
     is_dirty: bool = False  # it has data that is not on the medium yet
@@ -91,7 +91,7 @@ class Allocator:
             while True:
                 async with self._disk.changing:
                     if await self._is_done(request):
-                        return placed(self._tables.blocks[block])[0]
+                        return offset_and_state(self._tables.blocks[block])[0]
                     try:
                         await self._allocate(self._waiting)
                     except StorageError:
@@ -122,13 +122,15 @@ class Allocator:
         """Allocate the block, and fill it with the parent's data around the range."""
         block = plan.partial.get(request.block)
         if block is None:
-            place, state = placed(self._tables.blocks[request.block])
+            file_offset, state = offset_and_state(self._tables.blocks[request.block])
             if state == BlockState.PARTIALLY_PRESENT:
-                block = _PartialBlock(request.block, place, await self._own_bits(request.block))
+                block = _PartialBlock(
+                    request.block, file_offset, await self._own_bits(request.block)
+                )
             elif state == BlockState.NOT_PRESENT and not await self._is_empty(request.block):
                 block = await self._new_partial(request.block)
             else:
-                await self._plan_empty(request.block, place, plan)
+                await self._plan_empty(request.block, file_offset, plan)
                 return
             plan.partial[request.block] = block
         first, last = self._copied_sectors(request)
@@ -140,21 +142,21 @@ class Allocator:
             first = zero_last
         await self._copy_missing(block, first, last)
 
-    async def _plan_empty(self, block: int, place: int, plan: _Plan) -> None:
-        """Plan a block that reads as zeroes. `place` is its existing file offset, or 0."""
-        if place:  # it contains old data
-            await self._file.punch(place, self._block_bytes)
+    async def _plan_empty(self, block: int, file_offset: int, plan: _Plan) -> None:
+        """Plan a block that reads as zeroes. `file_offset` is its existing file offset, or 0."""
+        if file_offset:  # it contains old data
+            await self._file.punch(file_offset, self._block_bytes)
             plan.punched.add(block)
-        plan.empty[block] = place or await self._space.take(self._block_bytes)
+        plan.empty[block] = file_offset or await self._space.take(self._block_bytes)
 
     async def _commit(self, plan: _Plan) -> None:
         """Log the changes. The blocks' content must already be on the medium.
 
         Each change is one log entry, and is therefore atomic.
         """
-        while places := dict(islice(plan.empty.items(), _BLOCKS_PER_ENTRY)):
-            await self._tables.change(places)
-            for number in places:
+        while file_offsets := dict(islice(plan.empty.items(), _BLOCKS_PER_ENTRY)):
+            await self._tables.change(file_offsets)
+            for number in file_offsets:
                 del plan.empty[number]
         for number in list(plan.partial):
             await self._log_partial(plan.partial[number])
@@ -162,15 +164,15 @@ class Allocator:
 
     def _free_planned(self, plan: _Plan) -> None:
         """Free the space of planned changes that were not logged."""
-        for block, place in plan.empty.items():
+        for block, file_offset in plan.empty.items():
             if block not in plan.punched:
-                self._space.give_back(place, self._block_bytes, clean=True)
+                self._space.free(file_offset, self._block_bytes, clean=True)
         for partial in plan.partial.values():
             self._free_partial(partial)
 
     def _free_partial(self, block: _PartialBlock) -> None:
         if block.is_new:
-            self._space.give_back(block.place, self._block_bytes, clean=not block.is_dirty)
+            self._space.free(block.file_offset, self._block_bytes, clean=not block.is_dirty)
 
     # Blocks of a child
 
@@ -193,11 +195,11 @@ class Allocator:
 
     async def _new_partial(self, block: int) -> _PartialBlock:
         """Allocate a block with no sectors present, and its chunk's bitmap if necessary."""
-        place = await self._space.take(self._block_bytes)
-        partial = _PartialBlock(block, place, 0, is_new=True)
+        file_offset = await self._space.take(self._block_bytes)
+        partial = _PartialBlock(block, file_offset, 0, is_new=True)
         chunk = block // self._tables.bat.geometry.chunk_ratio
         try:
-            if not self._tables.bitmaps.places[chunk]:
+            if not self._tables.bitmaps.offsets[chunk]:
                 await self._add_bitmap(chunk)
         except BaseException:
             self._free_partial(partial)
@@ -210,12 +212,12 @@ class Allocator:
         Its space is allocated immediately, because metadata changes must not fail for lack of
         space.
         """
-        place = await self._space.take(BITMAP_BYTES)
+        file_offset = await self._space.take(BITMAP_BYTES)
         try:
-            await self._file.zero(place, BITMAP_BYTES)
-            await self._tables.change({}, {chunk: place})
+            await self._file.zero(file_offset, BITMAP_BYTES)
+            await self._tables.change({}, {chunk: file_offset})
         except BaseException:
-            self._space.give_back(place, BITMAP_BYTES, clean=True)
+            self._space.free(file_offset, BITMAP_BYTES, clean=True)
             raise
 
     async def _own_bits(self, block: int) -> int:
@@ -234,31 +236,31 @@ class Allocator:
             is_clean = block.is_new and await parent_is_zero(self._disk.parent, offset, size)
             if not is_own and not is_clean:
                 block.is_dirty = True
-                await self._copy_from_parent(offset, block.place + start, size)
+                await self._copy_from_parent(offset, block.file_offset + start, size)
             sector += length
         block.own |= _mask(first, last)
 
-    async def _copy_from_parent(self, offset: int, place: int, length: int) -> None:
+    async def _copy_from_parent(self, offset: int, file_offset: int, length: int) -> None:
         buffer = memoryview(bytearray(min(length, _COPY_BYTES)))
         for at in range(0, length, len(buffer)):
             part = buffer[: min(len(buffer), length - at)]
             await read_parent(self._disk.parent, offset + at, part)
-            if not self._file.write_now(place + at, (part,)):
-                await self._file.write(place + at, (part,))
+            if not self._file.write_now(file_offset + at, (part,)):
+                await self._file.write(file_offset + at, (part,))
 
     async def _zero_missing(self, block: _PartialBlock, first: int, last: int) -> None:
         """Mark the sectors [first, last) as present, with zeroes as their content."""
         size, mask = self._sector_bytes, _mask(first, last)
         if not block.is_new and block.own & mask != mask:
             block.is_dirty = True
-            await self._file.punch(block.place + first * size, (last - first) * size)
+            await self._file.punch(block.file_offset + first * size, (last - first) * size)
         block.own |= mask
 
     async def _log_partial(self, block: _PartialBlock) -> None:
         """Log the block's present sectors, whose content is now on the medium."""
         full = _mask(0, self._sectors_on_disk(block.number))
         if block.own & full == full:
-            await self._tables.change({block.number: block.place})
+            await self._tables.change({block.number: block.file_offset})
             return
         changed = await self._own_bits(block.number) ^ block.own
         sectors: dict[int, bytes] = {}
@@ -266,7 +268,7 @@ class Allocator:
             low, high = (changed & -changed).bit_length() - 1, changed.bit_length()
             bits = block.own >> low & _mask(0, high - low)
             sectors = self._tables.bitmaps.changed(block.number, low, high, bits)
-        value = ~(block.place | BlockState.PARTIALLY_PRESENT)
+        value = ~(block.file_offset | BlockState.PARTIALLY_PRESENT)
         await self._tables.change({block.number: value}, {}, sectors)
 
     # Freeing
@@ -282,9 +284,9 @@ class Allocator:
                     for block in part:
                         if tables.blocks[block] == UNKNOWN:
                             await tables.load(block)
-                    places = [placed(tables.blocks[block])[0] for block in part]
+                    file_offsets = [offset_and_state(tables.blocks[block])[0] for block in part]
                     await tables.change(dict.fromkeys(part, ~int(state)))
-                    freed += filter(None, places)
+                    freed += filter(None, file_offsets)
         finally:  # even after an error, for the blocks that were removed from the table
             await self._disk.in_use.wait(blocks)
             await self._space.release(freed, self._block_bytes)

@@ -112,50 +112,50 @@ class Bat:
     def payload(self, index: int, entry: int) -> int:
         """Return the `BlockTable` value of a payload block's entry. Raises StorageError."""
         state = entry & BAT_STATE_MASK
-        place = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
+        offset = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
         length = self._last_bytes if index == self._last else self.geometry.block_bytes
         if state == BlockState.FULLY_PRESENT:
-            self._require_valid_offset(index, entry, place, length)
-            return place
+            self._require_valid_offset(index, entry, offset, length)
+            return offset
         if state == BlockState.PARTIALLY_PRESENT:
             if not self.geometry.has_parent:
                 raise self.damaged(index, "PARTIALLY_PRESENT in a disk without parent")
-            self._require_valid_offset(index, entry, place, length)
+            self._require_valid_offset(index, entry, offset, length)
             return ~entry
         if state == BlockState.UNMAPPED_EARLY:
             state = BlockState.UNMAPPED
         elif state not in BlockState._value2member_map_:
             raise self.damaged(index, f"there is no state {state}")
-        if state in _KEEPS_SPACE and self._is_valid_offset(entry, place, length):
-            return ~(place | state)
+        if state in _KEEPS_SPACE and self._is_valid_offset(entry, offset, length):
+            return ~(offset | state)
         return ~state
 
     def bitmap(self, index: int, entry: int) -> int:
         """Return the file offset of a sector bitmap block, or 0. Raises StorageError."""
         state = entry & BAT_STATE_MASK
-        place = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
+        offset = entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK)
         if state == BlockState.NOT_PRESENT:
             return 0
         if state != BlockState.FULLY_PRESENT:
             raise self.damaged(index, f"there is no state {state} of sector bitmaps")
         if not self.geometry.has_parent:
             raise self.damaged(index, "a sector bitmap in a disk without parent")
-        self._require_valid_offset(index, entry, place, BITMAP_BYTES)
-        return place
+        self._require_valid_offset(index, entry, offset, BITMAP_BYTES)
+        return offset
 
-    def _is_valid_offset(self, entry: int, place: int, length: int) -> bool:
+    def _is_valid_offset(self, entry: int, offset: int, length: int) -> bool:
         return (
             not entry & BAT_RESERVED_MASK
-            and place >= HEADER_SECTION_BYTES
-            and place + length <= min(self._file_bytes, FILE_BYTES_MAX)
+            and offset >= HEADER_SECTION_BYTES
+            and offset + length <= min(self._file_bytes, FILE_BYTES_MAX)
         )
 
-    def _require_valid_offset(self, index: int, entry: int, place: int, length: int) -> None:
+    def _require_valid_offset(self, index: int, entry: int, offset: int, length: int) -> None:
         if entry & BAT_RESERVED_MASK:
             raise self.damaged(index, f"reserved bits are set in {entry:#018x}")
-        if not self._is_valid_offset(entry, place, length):
-            message = f"bytes {place} to {place + length} are in the headers or not in the file"
-            if place + length > self._file_bytes:
+        if not self._is_valid_offset(entry, offset, length):
+            message = f"bytes {offset} to {offset + length} are in the headers or not in the file"
+            if offset + length > self._file_bytes:
                 message += f"; it has {self._file_bytes} bytes: it may have been truncated"
             raise self.damaged(index, message)
 
@@ -181,16 +181,16 @@ class Bat:
             if index - chunk >= self.geometry.block_count:
                 continue  # between the last block and the last bitmap
             value = self.payload(index, entry)
-            place, state = placed(value)
-            if place and state in _WITH_SPACE:
-                self._claim(index, place, self.geometry.block_bytes, space)
-            elif place and not space.claim(place, self.geometry.block_bytes):
+            offset, state = offset_and_state(value)
+            if offset and state in _WITH_SPACE:
+                self._claim(index, offset, self.geometry.block_bytes, space)
+            elif offset and not space.claim(offset, self.geometry.block_bytes):
                 value = ~state  # another block has this space
             yield index - chunk, False, value
 
-    def _claim(self, index: int, place: int, length: int, space: SpaceMap) -> None:
-        if not space.claim(place, length):
-            message = f"bytes {place} to {place + length} overlap something else"
+    def _claim(self, index: int, offset: int, length: int, space: SpaceMap) -> None:
+        if not space.claim(offset, length):
+            message = f"bytes {offset} to {offset + length} overlap something else"
             raise self.damaged(index, message)
 
     def sector(self, number: int, table: BlockTable, bitmaps: "array[int]") -> bytearray:
@@ -201,8 +201,8 @@ class Bat:
         for index in range(first, last):
             chunk, within = divmod(index, self._ratio + 1)
             if within == self._ratio:
-                place = bitmaps[chunk]
-                entries[index - first] = place | BlockState.FULLY_PRESENT if place else 0
+                offset = bitmaps[chunk]
+                entries[index - first] = offset | BlockState.FULLY_PRESENT if offset else 0
             elif index - chunk < len(table):  # else between the last block and the last bitmap
                 value = table[index - chunk]
                 assert value != UNKNOWN
@@ -217,7 +217,7 @@ def raw_entry(value: int) -> int:
     return value | BlockState.FULLY_PRESENT if value > 0 else ~value
 
 
-def placed(value: int) -> tuple[int, int]:
+def offset_and_state(value: int) -> tuple[int, int]:
     """Return (file offset or 0, state) for a `BlockTable` value."""
     entry = raw_entry(value)
     return entry & ~(BAT_STATE_MASK | BAT_RESERVED_MASK), entry & BAT_STATE_MASK

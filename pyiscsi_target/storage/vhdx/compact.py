@@ -9,7 +9,7 @@ from ..blocks.buffers import all_zero
 from ..blocks.content import CHUNK_BYTES, first_data
 from ..blocks.image import BlockImage
 from .allocation import Allocator
-from .bat import placed
+from .bat import offset_and_state
 from .format import BlockState
 from .resize import compact_bat
 from .tables import Tables
@@ -33,7 +33,7 @@ async def compact(
         if await first_data(disk, start, end) is None:
             await allocator.discard([block])
     await _compact_bat(disk, tables)
-    blocks.sort(key=lambda block: placed(tables.blocks[block])[0], reverse=True)
+    blocks.sort(key=lambda block: offset_and_state(tables.blocks[block])[0], reverse=True)
     for done, block in enumerate(blocks, start=len(blocks)):
         progress(done, 2 * len(blocks))
         async with disk.changing:
@@ -54,19 +54,19 @@ async def _compact_bat(disk: BlockImage, tables: Tables) -> None:
 
 async def _move_down(tables: Tables, block: int) -> bool:
     """Move the block into the first gap before it. Return False if there is none."""
-    data_offset, state = placed(tables.blocks[block])
+    data_offset, state = offset_and_state(tables.blocks[block])
     size = tables.bat.geometry.block_bytes
     target = tables.space.take_clean(size) if data_offset else None
     if target is None:
         return False
     if target > data_offset:
-        tables.space.give_back(target, size, clean=True)
+        tables.space.free(target, size, clean=True)
         return False
     await _copy(tables, data_offset, target)
     await tables.file.flush()
     is_whole = state == BlockState.FULLY_PRESENT
     await tables.change({block: target if is_whole else ~(target | state)})
-    tables.space.give_back(data_offset, size, clean=False)
+    tables.space.free(data_offset, size, clean=False)
     return True
 
 

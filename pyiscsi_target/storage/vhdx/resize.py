@@ -13,7 +13,7 @@ from ..blocks.content import require_no_data
 from ..blocks.image import BlockImage
 from ..blocks.layout import Source
 from .allocation import Allocator
-from .bat import placed
+from .bat import offset_and_state
 from .format import (
     BAT_ENTRY_BYTES,
     BAT_REGION,
@@ -114,7 +114,7 @@ async def _clear_tail(disk: BlockImage, tables: Tables) -> None:
         return
     while tables.pieces(block, 0, end) is None:
         await tables.load(block)
-    data_offset, state = placed(tables.blocks[block])
+    data_offset, state = offset_and_state(tables.blocks[block])
     if data_offset:
         is_fixed = tables.metadata.leave_block_allocated
         clear = disk.file.zero if is_fixed else disk.file.punch
@@ -145,7 +145,7 @@ async def _add_blocks(disk: BlockImage, tables: Tables, size_bytes: int) -> None
     except BaseException:
         tables.resize(old_size_bytes, old_region)
         if region is not old_region:
-            tables.space.give_back(region.start, region.length, clean=False)
+            tables.space.free(region.start, region.length, clean=False)
         raise
 
 
@@ -173,7 +173,7 @@ async def _allocate_all(tables: Tables, first_block: int) -> None:
         await tables.file.zero(data_offset, count * size)
         await tables.change({first_block + at: data_offset + at * size for at in range(count)})
     except BaseException:
-        tables.space.give_back(data_offset, count * size, clean=True)
+        tables.space.free(data_offset, count * size, clean=True)
         raise
 
 
@@ -204,7 +204,7 @@ async def _copy_bat(tables: Tables, entry_count: int) -> Span:
                 await tables.file.write(data_offset + at, (part,))
         await tables.file.flush()
     except BaseException:
-        tables.space.give_back(data_offset, length, clean=False)
+        tables.space.free(data_offset, length, clean=False)
         raise
     return Span(old.name, data_offset, length)
 
@@ -218,7 +218,7 @@ async def compact_bat(tables: Tables) -> None:
     length = -(-entry_count * BAT_ENTRY_BYTES // MIB) * MIB
     gap = tables.space.take_clean(length)
     if gap is not None:
-        tables.space.give_back(gap, length, clean=True)
+        tables.space.free(gap, length, clean=True)
     moves = gap is not None and gap < old.start
     if not moves and length == old.length:
         return
@@ -233,12 +233,12 @@ async def compact_bat(tables: Tables) -> None:
     except BaseException:
         tables.resize(disk_bytes, old)
         if moves:
-            tables.space.give_back(region.start, region.length, clean=False)
+            tables.space.free(region.start, region.length, clean=False)
         raise
     await tables.settle()
     await tables.log.end()  # otherwise a replay could still write to the old region
     unused = old.start if moves else region.end
-    tables.space.give_back(unused, old.end - unused, clean=False)
+    tables.space.free(unused, old.end - unused, clean=False)
     await tables.open_log()
 
 

@@ -95,44 +95,44 @@ class Space:
         if not self._looked_for_gaps:
             self._looked_for_gaps = True
             await self.clean_gaps()
-        place = self.take_clean(length_bytes)
-        return await self._grow(length_bytes) if place is None else place
+        offset = self.take_clean(length_bytes)
+        return await self._grow(length_bytes) if offset is None else offset
 
     def take_clean(self, length_bytes: int) -> int | None:
         """Allocate the first clean space within the file, or return None."""
         return self._map.take_clean(length_bytes)
 
     async def _grow(self, length_bytes: int) -> int:
-        place = -(-max(self._file.size_bytes, self._map.end_bytes) // MIB) * MIB
+        offset = -(-max(self._file.size_bytes, self._map.end_bytes) // MIB) * MIB
         more_bytes = max(0, min(self._grown_bytes, GROWTH_BYTES_MAX) - length_bytes)
         try:
-            await self._file.set_size(place + length_bytes + more_bytes)
+            await self._file.set_size(offset + length_bytes + more_bytes)
         except StorageError:
             more_bytes = 0  # there may be space for the block alone
-            await self._file.set_size(place + length_bytes)
+            await self._file.set_size(offset + length_bytes)
         self._grown_bytes += length_bytes + more_bytes
-        self._map.claim(place, length_bytes)
-        self._map.free(place + length_bytes, more_bytes, clean=True)
-        return place
+        self._map.claim(offset, length_bytes)
+        self._map.free(offset + length_bytes, more_bytes, clean=True)
+        return offset
 
-    def give_back(self, place: int, length_bytes: int, *, clean: bool) -> None:
+    def free(self, offset: int, length_bytes: int, *, clean: bool) -> None:
         """Free unreferenced space, which is `clean` if nothing was written to it."""
-        self._map.free(place, length_bytes, clean=clean)
+        self._map.free(offset, length_bytes, clean=clean)
 
-    async def release(self, places: Iterable[int], length_bytes: int) -> None:
+    async def release(self, offsets: Iterable[int], length_bytes: int) -> None:
         """Punch and free unreferenced space, which can be allocated after the next flush.
 
         Raises StorageError. Space that could not be punched is not reused.
         """
         failure: StorageError | None = None
-        for place in places:
+        for offset in offsets:
             try:
-                await self._file.punch(place, length_bytes)
+                await self._file.punch(offset, length_bytes)
             except StorageError as error:
-                self._map.free(place, length_bytes, clean=False)
+                self._map.free(offset, length_bytes, clean=False)
                 failure = error
             else:
-                self._punched.append((place, length_bytes))
+                self._punched.append((offset, length_bytes))
         if failure is not None:
             raise failure
 

@@ -17,7 +17,15 @@ from ..blocks.layout import Piece, Source
 from ..blocks.table import UNKNOWN, BlockTable
 from ..file.allocation import data_runs
 from ..file.engine import FileIo
-from .bat import ENTRIES_PER_SECTOR, NOT_PRESENT, Bat, Geometry, parse_entries, placed, raw_entry
+from .bat import (
+    ENTRIES_PER_SECTOR,
+    NOT_PRESENT,
+    Bat,
+    Geometry,
+    offset_and_state,
+    parse_entries,
+    raw_entry,
+)
 from .format import (
     BAT_ENTRY_BYTES,
     BITMAP_BYTES,
@@ -41,26 +49,26 @@ _BLOCKS_PER_SLICE = 4096  # examined before other tasks may run
 class SectorBitmaps:
     """The bitmaps that show which sectors of a child's blocks are present (section 2.4).
 
-    Bits are passed as integers in which bit 0 is the first requested sector. `places` has the file
+    Bits are passed as integers in which bit 0 is the first requested sector. `offsets` has the file
     offset of each chunk's bitmap, or 0. Bitmaps are loaded on demand.
     """
 
-    def __init__(self, file: ImageFile, geometry: Geometry, places: "array[int]") -> None:
-        self.places = places
+    def __init__(self, file: ImageFile, geometry: Geometry, offsets: "array[int]") -> None:
+        self.offsets = offsets
         self._file = file
         self._ratio = geometry.chunk_ratio
         self._block_bytes = geometry.block_sectors // 8
         self._sectors: dict[int, bytearray] = {}
 
-    def _place(self, block: int) -> int:
+    def _bitmap_offset(self, block: int) -> int:
         chunk, within = divmod(block, self._ratio)
-        return self.places[chunk] + within * self._block_bytes
+        return self.offsets[chunk] + within * self._block_bytes
 
     def _range(self, block: int, first: int, last: int) -> range:
         """Return the file offsets of the log sectors that hold the block's bits [first, last)."""
-        place = self._place(block)
-        start = (place + first // 8) // LOG_SECTOR_BYTES * LOG_SECTOR_BYTES
-        return range(start, place + -(-last // 8), LOG_SECTOR_BYTES)
+        file_offset = self._bitmap_offset(block)
+        start = (file_offset + first // 8) // LOG_SECTOR_BYTES * LOG_SECTOR_BYTES
+        return range(start, file_offset + -(-last // 8), LOG_SECTOR_BYTES)
 
     def is_known(self, block: int, first: int, last: int) -> bool:
         """Return whether these bits are in memory."""
@@ -76,8 +84,8 @@ class SectorBitmaps:
 
     def bits(self, block: int, first: int, last: int) -> int:
         """Return the block's bits [first, last), which must be in memory."""
-        place = self._place(block)
-        start, end = place + first // 8, place + -(-last // 8)
+        file_offset = self._bitmap_offset(block)
+        start, end = file_offset + first // 8, file_offset + -(-last // 8)
         sectors = range(start - start % LOG_SECTOR_BYTES, end, LOG_SECTOR_BYTES)
         parts = [self._sectors[at][max(0, start - at) : end - at] for at in sectors]
         value = int.from_bytes(b"".join(parts), "little")
@@ -85,14 +93,14 @@ class SectorBitmaps:
 
     def changed(self, block: int, first: int, last: int, bits: int) -> dict[int, bytes]:
         """Return the log sectors with bits [first, last) replaced. Log them, then call `store`."""
-        place, start, end = self._place(block), first // 8, -(-last // 8)
+        file_offset, start, end = self._bitmap_offset(block), first // 8, -(-last // 8)
         mask = (1 << (last - first)) - 1 << first % 8
         old = self.bits(block, start * 8, end * 8)
         new = (old & ~mask | bits << first % 8).to_bytes(end - start, "little")
         sectors = {
             offset: bytearray(self._sectors[offset]) for offset in self._range(block, first, last)
         }
-        for at, byte in enumerate(new, place + start):
+        for at, byte in enumerate(new, file_offset + start):
             sector, within = divmod(at, LOG_SECTOR_BYTES)
             sectors[sector * LOG_SECTOR_BYTES][within] = byte
         return {offset: bytes(sector) for offset, sector in sectors.items()}
@@ -147,10 +155,10 @@ class Tables:
         used.claim(0, HEADER_SECTION_BYTES)
         for span in regions.spans:
             used.claim(span.start, span.length)
-        self.blocks, bitmap_places = _read_bat(file, self.bat, used)
+        self.blocks, bitmap_offsets = _read_bat(file, self.bat, used)
         if not file.read_only and used.end_bytes > file.size_bytes:
             file.set_size_blocking(used.end_bytes)  # blocks may move and grow only as a whole
-        self.bitmaps = SectorBitmaps(file, geometry, bitmap_places)
+        self.bitmaps = SectorBitmaps(file, geometry, bitmap_offsets)
         self.space = Space(file, used, punches=punches)
         self.log = LogWriter(file, headers)
         self._bat_sectors: dict[int, bytes] = {}
@@ -169,13 +177,15 @@ class Tables:
             return [Piece(end - start, Source.FILE, value + start)]
         if value == UNKNOWN:
             return None
-        place, state = placed(value)
+        file_offset, state = offset_and_state(value)
         if state == BlockState.PARTIALLY_PRESENT:
-            return self._partial_pieces(block, place, start, end)
+            return self._partial_pieces(block, file_offset, start, end)
         is_parents = state == BlockState.NOT_PRESENT and self.bat.geometry.has_parent
         return [Piece(end - start, Source.PARENT if is_parents else Source.ZEROES)]
 
-    def _partial_pieces(self, block: int, place: int, start: int, end: int) -> list[Piece] | None:
+    def _partial_pieces(
+        self, block: int, file_offset: int, start: int, end: int
+    ) -> list[Piece] | None:
         size = self.bat.geometry.sector_bytes
         first, last = start // size, -(-end // size)
         if not self.bitmaps.is_known(block, first, last):
@@ -183,7 +193,7 @@ class Tables:
         pieces, position = [], start
         for length, is_own in runs(self.bitmaps.bits(block, first, last), last - first):
             source = Source.FILE if is_own else Source.PARENT
-            pieces.append(Piece(length * size, source, place + position))
+            pieces.append(Piece(length * size, source, file_offset + position))
             position += length * size
         return pieces
 
@@ -191,7 +201,7 @@ class Tables:
         """Load what `pieces` needs for the block. Raises StorageError."""
         if self.blocks[block] == UNKNOWN:
             await self._load_entries(block)
-        if placed(self.blocks[block])[1] == BlockState.PARTIALLY_PRESENT:
+        if offset_and_state(self.blocks[block])[1] == BlockState.PARTIALLY_PRESENT:
             await self.bitmaps.load(block, 0, self.bat.geometry.block_sectors)
 
     async def _load_entries(self, block: int) -> None:
@@ -225,7 +235,7 @@ class Tables:
             else:
                 if self.blocks[block] == UNKNOWN:
                     await self._load_entries(block)
-                if placed(self.blocks[block])[0]:
+                if offset_and_state(self.blocks[block])[0]:
                     yield block
                 block += 1
 
@@ -243,7 +253,7 @@ class Tables:
     async def change(
         self,
         blocks: Mapping[int, int],
-        bitmap_places: Mapping[int, int] | None = None,
+        bitmap_offsets: Mapping[int, int] | None = None,
         bitmap_sectors: Mapping[int, bytes] | None = None,
     ) -> None:
         """Log new values for blocks, offsets of chunk bitmaps, and bitmap sectors.
@@ -253,9 +263,9 @@ class Tables:
         await self.open_log()
         index = self.bat.geometry.index
         entries = {index(block): raw_entry(value) for block, value in blocks.items()}
-        for chunk, place in (bitmap_places or {}).items():
+        for chunk, file_offset in (bitmap_offsets or {}).items():
             at = self.bat.geometry.bitmap_index(chunk)
-            entries[at] = place | BlockState.FULLY_PRESENT
+            entries[at] = file_offset | BlockState.FULLY_PRESENT
         await self._load_neighbours(entries)
         sectors = self._changed_bat(entries)
         await self.log.append(
@@ -267,8 +277,8 @@ class Tables:
         self._bat_sectors.update(sectors)
         for block, value in blocks.items():
             self.blocks[block] = value
-        for chunk, place in (bitmap_places or {}).items():
-            self.bitmaps.places[chunk] = place
+        for chunk, file_offset in (bitmap_offsets or {}).items():
+            self.bitmaps.offsets[chunk] = file_offset
         self.bitmaps.store(bitmap_sectors or {})
 
     async def _load_neighbours(self, entries: Iterable[int]) -> None:
@@ -296,7 +306,7 @@ class Tables:
         return {number: bytes(sector) for number, sector in found.items()}
 
     def _bat_sector(self, number: int) -> bytearray:
-        return self.bat.sector(number, self.blocks, self.bitmaps.places)
+        return self.bat.sector(number, self.blocks, self.bitmaps.offsets)
 
     async def open_log(self) -> None:
         """Start a log unless one is open. Raises StorageError."""
@@ -350,8 +360,8 @@ class Tables:
         await self.file.reserve(self.bat.region.start, bat_bytes)
         chunk_bytes = geometry.chunk_ratio * geometry.block_bytes
         for chunk in range(start_bytes // chunk_bytes, -(-end_bytes // chunk_bytes)):
-            if place := self.bitmaps.places[chunk]:
-                await self.file.reserve(place, BITMAP_BYTES)
+            if file_offset := self.bitmaps.offsets[chunk]:
+                await self.file.reserve(file_offset, BITMAP_BYTES)
 
     # Resizing
 
@@ -359,9 +369,9 @@ class Tables:
         """Resize the in-memory tables for a new disk size, with the BAT in `region`."""
         geometry = replace(self.bat.geometry, disk_bytes=disk_bytes)
         self.blocks.resize(geometry.block_count)
-        places = self.bitmaps.places
-        del places[geometry.chunk_count :]
-        places.extend(array("Q", bytes((geometry.chunk_count - len(places)) * BAT_ENTRY_BYTES)))
+        offsets = self.bitmaps.offsets
+        del offsets[geometry.chunk_count :]
+        offsets.extend(array("Q", bytes((geometry.chunk_count - len(offsets)) * BAT_ENTRY_BYTES)))
         self._bat_sectors.clear()
         self.bat = Bat(self.file.name, region, geometry, self.file.size_bytes)
 
@@ -391,25 +401,25 @@ def _read_bat(file: ImageFile, bat: Bat, used: SpaceMap) -> tuple[BlockTable, "a
     geometry = bat.geometry
     keeps = geometry.entry_count <= _BLOCKS_KEPT_MAX
     blocks = BlockTable(geometry.block_count, NOT_PRESENT if keeps else UNKNOWN)
-    places = array("Q", bytes(geometry.chunk_count * BAT_ENTRY_BYTES))
+    offsets = array("Q", bytes(geometry.chunk_count * BAT_ENTRY_BYTES))
     partial: set[int] = set()
     for at, data in _nonzero_parts(file, bat.region.start, geometry.entry_count * BAT_ENTRY_BYTES):
         first = at // BAT_ENTRY_BYTES
         for number, is_bitmap, value in bat.scan(parse_entries(data), first, used):
             if is_bitmap:
-                places[number] = value
+                offsets[number] = value
                 continue
             if keeps:
                 blocks[number] = value
             else:
                 blocks.touch(number)
-            if placed(value)[1] == BlockState.PARTIALLY_PRESENT:
+            if offset_and_state(value)[1] == BlockState.PARTIALLY_PRESENT:
                 partial.add(number // geometry.chunk_ratio)
     for chunk in partial:
-        if not places[chunk]:
+        if not offsets[chunk]:
             message = "not present, and blocks of its chunk are PARTIALLY_PRESENT"
             raise bat.damaged(geometry.bitmap_index(chunk), message)
-    return blocks, places
+    return blocks, offsets
 
 
 def _nonzero_parts(file: ImageFile, start: int, length: int) -> Iterator[tuple[int, bytes]]:

@@ -115,13 +115,13 @@ async def test_a_hung_disk_stalls_no_other_and_the_rest_is_saved(tmp_path, monke
 
 
 async def test_an_unreadable_block_is_reported_and_the_rest_is_saved(tmp_path):
-    def judge(operation, offset, length):
+    def fault_for(operation, offset, length):
         return StorageFault.MEDIUM if operation is Operation.READ and offset == 0 else None
 
     (tmp_path / "raw.img").write_bytes(b"data" * MIB)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         unit = live.app._units["raw"]
-        unit.store = ErrorStore(unit.store, judge)
+        unit.store = ErrorStore(unit.store, fault_for)
         output = await back_up(tmp_path, status=1)
         assert 'disk "raw" is incomplete: 16 KiB at bytes 0-16383' in output
         assert saved_disks(tmp_path) == {"raw", "vhd", "vhdx"}

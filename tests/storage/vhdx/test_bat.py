@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyiscsi_target.storage.vhdx.bat import Geometry, placed, raw_entry
+from pyiscsi_target.storage.vhdx.bat import Geometry, offset_and_state, raw_entry
 from pyiscsi_target.storage.vhdx.format import GIB, MIB, TIB, BlockState
 
 
@@ -36,4 +36,4 @@ def test_in_memory_entry_decodes_to_its_offset_and_state(state, offset):
     entry = offset | state
     value = offset if state is BlockState.FULLY_PRESENT else ~entry
     assert raw_entry(value) == entry
-    assert placed(value) == (offset, state)
+    assert offset_and_state(value) == (offset, state)

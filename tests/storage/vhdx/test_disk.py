@@ -237,7 +237,7 @@ async def test_anchoring_reserves_the_metadata_too():
     header, bat, bitmap = (
         tables.headers.current,
         tables.bat.region.start,
-        tables.bitmaps.places[0],
+        tables.bitmaps.offsets[0],
     )
     assert bitmap
     assert file.reserved == [
