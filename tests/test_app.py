@@ -140,7 +140,7 @@ async def test_state_directory_of_a_new_config_is_created_anywhere(tmp_path):
 
 async def test_startup_fails_if_the_state_directory_cannot_be_created(tmp_path):
     (tmp_path / "state").write_text("in the way")
-    assert "state" in await start_error(tmp_path)
+    assert str(tmp_path / "state") in await start_error(tmp_path)
 
 
 async def test_identities_survive_a_restart(tmp_path):
@@ -189,7 +189,8 @@ async def test_many_sighups_do_not_block_other_requests(tmp_path):
         assert len(live.events("reloaded")) == 1
 
 
-async def test_sighup_stays_ignored_under_nohup(tmp_path):
+async def test_sighup_stays_ignored_under_nohup(tmp_path, monkeypatch):
+    monkeypatch.setattr(app_module, "_has_terminal", lambda: True)  # SIGHUP would stop the server
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         async with serving(config_of(tmp_path), tmp_path) as live:

@@ -150,11 +150,11 @@ _AS_OTHER_USER = """
 import os, socket, sys
 os.chdir(sys.argv[1])
 os.setgid(65534), os.setuid(65534)
-try:
-    socket.socket(socket.AF_UNIX).connect("control")
-    open("web/token")
-except PermissionError:
-    print("refused")
+for access, path in ((socket.socket(socket.AF_UNIX).connect, "control"), (open, "web/token")):
+    try:
+        access(path)
+    except PermissionError:
+        print("denied", path)
 """
 
 
@@ -166,7 +166,7 @@ async def test_other_user_cannot_open_the_socket_or_the_token(state_dir, home):
     for folder in (state_dir, private_folder.folder_of(state_dir)):
         command = [sys.executable, "-c", _AS_OTHER_USER, str(folder)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-        assert done.stdout == "refused\n", done
+        assert done.stdout == "denied control\ndenied web/token\n", done
     server.close()
 
 

@@ -197,7 +197,7 @@ def test_skipped_settings_and_targets_get_a_note(tmp_path):
         f"{TARGET}-2": target(VERSION, {}, []),
     }
     config, done = run_import(tmp_path, targets, version=12)
-    assert [*config.disks], [*config.targets] == (["data"], [TARGET])
+    assert ([*config.disks], [*config.targets]) == (["data"], [TARGET])
     for note in (
         "immediate_data = False",
         "rbd:ssd/quorum",

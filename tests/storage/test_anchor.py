@@ -109,6 +109,7 @@ async def opened(disk_format, directory):
 
 async def states(store, start=0, end=SIZE):
     """Return all extents of the range, which must not depend on the limit per call."""
+    results = []
     for limit in (1, 1000):
         found: list[Extent] = []
         position = start
@@ -117,6 +118,8 @@ async def states(store, start=0, end=SIZE):
                 assert extent.offset_bytes == position
                 append(found, extent)
                 position += extent.length_bytes
+        results.append(found)
+    assert results[0] == results[1]
     return found
 
 

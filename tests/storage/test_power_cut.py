@@ -111,6 +111,7 @@ def test_power_cut_leaves_an_image_before_or_after_its_change(tmp_path, name, su
     with small_file_system(tmp_path, size_bytes=FILE_SYSTEM_BYTES) as mounted:
         with power_cut(mounted, 0) as flushes:
             change(copied(made, mounted / "whole"))
+        assert len(flushes) >= 2, "the power would never be cut"
         for at_flush in range(2, len(flushes) + 1, 3):
             image = copied(made, mounted / str(at_flush))
             with power_cut(mounted, at_flush), suppress(StorageError, OSError):

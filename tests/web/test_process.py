@@ -7,6 +7,7 @@ import select
 import signal
 import socket
 import sys
+import time
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
@@ -115,7 +116,12 @@ def test_the_stream_has_status_and_samples(page):
 def test_history_returns_the_samples_of_a_disk(page):
     history = page.json("/api/history?disk=data&span=hour")
     assert history["step_s"] == 15
-    assert all(len(sample) == 6 for sample in history["samples"])
+    deadline_s = time.monotonic() + TIMEOUT_S
+    with page.ask("/api/stream") as stream:
+        while not (samples := page.json("/api/history?disk=data&span=minutes")["samples"]):
+            assert time.monotonic() < deadline_s
+            stream.readline()  # waits for the server's next update
+    assert {len(sample) for sample in samples} == {6}
     page.json("/api/history?disk=data&span=year", status=422)
     unknown = page.json("/api/history?disk=x&span=hour", status=400)
     assert unknown["detail"].endswith('no disk "x"; the server has: data')
