@@ -1,4 +1,4 @@
-"""Reading the instant of a backup, with a running server and without one."""
+"""Reading a backup's point-in-time copy, with and without a running server."""
 
 import asyncio
 import threading
@@ -32,12 +32,12 @@ DISKS: dict[str, dict[str, Any]] = {
 ONE = {"disk": {"path": "disk.img"}}
 DATA = b"data" * MIB
 OTHER_ISID = bytes.fromhex("800000000002")
-COUNTERS = (0, 9, 8191)  # blocks at the begin, and at the end, which is read last
+COUNTERS = (0, 9, 8191)  # blocks at the start, and at the end, which is read last
 
 
-def contents(instant):
+def contents(copy):
     found = {}
-    for disk, pieces in instant.read():
+    for disk, pieces in copy.read():
         content = bytearray()
         for piece in pieces:
             assert piece.offset_bytes == len(content)
@@ -47,14 +47,14 @@ def contents(instant):
     return found
 
 
-class Gate:
-    """A command that has taken the instant, and reads it when it may, or leaves."""
+class PausedBackup:
+    """A backup client that takes a point-in-time copy and waits before it reads or disconnects."""
 
     def __init__(self, live, disks, *, reads=True):
         self.live = live
         self.disks = [*disks]
         self.taken = asyncio.Event()
-        self._goes_on = threading.Event()
+        self._resumed = threading.Event()
         self._reads = reads
 
     async def __aenter__(self):
@@ -68,18 +68,18 @@ class Gate:
         return self
 
     async def __aexit__(self, *exception):
-        self._goes_on.set()
+        self._resumed.set()
         await asyncio.wait([self._command])
 
     def _run(self):
         config = self.live.app.service.config
-        with point_in_time_of(config, Path("config.toml"), self.disks) as instant:
+        with point_in_time_of(config, Path("config.toml"), self.disks) as copy:
             self._loop.call_soon_threadsafe(self.taken.set)
-            self._goes_on.wait()
-            return contents(instant) if self._reads else {}
+            self._resumed.wait()
+            return contents(copy) if self._reads else {}
 
     async def read(self):
-        self._goes_on.set()
+        self._resumed.set()
         return await self._command
 
 
@@ -97,8 +97,8 @@ async def ready(peer, count):
             pass
 
 
-async def test_all_disks_at_one_instant(tmp_path):
-    """A host writes the same number to one disk after the other, and goes on meanwhile."""
+async def test_all_disks_are_copied_at_the_same_point_in_time(tmp_path):
+    """Meanwhile a host keeps writing a counter to each disk in turn."""
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
         await ready(peer, len(DISKS))
@@ -115,7 +115,7 @@ async def test_all_disks_at_one_instant(tmp_path):
         writing = asyncio.create_task(node())
         for _ in range(2):
             await live.until(lambda begun=number: number > begun + 2)
-            async with Gate(live, DISKS) as gate:
+            async with PausedBackup(live, DISKS) as gate:
                 await live.until(lambda begun=number: number > begun + 2)
                 found = await gate.read()
             numbers = [
@@ -128,7 +128,7 @@ async def test_all_disks_at_one_instant(tmp_path):
         await writing
 
 
-async def test_what_a_restored_server_needs(tmp_path):
+async def test_point_in_time_includes_the_state_and_reports_missing_disks(tmp_path):
     disks = {
         "small": {"path": "small.img", "size": MIB, "block_size": 4096},
         "gone": {"path": "gone.img"},
@@ -140,9 +140,9 @@ async def test_what_a_restored_server_needs(tmp_path):
         config = live.app.service.config
 
         def read():
-            with point_in_time_of(config, tmp_path / "config.toml", ["small", "gone"]) as instant:
-                assert contents(instant) == {"small": bytes(MIB)}
-                return instant
+            with point_in_time_of(config, tmp_path / "config.toml", ["small", "gone"]) as copy:
+                assert contents(copy) == {"small": bytes(MIB)}
+                return copy
 
         found = await asyncio.to_thread(read)
         assert [(disk.name, disk.block_size) for disk in found.disks] == [("small", 4096)]
@@ -153,13 +153,13 @@ async def test_what_a_restored_server_needs(tmp_path):
         assert any("registrations" in one and one["registrations"] for one in found.state.values())
 
 
-def test_without_a_server(tmp_path):
+def test_disks_are_read_directly_without_a_server(tmp_path):
     config = config_of(tmp_path, disks={"disk": {"path": "disk.img", "size": MIB}})
     (tmp_path / "disk.img").write_bytes(b"data" * (MIB // 4))
-    with point_in_time_of(config, tmp_path / "config.toml", ["disk"]) as instant:
-        assert contents(instant) == {"disk": b"data" * (MIB // 4)}
+    with point_in_time_of(config, tmp_path / "config.toml", ["disk"]) as copy:
+        assert contents(copy) == {"disk": b"data" * (MIB // 4)}
     with point_in_time_of(config, tmp_path / "config.toml", ["disk"]):
-        pass  # given up
+        pass  # abandoned without reading
     with (
         pytest.raises(ControlError, match="no server is running"),
         point_in_time_of(config, tmp_path / "config.toml", ["disk"], needs_server=True),
@@ -172,7 +172,7 @@ async def test_changes_of_a_disk_that_discards_them_are_not_copied(tmp_path):
     (tmp_path / "disk.img").write_bytes(b"data" * (MIB // 4))
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
         await write(await live.log_in(), 0, 0, 1)
-        async with Gate(live, disks) as gate:
+        async with PausedBackup(live, disks) as gate:
             assert await gate.read() == {"disk": b"data" * (MIB // 4)}
 
 
@@ -206,10 +206,10 @@ async def lose_disk(live):
     ("end", "reason"),
     [(restore_snapshot, "was replaced"), (stop, "server"), (lose_disk, "unplugged")],
 )
-async def test_the_instant_is_lost(tmp_path, end, reason):
+async def test_backup_fails_if_its_point_in_time_is_lost(tmp_path, end, reason):
     (tmp_path / "raw.img").write_bytes(DATA)  # more than fits into the socket
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
-        async with Gate(live, DISKS) as gate:
+        async with PausedBackup(live, DISKS) as gate:
             ended = asyncio.create_task(end(live))
             await live.until(lambda: not is_copied(live, "raw"))
             with pytest.raises(PointInTimeLost, match=reason):
@@ -221,30 +221,30 @@ async def test_a_backup_survives_a_snapshot(tmp_path):
     (tmp_path / "raw.img").write_bytes(DATA)
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path) as live:
         peer = await live.log_in()
-        async with Gate(live, ["raw"]) as gate:
+        async with PausedBackup(live, ["raw"]) as gate:
             await write(peer, 0, 8190, 1)
             await snapshot(live)
             await write(peer, 0, 7000, 2)
             assert await gate.read() == {"raw": DATA}
 
 
-async def test_a_command_that_leaves_ends_the_backup_at_once(tmp_path):
-    """Also while the server waits for the disk, and others cannot begin one before."""
+async def test_disconnecting_ends_the_backup_immediately(tmp_path):
+    """This holds even while the server waits for the disk. Until then, no other backup starts."""
     (tmp_path / "disk.img").write_bytes(DATA)
     async with serving(config_of(tmp_path, disks=ONE), tmp_path) as live:
         store = live.hold()
-        async with Gate(live, ONE, reads=False):
+        async with PausedBackup(live, ONE, reads=False):
             assert await store.begun.get() == ("read", 0)
             with pytest.raises(ControlError, match="another backup"):
-                async with Gate(live, ONE):
+                async with PausedBackup(live, ONE):
                     pass
             assert is_copied(live, "disk")
         await live.until(lambda: not is_copied(live, "disk"))
         store.gate.set()
 
 
-async def test_a_preempt_waits_for_a_write_that_is_kept(tmp_path):
-    """Or the old owner would write after the new one."""
+async def test_preempt_waits_for_a_write_that_is_delayed_by_copy_before_write(tmp_path):
+    """Otherwise the old owner would write after the new one."""
     (tmp_path / "disk.img").write_bytes(DATA)
     lba = 2 * MIB // 512
     async with serving(config_of(tmp_path, disks=ONE), tmp_path) as live:
@@ -253,7 +253,7 @@ async def test_a_preempt_waits_for_a_write_that_is_kept(tmp_path):
             await reserve_out(peer, REGISTER, action_key=key)
         await reserve_out(old, RESERVE, key=1)
         store = live.hold()
-        async with Gate(live, ONE) as gate:
+        async with PausedBackup(live, ONE) as gate:
             assert await store.begun.get() == ("read", 0)  # for the copy
             tag, pdu = old.scsi(write_16(lba, 1), data=b"o" * 512, immediate_bytes=512)
             await old.send(pdu)

@@ -292,7 +292,7 @@ def good_disks(backup):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("kind", "file_system"), [("raw", "xfs"), ("vhdx", "ext4")])
-def test_months_of_nightly_backups(tmp_path, kind, file_system):
+def test_nightly_backups_always_match_the_model(tmp_path, kind, file_system):
     """BACKUP_SEED and BACKUP_NIGHTS select other and longer histories."""
     seed, nights = int(os.getenv("BACKUP_SEED", "1")), int(os.getenv("BACKUP_NIGHTS", "50"))
     lab = Lab(tmp_path, {name: dict(disk) for name, disk in DISKS.items()})

@@ -25,7 +25,7 @@ def change(lab, seed):
 
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("kind", ["raw", "vhdx"])
-def test_bad_nights_do_not_displace_the_good_copies_of_a_disk(lab, kind):
+def test_incomplete_backups_do_not_displace_good_copies_of_a_disk(lab, kind):
     lab.back_up("--format", kind)
     (good,) = lab.backups()
     expected = copy.deepcopy(lab.disks)
@@ -40,7 +40,7 @@ def test_bad_nights_do_not_displace_the_good_copies_of_a_disk(lab, kind):
 
 
 @pytest.mark.slow
-def test_a_damaged_copy_does_not_count(lab):
+def test_damaged_copy_does_not_count_toward_keep(lab):
     for _ in range(2):
         lab.back_up()
     good, damaged = lab.backups()
@@ -51,7 +51,7 @@ def test_a_damaged_copy_does_not_count(lab):
     assert good in lab.backups()
 
 
-def test_an_image_that_is_in_use_stays(lab):
+def test_backup_with_an_image_in_use_is_not_pruned(lab):
     lab.back_up()
     (first,) = lab.backups()
     image = first / "config.disks" / "a.img"
@@ -193,7 +193,7 @@ def test_an_rsync_mirror_receives_merged_images(lab, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_parent_of_an_image_with_damaged_headers_stays(lab):
+def test_parent_of_an_image_with_damaged_headers_is_not_deleted(lab):
     parent, child = chain(lab, 2)
     for offset in (64 << 10, 128 << 10):
         flip_bit(child / "config.disks" / "a.vhdx", offset)

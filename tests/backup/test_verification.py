@@ -1,4 +1,4 @@
-"""Damage is found, stays local, and is not inherited."""
+"""Damage is detected, affects only the damaged data, and is not inherited by later backups."""
 
 import json
 import shutil
@@ -16,7 +16,7 @@ FORMATS = pytest.mark.parametrize(("kind", "suffix"), [("raw", "img"), ("vhdx", 
 
 @pytest.mark.slow
 @FORMATS
-def test_one_flipped_bit_costs_one_chunk_of_one_disk(lab, kind, suffix):
+def test_flipped_bit_damages_only_one_chunk_of_one_disk(lab, kind, suffix):
     lab.back_up("--format", kind)
     (backup,) = lab.backups()
     damage(backup / "config.disks" / f"a.{suffix}", lab.disks["a"][2 * MIB :][:32])
@@ -54,7 +54,7 @@ def test_without_an_intact_backup_the_one_with_most_intact_disks_is_restored(lab
     assert f"from {older}" in lab.output
 
 
-def test_no_small_file_is_needed(lab):
+def test_backup_restores_although_its_small_files_are_damaged(lab):
     lab.back_up()
     (backup,) = lab.backups()
     with open(backup / "config.toml", "a") as file:

@@ -108,8 +108,8 @@ def pipe(path):
 
 
 @pytest.mark.slow(after=1)
-@pytest.mark.parametrize("spoil", [huge, wrong_structure, flipped_bit, pipe])
-def test_a_damaged_bitmap_file_is_discarded(lab, spoil):
-    spoil(lab.state_dir / "a.changes")
+@pytest.mark.parametrize("corrupt", [huge, wrong_structure, flipped_bit, pipe])
+def test_a_damaged_bitmap_file_is_discarded(lab, corrupt):
+    corrupt(lab.state_dir / "a.changes")
     assert f'"a": {FULL_READ}' in lab.back_up()
     assert FULL_READ not in lab.back_up()

@@ -74,7 +74,7 @@ async def test_disks_in_one_missing_directory_are_one_entry(tmp_path):
     assert [one["disk"] for one in status["summary"]] == [None, "junk"]
 
 
-async def test_a_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
+async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
     async def denied(source):
         with pytest.raises(LoginRefused):
             await live.log_in(source=source)

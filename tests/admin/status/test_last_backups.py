@@ -1,4 +1,4 @@
-"""Somebody hears of a backup that failed, or that did not run."""
+"""Alerts for backups that failed or did not run."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def store(tmp_path):
 
 
 def kinds(store, now_s):
-    """As a server says it that starts now."""
+    """Return the kinds of alerts that a newly started server would report."""
     return [one.kind for one in LastBackups(store).problems("lab.toml", now_s)]
 
 
@@ -35,29 +35,29 @@ def test_a_success_elsewhere_does_not_hide_a_failure(store):
     assert not kinds(store, 3)
 
 
-def test_a_backup_that_was_killed_while_no_server_ran(store):
+def test_backup_killed_while_no_server_ran_raises_an_alert(store):
     LastBackups(store).update({"folder": "/srv", "began": True}, 0, watches=False)
     assert kinds(store, 1) == ["backup_failed"]
     LastBackups(store).update({"folder": "/srv", "forget": True}, 2)
     assert not kinds(store, 3)
 
 
-def test_the_result_that_an_older_version_stored(store):
+def test_failure_stored_by_an_older_version_raises_an_alert(store):
     store.save("backups", {"folder": "/srv", "error": "no space left", "times_s": [1]})
     assert kinds(store, 2) == ["backup_failed"]
 
 
-def test_a_backup_that_did_not_run(store):
-    """Known by the usual pauses, of which a weekend is the longest."""
+def test_overdue_backup_raises_an_alert(store):
+    """The limit follows from the usual intervals, of which the weekend is the longest."""
     backups = LastBackups(store)
     for day in (0, 1, 4):
-        assert not kinds(store, 1000 * DAY_S)  # one or two are no habit
+        assert not kinds(store, 1000 * DAY_S)  # one or two backups are not a schedule
         note(backups, "/srv/backups", None, day * DAY_S)
     assert not kinds(store, 10 * DAY_S)
     assert kinds(store, 10 * DAY_S + 1) == ["backup_late"]
 
 
-def test_backups_by_hand_are_no_habit(store):
+def test_burst_of_manual_backups_is_not_taken_for_a_schedule(store):
     backups = LastBackups(store)
     for second in range(20):
         note(backups, "/srv/backups", None, second)

@@ -1,6 +1,6 @@
-"""Run a real Ceph cluster on this machine: a monitor and an OSD, without a manager, as any user.
+"""Run a real Ceph cluster as any user, with a monitor and an OSD but no manager.
 
-Pool `rbd` is there when the cluster has started. All ports are on loopback.
+The pool `rbd` exists once the cluster has started. All ports are on loopback.
 """
 
 import contextlib
@@ -49,7 +49,7 @@ bluestore_cache_size = 64M
 
 
 class CephCluster:
-    """`conf`: its ceph.conf. `monitor` and `osd`, the last one: the running programs."""
+    """A running cluster. `conf` is its ceph.conf, and `osd` is the OSD that was started last."""
 
     def __init__(
         self,
@@ -61,10 +61,10 @@ class CephCluster:
         copies: int = 1,
         monitor_prefix: Sequence[str] = (),
     ) -> None:
-        """With the store `memstore`, an OSD that ends loses all data. `bluestore` is slower.
+        """Start a cluster. With `memstore`, a stopped OSD loses its data; `bluestore` is slower.
 
-        `has_keys`: every client needs one, as in most clusters. They are in `folder`/keyring.
-        `copies`: of all data, each on another OSD. `monitor_prefix`: a command that starts it.
+        `has_keys` enables cephx, with the keys in `folder`/keyring. `copies` is the number of
+        replicas, each on its own OSD. `monitor_prefix` goes before the monitor's command.
         """
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
@@ -104,7 +104,7 @@ class CephCluster:
         run_tool(["ceph-authtool", keyring, "--gen-key", "-n", name, *rights, *options])
 
     def add_user(self, name: str, *, mon: str, osd: str) -> None:
-        """Make a key with these rights."""
+        """Create a key with these capabilities."""
         key = self.ceph("auth", "get-or-create", name, "mon", mon, "osd", osd)
         with self.conf.with_name("keyring").open("a") as keyring:
             keyring.write(key)
@@ -113,7 +113,7 @@ class CephCluster:
         return run_tool([program, "-c", self.conf, *arguments]).stdout
 
     def _start(self, program: str, *arguments: str, prefix: Sequence[str] = ()) -> Child:
-        # If the tests are killed, the cluster ends with them.
+        # If the tests are killed, the cluster is killed too.
         command = [tool("setpriv"), "--pdeathsig", "KILL", *prefix, tool(program)]
         process = Child([*command, "-f", "-c", self.conf, *arguments], merge=True)
         self._running.callback(lambda: process.stop() if process.running else process.wait())
@@ -129,16 +129,13 @@ class CephCluster:
         return self._run("rbd", *arguments)
 
     def stop(self) -> None:
-        """The OSD ends first, because it tells the monitor."""
+        """Stop the cluster. The OSD stops first, because it notifies the monitor."""
         self._running.close()
 
 
 @contextlib.contextmanager
 def running_ceph(folder: Path, **options: Any) -> Iterator[CephCluster]:
-    """Run a cluster during the block, or skip the test if Ceph is not installed.
-
-    `options`: those of `CephCluster`.
-    """
+    """Run a `CephCluster` during the block, or skip the test if Ceph is not installed."""
     for program in ("ceph-mon", "ceph-osd", "ceph", "rbd"):
         tool(program)
     cluster = CephCluster(folder, **options)

@@ -1,4 +1,4 @@
-"""Chromium without a window, for tests of the web UI."""
+"""Headless Chromium, for tests of the web UI."""
 
 import contextlib
 from collections.abc import AsyncIterator, Mapping
@@ -11,7 +11,7 @@ from tests.support.system.process import missing_tool, tool
 
 AXE = Path(__file__).resolve().parents[3] / ".venv/npm/node_modules/axe-core/axe.min.js"
 
-expect.set_options(timeout=60_000)  # on a busy machine, the page's process needs a while to start
+expect.set_options(timeout=60_000)  # the web process starts slowly on a busy machine
 
 
 @contextlib.asynccontextmanager
@@ -28,14 +28,14 @@ async def chromium() -> AsyncIterator[Browser]:
 
 @contextlib.asynccontextmanager
 async def showing(browser: Browser, url: str, **options: Any) -> AsyncIterator[Page]:
-    """Show a page during the block.
+    """Open a page during the block, with `options` for its browser context.
 
-    Check that it asked no other host for anything, broke no rule of its Content-Security-Policy,
-    and had no errors, except for requests that failed. `options`: those of a browser context.
+    Afterwards, check that it contacted no other host, violated no Content-Security-Policy rule, and
+    logged no errors other than failed requests.
     """
-    calm = {"reduced_motion": "reduce"}  # fewer pictures a second
-    context = await browser.new_context(**{**calm, **options})
-    context.set_default_timeout(100_000)  # also for a process that has to start first
+    defaults = {"reduced_motion": "reduce"}  # renders fewer frames
+    context = await browser.new_context(**{**defaults, **options})
+    context.set_default_timeout(100_000)  # the web process may still be starting
     page = await context.new_page()
     asked: list[str] = []
     errors: list[str] = []
@@ -78,7 +78,7 @@ async def confirm(page: Page, fields: Mapping[str, str] | None = None) -> None:
 
 
 async def barriers(page: Page) -> list[str]:
-    """What axe finds that keeps people from using the page. Empty if all is well."""
+    """Return the accessibility violations that axe finds."""
     if not AXE.exists():
         missing_tool("axe-core")
     await page.evaluate(AXE.read_text(encoding="utf-8"))

@@ -1,7 +1,6 @@
-"""Run a server in the test's event loop, where the test can look inside it.
+"""Run a server in the test's event loop, where the test can inspect it.
 
-At the end, `serving` checks that nothing is still open, registered or counted, and that the server
-logged no error.
+At the end, `serving` checks that the server has leaked nothing and logged no error.
 """
 
 import asyncio
@@ -54,7 +53,7 @@ def config_of(
 
 
 class HeldStore(FilterStore):
-    """Reads and writes from byte `held_from` on wait for `gate`. `begun` has those that wait."""
+    """Reads and writes at or after `held_from` wait for `gate`, and are listed in `begun`."""
 
     def __init__(self, inner: BackingStore, held_from: int) -> None:
         super().__init__(inner)
@@ -119,7 +118,7 @@ class Live:
         self.app = app
         self.records = records
         self.peers: list[Peer] = []
-        self.allowed_error: str | None = None  # the start of error messages that may be logged
+        self.allowed_error: str | None = None  # a prefix of errors that may be logged
         self.faults: list[dict[str, Any]] = []  # calls of the event loop's exception handler
         self.drained = False
 
@@ -134,7 +133,7 @@ class Live:
         return peer
 
     async def log_in(self, target: str | None = TARGET, **more: Any) -> Peer:
-        """Make a session without unit attentions."""
+        """Log in, and clear the unit attentions of LUN 0."""
         options = {key: more.pop(key) for key in ("address", "source") if key in more}
         peer = await (await self.connect(**options)).log_in(target, **more)
         return await peer.ready() if target is not None else peer
@@ -147,7 +146,7 @@ class Live:
         return store
 
     def leave_no_memory(self) -> None:
-        """From now on a connection holds next to nothing, or exceeds the limit in its turn."""
+        """Exhaust the memory budget, so that connections must take turns exceeding it."""
         self.app.connections.memory.free_length = 0
 
     def events(self, name: str) -> list[dict[str, Any]]:
@@ -178,7 +177,7 @@ class Live:
         assert not errors
 
     def assert_nothing_left(self) -> None:
-        """Everything that connections and sessions took was given back."""
+        """Check that connections and sessions have released all their resources."""
         app = self.app
         assert not app.connections.open
         assert not app.connections.limits._by_address

@@ -1,4 +1,4 @@
-"""This project's server as a child process: a config is written, ports are read from its log."""
+"""Run the server as a child process, with a generated config and ports read from its log."""
 
 import contextlib
 import json
@@ -90,7 +90,7 @@ class Server:
         return host.strip("[]"), int(port)
 
     def web(self) -> str:
-        """Wait for the address and the port of the web page."""
+        """Wait for the web UI, and return its address and port."""
         return self.process.wait_for_line(r"event=web url=http://(\S+)/")[1]
 
     def url(self, lun: int = 0, *, credentials: str = "", portal: int = 0) -> str:
@@ -115,11 +115,11 @@ def serving(
     options: Sequence[str] = (),
     source: Path | None = None,
 ) -> Iterator[Server]:
-    """Run a server as a process during the block, and stop it with SIGTERM.
+    """Run a server process during the block, and stop it with SIGTERM.
 
-    `command` goes before the server's command (`taskset -c 0`), and `options` after it. `source`
-    is the repository to run, with a Python of its own: where time, memory or the network of the
-    process matter.
+    `command` goes before the server's command (`taskset -c 0`), and `options` after it. With
+    `source`, that checkout runs in a fresh interpreter. Use it if the time, memory or network
+    namespace of the process matters.
     """
     config = setup.write(directory)
     is_forked = command is None and source is None and PROGRAM == "pyiscsi_target"

@@ -1,4 +1,4 @@
-"""The clock of one program, which a test sets. Its monotonic time goes on as it is."""
+"""A wall clock for one program, which the test sets. Monotonic time is unaffected."""
 
 import os
 from pathlib import Path
@@ -7,7 +7,7 @@ from tests.support.system.process import run_tool
 
 
 class FakeClock:
-    """`prefix`: what to start the program with."""
+    """A clock that applies to any program started with `prefix`."""
 
     def __init__(self, folder: Path) -> None:
         """Skips the test if faketime is not installed."""
@@ -24,7 +24,7 @@ class FakeClock:
         ]
 
     def set(self, offset: str) -> None:
-        """Let the clock be ahead, as with `+1d`, or behind."""
+        """Set the clock to a libfaketime offset such as `+1d`."""
         new = self._file.with_suffix(".new")
         new.write_text(offset, encoding="utf-8")
-        os.replace(new, self._file)  # the program never reads half of it
+        os.replace(new, self._file)  # so that the program never reads a partial file

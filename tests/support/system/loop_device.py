@@ -14,7 +14,7 @@ from tests.support.system.process import run_tool
 def loop_device(
     directory: Path, sector_bytes: int = 512, *, image: Path | None = None
 ) -> Iterator[Path]:
-    """A loop device of 16 MiB or of an `image`, or skip the test if none can be made."""
+    """Yield a loop device for `image` or a new 16 MiB file, or skip the test without one."""
     image = image or sparse_image(directory / "loop.img", 16 * MIB)
     command = ["losetup", "--find", "--show", "--sector-size", str(sector_bytes), image]
     done = run_tool(command, check=False)

@@ -1,4 +1,4 @@
-"""A network of its own for a test, whose addresses it can change. Linux gives that only to root."""
+"""A private network namespace whose addresses a test can change. This needs root."""
 
 import contextlib
 import ctypes
@@ -17,15 +17,15 @@ needs_root = pytest.mark.skipif(
 
 
 def ip(command: str) -> None:
-    """Run `ip` of iproute2 in the network of this thread."""
+    """Run `ip` in this thread's network namespace."""
     run_tool(["ip", *command.split()])
 
 
 @contextlib.contextmanager
 def own_network() -> Iterator[int]:
-    """Put this thread into a new network, which has only loopback. Yields a descriptor of it.
+    """Move this thread to a new namespace that has only loopback, and yield its descriptor.
 
-    Sockets stay in the network in which they were made.
+    Sockets stay in the namespace in which they were created.
     """
     with _network() as before:
         _call("unshare", _CLONE_NEWNET)
@@ -38,7 +38,7 @@ def own_network() -> Iterator[int]:
 
 
 def enter(network: int) -> None:
-    """Put this thread into another network."""
+    """Move this thread to another network namespace."""
     _call("setns", network, _CLONE_NEWNET)
 
 

@@ -1,6 +1,6 @@
 """Run programs, and wait for lines of their output.
 
-Every child process is ended by its pid, also if the test fails.
+Every child process is stopped by its PID, even if the test fails.
 """
 
 import contextlib
@@ -53,7 +53,7 @@ def run_tool(
     check: bool = True,
     env: Mapping[str, str] | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a program until it ends. With `check`, a failure raises an error with its output."""
+    """Run a program to completion. With `check`, a failure raises an error with its output."""
     done = subprocess.run(
         [tool(str(command[0])), *map(str, command[1:])],
         stdin=subprocess.DEVNULL,
@@ -85,10 +85,10 @@ class Child:
         merge: bool = False,
         is_forked: bool = False,
     ) -> None:
-        """`is_forked`: `command` has only the arguments of `pyiscsi-target`."""
+        """Start the program. With `is_forked`, `command` is the arguments of `pyiscsi-target`."""
         self.command = [str(part) for part in command]
         self.lines: list[str] = []
-        self._news = threading.Condition()
+        self._changed = threading.Condition()
         self._ended = False
         env = {**os.environ, **(env or {})}
         self._process: Any = (
@@ -115,12 +115,12 @@ class Child:
 
     def _read(self) -> None:
         for line in self._stream:
-            with self._news:
+            with self._changed:
                 self.lines.append(line.rstrip("\n"))
-                self._news.notify_all()
-        with self._news:
+                self._changed.notify_all()
+        with self._changed:
             self._ended = True
-            self._news.notify_all()
+            self._changed.notify_all()
 
     @property
     def output(self) -> str:
@@ -139,8 +139,10 @@ class Child:
 
         Raises if the program ends without it.
         """
-        with self._news:
-            self._news.wait_for(lambda: len(self.matches(pattern)) >= nth or self._ended, timeout_s)
+        with self._changed:
+            self._changed.wait_for(
+                lambda: len(self.matches(pattern)) >= nth or self._ended, timeout_s
+            )
             if len(found := self.matches(pattern)) >= nth:
                 return found[nth - 1]
         state = "ended" if self._ended else f"did not print it within {timeout_s} s"
@@ -175,10 +177,7 @@ class Child:
 def child(
     command: Sequence[str | Path], *, cwd: Path | None = None, **options: Any
 ) -> Iterator[Child]:
-    """Run a program during the block, and kill it at the end if it still runs.
-
-    `options`: those of `Child`.
-    """
+    """Run a `Child` during the block, and kill it at the end if it is still running."""
     process = Child(command, cwd=cwd, **options)
     try:
         yield process

@@ -40,7 +40,7 @@ def small_file_system(
         ["mount", "-o", "loop", str(image), str(mounted)], capture_output=True, text=True
     )
     if done.returncode:
-        pytest.skip(f"cannot mount a file system: {done.stderr.strip()}")
+        pytest.skip(f"needs loop devices and a kernel with {kind}")
     try:
         yield mounted
     finally:
@@ -56,7 +56,7 @@ def remount(mounted: Path) -> None:
 
 
 def fill_up(directory: Path) -> None:
-    """Fill the file system of the folder."""
+    """Fill the file system that contains the directory."""
     with open(directory / "filler", "wb", buffering=0) as file:
         for length in (4 * MIB, 64 * 1024, 4096):
             with contextlib.suppress(OSError):
