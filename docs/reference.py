@@ -6,7 +6,6 @@ The pages call these functions through cog. `scripts/check` reports outdated pag
 
 import ast
 import re
-import tempfile
 from collections.abc import Iterator
 from ipaddress import IPv4Network
 from itertools import groupby
@@ -16,7 +15,6 @@ from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 import click
 import tomlkit
-from click.testing import CliRunner
 from man_page import NAME, all_commands, documented_options, paragraphs, synopsis
 from pydantic import BaseModel, TypeAdapter
 from pydantic.fields import FieldInfo
@@ -25,7 +23,6 @@ from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
 from pyiscsi_target.admin.metrics import METRICS
 from pyiscsi_target.admin.schema import StatusReport
-from pyiscsi_target.cli import main
 from pyiscsi_target.config.fields import Effect, Throughput
 from pyiscsi_target.config.model import (
     BackupJobConfig,
@@ -59,7 +56,6 @@ __all__ = [
     "rules",
     "show",
     "status",
-    "written_by_init",
 ]
 TYPES: dict[Any, str] = {
     bool: "boolean",
@@ -226,14 +222,6 @@ def _argument(name: str, field: FieldInfo) -> str:
     values = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
     text = f"`{field.alias or name}`{': ' if values else ''}{', '.join(values)}"
     return text if field.is_required() else f"[{text}]"
-
-
-def written_by_init() -> None:
-    """Print the config that `init` writes by default."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "cluster.toml")
-        CliRunner().invoke(main, ["init", str(path)], catch_exceptions=False)
-        print(f"```toml\n{path.read_text(encoding='utf-8')}```")
 
 
 def show(path: str) -> None:
