@@ -153,7 +153,7 @@ class Buildah:
 
     def build(self, context=ROOT, image=IMAGE):
         # Only Docker's image format has HEALTHCHECK and ONBUILD.
-        options = ["--format=docker", "--pull-never", "--network=host", self._runtime]
+        options = ["--format=docker", "--pull-never", "--jobs=2", "--network=host", self._runtime]
         options += [f"--volume={CERTIFICATES}:{CERTIFICATES}:ro", f"--tag={image}"]
         self._buildah("build", *options, context)
         # Unlike `docker run`, `buildah from` executes ONBUILD, so containers use a copy without it.
