@@ -16,7 +16,6 @@ Request bodies are buffered in memory, so their size is limited.
 
 import asyncio
 from collections.abc import Container
-from contextlib import suppress
 from enum import IntEnum
 from http import HTTPStatus
 from secrets import compare_digest
@@ -82,8 +81,10 @@ class Access:
             return
         if role is Role.SIGNED_IN:
             send = self._while_signed_in(token, send)
-        with suppress(_SignedOut):
+        try:
             await self._app({**scope, "auth": role}, _limited(receive, limit), send)
+        except* _SignedOut:  # a task group may have wrapped it
+            pass
 
     async def _role(self, token: str) -> Role:
         for role, expected in self._tokens.items():
@@ -94,7 +95,10 @@ class Access:
     async def _is_signed_in(self, token: str) -> bool:
         if self._passwords is None or not token.startswith(SIGN_IN_PREFIX):
             return False
-        return await asyncio.to_thread(self._passwords.is_signed_in, token)
+        try:
+            return await asyncio.to_thread(self._passwords.is_signed_in, token)
+        except OSError:  # signing in again reports the error
+            return False
 
     def _while_signed_in(self, token: str, send: Send) -> Send:
         """Return a `send` that ends a streamed response when its sign-in ends."""

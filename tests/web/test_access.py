@@ -1,9 +1,12 @@
 """Who may do what."""
 
+import asyncio
+
 import pytest
 from starlette.exceptions import HTTPException
 from starlette.types import Message
 
+from pyiscsi_target.web import access
 from pyiscsi_target.web.access import BODY_MAX, Access
 
 TOKEN = "secret"
@@ -92,6 +95,42 @@ async def test_everybody_gets_the_page():
 async def test_other_web_sites_are_refused(headers, expected):
     """Also with the token."""
     assert await status(**headers, **BEARER) == expected
+
+
+@pytest.mark.parametrize(
+    ("headers", "expected"),
+    [
+        ({"host": "127.0.0.1:9860", "sec_fetch_site": "same-origin"}, 200),
+        ({"host": "upstream", "sec_fetch_site": "same-origin"}, 200),
+        ({"host": "127.0.0.1:9860"}, 200),  # over plain HTTP, browsers omit Sec-Fetch-Site
+        ({"host": "nas.example"}, 200),
+        ({"host": "127.0.0.1:9860", "x_forwarded_host": "nas.example:8443"}, 200),
+        ({"host": "127.0.0.1:9860", "sec_fetch_site": "same-site"}, 403),
+        ({"host": "127.0.0.1:9860", "x_forwarded_host": "other.example"}, 403),
+        ({"host": "127.0.0.1:9860", "origin": "null"}, 403),
+        ({"host": "127.0.0.1:9860", "authorization": "Basic cHJveHk6dXNlcg=="}, 403),
+        ({"host": "other.example"}, 403),
+        ({"host": "nas.example:9860"}, 403),
+    ],
+)
+async def test_only_same_origin_requests_pass_through_a_proxy(headers, expected):
+    proxied = {"origin": "https://nas.example:8443", "x_forwarded_for": OTHER_HOST, **BEARER}
+    assert await status("POST", "/api/faults", **{**proxied, **headers}) == expected
+
+
+async def test_a_body_that_never_arrives_times_out(monkeypatch):
+    monkeypatch.setattr(access, "BODY_TIMEOUT_S", 0)
+
+    async def app(scope, receive, send):
+        await receive()
+
+    async def never(*_):
+        await asyncio.Event().wait()
+
+    headers = [(b"content-type", b"application/json")]
+    scope = {"type": "http", "method": "POST", "path": access.SIGN_IN, "headers": headers}
+    with pytest.raises(HTTPException, match="408"):
+        await Access(app, TOKEN, page=())(scope, never, never)
 
 
 async def test_a_request_that_is_too_long_is_not_read():

@@ -68,14 +68,17 @@ class Certificate:
 
         `host` is an address to include in a new certificate. Raises CertificateError.
         """
-        if self.is_self_signed:
-            with suppress(CertificateError):
-                loaded = self._load()
-                if self._is_current():
-                    return loaded
-            try:
-                self._generate(host)
-            except OSError as error:
+        if not self.is_self_signed:
+            return self._load()
+        existing = None
+        with suppress(CertificateError):
+            existing = self._load()
+            if self._is_current():
+                return existing
+        try:
+            self._generate(host)
+        except OSError as error:
+            if existing is None:  # otherwise a full disk only postpones the renewal
                 raise CertificateError(f"{self.file}: {reason(error)}") from error
         return self._load()
 

@@ -10,6 +10,7 @@ import os
 import secrets
 import time
 import unicodedata
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
@@ -99,6 +100,7 @@ class PasswordStore:
         self._password = directory / _PASSWORD_FILE
         self._setup = directory / _SETUP_FILE
         self._sign_ins = directory / _SIGN_INS_FILE
+        self._unsaved: _SignIns | None = None  # replaces the file while that cannot be written
         self._lock = Lock()  # Windows cannot replace a file that another thread is reading
 
     # The password
@@ -163,7 +165,7 @@ class PasswordStore:
         new = SignIn(SIGN_IN_PREFIX + secrets.token_urlsafe(), time.time() + SIGN_IN_S)
         with self._lock:
             entries = [*self._unexpired().items(), (password.sign(new.token), new.expires_at_s)]
-            _write(self._sign_ins, _SignIns(expiry_by_hash=dict(entries[-SIGN_INS_MAX:])))
+            self._save(dict(entries[-SIGN_INS_MAX:]))
         return new
 
     def is_signed_in(self, token: str) -> bool:
@@ -175,14 +177,25 @@ class PasswordStore:
         with self._lock:
             password, entries = _read(self._password, PasswordHash), self._unexpired()
             if password is not None and entries.pop(password.sign(token), None) is not None:
-                _write(self._sign_ins, _SignIns(expiry_by_hash=entries))
+                self._save(entries)
+                if self._unsaved is not None:  # or a restart would revive the sign-in
+                    remove_secret(self._sign_ins)
 
     def sign_out_everywhere(self) -> None:
         with self._lock:
+            self._unsaved = _SignIns()
             remove_secret(self._sign_ins)
 
+    def _save(self, expiry_by_hash: dict[str, float]) -> None:
+        """Store the sign-ins, if only in memory: a full disk is a reason to sign in."""
+        self._unsaved = _SignIns(expiry_by_hash=expiry_by_hash)
+        with suppress(OSError):
+            _write(self._sign_ins, self._unsaved)
+            self._unsaved = None
+
     def _unexpired(self) -> dict[str, float]:
-        stored, now_s = _read(self._sign_ins, _SignIns) or _SignIns(), time.time()
+        stored = self._unsaved or _read(self._sign_ins, _SignIns) or _SignIns()
+        now_s = time.time()
         return {key: end_s for key, end_s in stored.expiry_by_hash.items() if now_s < end_s}
 
 

@@ -141,7 +141,7 @@ function receive(event, value) {
 async function connect() {
   isDenied = false;
   await follow(receive);
-  await loadAccount();
+  loadAccount();
   [isDenied, status, outage, samples] = [true, null, null, []];
   document.querySelector("dialog[open]")?.close();
   redraw();
@@ -182,6 +182,5 @@ credentials.addEventListener("change", () => {
   loadAccount();
 });
 onRedraw(render);
-loadAccount();
 redraw();
-connect();
+loadAccount().then(connect);

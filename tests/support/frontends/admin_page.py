@@ -1,5 +1,6 @@
 """The page of an administrator without a browser and without HTTP: what its actions answer."""
 
+import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator, Mapping
@@ -10,6 +11,8 @@ from urllib.parse import urlsplit
 from starlette.types import Message
 
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.web_secrets.files import secrets_directory
+from pyiscsi_target.admin.web_secrets.password import PasswordStore
 from pyiscsi_target.web.app import web_app
 from pyiscsi_target.web.feed import Feed
 from tests.support.servers.live import Live, config_of, serving
@@ -30,10 +33,27 @@ class AdminPage:
     def restart(self) -> None:
         """The process of the page begins anew."""
         feed, context = Feed(self.state_dir), ActionContext(self.config, self.state_dir)
-        self._app = web_app(feed, TOKEN, allows_faults=False, admin_token=ADMIN, context=context)
+        directory = secrets_directory(self.state_dir)
+        directory.mkdir(mode=0o700, exist_ok=True)
+        self.passwords = PasswordStore(directory)
+        self.app = web_app(
+            feed,
+            TOKEN,
+            allows_faults=False,
+            admin_token=ADMIN,
+            context=context,
+            passwords=self.passwords,
+        )
 
     async def ask(
-        self, path: str = PATH, body: object = None, *, client: str = "127.0.0.1", **headers: str
+        self,
+        path: str = PATH,
+        body: object = None,
+        *,
+        method: str | None = None,
+        scheme: str = "http",
+        client: str = "127.0.0.1",
+        **headers: str,
     ) -> tuple[int, Any]:
         """The status and the JSON of the answer. POST if there is a `body`, otherwise GET."""
         url = urlsplit(path)
@@ -45,24 +65,26 @@ class AdminPage:
         }
         scope = {
             "type": "http",
-            "method": "GET" if body is None else "POST",
+            "method": method or ("GET" if body is None else "POST"),
             "path": url.path,
             "query_string": url.query.encode(),
             "client": (client, 50000),
             "server": ("127.0.0.1", 9860),
-            "scheme": "http",
+            "scheme": scheme,
             "headers": [(name.encode(), value.encode()) for name, value in given.items()],
         }
         requests = [{"type": "http.request", "body": json.dumps(body).encode()}]
         sent: list[Message] = []
 
         async def receive() -> Message:
+            if not requests:
+                await asyncio.Event().wait()  # the client stays connected
             return requests.pop()
 
         async def send(message: Message) -> None:
             sent.append(message)
 
-        await self._app(scope, receive, send)
+        await self.app(scope, receive, send)
         return sent[0]["status"], json.loads(b"".join(one["body"] for one in sent[1:]))
 
     async def look(self, action: str, **request: object) -> dict[str, Any]:

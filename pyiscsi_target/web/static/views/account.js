@@ -8,6 +8,8 @@ import {
 import { href, route } from "../router.js";
 import { panel, viewTitle } from "../widgets.js";
 
+const PERSON = "M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM4.5 20c1-6 14-6 15 0";
+
 let isChanged = false; // the password was changed since the view was opened
 addEventListener("hashchange", () => { isChanged = false; });
 
@@ -15,7 +17,8 @@ addEventListener("hashchange", () => { isChanged = false; });
 export function accountLink() {
   if (!account) return null;
   const text = account.has_password && account.is_secure && !account.is_signed_in ? "Sign in" : "Account";
-  return h("a.account", { href: href("account"), onclick: loadAccount, "aria-current": route().view === "account" && "page" }, text);
+  return h("a.account", { href: href("account"), onclick: loadAccount, "aria-current": route().view === "account" && "page" },
+    h("svg.icon", { viewBox: "0 0 24 24", "aria-hidden": "true" }, h("path", { d: PERSON })), h("span", text));
 }
 
 export function accountView({ status }) {

@@ -1,0 +1,82 @@
+"""The setup link, signing in and out, and changing the password, in Chromium."""
+
+import pytest
+from playwright.async_api import expect
+
+from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.frontends.commands import succeeds
+from tests.support.frontends.https import PASSWORD, web_url
+from tests.support.servers.server import Setup, serving
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+DISKS = {"data": {"path": "data.img", "size": "8 MiB"}}
+NEW_PASSWORD = "another long password"
+
+
+async def fill(page, button, **fields):
+    for label, text in fields.items():
+        await page.get_by_label(label.replace("_", " ")).fill(text)
+    await press(page, button)
+
+
+async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_path, browser):
+    setup = Setup(DISKS, server={"web": "127.0.0.1:0", "web_https": True})
+    with serving(setup, tmp_path) as server:
+        # Chromium resolves this name to loopback, but the server does not consider it local.
+        url = web_url(server).replace("127.0.0.1", "nas.localhost")
+        link = (await succeeds("web", tmp_path / "config.toml", "--setup")).stdout.strip()
+        async with (
+            showing(browser, url, ignore_https_errors=True) as page,
+            showing(browser, url, ignore_https_errors=True) as other,
+        ):
+            await expect(page.get_by_label("Setup link")).to_be_focused()
+            await fill(page, "Continue", Setup_link=link)
+            await fill(page, "Set password", New_password=PASSWORD, Confirm_password="mistyped")
+            await expect(page.get_by_role("alert")).to_be_visible()
+            assert not await barriers(page)
+            await fill(page, "Set password", Confirm_password=PASSWORD)
+            await expect(page.locator("h1")).to_have_text("Overview")
+            tab = await page.context.new_page()
+            await tab.goto(url)
+            await expect(tab.locator("h1")).to_have_text("Overview")
+            assert not await page.context.cookies()
+
+            await other.goto(f"{url}#{link.partition('#')[2]}")
+            await other.reload()
+            await expect(other.locator("h1")).to_contain_text("no longer valid")
+            await press(other, "Continue")
+            await fill(other, "Sign in", Password="incorrect")
+            await expect(other.get_by_role("alert")).to_be_visible()
+            await fill(other, "Sign in", Password=PASSWORD)
+            await expect(other.locator("h1")).to_have_text("Overview")
+
+            await page.get_by_role("link", name="Account").click()
+            fields = dict.fromkeys(("New_password", "Confirm_password"), NEW_PASSWORD)
+            await fill(page, "Change password", Current_password=PASSWORD, **fields)
+            await expect(page.locator(".changed")).to_be_visible()
+            assert not await barriers(page)
+            await expect(other.locator("h1")).to_have_text("Sign in")
+            await go_to(tab, "Disks")
+
+            await press(page, "Sign out")
+            for one in (page, tab):
+                await expect(one.locator("h1")).to_have_text("Sign in")
+
+
+async def test_a_local_reader_signs_in_to_finish_an_action(tmp_path, browser):
+    with serving(Setup(DISKS, server={"web": "127.0.0.1:0"}), tmp_path) as server:
+        web_url(server)
+        link = (await succeeds("web", tmp_path / "config.toml", "--setup")).stdout.strip()
+        async with showing(browser, link) as page:
+            await fill(page, "Set password", New_password=PASSWORD, Confirm_password=PASSWORD)
+            await page.get_by_role("link", name="Account").click()
+            await press(page, "Sign out")
+            await expect(page.get_by_role("link", name="Sign in")).to_be_visible()
+            await go_to(page, "Disks", "data")
+            await press(page, "Expand")
+            dialog = page.get_by_role("dialog")
+            await fill(dialog, "Continue", New_size="16 MiB")
+            await expect(dialog.get_by_label("Password")).to_be_focused()
+            await fill(dialog, "Sign in", Password=PASSWORD)
+            await confirm(page)
