@@ -19,7 +19,13 @@ def rows_of(script):
 def test_every_button_and_choice_is_known_to_the_scripts():
     assert {form["on"] for form in forms()} == rows_of("actions/placements.js")
     choices = {field["choices"] for form in forms() for field in form["fields"]}
-    assert choices - {""} == rows_of("actions/fields.js")
+    assert choices - {""} == rows_of("actions/fields.js") | rows_of("actions/backup_fields.js")
+
+
+def test_every_script_that_is_imported_exists():
+    for script in STATIC.rglob("*.js"):
+        for name in re.findall(r'^import .*"(.+)";$', script.read_text("utf-8"), re.MULTILINE):
+            assert (script.parent / name).is_file(), script
 
 
 async def test_it_needs_the_read_token_and_has_no_secrets(tmp_path):
