@@ -76,9 +76,10 @@ async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
             await submit(page, "Create target", {"Name": "sql"})
             await submit(page, "Create disk", {"Name": "../up", "Size": "64 MiB"})
             await expect(page.locator(".setup .complaint")).to_contain_text("../up")
-            for name, size in (("quorum", "64 MiB"), ("data", "1 GiB")):
-                await submit(page, "Create disk", {"Name": name, "Size": size})
-                await expect(page.get_by_label("Size")).to_be_empty()
+            await submit(page, "Create disk", {"Name": "quorum", "Size": "64 MiB"})
+            await expect(page.get_by_label("Size")).to_be_empty()
+            # The next step may be submitted while this one is still being applied.
+            await submit(page, "Create disk", {"Name": "data", "Size": "1 GiB"})
             await submit(page, "Allow nodes", {"IQN": "\n".join(NODES)})
             await expect(page.locator(".connect")).to_be_visible()
             # While the new commands are loading, the cached ones without CHAP must not be shown.

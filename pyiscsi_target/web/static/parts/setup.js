@@ -22,7 +22,7 @@ export function drawSetup(model) {
   const isUnconfigured = !target || (model.targets.size === 1 && (!target.luns.length || target.initiators?.length === 0));
   if (!target || (isUnconfigured && !sessionStorage.getItem(STATE))) sessionStorage.setItem(STATE, "open");
   if (!canChange() || sessionStorage.getItem(STATE) !== "open") return null;
-  if (!target && lastRun("password").done) forgetRuns(); // they belong to a removed target
+  if (!target && ["create-disk", "allow", "password", "validate"].some((action) => lastRun(action).done)) forgetRuns(); // they belong to a removed target
   const steps = STEPS.map((step) => step(model, target));
   const next = steps.find(({ isDone }) => !isDone);
   const canFinish = steps.slice(-2).some(({ isDone }) => isDone);

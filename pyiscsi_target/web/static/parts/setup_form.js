@@ -14,6 +14,7 @@ import { invalidate } from "../resources.js";
 const PATH = "api/actions";
 
 const runs = new Map(); // by action: `isBusy`, and the last `error` or `done` (the response)
+let queue = Promise.resolve(); // one change at a time, because each makes the previews of others outdated
 
 export function lastRun(action) {
   return runs.get(action) ?? {};
@@ -34,11 +35,15 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
     event.preventDefault();
     const element = event.target;
     if (lastRun(action).isBusy) return;
-    if (!await run(form, { ...about, ...valuesOf(element, fields) })) return;
+    const values = { ...about, ...valuesOf(element, fields) };
+    runs.set(action, { isBusy: true });
+    redraw();
+    queue = queue.then(() => run(form, values));
+    if (!await queue) return;
     // Prepare for the next entry. Selections stay, because they probably apply to it too.
     const texts = element.querySelectorAll("input, textarea");
     for (const text of texts) text.value = "";
-    texts[0]?.focus();
+    if (element.contains(document.activeElement)) texts[0]?.focus();
   };
   // The result confirms the entry before the next status lists it. A report is shown by its step.
   const result = !done?.result.checks && done?.text.split("\n")[0];
@@ -55,8 +60,6 @@ export function setupForm(action, { about = {}, subject = {}, choices = {}, omit
 async function run(form, values) {
   const { action } = form;
   let result = {};
-  runs.set(action, { isBusy: true });
-  redraw();
   try {
     const { id, changes } = await send("POST", PATH, { action, ...values });
     const pending = await send("GET", "api/pending");
