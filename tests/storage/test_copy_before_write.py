@@ -1,4 +1,4 @@
-"""The content of an instant, read while the disk changes."""
+"""Reading a point-in-time copy while the disk changes."""
 
 import asyncio
 import os
@@ -46,7 +46,7 @@ def filled(kind=MemoryStore, *, hole=range(0)):
 
 
 class SlowStore(MemoryStore):
-    """Others see each read and write half done."""
+    """A store whose reads and writes can be observed half done."""
 
     def read_now(self, offset_bytes, into):
         return False
@@ -69,7 +69,7 @@ class SlowStore(MemoryStore):
 
 
 class Reader:
-    """Reads a copy to its end. `content` has what has arrived, and zeroes elsewhere."""
+    """Reads a copy to its end. `content` has the data received so far, and zeroes elsewhere."""
 
     def __init__(self, store):
         self.batches = store.copy.pieces()
@@ -92,8 +92,8 @@ class Reader:
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_what_hosts_change_meanwhile_does_not_show(old, seed):
-    """Many writes at a time, of all kinds and sizes, to blocks before, at and after the reader."""
+async def test_concurrent_writes_do_not_appear_in_the_copy(old, seed):
+    """Writes of all kinds and sizes go to blocks before, at and after the reader's position."""
     random = Random(seed)
     kind = random.choice([MemoryStore, SlowStore])
     inner = filled(kind, hole=range(MIB + 12 * KIB, 3 * MIB + 8 * KIB))
@@ -156,7 +156,7 @@ async def test_a_write_waits_while_its_block_is_read(old):
     assert await reader.rest() == before
 
 
-async def test_overlapping_writes_keep_a_block_once(old):
+async def test_overlapping_writes_save_a_block_once(old):
     inner = filled()
     before, store = bytes(inner.content), copied(inner, old)
     inner.slow = ["read"]
@@ -179,16 +179,15 @@ async def test_holes_take_neither_space_nor_time(old, tmp_path):
 
 
 async def test_a_large_unmap_needs_few_reads(old):
-    """On a slow disk, the number of reads decides whether it ends in time."""
+    """On a slow disk, the number of reads decides whether it times out."""
     inner = filled(SlowStore)
     before, store = bytes(inner.content), copied(inner, old)
     await store.deallocate(0, SIZE)
-    assert len(inner.asked("read")) == 2  # the halves of one
+    assert len(inner.asked("read")) == 2  # the two halves of one read
     assert await Reader(store).rest() == before
 
 
-async def test_a_write_does_not_wait_for_long(old, monkeypatch):
-    """Nor do the others that wait with it."""
+async def test_slow_save_fails_the_backup_instead_of_delaying_writes(old, monkeypatch):
     monkeypatch.setattr(copy_before_write, "WRITE_TIMEOUT_S", 0.05)
     inner = filled()
     store = copied(inner, old)
@@ -212,7 +211,7 @@ async def test_without_space_the_backup_fails_and_not_the_write(tmp_path):
 
 
 @pytest.mark.parametrize("is_overwritten", [False, True])
-async def test_a_bad_sector_costs_one_chunk(old, is_overwritten):
+async def test_bad_sector_loses_only_one_chunk(old, is_overwritten):
     def fault_for(operation, offset, length):
         is_bad = operation is Operation.READ and offset <= MIB + 512 < offset + length
         return StorageFault.MEDIUM if is_bad else None
@@ -235,7 +234,7 @@ class ReceivingStore(MemoryStore):
         return length_bytes
 
 
-async def test_a_copy_between_files_is_a_change(old):
+async def test_offloaded_copy_saves_the_old_data_first(old):
     inner = filled(ReceivingStore)
     before, store = bytes(inner.content), copied(inner, old)
     assert await store.receive(0, 0, MIB, 4 * KIB) == 4 * KIB
@@ -243,7 +242,7 @@ async def test_a_copy_between_files_is_a_change(old):
     assert await Reader(store).rest() == before
 
 
-async def test_a_disk_may_grow(old):
+async def test_copy_is_unaffected_when_the_disk_is_expanded(old):
     inner = filled()
     before, store = bytes(inner.content), copied(inner, old)
     await store.resize(SIZE + MIB)
@@ -252,8 +251,8 @@ async def test_a_disk_may_grow(old):
     assert store.size_bytes == SIZE + MIB
 
 
-async def test_the_file_stays_small_and_disappears(old, tmp_path):
-    """The place of a block that was read is used again."""
+async def test_scratch_file_stays_small_and_has_no_name(old, tmp_path):
+    """The space of a block is reused once the backup has read it."""
     stores = [copied(filled(), old) for _ in range(3)]
     for store in stores:
         await store.write(0, (bytes(MIB),))

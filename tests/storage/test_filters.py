@@ -17,7 +17,7 @@ async def inner(opener):
     await store.close()
 
 
-async def test_a_filter_passes_everything_on(inner):
+async def test_filter_forwards_every_operation(inner):
     store, into = FilterStore(inner), memoryview(bytearray(512))
     assert (store.size_bytes, store.capabilities) == (inner.size_bytes, inner.capabilities)
     assert store.write_now(0, [b"a" * 512])
@@ -37,8 +37,8 @@ async def test_a_filter_passes_everything_on(inner):
     assert not inner.read_now(0, into)
 
 
-class Time:
-    """A sleep that really blocks its thread, until told; `begun` counts the sleepers."""
+class FakeSleep:
+    """A sleep that blocks its thread until `over` is set. `begun` counts the sleepers."""
 
     def __init__(self):
         self.asked_s: list[float] = []
@@ -57,8 +57,8 @@ class Time:
             assert self.begun.acquire(timeout=10)
 
 
-async def test_a_delay_blocks_the_threads_of_its_store_alone(inner):
-    time = Time()
+async def test_delay_blocks_only_the_threads_of_its_store(inner):
+    time = FakeSleep()
     store, into = DelayStore(inner, 0.05, sleep=time.sleep), memoryview(bytearray(512))
     assert not store.write_now(0, [b"a" * 512])
     assert not store.read_now(0, into)
@@ -68,7 +68,7 @@ async def test_a_delay_blocks_the_threads_of_its_store_alone(inner):
             group.create_task(store.write(512 * block, [b"b" * 512], durable=True))
         await asyncio.to_thread(time.wait_for_sleepers, THREADS_PER_STORE)
         assert time.asked_s == [0.05] * THREADS_PER_STORE
-        await inner.read(0, into)  # what is not delayed goes on meanwhile
+        await inner.read(0, into)  # undelayed I/O continues meanwhile
         assert into == bytes(512)
         time.over.set()
     await store.read(0, into)
@@ -80,7 +80,7 @@ async def test_a_delay_blocks_the_threads_of_its_store_alone(inner):
 
 
 async def test_closing_a_slow_disk_waits_and_ends_its_threads(inner):
-    time = Time()
+    time = FakeSleep()
     store = DelayStore(inner, 0.05, "slow", time.sleep)
     reading = asyncio.create_task(store.read(0, memoryview(bytearray(512))))
     await asyncio.to_thread(time.wait_for_sleepers, 1)
@@ -95,7 +95,7 @@ async def test_closing_a_slow_disk_waits_and_ends_its_threads(inner):
         await store.write(0, [bytes(512)])
 
 
-def test_a_slow_disk_that_is_closed_at_once_is_unlocked(tmp_path):
+def test_blocking_close_of_a_delayed_disk_unlocks_it(tmp_path):
     for size_bytes in (4096, None):
         open_store(
             "delay:0ms:disk.img",
@@ -120,7 +120,7 @@ async def test_every_third_operation_fails(inner):
         await store.read(0, into)
 
 
-async def test_what_fails_is_judged_by_operation_and_range(inner):
+async def test_errors_are_injected_by_operation_and_range(inner):
     seen: list[tuple[Operation, int, int]] = []
 
     def fault_for(operation, offset_bytes, length_bytes):

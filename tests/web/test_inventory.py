@@ -28,7 +28,7 @@ def test_every_script_that_is_imported_exists():
             assert (script.parent / name).is_file(), script
 
 
-async def test_it_needs_the_read_token_and_has_no_secrets(tmp_path):
+async def test_inventory_needs_the_read_token_and_has_no_secrets(tmp_path):
     async with administered(tmp_path) as page:
         secret = (await page.do(await page.look("password")))["password"]["secret"]
         for path in ("/api/events", "/api/backups", "/api/inventory"):

@@ -1,4 +1,4 @@
-"""A whole server is backed up while it runs, and goes on elsewhere."""
+"""Backups of a running server, and restoring them as another server."""
 
 import asyncio
 import os
@@ -40,13 +40,13 @@ DISKS: dict[str, dict[str, Any]] = {
 }
 
 
-def what_hosts_know(live, name):
+def host_visible_state(live, name):
     unit = live.app._units[name]
     settings = unit.settings.block_size, unit.settings.physical_block_size
     return unit.identity, unit.reservations.reservation, unit.store.size_bytes, settings
 
 
-async def test_a_restored_server_goes_on(tmp_path):
+async def test_restored_server_has_the_same_data_identities_and_reservations(tmp_path):
     old, new, backups = tmp_path / "old", tmp_path / "new", tmp_path / "backups"
     old.mkdir()
     async with serving(config_of(old, disks=DISKS), old) as live:
@@ -58,10 +58,10 @@ async def test_a_restored_server_goes_on(tmp_path):
             data = b"data" * (disk.get("block_size", 512) // 4)
             assert not (await peer.command(write_16(9, 1), data=data, lun=lun)).status
         assert "written" in await asyncio.to_thread(run, "backup", old / "config.toml", backups)
-        known = {name: what_hosts_know(live, name) for name in DISKS}
+        known = {name: host_visible_state(live, name) for name in DISKS}
     await asyncio.to_thread(run, "restore", backups, new, "--yes")
     async with serving(load_config(new / "config.toml"), new) as live:
-        assert {name: what_hosts_know(live, name) for name in DISKS} == known
+        assert {name: host_visible_state(live, name) for name in DISKS} == known
         peer = await live.log_in()
         for lun, (name, disk) in enumerate(DISKS.items()):
             await peer.ready(lun=lun)
@@ -86,7 +86,7 @@ def saved_disks(tmp_path):
     return {path.stem for path in newest.glob("config.disks/*.img")}
 
 
-async def test_what_is_served_is_backed_up_even_if_the_file_has_changed(tmp_path):
+async def test_backup_uses_the_running_config_even_if_the_file_has_changed(tmp_path):
     async with serving(config_of(tmp_path, disks=DISKS), tmp_path):
         config_of(tmp_path, disks={"raw": DISKS["raw"], "new": {"path": "new.img", "size": MIB}})
         await back_up(tmp_path)
@@ -129,7 +129,7 @@ async def test_an_unreadable_block_is_reported_and_the_rest_is_saved(tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_killed_backup_raises_an_alert_and_leaves_nothing(tmp_path):
+async def test_killed_backup_raises_an_alert_and_leaves_no_partial_backup(tmp_path):
     config, backups = tmp_path / "config.toml", tmp_path / "backups"
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
@@ -160,7 +160,7 @@ def test_a_server_can_start_during_an_offline_backup(tmp_path, monkeypatch):
 
     def stalled(*arguments, write=writing.write_image):
         reading.set()
-        serving_now.wait()  # even a command that is stuck does not keep the server out
+        serving_now.wait()  # even a hung command must not block the server's start
         return write(*arguments)
 
     monkeypatch.setattr(writing, "write_image", stalled)
@@ -290,7 +290,7 @@ async def test_the_weekly_full_read_corrects_an_untracked_change_and_alerts(tmp_
 
 
 @pytest.mark.slow
-def test_the_weekly_verification_keeps_a_backup_from_building_on_damage(tmp_path):
+def test_weekly_verification_forces_a_full_backup_after_damage(tmp_path):
     lab = Lab(tmp_path)
     lab.back_up("--format", "vhdx")
     damage(lab.backups()[0] / "config.disks" / "a.vhdx", lab.disks["a"][:32])

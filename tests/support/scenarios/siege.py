@@ -21,7 +21,7 @@ DISK_BYTES = 256 * MIB
 BAD_LUN = 1  # the correct client uses LUN 0, which attackers cannot access
 SLOW_LUN = 2
 LARGEST_SEGMENT_LENGTH = (1 << 24) - 1  # the most that a config allows
-ATTACKING_HOSTS = 8  # each with an address and a name of its own
+ATTACKING_HOSTS = 8  # each with its own address and name
 SETUP = Setup(
     {
         "good": {"path": "good.img", "size": DISK_BYTES},
@@ -46,7 +46,7 @@ FAULTS = r"Traceback|internal_error|level=(error|critical)"
 
 @dataclass(frozen=True)
 class AttackTarget:
-    """The addresses and the state folder of the server."""
+    """The addresses and the state directory of the server."""
 
     address: Address
     web: Address
@@ -64,7 +64,7 @@ class Siege:
         self.sent_bytes = 0
 
     async def connect(self, *, receive_buffer: int | None = None) -> Peer:
-        """Connect without a login, from another host than the last time."""
+        """Connect without logging in, from the next attacking host."""
         self.connections += 1
         number = self.connections
         host = number % ATTACKING_HOSTS
@@ -77,7 +77,7 @@ class Siege:
         return peer
 
     async def attacker(self, *, receive_buffer: int | None = None, **login: Any) -> Peer:
-        """Log in, and take the unit attentions of the attacked disk."""
+        """Log in, and clear the unit attentions of the attacked disk."""
         peer = await self.connect(receive_buffer=receive_buffer)
         await peer.log_in(**login)
         while (await peer.command(bytes(6), lun=BAD_LUN)).status:

@@ -1,4 +1,4 @@
-"""What a server serves, without the server."""
+"""A `RunningConfig` without a server."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from tests.support.storage.logical_unit import make_disk
 
 
 def open_service(*targets: str) -> RunningConfig:
-    """Targets with one disk and two portals, for everybody."""
+    """Return targets that have one disk and two portals, and allow every initiator."""
     tables = {
         "disks": {"disk": {"path": "ram:", "size": 512}},
         "targets": {name: {"luns": {"0": "disk"}, "initiators": ("*",)} for name in targets},

@@ -1,4 +1,4 @@
-"""The actions of the web page in a browser, on a real server."""
+"""The web UI's actions in a browser, against a real server."""
 
 import contextlib
 import shlex
@@ -30,7 +30,7 @@ FIRST, SECOND = "iqn.2026-11.lab.example:node1", "iqn.2026-11.lab.example:node2"
 
 @contextlib.contextmanager
 def served(directory, web="127.0.0.1:0", count=1, **target):
-    """A server, and the address of its page with the token of the administrator."""
+    """Yield a server, and the URL of its web UI with the admin token."""
     names = ["data", "logs", "more"][:count]
     disks = {name: {"path": f"{name}.img", "size": 8 * MIB} for name in names}
     settings = {"web": web, "backup_folder": "backups"}
@@ -40,8 +40,8 @@ def served(directory, web="127.0.0.1:0", count=1, **target):
 
 
 @pytest.mark.slow
-async def test_first_shown_then_done(tmp_path, browser):
-    """With the keyboard alone, and a page that had no token."""
+async def test_action_is_previewed_and_then_applied(tmp_path, browser):
+    """Only the keyboard is used, and the page starts without a token."""
     with served(tmp_path) as (server, url):
         async with showing(browser, url.partition("#")[0] + "#/disks/data") as page:
             await page.get_by_role("button", name="Expand").focus()
@@ -75,8 +75,8 @@ async def test_first_shown_then_done(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_everybody_can_read_it(tmp_path, browser):
-    """Also on a phone."""
+async def test_dialogs_are_accessible_and_fit_the_screen(tmp_path, browser):
+    """This includes a phone screen."""
     with served(tmp_path) as (_, url):
         async with showing(browser, url) as page:
 
@@ -107,8 +107,7 @@ async def test_everybody_can_read_it(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_a_refused_node_and_a_dead_one(tmp_path, browser):
-    """Their problems have the buttons that solve them."""
+async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
     with served(tmp_path, initiators=[FIRST]) as (server, url):
         async with showing(browser, url) as page:
             second = Session(Portal(*server.address), TARGET, Initiator(SECOND))
@@ -137,8 +136,8 @@ async def test_a_refused_node_and_a_dead_one(tmp_path, browser):
             await expect(page.locator(".state")).to_contain_text("Healthy")
 
 
-async def test_snapshots_of_all_disks(tmp_path, browser):
-    """They are created and restored together, and cloned or deleted individually."""
+async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path, browser):
+    """They are cloned and deleted individually."""
     with served(tmp_path, count=3) as (server, url):
         async with showing(browser, url) as page:
             await go_to(page, "Disks")
@@ -189,8 +188,8 @@ async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_a_double_click_only_looks(tmp_path, browser):
-    """Its second click meets the button that does it."""
+async def test_double_click_does_not_apply_the_preview(tmp_path, browser):
+    """The second click lands on the button that applies it."""
     with served(tmp_path) as (_, url):
         async with showing(browser, url) as page:
             await go_to(page, "Disks", "data")
@@ -203,8 +202,8 @@ async def test_a_double_click_only_looks(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_a_server_that_restarts_between_the_clicks(tmp_path, browser):
-    """The page says that nothing was done, shows the new state, and asks again."""
+async def test_restart_after_a_preview_requires_a_new_confirmation(tmp_path, browser):
+    """The dialog reports that nothing was done, and shows a new preview."""
     with served(tmp_path) as (server, url):
         web = urlsplit(url).netloc
         async with showing(browser, url) as page:
