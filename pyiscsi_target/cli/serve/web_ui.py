@@ -50,26 +50,29 @@ async def start_web(
         config=None if is_pipe(file) else file,
         https=Https.of(config.server),
     )
-    addresses = ", ".join(dict.fromkeys(str(it) for it in (endpoint, metrics) if it))
-    log_failure = partial(log_event, _log, logging.WARNING, "no_web", address=addresses)
     try:
         try:
             web = create()
         except OSError:  # the web process of a killed server needs a moment to exit
             await asyncio.sleep(WEB_RETRY_S)
             web = create()
-    except OSError as error:  # from the address or from the token file
-        hint = "set `web` in the config to another address, or to `false`"
-        log_failure(
-            file=error.filename, reason=reason(error), hint=None if error.filename else hint
-        )
-        return None
-    except ExpectedError as error:  # never fall back to HTTP or to another certificate
-        log_failure(reason=error, hint="correct the certificate, and restart the server")
+    except (OSError, ExpectedError) as error:  # never fall back to HTTP or another certificate
+        _log_failure(error, endpoint, metrics)
         return None
     web.start()
     _log_addresses(web)
     return web
+
+
+def _log_failure(error: OSError | ExpectedError, *endpoints: Endpoint | None) -> None:
+    hint: str | None
+    if isinstance(error, OSError):  # from the address or from the token file
+        file, why = error.filename, reason(error)
+        hint = None if file else "set `web` in the config to another address, or to `false`"
+    else:
+        file, why, hint = None, str(error), "correct the certificate, and restart the server"
+    address = ", ".join(dict.fromkeys(str(it) for it in endpoints if it))
+    log_event(_log, logging.WARNING, "no_web", address=address, file=file, reason=why, hint=hint)
 
 
 def _web_endpoint(server: ServerConfig) -> Endpoint | None:
