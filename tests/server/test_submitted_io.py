@@ -1,6 +1,7 @@
 """Reads and writes that the fast path has submitted to the store, and what must wait for them."""
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -176,3 +177,17 @@ async def test_a_slow_disk_gets_no_more_requests_than_it_has_slots(rig):
         await rig.submit(rig.one, lba)
     queued = rig.two.command(write_16(100, 1, fua=True), data=bytes(BLOCK), immediate_bytes=BLOCK)
     assert (await rig.waits_for_store(queued, THREADS_PER_STORE + 1)).status == Status.GOOD
+
+
+@pytest.mark.parametrize(("write_cache", "fua"), [(True, True), (False, False), (False, True)])
+async def test_a_write_is_submitted_as_durable_with_fua_or_without_a_write_cache(
+    tmp_path, write_cache, fua
+):
+    disks = {"disk": {**DISKS["disk"], "write_cache": write_cache}}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        peer, store = await live.log_in(), live.app._units["disk"].store
+        with mock.patch.object(store, "submit_write", wraps=store.submit_write) as submit:
+            cdb = write_16(0, 1, fua=fua)
+            done = await peer.command(cdb, data=b"w" * BLOCK, immediate_bytes=BLOCK)
+        assert done.status == Status.GOOD
+        assert [call.args[2] for call in submit.call_args_list] == [True]

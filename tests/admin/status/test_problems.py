@@ -251,7 +251,7 @@ async def test_wrong_chap_secret_raises_an_alert_without_a_command(tmp_path):
         with pytest.raises(LoginRefused):
             await Session(Portal(*live.address()), TARGET, initiator).reconnect()
         (problem,) = await problems(live)
-        assert "password" in problem["remedy"]
+        assert str(tmp_path / "secret") in problem["remedy"]
         assert problem["command"] is None
         assert not problem["needs_password"]
 

@@ -4,6 +4,7 @@ import logging
 
 import pytest
 
+from pyiscsi_target.admin.control.requests import EventsRequest
 from pyiscsi_target.admin.status.recent_events import EVENTS_MAX, RecentEvents
 from pyiscsi_target.log import log_event
 
@@ -25,14 +26,16 @@ def log(*numbers):
 
 async def test_each_event_is_returned_once(events):
     log(1, 2)
-    first = (await events.answer({}))["events"]
+    first = (await events.answer(EventsRequest()))["events"]
     assert [(one["number"], one["event"], one["disk"]) for one in first] == [
         (1, "event1", "disk1"),
         (2, "event2", "disk2"),
     ]
-    assert (await events.answer({"after": 2}))["events"] == []
+    assert (await events.answer(EventsRequest(after=2)))["events"] == []
     log(3)
-    assert [one["disk"] for one in (await events.answer({"after": 2}))["events"]] == ["disk3"]
+    assert [one["disk"] for one in (await events.answer(EventsRequest(after=2)))["events"]] == [
+        "disk3"
+    ]
     assert [one["disk"] for one in events.last(2)] == ["disk2", "disk3"]
 
 
