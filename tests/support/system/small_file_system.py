@@ -52,6 +52,11 @@ def remount(mounted: Path) -> None:
     """Unmount a file system of `small_file_system`, and mount it again."""
     image = mounted.with_name(mounted.name.removeprefix("mounted-") + ".fs")
     subprocess.run(["umount", str(mounted)], check=True)
+    # A mount namespace that another test has created meanwhile keeps the old mount alive, and
+    # mounting the same file again would reuse its superblock, even after a power cut.
+    copy = image.with_suffix(".copy")
+    subprocess.run(["cp", "--sparse=always", image, copy], check=True)
+    copy.replace(image)
     subprocess.run(["mount", "-o", "loop", str(image), str(mounted)], check=True)
 
 
