@@ -29,7 +29,7 @@ def on_a_host(monkeypatch):
         ([("192.0.2.7", 3260)], "192.0.2.7", "192.0.2.7"),
     ],
 )
-def test_the_address_is_one_that_others_reach(portals, windows, others):
+def test_commands_use_an_address_that_hosts_can_reach(portals, windows, others):
     lines = list(connect_lines(NAME, TargetConfig(), [Endpoint(*portal) for portal in portals]))
     assert f"New-IscsiTargetPortal -TargetPortalAddress {windows}" in lines
     assert shlex.join(["iscsiadm", "-m", "node", "-T", NAME, "-p", others, "--login"]) in lines
@@ -48,7 +48,7 @@ def test_the_secret_is_not_shown(tmp_path):
     assert "never-shown-1" not in lines
 
 
-def test_an_initiator_with_a_password_of_its_own(tmp_path):
+def test_commands_include_the_chap_user_of_an_initiator_rule(tmp_path):
     file = tmp_path / "file"
     file.write_text("never-shown-1")
     chap = {"user": "node", "secret_file": str(file)}
@@ -63,7 +63,7 @@ def test_an_initiator_with_a_password_of_its_own(tmp_path):
     ("initiator", "told"),
     [("iqn.1991-05.com.microsoft:a", True), ("iqn.2008-11.org.linux-kvm", False), ("::1", False)],
 )
-def test_qemu_is_refused_where_only_other_names_are_admitted(initiator, told):
+def test_commands_warn_if_qemu_is_not_allowed(initiator, told):
     target = TargetConfig.model_validate({"initiators": (initiator,)})
     lines = connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])
     assert (

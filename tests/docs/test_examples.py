@@ -32,7 +32,7 @@ FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
 EXAMPLE_CONFIG_LINK = "[the example config](configuration.md#example)"
 EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
 SERVE = re.compile(r"^(make serve|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
-TIMEOUT_S = 300  # for a block: each command is a process of its own, on a busy machine
+TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
 
 
 def free_port():
@@ -42,7 +42,7 @@ def free_port():
 
 
 class Reader:
-    """Someone who follows a page, with one terminal for the server and one for everything else."""
+    """A user who follows a page, with one terminal for the server and one for commands."""
 
     def __init__(self, folder):
         self._folder = folder
@@ -69,12 +69,12 @@ class Reader:
         path.chmod(0o600)
 
     def run(self, commands):
-        """Run a shell block; where it ends with a server, until that is ready."""
+        """Run a shell block. If it starts a server, wait until the server is ready."""
         host = re.compile(r"(?<=iscsi://)(127\.0\.0\.1|192\.0\.2\.10)")
         commands = host.sub(f"127.0.0.1:{self._port}", commands)
         portal = f"--portal 127.0.0.1:{self._port}"
         commands = commands.replace("pyiscsi-target init ", f"pyiscsi-target init {portal} ")
-        commands = commands.replace("target restore", f"target restore --yes {portal}")  # it asks
+        commands = commands.replace("target restore", f"target restore --yes {portal}")  # no prompt
         serve = SERVE.search(commands)
         if serve:
             self.stop_server()
@@ -110,7 +110,7 @@ WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short pag
 @pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("page", WITH_COMMANDS)
-def test_the_commands_of_a_page(reader, page):
+def test_commands_of_each_page_succeed(reader, page):
     if EXAMPLE_CONFIG_LINK in " ".join(TEXTS[page].split()):
         reader.write("config.toml", EXAMPLE_CONFIG)
     for language, text in PAGES[page]:
@@ -121,6 +121,6 @@ def test_the_commands_of_a_page(reader, page):
 
 
 def test_every_block_has_a_language():
-    """So no command escapes the test above."""
+    """Otherwise a command could escape the test above."""
     found = {language for blocks in PAGES.values() for language, _ in blocks}
     assert found == {"sh", *OTHER_LANGUAGES}

@@ -1,4 +1,4 @@
-"""Who may do what."""
+"""Authorization of web requests."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ BEARER = {"authorization": f"Bearer {TOKEN}"}
 
 
 async def status(method="GET", path="/api/status", client=HOST, **headers):
-    """The status of the answer: 200 if the request reaches the application."""
+    """Return the response status, which is 200 if the request reaches the application."""
     sent: list[Message] = []
 
     async def app(scope, receive, send):
@@ -42,7 +42,7 @@ async def status(method="GET", path="/api/status", client=HOST, **headers):
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1:9860", "127.1.2.3", "[::1]:9860"])
-async def test_this_host_reads_without_the_token(host):
+async def test_local_client_reads_without_the_token(host):
     assert await status(host=host) == 200
     assert await status(host=host, path="/metrics") == 200
 
@@ -57,14 +57,14 @@ async def test_this_host_reads_without_the_token(host):
         {"x_forwarded_for": OTHER_HOST},  # through a proxy on this host
     ],
 )
-async def test_others_need_the_token(headers):
+async def test_rebound_or_proxied_request_needs_the_token(headers):
     assert await status(**headers) == 401
     assert await status(**headers, **BEARER) == 200
 
 
 async def test_other_hosts_need_the_token():
     assert await status(client=OTHER_HOST) == 401
-    for path in ("/metrics", "/metrics\n", "/unknown"):  # routes also match before a line end
+    for path in ("/metrics", "/metrics\n", "/unknown"):  # routes also match before a newline
         assert await status(client=OTHER_HOST, path=path) == 401
     assert await status(client=OTHER_HOST, authorization=f"Bearer {TOKEN}x") == 401
     assert await status(client=OTHER_HOST, authorization="Bearer é") == 401
@@ -77,7 +77,7 @@ async def test_changes_need_the_token():
     assert await status("POST", "/api/faults", **BEARER) == 200
 
 
-async def test_everybody_gets_the_page():
+async def test_page_is_served_without_the_token():
     assert await status(path="/", client=OTHER_HOST, host="x", sec_fetch_site="cross-site") == 200
 
 
@@ -92,8 +92,8 @@ async def test_everybody_gets_the_page():
         ({"sec_fetch_site": "cross-site"}, 403),
     ],
 )
-async def test_other_web_sites_are_refused(headers, expected):
-    """Also with the token."""
+async def test_cross_site_requests_are_rejected(headers, expected):
+    """This holds even with the token."""
     assert await status(**headers, **BEARER) == expected
 
 
@@ -133,12 +133,12 @@ async def test_a_body_that_never_arrives_times_out(monkeypatch):
         await Access(app, TOKEN, page=())(scope, never, never)
 
 
-async def test_a_request_that_is_too_long_is_not_read():
+async def test_overlong_request_is_rejected_unread():
     for length, expected in ((BODY_MAX, 200), (BODY_MAX + 1, 413)):
         assert await status("POST", content_length=str(length), **BEARER) == expected
 
 
-async def test_a_request_that_does_not_tell_its_length_is_read_up_to_the_limit():
+async def test_request_without_a_length_is_read_only_up_to_the_limit():
     left = [bytes(BODY_MAX // 2)] * 4
 
     async def app(scope, receive, send):

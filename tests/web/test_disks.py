@@ -1,4 +1,4 @@
-"""One disk, or many of them, on the web page: found, sorted, opened, on any screen."""
+"""Finding, sorting and opening disks in the web UI, on any screen size."""
 
 import asyncio
 import contextlib
@@ -11,14 +11,14 @@ from tests.support.frontends.browser import barriers, go_to, press, showing
 from tests.support.servers.server import TARGET, Setup, serving
 
 NODE = "iqn.2026-11.lab.example:node1"
-STRANGER = "iqn.2026-11.lab.example:stranger"
+DENIED = "iqn.2026-11.lab.example:stranger"
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @contextlib.contextmanager
 def served(directory, count):
-    """A server with disks, and the address of its page."""
+    """Yield a server with disks, and the URL of its web UI."""
     disks = {f"disk-{number}": {"path": "ram:", "size": "1 MiB"} for number in range(count)}
     setup = Setup(disks, server={"web": "127.0.0.1:0"}, target={"initiators": [NODE]})
     with serving(setup, directory) as server:
@@ -29,7 +29,7 @@ async def log_in(server, name=NODE):
     return await Session.connect(Portal(*server.address), TARGET, Initiator(name))
 
 
-async def read_for_ever(session, lun):
+async def read_forever(session, lun):
     while True:
         await session.read(lun, 0, 1)
 
@@ -40,27 +40,27 @@ VIEWS = ("Overview", "Targets", "Disks", "Initiators", "Backups", "Events")
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [0, 2, 500])
 async def test_every_view_is_accessible_and_fits_the_screen(tmp_path, browser, count):
-    """On a phone and on a desktop. 500 disks take a few screens, not a hundred."""
+    """This covers a phone and a desktop. Even 500 disks must take only a few screens."""
     with served(tmp_path, count) as (server, url):
         session = await log_in(server)
         with pytest.raises(LoginRefused):
-            await log_in(server, STRANGER)
+            await log_in(server, DENIED)
         details = [("Targets", "disks"), ("Initiators", "node1"), ("Disks", "disk-0")]
         theme, width = ("light", 390) if count else ("dark", 1280)
         options = {"color_scheme": theme, "viewport": {"width": width, "height": 900}}
         async with showing(browser, url, **options) as page:
-            await expect(page.locator(".problems")).to_contain_text(STRANGER)
-            for place in [*zip(VIEWS), *details[: 3 if count else 2]]:
-                await go_to(page, *place)
-                assert count == 500 or await barriers(page) == [], place
+            await expect(page.locator(".problems")).to_contain_text(DENIED)
+            for view in [*zip(VIEWS), *details[: 3 if count else 2]]:
+                await go_to(page, *view)
+                assert count == 500 or await barriers(page) == [], view
                 root = "document.documentElement."
-                assert await page.evaluate(f"{root}scrollWidth") == width, place
-                assert await page.evaluate(f"{root}scrollHeight") <= 3000, place
+                assert await page.evaluate(f"{root}scrollWidth") == width, view
+                assert await page.evaluate(f"{root}scrollHeight") <= 3000, view
         await session.close()
 
 
 async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
-    """And its values at each moment."""
+    """Its graphs can be read with the keyboard too."""
     with served(tmp_path, 30) as (server, url):
         session = await log_in(server)
         async with showing(browser, f"{url}#/disks") as page:
@@ -69,7 +69,7 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
             await page.get_by_role("button", name="Next").press("Enter")
             await expect(rows).to_have_count(5)
             await session.ready(7)
-            load = asyncio.create_task(read_for_ever(session, 7))
+            load = asyncio.create_task(read_forever(session, 7))
             await page.get_by_role("button", name="IOPS").press("Enter")
             await expect(rows.first).to_have_text("disk-7")
             load.cancel()
@@ -96,7 +96,7 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_links_to_what_does_not_exist(tmp_path, browser):
+async def test_link_to_a_missing_object_shows_a_message(tmp_path, browser):
     with served(tmp_path, 1) as (_, url):
         async with showing(browser, f"{url}#/disks/%3Cb%3Egone") as page:
             await expect(page.locator(".empty")).to_contain_text('no disk "<b>gone"')
@@ -109,7 +109,7 @@ async def test_links_to_what_does_not_exist(tmp_path, browser):
 async def test_events_can_be_filtered(tmp_path, browser):
     with served(tmp_path, 1) as (server, url):
         with pytest.raises(LoginRefused):
-            await log_in(server, STRANGER)
+            await log_in(server, DENIED)
         async with showing(browser, f"{url}#/events") as page:
             await expect(page.locator("table")).to_contain_text("The server started with 1 disk.")
             await press(page, "Warnings and errors")
@@ -118,7 +118,7 @@ async def test_events_can_be_filtered(tmp_path, browser):
 
 
 @pytest.mark.slow
-async def test_values_under_the_pointer(tmp_path, browser):
+async def test_hovering_shows_the_values_in_all_graphs(tmp_path, browser):
     with served(tmp_path, 1) as (server, url):
         session = await log_in(server)
         await session.ready(0)
@@ -126,7 +126,7 @@ async def test_values_under_the_pointer(tmp_path, browser):
         async with showing(browser, url) as page:
             titles = page.locator(".graph .what")
             await page.get_by_role("slider").first.hover()
-            await expect(titles.nth(1)).to_contain_text(" at ")  # also in the graph beside it
+            await expect(titles.nth(1)).to_contain_text(" at ")  # in the adjacent graph too
             await page.mouse.move(0, 0)
             await expect(titles.nth(1)).to_have_text("Throughput")
         await session.close()

@@ -1,4 +1,4 @@
-"""A page that nobody looks at costs nothing."""
+"""The web listener uses no CPU without clients."""
 
 import asyncio
 import socket
@@ -14,13 +14,13 @@ async def _app(scope, receive, send):
 
 
 def _ask(port):
-    """The names of the headers in the answer."""
+    """Return the names of the response headers."""
     with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
         connection.request("GET", "/")
         return {name.title() for name in connection.getresponse().headers}
 
 
-async def test_nothing_wakes_it_up_without_a_client():
+async def test_idle_listener_has_no_timers():
     with socket.create_server(("127.0.0.1", 0)) as listening:
         serving = asyncio.create_task(listener.serve(_app, listening))
         assert await asyncio.to_thread(_ask, listening.getsockname()[1]) == {*listener.HEADERS}

@@ -1,4 +1,4 @@
-"""What is true for every action, whichever way it is asked for."""
+"""Rules that apply to every action, through the web UI and through the CLI."""
 
 import asyncio
 import shlex
@@ -38,14 +38,14 @@ def config(**more):
 
 
 async def run(line, *more):
-    """Run a command as the page shows it."""
+    """Run a command line that the web UI shows."""
     program, *words = shlex.split(line)
     assert program == "pyiscsi-target"
     return await asyncio.to_thread(CliRunner().invoke, main, [*words, *more])
 
 
 def state_of(page):
-    """All that an action can change."""
+    """Return everything that an action can change."""
     folder, units = page.config.parent, page.live.app._units
     files = {path.relative_to(folder) for path in folder.rglob("*") if "state" not in str(path)}
     disks = {name: (unit.store.size_bytes, unit.reservations) for name, unit in units.items()}
@@ -91,7 +91,7 @@ DONE: list[list[dict[str, Any]]] = [  # the last one is the subject of the test
 ]
 
 
-def test_no_action_is_forgotten():
+def test_every_action_has_a_test_case():
     """Some have their own tests, because they need a device, a backup or a denied login."""
     tested = {type(action_of(actions[-1])) for actions in DONE}
     backups = {one for one in ACTIONS if one.command.startswith((BackUp.command, "schedule"))}
@@ -104,8 +104,8 @@ def test_no_action_is_forgotten():
 @pytest.mark.parametrize(
     "actions", DONE, ids=lambda actions: "-".join(one["action"] for one in actions)
 )
-async def test_the_page_does_what_its_command_does(tmp_path, actions):
-    """And the previews of both say so, and change nothing."""
+async def test_web_ui_and_cli_have_the_same_effect(tmp_path, actions):
+    """Their previews also match, and change nothing."""
     by_page, by_command = tmp_path / "page", tmp_path / "command"
     by_page.mkdir()
     by_command.mkdir()
@@ -195,8 +195,8 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
 
 
 @pytest.mark.slow
-async def test_what_is_refused_changes_nothing(tmp_path):
-    """The page says what the command prints."""
+async def test_rejected_action_changes_nothing(tmp_path):
+    """The web UI and the CLI report the same error."""
     (tmp_path / "disks").mkdir()
     disks = {
         "data": {"path": "disks/data.img", "size": 8 * MIB},
@@ -223,8 +223,8 @@ async def test_what_is_refused_changes_nothing(tmp_path):
 
 
 @pytest.mark.slow
-async def test_what_harms_hosts_needs_force(tmp_path):
-    """The page asks whether to do it all the same."""
+async def test_action_that_disrupts_hosts_needs_force(tmp_path):
+    """The web UI asks for confirmation instead."""
     async with administered(tmp_path, **config()) as page:
         await page.do(await page.look(**SNAPSHOT))
         await page.live.log_in()
@@ -249,8 +249,7 @@ async def test_what_harms_hosts_needs_force(tmp_path):
 
 
 @pytest.mark.slow
-async def test_previews_say_what_the_changes_do_not_show(tmp_path):
-    """Whether a detached disk keeps its data, and that hosts will need their first password."""
+async def test_previews_warn_of_data_loss_and_of_enabling_chap(tmp_path):
     disks = {**DISKS, "scratch": {"path": "scratch.img", "size": MIB, "discard_on_exit": True}}
     async with administered(tmp_path, **config(disks=disks)) as page:
 

@@ -1,4 +1,4 @@
-"""The page of an administrator without a browser and without HTTP: what its actions answer."""
+"""The web UI's action API, called directly without a browser or HTTP."""
 
 import asyncio
 import contextlib
@@ -31,7 +31,7 @@ class AdminPage:
         self.restart()
 
     def restart(self) -> None:
-        """The process of the page begins anew."""
+        """Simulate a restart of the web process."""
         feed, context = Feed(self.state_dir), ActionContext(self.config, self.state_dir)
         directory = secrets_directory(self.state_dir)
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -55,7 +55,7 @@ class AdminPage:
         client: str = "127.0.0.1",
         **headers: str,
     ) -> tuple[int, Any]:
-        """The status and the JSON of the answer. POST if there is a `body`, otherwise GET."""
+        """Return the status and JSON of the response. With a `body`, POST; otherwise GET."""
         url = urlsplit(path)
         given = {
             "host": "localhost:9860",
@@ -88,21 +88,21 @@ class AdminPage:
         return sent[0]["status"], json.loads(b"".join(one["body"] for one in sent[1:]))
 
     async def look(self, action: str, **request: object) -> dict[str, Any]:
-        """The preview of an action."""
+        """Return the preview of an action."""
         status, preview = await self.ask(body={"action": action, **request})
         assert status == 200, preview
         assert isinstance(preview, dict)
         return preview
 
     async def do(self, preview: Mapping[str, Any], **options: Any) -> dict[str, Any]:
-        """What the page says when it is done."""
+        """Apply a preview, and return the result."""
         status, done = await self.ask(f"{PATH}/{preview['id']}", {}, **options)
         assert status == 200, done
         assert isinstance(done, dict)
         return done
 
     async def refused(self, action: str, **request: object) -> str:
-        """Why there is no preview."""
+        """Return the error of an action that must be rejected."""
         status, answer = await self.ask(body={"action": action, **request})
         assert status == 400, answer
         return str(answer["detail"])
@@ -110,6 +110,6 @@ class AdminPage:
 
 @contextlib.asynccontextmanager
 async def administered(directory: Path, **config: Any) -> AsyncIterator[AdminPage]:
-    """A server and its page. `config`: see `config_of`."""
+    """Run a server and its web application. `config` is passed to `config_of`."""
     async with serving(config_of(directory, **config), directory) as live:
         yield AdminPage(directory, live)
