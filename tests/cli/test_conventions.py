@@ -14,7 +14,7 @@ from tests.support.servers.live import config_of
 
 # A new command must have --config and --json, unless it is added here.
 WITHOUT_CONFIG = {"bench", "demo failover", "restore", "service run", "service uninstall"}
-WITHOUT_JSON = {"check", "demo failover", "serve", "service run", "systemd", "web"}
+WITHOUT_JSON = {"check", "demo failover", "health", "serve", "service run", "systemd", "web"}
 
 
 def walk(command=main, words=()):

@@ -16,6 +16,7 @@ from pyiscsi_target.demo.shared_log import DemoFailed, Record
 from pyiscsi_target.demo.story import Event, EventType
 from pyiscsi_target.scsi.reservations import State
 from tests.support.scenarios.fast_failover import FAST
+from tests.support.storage.logical_unit import overwrite_raw_image
 
 BLOCK = 512
 POWER_OF_A = Incident("power", "A", 1.0)
@@ -60,7 +61,7 @@ class Scenario:
 
     def put(self, lba, block):
         """Write to the disk directly."""
-        assert self.unit.store.write_now(lba * BLOCK, [block])
+        overwrite_raw_image(self.unit, lba * BLOCK, block)
 
     def forget(self, node=None):
         """Remove a node's registration, or else the reservation, from the server."""

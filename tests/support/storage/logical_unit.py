@@ -1,6 +1,7 @@
 """Logical units on a `MemoryStore`, and helpers to run commands and read their results."""
 
 import asyncio
+import os
 from collections.abc import Sequence
 
 from pyiscsi_target.scsi.device_server import execute
@@ -118,3 +119,8 @@ def field_of(result: Result) -> tuple[int, int | None, bool]:
     assert flags & 0x80
     bit = flags & 0x07 if flags & 0x08 else None
     return int.from_bytes(result.sense[16:18], "big"), bit, bool(flags & 0x40)
+
+
+def overwrite_raw_image(unit: LogicalUnit, offset_bytes: int, data: bytes) -> None:
+    """Change a served raw image immediately, which the store's `write_now` may decline to do."""
+    assert os.pwrite(unit.store.locked_fd, data, offset_bytes) == len(data)

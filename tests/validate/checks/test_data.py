@@ -12,6 +12,7 @@ from pyiscsi_target.validate.checks.data import area
 from pyiscsi_target.validate.gates import writes
 from tests.support.frontends.validation import Breakage, assert_fails, judge, names, run
 from tests.support.servers.broken_target import CONFLICT, illegal_request, with_bytes
+from tests.support.storage.logical_unit import overwrite_raw_image
 
 READ_10, WRITE_10, SYNCHRONIZE_CACHE, PR_OUT = 0x28, 0x2A, 0x35, 0x5F
 FUA = 0x08
@@ -64,7 +65,7 @@ def writes_despite_conflict(breaker):
     def answer(task, result):
         if result.status == CONFLICT.status and any(map(len, task.data_out)):
             lba = int.from_bytes(task.cdb[2:6], "big")
-            assert unit.store.write_now(lba * BLOCK, task.data_out)
+            overwrite_raw_image(unit, lba * BLOCK, b"".join(task.data_out))
         return result
 
     breaker.answer(WRITE_10, answer)
@@ -82,7 +83,7 @@ def late_write(breaker):
     def answer(task, result):
         if fenced:
             result = Result(result.status, bytes(result.data or b""))
-            assert unit.store.write_now(SCRATCH_LBA * BLOCK, [b"late" * (BLOCK // 4)])
+            overwrite_raw_image(unit, SCRATCH_LBA * BLOCK, b"late" * (BLOCK // 4))
         return result
 
     breaker.reservations(remember, ServiceAction.PREEMPT_AND_ABORT)

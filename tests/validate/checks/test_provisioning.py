@@ -8,6 +8,7 @@ from pyiscsi_target.validate.checks.provisioning import area
 from tests.support.frontends.validation import Breakage, judge, run
 from tests.support.servers.broken_target import illegal_request, with_bytes
 from tests.support.servers.live import MIB, config_of, serving
+from tests.support.storage.logical_unit import overwrite_raw_image
 
 INQUIRY, UNMAP, SERVICE_ACTION_IN = 0x12, 0x42, 0x9E
 READ_CAPACITY_16, GET_LBA_STATUS = 0x10, 0x12
@@ -64,7 +65,7 @@ def unmaps_more(breaker):
     unit = breaker.live.app._units["disk"]
 
     def answer(task, result):
-        assert unit.store.write_now((SCRATCH_LBA - 1) * BLOCK, [b"\xee" * BLOCK])
+        overwrite_raw_image(unit, (SCRATCH_LBA - 1) * BLOCK, b"\xee" * BLOCK)
         return result
 
     breaker.answer(UNMAP, answer)
@@ -74,7 +75,7 @@ def unmaps_to_garbage(breaker):
     unit = breaker.live.app._units["disk"]
 
     def answer(task, result):
-        assert unit.store.write_now(SCRATCH_LBA * BLOCK, [b"\xee" * BLOCK])
+        overwrite_raw_image(unit, SCRATCH_LBA * BLOCK, b"\xee" * BLOCK)
         return result
 
     breaker.answer(UNMAP, answer)
