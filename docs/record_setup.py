@@ -102,7 +102,7 @@ def main() -> None:
     expect.set_options(timeout=TIMEOUT_MS)
     with new_server() as link, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
-        page = browser.new_page(viewport={"width": 1280, "height": 884}, ignore_https_errors=True)
+        page = browser.new_page(viewport={"width": 1280, "height": 917}, ignore_https_errors=True)
         page.set_default_timeout(TIMEOUT_MS)
         page.goto(link)
         record(page)
