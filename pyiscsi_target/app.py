@@ -110,7 +110,7 @@ class Application:
         self._skip_wait = asyncio.Event()  # set by a second signal: do not wait for initiators
         self._disks = ServedDisks(base_dir)
         self._units = self._disks.units
-        self.service = RunningConfig(config, self._units)
+        self.running = RunningConfig(config, self._units)
         self._state: StateRouter | None = None
         self._must_restart = False  # set when another server has taken over the Ceph disks
         self._failover: FailoverController | None = None  # set in a gateway pair
@@ -120,7 +120,7 @@ class Application:
         self.faults = ActiveFaults(self._units, lambda name: self.connections.freeze(name))
         self._file = file
         self._reload_pending = False  # a reload requested by a signal is pending
-        self._schedule = Scheduler(lambda: self.service.config, file, self._is_active)
+        self._schedule = Scheduler(lambda: self.running.config, file, self._is_active)
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)
@@ -129,7 +129,7 @@ class Application:
     def _handlers(self) -> dict[str, Handler]:
         """Return the control requests' handlers. The lambdas refer to what `start` creates."""
         handlers: dict[str, Handler] = {
-            **operator_requests(self._disks, self.service.refusals),
+            **operator_requests(self._disks, self.running.denied_logins),
             **self.faults.handlers(),
             "backup_ended": lambda request: self._backups.answer(
                 request.model_dump(exclude_unset=True)
@@ -142,7 +142,7 @@ class Application:
                 request.name, dry_run=request.dry_run
             ),
             "check_destination": lambda request: self._schedule.check_destination(request.folder),
-            "connect": partial(answer_connect, self.service),
+            "connect": partial(answer_connect, self.running),
             "corrupt": self._corrupt,
             "dismiss_denied_login": self._dismiss_denied_login,
             "drop": self._drop,
@@ -163,7 +163,7 @@ class Application:
 
     async def _running_config(self, request: Request) -> Json:
         """Return the text of the config that is being served, which the file may no longer have."""
-        return {"text": self.service.config.source.text}
+        return {"text": self.running.config.source.text}
 
     # Start
 
@@ -179,7 +179,7 @@ class Application:
         try:
             self._failover = self._join_pair()
             async with self._disks.locks.hold(EVERYTHING, "starting"):
-                config = self.service.config
+                config = self.running.config
                 async with preempting_offline_backup(config.server.state_dir):
                     state = self._open_state()
                 why_deferred = None if self._failover is not None else await self._open_disks(state)
@@ -199,7 +199,7 @@ class Application:
             hint = _DAMAGED_HINT if isinstance(error, DamagedState) else ""
             raise StartError(f"{error}{hint}") from error
         self.status = ServerStatus(
-            self.service, self.connections, self._disks, self._events, self.faults, self._file
+            self.running, self.connections, self._disks, self._events, self.faults, self._file
         )
         self.status.problems.portals = self._portals
         self.status.problems.backups = self._backups
@@ -208,7 +208,7 @@ class Application:
         if self._failover is not None:
             self.status.problems.gateway = self._failover.gateway
         self._metric_sources = Sources(
-            self.service,
+            self.running,
             self.connections,
             self._disks,
             self.faults,
@@ -223,7 +223,7 @@ class Application:
         await self._start_control()
         self._background.start(self.connections.watch())
         self._background.start(self._portals.watch())
-        self._background.start(warn_of_copy(state.local, self.service.config))
+        self._background.start(warn_of_copy(state.local, self.running.config))
         self._background.start(DiskWatch(self._disks).run())
         if self._failover is not None:
             self._background.start(self._failover.run())
@@ -236,14 +236,14 @@ class Application:
             logging.INFO,
             "ready",
             version=__version__,
-            targets=len(self.service.config.targets),
+            targets=len(self.running.config.targets),
             disks=len(self._units),
             disks_not_ready=len(self.disks_not_ready()),
         )
 
     def _join_pair(self) -> FailoverController | None:
         """Return the failover controller if the config defines gateways. Raises StateError."""
-        config = self.service.config
+        config = self.running.config
         if not config.gateways:
             return None
         name = own_gateway(config.gateways)
@@ -256,9 +256,9 @@ class Application:
 
         async def open_disks(config: Config) -> None:
             await self._disks.open(config, state)
-            self.service.config = config
+            self.running.config = config
 
-        return await serve_available(self.service.config, open_disks)
+        return await serve_available(self.running.config, open_disks)
 
     def _retry_deferred(self, config: Config, reason: str | None) -> None:
         """If targets were deferred, keep retrying them in the background."""
@@ -267,7 +267,7 @@ class Application:
             self._background.start(self.status.problems.late.run())
 
     def _open_state(self) -> StateRouter:
-        config = self.service.config
+        config = self.running.config
         state_dir = config.server.state_dir
         is_first_start = has_no_images(config, self._base_dir)
         require_state_dir(state_dir, self._base_dir, is_first_start=is_first_start)
@@ -276,7 +276,7 @@ class Application:
 
     def _take_pools(self, silent: Owner | None = None) -> OwnedObjects:
         """Return the state of the Ceph disks. `silent` is an unresponsive owner to replace."""
-        config, loop = self.service.config, asyncio.get_running_loop()
+        config, loop = self.running.config, asyncio.get_running_loop()
         portals = tuple(map(str, config.server.portals))
 
         def on_lost(reason: str) -> None:
@@ -299,21 +299,21 @@ class Application:
         if require_disks and (missing := self.disks_not_ready()):
             raise StartError("; ".join(f'disk "{name}": {why}' for name, why in missing.items()))
         if self._failover is not None:
-            self._listen(portal_tags(self.service.config, state))
+            self._listen(portal_tags(self.running.config, state))
             return
-        ids = PortAndLunIds.of(self.service.config, state)
+        ids = PortAndLunIds.of(self.running.config, state)
         self._listen(ids.tags)
         self._serve(ids)
 
     def _listen(self, tags: Sequence[int]) -> None:
-        endpoints = self.service.config.server.portals
+        endpoints = self.running.config.server.portals
         self._portals.prepare(endpoints)
-        self.connections = Connections(self.service)
-        self.service.portals = self._portals.change(endpoints, tags, self.connections.accept)
+        self.connections = Connections(self.running)
+        self.running.portals = self._portals.change(endpoints, tags, self.connections.accept)
 
     def _serve(self, numbers: PortAndLunIds) -> None:
-        service = self.service
-        service.change(service.config, service.portals, numbers.ports, numbers.luns)
+        running = self.running
+        running.change(running.config, running.portals, numbers.ports, numbers.luns)
 
     async def _start_control(self) -> None:
         try:
@@ -332,12 +332,12 @@ class Application:
     async def take_disks(self, silent: Owner | None) -> None:
         """Take ownership of the disks, and serve them. Raises StateError."""
         assert self._state is not None
-        config = self.service.config
+        config = self.running.config
         async with self._disks.locks.hold(EVERYTHING, "taking over the disks"):
             self._state = state = StateRouter(self._state.local, self._take_pools(silent))
             try:
                 why_deferred = await self._open_disks(state)
-                numbers = await run_in_thread(partial(PortAndLunIds.of, self.service.config, state))
+                numbers = await run_in_thread(partial(PortAndLunIds.of, self.running.config, state))
                 await run_in_thread(self._remember_config)
             except OwnedByOther:
                 await run_in_thread(state.leave_pools)
@@ -374,12 +374,12 @@ class Application:
 
     def responding_initiators(self) -> dict[str, bool]:
         """Return whether each logged-in initiator is responsive, by initiator name."""
-        patience_s = self.service.config.server.ping_interval_s + PONG_S
+        silence_limit_s = self.running.config.server.ping_interval_s + PONG_S
         reached: dict[str, bool] = {}
         for session in self.connections.sessions.by_tsih.values():
             if session.nexus is not None:
                 name = session.login_result.initiator_name
-                answers = session.connection.silent_s < patience_s
+                answers = session.connection.silent_s < silence_limit_s
                 reached[name] = answers or reached.get(name, False)
         return reached
 
@@ -418,9 +418,9 @@ class Application:
     def overview(self) -> Overview:
         """Return a summary of the served targets, for display."""
         return overview_of(
-            self.service.config,
+            self.running.config,
             self._disks.sizes_bytes(),
-            [portal.endpoint for portal in self.service.portals],
+            [portal.endpoint for portal in self.running.portals],
             not_ready=self.disks_not_ready(),
         )
 
@@ -430,7 +430,7 @@ class Application:
 
     async def _dismiss_denied_login(self, request: InitiatorChangeRequest) -> Json:
         """Clear the denied logins of an `initiator`, and with them its alert."""
-        dismissed = self.service.refusals.dismiss(request.initiator, dry_run=request.dry_run)
+        dismissed = self.running.denied_logins.dismiss(request.initiator, dry_run=request.dry_run)
         return {"dismissed": dismissed}
 
     async def _drop(self, request: ConnectionsRequest) -> Json:
@@ -467,7 +467,7 @@ class Application:
         answer = await answer_reload(request, file, self._reloader())
         self._schedule.update()
         if self._failover is not None:
-            self._failover.gateway.use(self.service.config)
+            self._failover.gateway.use(self.running.config)
             with suppress(StateError):  # `_check_pools` retries
                 await run_in_thread(self._remember_config)
         if gc.get_freeze_count():  # as at startup, exempt long-lived objects from collection
@@ -476,7 +476,7 @@ class Application:
 
     def _reloader(self) -> Reloader:
         assert self._state is not None
-        return Reloader(self.service, self._disks, self._portals, self.connections, self._state)
+        return Reloader(self.running, self._disks, self._portals, self.connections, self._state)
 
     async def _reload_standby(self, file: Path, *, dry_run: bool) -> Json:
         """Validate the config and restart, which interrupts nothing on a standby."""
@@ -537,7 +537,7 @@ class Application:
         Control requests, such as a long merge, may outlast the limit. They are awaited after the
         disks have been closed.
         """
-        timeout_s = self.service.config.server.drain_timeout_s
+        timeout_s = self.running.config.server.drain_timeout_s
         log_event(
             _log,
             logging.INFO,
@@ -550,7 +550,7 @@ class Application:
         await self._schedule.stop()
         self._control.close()
         self.faults.clear()  # stalled and throttled commands would delay the shutdown
-        self.service.lift_rate_limits()
+        self.running.lift_rate_limits()
         if self._failover is None:
             self.connections.request_logout(timeout_s)
             await self._wait_for_users(timeout_s)

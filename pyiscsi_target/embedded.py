@@ -324,7 +324,7 @@ async def _serve_parent() -> None:
     while arguments := await next_request():
         try:
             async with _running(Request(**arguments)) as (app, config):
-                overview, state_dir = app.overview(), str(app.service.config.server.state_dir)
+                overview, state_dir = app.overview(), str(app.running.config.server.state_dir)
                 where = {
                     "portal": overview.portals[0],
                     "urls": overview.urls,

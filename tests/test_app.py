@@ -590,7 +590,7 @@ async def test_the_port_opens_only_when_logins_work(tmp_path):
     starting = asyncio.create_task(app.start())
     while not app._portals.listeners:  # noqa: ASYNC110 - checks every turn of the event loop
         await asyncio.sleep(0)
-    has_targets = bool(app.service.devices)
+    has_targets = bool(app.running.devices)
     await starting
     await app.drain()
     assert has_targets

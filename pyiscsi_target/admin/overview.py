@@ -16,8 +16,8 @@ class TargetRow:
 
     name: str
     luns: tuple[str, ...]
-    admitted: tuple[str, ...]
-    terms: tuple[str, ...]
+    allowed: tuple[str, ...]
+    requirements: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +41,8 @@ def overview_of(
         TargetRow(
             name=name,
             luns=tuple(_luns(target.luns, config.disks, sizes_bytes, not_ready)),
-            admitted=tuple(_allowed(target)),
-            terms=tuple(_terms(target)),
+            allowed=tuple(_allowed(target)),
+            requirements=tuple(_requirements(target)),
         )
         for name, target in config.targets.items()
     )
@@ -93,7 +93,7 @@ def _rule(rule: InitiatorRule) -> str:
     return f"{rule} ({'; '.join(own)})" if own else str(rule)
 
 
-def _terms(target: TargetConfig) -> Iterable[str]:
+def _requirements(target: TargetConfig) -> Iterable[str]:
     if not target.enabled:
         yield "DISABLED"
     if target.mutual_chap:

@@ -67,10 +67,10 @@ def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
         opened = ServedDisks(base_dir)
         try:
             config = yield from _without_missing_pools(config)
-            placed = closing.enter_context(state_to_read(config))
-            disks = _make(opened, config, placed)
+            stored_state = closing.enter_context(state_to_read(config))
+            disks = _make(opened, config, stored_state)
             if not running["disks"]:  # otherwise the running server owns them, under its own limits
-                placed.require_free()
+                stored_state.require_free()
                 if why := descriptor_shortage(sum(disk.path is not None for disk in disks)):
                     yield ("disks",), why
         except OwnedByOther as error:

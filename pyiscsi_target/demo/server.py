@@ -56,7 +56,7 @@ class DemoServer:
     @property
     def state_dir(self) -> Path:
         """The directory that contains the control socket."""
-        return self.app.service.config.server.state_dir
+        return self.app.running.config.server.state_dir
 
     def simulation(
         self, incidents: Iterable[Incident], timing: Timing, on_event: Callable[[Event], None]

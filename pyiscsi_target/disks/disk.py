@@ -82,14 +82,14 @@ class ServedDisk:
         retries = periodically(attempt, lambda: RETRY_INTERVAL_S, immediately=True)
         self._opening = asyncio.create_task(retries)
 
-    async def first_attempt(self, patience_s: float = inf) -> bool:
+    async def first_attempt(self, max_wait_s: float = inf) -> bool:
         """Wait for the first attempt to open the disk, and return whether it has finished.
 
-        The wait ends after `patience_s`, or START_TIMEOUT_S after the attempt began.
+        The wait ends after `max_wait_s`, or START_TIMEOUT_S after the attempt began.
         """
         now_s, timeout_s = asyncio.get_running_loop().time(), self._began_s + START_TIMEOUT_S
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(min(now_s + patience_s, timeout_s)):
+            async with asyncio.timeout_at(min(now_s + max_wait_s, timeout_s)):
                 await self._tried.wait()
         return self._tried.is_set()
 

@@ -24,7 +24,7 @@ from ..storage.file.locks import Locks
 from ..storage.images.children import create_child, descends_from
 from ..storage.images.snapshot_marks import mark, needs_mark
 from ..storage.images.snapshots import drop_unfinished, list_snapshots
-from ..storage.open import open_image, open_store, require_place
+from ..storage.open import open_image, open_store, require_creatable
 from ..storage.request import DiskRequest
 from ..storage.schemes import image_path
 from ..storage.unavailable import AbsentStore
@@ -189,7 +189,7 @@ class File(Backend):
         """Create the image for a new disk with `differencing_of`, or check an existing one."""
         path = self._path
         if is_new:
-            require_place(path, self.base_dir)
+            require_creatable(path, self.base_dir)
             path.parent.mkdir(parents=True, exist_ok=True)
             create_child(
                 path, parent, parent_folders=self.full_config.server.parent_folders, locks=locks
@@ -203,7 +203,7 @@ class File(Backend):
 
     def _absent_child(self, parent: Path) -> BackingStore:
         """Stand in for a child that a dry run does not create. Raises StorageError as if it did."""
-        require_place(self._path, self.base_dir)
+        require_creatable(self._path, self.base_dir)
         open_image(
             parent, read_only=True, parent_folders=self.full_config.server.parent_folders
         ).close_blocking()

@@ -25,7 +25,7 @@ class CannotMove(ExpectedError):
 class ServerOfDisks(Protocol):
     """The application hooks that failover needs."""
 
-    service: RunningConfig
+    running: RunningConfig
 
     async def take_disks(self, silent: Owner | None) -> None:
         """Take ownership of the disks and start serving them. Raises StateError."""
@@ -61,10 +61,10 @@ class FailoverController:
         self._loop = asyncio.get_running_loop()
         self._moving: asyncio.Task[None] | None = None
         gateway.on_hand_over = self._on_hand_over
-        service = server.service
-        service.find_target = gateway.find_target
-        service.on_takeover_notice = self._on_takeover_notice
-        service.twins = dict(enumerate(gateway.other_portals, start=1))
+        running = server.running
+        running.find_target = gateway.find_target
+        running.on_takeover_notice = self._on_takeover_notice
+        running.twins = dict(enumerate(gateway.other_portals, start=1))
 
     async def run(self) -> None:
         """Stand by until this gateway must take over, then serve the disks."""
@@ -89,7 +89,7 @@ class FailoverController:
                 server.restart()
                 return
         gateway.activate()
-        server.service.find_target = None
+        server.running.find_target = None
         log_event(
             _log,
             logging.WARNING,

@@ -42,7 +42,7 @@ class CommandOwner(Protocol):
         """Send the responses and resume the backlog. Does not raise."""
         ...
 
-    def schedule_turn(self) -> None:
+    def schedule_slice(self) -> None:
         """Call `resume` in the next iteration of the event loop."""
         ...
 
@@ -213,7 +213,7 @@ class Commands:
                 self._memory.hold_until_sent(len(result.data), task.borrowed)
             self._respond(command, result)
         if self._reactor.has_ready_callbacks():  # Ceph completes many commands together
-            self._owner.schedule_turn()
+            self._owner.schedule_slice()
         else:
             self._owner.resume()
         self._reactor.record_response()

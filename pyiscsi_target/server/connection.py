@@ -5,7 +5,7 @@ sends all responses with one system call. It uses the socket directly, because a
 copy what they send. A command that has to wait is responded to when it completes.
 
 Two rules protect other connections. Commands for which there is no memory wait in a backlog, and a
-connection with a long backlog stops reading (backpressure). After a time slice of `TURN_S`, a
+connection with a long backlog stops reading (backpressure). After a time slice of `TIME_SLICE_S`, a
 connection yields, and continues in the next iteration of the event loop.
 
 Closing a connection aborts its commands, but I/O that a disk has started cannot be stopped. Until
@@ -56,7 +56,7 @@ from .transport.tcp_info import TcpState, tcp_state
 FLUSH_LENGTH = 1024 * 1024  # bytes of data-in above which responses are sent mid-batch
 BACKLOG_MAX = 1024  # events in the backlog above which the connection stops reading
 IDLE_S = 1.0  # after which a connection returns its memory to the budget
-TURN_S = 0.003  # the time slice of a connection
+TIME_SLICE_S = 0.003  # the time slice of a connection
 
 _log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Connection:
         self.peer = peer
         self._engine = engine
         self._owner = owner
-        self._memory = ConnectionMemory(arenas, budget, self.schedule_turn, self._disk_in_use)
+        self._memory = ConnectionMemory(arenas, budget, self.schedule_slice, self._disk_in_use)
         self._send = sender_of(accepted)
         self._session: OpenSession | None = None
         self._nexus: Nexus | None = None
@@ -91,7 +91,7 @@ class Connection:
         self._execute: Callable[[Command], None] = _refuse  # `Commands.execute` in a normal session
         self._running: set[asyncio.Task[None]] = set()
         self._backlog = Backlog()
-        self._next_turn: asyncio.Handle | None = None
+        self._next_slice: asyncio.Handle | None = None
         self._has_unread = False  # whether the next time slice starts with buffered PDUs
         self._reading = True
         self._writing = False
@@ -99,15 +99,15 @@ class Connection:
         self.closing = False
         self.closed = False
         self._ending: asyncio.Task[None] | None = None
-        self._opened_at_s = self._heard_at_s = self._turn_began_s = self._loop.time()
+        self._opened_at_s = self._received_at_s = self._slice_began_s = self._loop.time()
         self._liveness = PathLiveness(self._opened_at_s)
         self._pinged_at_s: float | None = None
         self._stalls = StallWatch(self._opened_at_s)
-        running_reactor().add_reader(accepted.fileno(), self._wait_for_turn)
+        running_reactor().add_reader(accepted.fileno(), self._queue_read)
 
     # The socket
 
-    def _wait_for_turn(self) -> None:
+    def _queue_read(self) -> None:
         """Queue a read for a connection without a session, because sessions have priority."""
         self._stop_reading()
         self._owner.time_slices.wait(self._socket, self._receive)
@@ -128,9 +128,9 @@ class Connection:
         if not length:
             self.close(CloseReason.CLOSED_BY_INITIATOR)
             return
-        now_s = self._turn_began_s = self._loop.time()
-        was_silent = now_s - self._heard_at_s > DOUBT_S
-        self._heard_at_s = now_s
+        now_s = self._slice_began_s = self._loop.time()
+        was_silent = now_s - self._received_at_s > DOUBT_S
+        self._received_at_s = now_s
         if was_silent:
             self._check_liveness(now_s)
         self._process(length)
@@ -140,30 +140,30 @@ class Connection:
         engine = self._engine
         try:
             self._handle(engine.receive(length))
-            while engine.unread and not (self.closed or self._turn_is_over()):
+            while engine.unread and not (self.closed or self._slice_is_over()):
                 self._handle(engine.receive(0))
             self._memory.received_length = engine.settle()
             self._advance()
         except Exception as error:
             self._fail(error)
 
-    def _turn_is_over(self) -> bool:
-        took_s = self._loop.time() - self._turn_began_s
-        return took_s > TURN_S or self._owner.time_slices.are_short(took_s)
+    def _slice_is_over(self) -> bool:
+        took_s = self._loop.time() - self._slice_began_s
+        return took_s > TIME_SLICE_S or self._owner.time_slices.are_short(took_s)
 
-    def schedule_turn(self) -> None:
+    def schedule_slice(self) -> None:
         """Continue in the next iteration of the event loop."""
-        if self._next_turn is None:
-            self._next_turn = self._loop.call_soon(self._take_turn)
+        if self._next_slice is None:
+            self._next_slice = self._loop.call_soon(self._run_slice)
 
-    def _take_turn(self) -> None:
-        self._next_turn = None
+    def _run_slice(self) -> None:
+        self._next_slice = None
         if self.closed or self._frozen:
             return
         now_s = self._loop.time()
-        if now_s - self._turn_began_s > DOUBT_S:
+        if now_s - self._slice_began_s > DOUBT_S:
             self._check_liveness(now_s)
-        self._turn_began_s = now_s
+        self._slice_began_s = now_s
         if self._has_unread:
             self._has_unread = False
             self._engine.writable()
@@ -198,7 +198,7 @@ class Connection:
                 continue
             if memory.unsent_length > FLUSH_LENGTH:
                 self._flush()
-                is_over = self._turn_is_over()
+                is_over = self._slice_is_over()
             if self.closed:
                 return
             if can_wait(event) and (backlog or is_over or not self._has_memory_for(event)):
@@ -250,7 +250,7 @@ class Connection:
         elif engine.unread:  # buffered PDUs come first
             self._stop_reading()
             self._has_unread = True
-            self.schedule_turn()
+            self.schedule_slice()
         elif not self._reading:
             self._resume_reading()
 
@@ -263,8 +263,8 @@ class Connection:
             self._dispatch(backlog.popleft())
             if self._memory.unsent_length > FLUSH_LENGTH or not backlog:
                 self._flush()
-            if backlog and self._turn_is_over():
-                self.schedule_turn()
+            if backlog and self._slice_is_over():
+                self.schedule_slice()
                 break
 
     def _may_read(self) -> bool:
@@ -287,12 +287,12 @@ class Connection:
     def _resume_reading(self) -> None:
         """Read again. The pause does not count as silence of the initiator."""
         self._reading = True
-        self._heard_at_s = self._loop.time()
+        self._received_at_s = self._loop.time()
         if self._pinged_at_s is not None:
-            self._pinged_at_s = self._heard_at_s
-        on_readable = self._wait_for_turn if self._session is None else self._receive
+            self._pinged_at_s = self._received_at_s
+        on_readable = self._queue_read if self._session is None else self._receive
         running_reactor().add_reader(self._socket.fileno(), on_readable)
-        self._check_liveness(self._heard_at_s)
+        self._check_liveness(self._received_at_s)
 
     def _dispatch(self, event: Event) -> None:
         if event.__class__ is Command:
@@ -324,9 +324,9 @@ class Connection:
             self.close(CloseReason.DONE)
 
     def _on_writable(self) -> None:
-        self._heard_at_s = self._stalls.sent_at_s = self._turn_began_s = self._loop.time()
-        self._liveness.took_answers(self._heard_at_s)
-        self._check_liveness(self._heard_at_s)
+        self._received_at_s = self._stalls.sent_at_s = self._slice_began_s = self._loop.time()
+        self._liveness.responses_were_read(self._received_at_s)
+        self._check_liveness(self._received_at_s)
         self.resume()
         if not (self.closed or self._engine.outgoing):
             self._writing = False
@@ -353,7 +353,7 @@ class Connection:
             self._frozen = False
             self._send = sender_of(self._socket)
             self._writing = False
-            self.schedule_turn()
+            self.schedule_slice()
 
     def corrupt_next_data(self) -> bool:
         """Send a wrong digest with the next data. Return False if data digests are off."""
@@ -395,7 +395,7 @@ class Connection:
         self._engine.task_management_response(event, ResponseCode(response.value))
         if function is Function.TARGET_COLD_RESET and response is Response.FUNCTION_COMPLETE:
             # Scheduled as the next time slice, so that no buffered command runs before it.
-            self._next_turn = self._loop.call_soon(
+            self._next_slice = self._loop.call_soon(
                 self._owner.close_sessions, commands.device, CloseReason.TARGET_COLD_RESET
             )
 
@@ -490,7 +490,7 @@ class Connection:
     def silent_s(self) -> float:
         """How long the initiator has sent nothing, or 0 while the server is not reading."""
         is_known = self._reading or self._writing
-        return self._loop.time() - self._heard_at_s if is_known else 0.0
+        return self._loop.time() - self._received_at_s if is_known else 0.0
 
     def counters(self) -> dict[str, float]:
         """Return the totals of this connection. None of them is counted on the fast path."""
@@ -507,9 +507,11 @@ class Connection:
 
     def check(self, now_s: float, server: ServerConfig, stall_timeout_s: float) -> None:
         """Free unused memory, ping the initiator and apply the timeouts. Called every second."""
-        silent_s = now_s - self._heard_at_s
+        silent_s = now_s - self._received_at_s
         if self._memory.share.room > OWN_LENGTH and silent_s > IDLE_S:
-            self._memory.give_back(self._backlog.data_length + self._engine.session.early_length)
+            self._memory.release_unused(
+                self._backlog.data_length + self._engine.session.early_length
+            )
         self._check_liveness(now_s)
         if self.closed or not (self._reading or self._writing or self.closing):
             return  # silence means nothing while the server is not reading
@@ -547,11 +549,11 @@ class Connection:
         if commands is None or self.closed or self.closing:
             return
         waits = bool(self._engine.session.commands)
-        if self._reading and liveness.needs_ping(now_s, self._heard_at_s, waits=waits):
+        if self._reading and liveness.needs_ping(now_s, self._received_at_s, waits=waits):
             liveness.pinged(now_s)
             self._engine.ping(again=True)
             self._flush()
-        is_doubtful = liveness.is_doubtful(now_s, self._heard_at_s, waits=waits)
+        is_doubtful = liveness.is_doubtful(now_s, self._received_at_s, waits=waits)
         if is_doubtful != commands.nexus.in_doubt:
             commands.device.set_in_doubt(commands.nexus, is_doubtful)
 

@@ -199,7 +199,7 @@ class Connections:
         self.logins["accepted"] += 1
         if session.nexus is not None:  # discovery is open to everybody
             self.limits.keep(connection)
-            self._running.refusals.forget(
+            self._running.denied_logins.forget(
                 login_result.initiator_name,
                 connection.peer.address,
                 login_result.options.name or "",
@@ -240,7 +240,7 @@ class Connections:
             hint=ALLOW_HINT if status == LoginStatus.AUTHORIZATION_FAILURE else None,
         )
         if status in STATUSES:
-            self._running.refusals.add(
+            self._running.denied_logins.add(
                 event.initiator_name, peer.address, event.target_name, str(event.error), status
             )
 

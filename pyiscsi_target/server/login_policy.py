@@ -100,7 +100,7 @@ class PeerPolicy:
             reason=reason,
             hint=ALLOW_HINT,
         )
-        self._running.refusals.add(initiator_name, self._peer.address, NO_TARGET, reason)
+        self._running.denied_logins.add(initiator_name, self._peer.address, NO_TARGET, reason)
 
     def _report_found(self, initiator_name: str, targets: int, addresses: Sequence[str]) -> None:
         """Log a discovery. If no login follows, these addresses may be unreachable for it."""

@@ -32,7 +32,7 @@ class RunningConfig:
         self.offline = config.offline_disks  # the disks whose targets are all disabled
         self.devices: Mapping[str, TargetDevice] = {}
         self.portals: Sequence[Portal] = ()
-        self.refusals = DeniedLogins()
+        self.denied_logins = DeniedLogins()
         self.find_target: FindTarget | None = None  # None if all targets are served here
         self.on_takeover_notice: Callable[[], None] = lambda: None  # see `pair.takeover_notice`
         self.twins: Mapping[int, Endpoint] = {}  # the other gateway's portals, by group tag

@@ -61,7 +61,7 @@ def session_key(login_result: LoginResult) -> SessionKey:
 class SessionRegistry:
     """The open sessions by TSIH and by key."""
 
-    service: RunningConfig
+    running: RunningConfig
     by_tsih: dict[int, Session] = field(default_factory=dict)
     by_key: dict[SessionKey, Session] = field(default_factory=dict)
     _last_tsih: int = 0
@@ -121,7 +121,7 @@ class SessionRegistry:
         counted by name and by address, whichever gives more. An explicit limit has no such reserve.
         """
         sessions = [s for s in self.by_key.values() if s.login_result.options.name == target]
-        config = self.service.targets.get(target or "")
+        config = self.running.targets.get(target or "")
         limit = config.limits.max_sessions if config else TSIH_MAX  # for discovery
         is_set = config is not None and "max_sessions" in config.limits.model_fields_set
         free = limit - len(sessions)
@@ -143,9 +143,9 @@ class SessionRegistry:
         name = login_result.options.name
         if name is None:
             return
-        if name not in self.service.devices and self.service.targets.get(name) is not None:
+        if name not in self.running.devices and self.running.targets.get(name) is not None:
             raise LoginError(LoginStatus.SERVICE_UNAVAILABLE, "its disks are not available yet")
-        luns = self.service.luns_for(name, login_result.initiator_name, address)
+        luns = self.running.luns_for(name, login_result.initiator_name, address)
         if kept is not None and kept.device is not None and kept.nexus is not None:
             if luns != kept.nexus.luns:  # a reload has just changed them
                 kept.device.detach(kept.nexus, lost=True)
@@ -153,12 +153,12 @@ class SessionRegistry:
             session.device, session.nexus = kept.device, kept.nexus
             return
         tag = login_result.options.portal_group_tag
-        port = self.service.ports.get((name, tag))
+        port = self.running.ports.get((name, tag))
         if luns is None or port is None:  # or a reload has just removed the portal
             raise LoginError(
                 LoginStatus.AUTHORIZATION_FAILURE, "the initiator is not allowed on this target"
             )
-        session.device = self.service.devices[name]
+        session.device = self.running.devices[name]
         session.nexus = MappedNexus(
             initiator_name=login_result.initiator_name,
             initiator_port_name=login_result.initiator_port_name,
@@ -166,7 +166,7 @@ class SessionRegistry:
             relative_target_port=port,
             luns=luns,
         )
-        session.nexus.limit = self.service.rate_limit_for(
+        session.nexus.limit = self.running.rate_limit_for(
             name, login_result.initiator_name, address
         )
         session.device.attach(session.nexus)

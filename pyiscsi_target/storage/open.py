@@ -279,7 +279,7 @@ def _create(image: Path, request: DiskRequest) -> None:
         what = "is a link to a missing file" if image.is_symlink() else "no such file"
         raise StorageError(StorageFault.MISSING, f"{name}: {what}")
     _require_whole_blocks(name, request.size_bytes, request)
-    require_place(image, request.base)
+    require_creatable(image, request.base)
     if request.kind is ImageKind.FIXED:
         _require_space(image, request.size_bytes)
     image_format = _format(image, request)
@@ -295,7 +295,7 @@ def _create(image: Path, request: DiskRequest) -> None:
     log_event(_log, logging.INFO, "image_created", path=image, size_bytes=request.size_bytes)
 
 
-def require_place(image: Path, base: Path) -> None:
+def require_creatable(image: Path, base: Path) -> None:
     """Raise StorageError unless the image can be created, along with directories below `base`.
 
     Elsewhere, a missing directory probably means that a file system is not mounted.
@@ -323,7 +323,7 @@ def require_writable(directory: Path) -> None:
 
 def _existing(directory: Path) -> Path:
     """Return the directory, or its nearest ancestor that exists."""
-    return next(place for place in (directory, *directory.parents) if place.exists())
+    return next(folder for folder in (directory, *directory.parents) if folder.exists())
 
 
 def _require_length(image: Path, size_bytes: int) -> None:

@@ -22,7 +22,7 @@ from contextlib import suppress
 from time import monotonic
 
 LATE = 2  # windows; this includes the wake-up time, which is about one window
-PATIENCE = 5  # windows; how long to poll for a disk, and for an initiator that has waited for one
+LONG_WINDOWS = 5  # windows to poll for a disk, and for an initiator that has waited for one
 COMMITS_S = 0.002  # the longest gap between the responses to consecutive commits
 LONGEST_SLEEP_S = 3600.0
 
@@ -42,7 +42,7 @@ class Reactor:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.defer: Callable[[Callback], object] = loop.call_soon
-        self.patience_s = 0.0  # how long to poll for an expected event
+        self.long_window_s = 0.0  # how long to poll for an expected event
         self._poll_until_s = self._responded_at_s = 0.0
         self._is_polling = False  # whether to poll after this round
 
@@ -69,8 +69,8 @@ class Reactor:
 
     def expect_interrupt(self, latency_s: float) -> None:
         """Poll for a completion that comes straight from a disk, if its `latency_s` is short."""
-        if latency_s < 2 * self.patience_s:
-            self._poll_until_s = monotonic() + self.patience_s
+        if latency_s < 2 * self.long_window_s:
+            self._poll_until_s = monotonic() + self.long_window_s
 
     def stop_polling(self) -> None:
         """Sleep until the next event, because it comes from a thread that needs the processor."""
@@ -80,7 +80,7 @@ class Reactor:
         """Record a response that waited for a disk. Poll for longer if these are frequent."""
         now_s = monotonic()
         if now_s - self._responded_at_s < COMMITS_S:
-            self._poll_until_s = now_s + self.patience_s
+            self._poll_until_s = now_s + self.long_window_s
         self._responded_at_s = now_s
 
     def has_ready_callbacks(self) -> bool:
@@ -122,7 +122,7 @@ class _PollingReactor(Reactor, selectors.DefaultSelector):
         super().remove_reader(fd)
 
     def set_polling(self, window_s: float) -> None:
-        self._window_s, self.patience_s = window_s, PATIENCE * window_s
+        self._window_s, self.long_window_s = window_s, LONG_WINDOWS * window_s
 
     def has_ready_callbacks(self) -> bool:
         return bool(self._loop._ready)  # type: ignore[attr-defined]

@@ -72,7 +72,7 @@ class PausedBackup:
         await asyncio.wait([self._command])
 
     def _run(self):
-        config = self.live.app.service.config
+        config = self.live.app.running.config
         with point_in_time_of(config, Path("config.toml"), self.disks) as copy:
             self._loop.call_soon_threadsafe(self.taken.set)
             self._resumed.wait()
@@ -137,7 +137,7 @@ async def test_point_in_time_includes_the_state_and_reports_missing_disks(tmp_pa
         live.allowed_error = "disk_not_ready"
         peer = await live.log_in()
         await reserve_out(peer, REGISTER, action_key=7)
-        config = live.app.service.config
+        config = live.app.running.config
 
         def read():
             with point_in_time_of(config, tmp_path / "config.toml", ["small", "gone"]) as copy:
@@ -180,13 +180,13 @@ Ends = Callable[[Live], Awaitable[None]]
 
 
 async def snapshot(live):
-    state_dir = live.app.service.config.server.state_dir
+    state_dir = live.app.running.config.server.state_dir
     await asyncio.to_thread(ask, state_dir, "snapshot", disks=["raw"], snapshot="one")
 
 
 async def restore_snapshot(live):
     await snapshot(live)
-    state_dir = live.app.service.config.server.state_dir
+    state_dir = live.app.running.config.server.state_dir
     request = partial(ask, state_dir, "restore", disks=["raw"], snapshot="one")
     with pytest.raises(ControlError, match="is being backed up"):
         await asyncio.to_thread(request)

@@ -36,7 +36,7 @@ async def live(tmp_path, request):
 
 
 async def scrape(live, **options):
-    state_dir = live.app.service.config.server.state_dir
+    state_dir = live.app.running.config.server.state_dir
     return metrics_text(await asyncio.to_thread(ask, state_dir, "metrics", **options)).decode()
 
 

@@ -36,13 +36,13 @@ def test_overview_lists_luns_access_rules_and_urls(tmp_path):
             TargetRow(
                 name="iqn.2026-11.lab.example:a",
                 luns=("0: quorum, 1 GiB", "1: scratch, 16 MiB, read-only, volatile"),
-                admitted=(
+                allowed=(
                     "iqn.*",
                     "192.0.2.0/24 (0: quorum)",
                     "eui.* (own CHAP secret)",
                     "* (no LUNs)",
                 ),
-                terms=("CHAP", "data digest"),
+                requirements=("CHAP", "data digest"),
             ),
             TargetRow("iqn.2026-11.lab.example:b", (), ("none",), ()),
         ),
@@ -68,6 +68,6 @@ def test_long_initiator_list_is_truncated_with_a_count(tmp_path):
         f'[targets."iqn.2026-11.lab.example:a"]\ninitiators = {names}\n'
     )
     overview = overview_of(load_config(tmp_path / "config.toml"), {}, [Endpoint("::1", 3260)])
-    *named, more = overview.targets[0].admitted
+    *named, more = overview.targets[0].allowed
     assert named == names[: len(named)]
     assert more == f"and {1500 - len(named):,} more"

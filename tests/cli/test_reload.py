@@ -66,7 +66,7 @@ async def test_invalid_config_is_not_applied(tmp_path):
         refused = await run(tmp_path)
         assert refused.exit_code == 2
         assert f"{path}:2: server.portal: " in refused.stderr
-        assert live.app.service.config is config
+        assert live.app.running.config is config
 
 
 async def test_reload_fails_for_another_config_and_without_a_server(tmp_path):

@@ -30,7 +30,7 @@ async def test_new_secret_takes_effect_immediately(tmp_path):
     async with serving(loaded, tmp_path) as live:
         changed = await asyncio.to_thread(target, "secret", config)
         assert changed.exit_code == 0, changed.output
-        (used,) = live.app.service.config.targets[TARGET].chap
+        (used,) = live.app.running.config.targets[TARGET].chap
         assert used.secret.reveal() == file.read_bytes() != b"an-old-secret-16"
     assert file.read_text() not in changed.output
     assert file.stat().st_mode & 0o777 == 0o640
@@ -55,7 +55,7 @@ async def test_a_secret_is_changed_while_hosts_use_the_old_one(tmp_path):
         async def secret(*options):
             done = await asyncio.to_thread(target, "secret", config, *options)
             assert done.exit_code == 0, done.output
-            chaps = live.app.service.config.targets[TARGET].chap
+            chaps = live.app.running.config.targets[TARGET].chap
             assert all(chap.secret.reveal().decode() not in done.output for chap in chaps)
             return [f"{chap.user} {chap.secret.path.name}" for chap in chaps]
 

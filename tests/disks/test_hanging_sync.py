@@ -22,7 +22,7 @@ async def test_hanging_flush_does_not_block_later_reloads(tmp_path, monkeypatch)
         live.allowed_error = "reload_failed"
         monkeypatch.setattr(blocking, "sync_file", lambda fd, *, whole=False: released.wait())
         monkeypatch.setattr(changes, "PREPARE_TIMEOUT_S", 0.1)
-        state_dir = live.app.service.config.server.state_dir
+        state_dir = live.app.running.config.server.state_dir
         before = (tmp_path / "config.toml").read_text()
         through = {"hanging": {**DISKS["hanging"], "write_cache": False}}
         config_of(tmp_path, disks=through)

@@ -434,7 +434,7 @@ async def test_parents_must_be_in_allowed_directories(tmp_path):
     server = {"parent_folders": ["golden"]}
     async with serving(config_of(tmp_path, disks=disks, server=server), tmp_path) as live:
         assert await read(await live.log_in(), 0) == b"golden"
-        state_dir = live.app.service.config.server.state_dir
+        state_dir = live.app.running.config.server.state_dir
         for request in ("snapshot", "delete-snapshot"):
             await asyncio.to_thread(ask, state_dir, request, disks=["a"], snapshot="one")
         assert await read(await live.log_in(), 0) == b"golden"

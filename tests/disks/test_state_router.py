@@ -82,7 +82,7 @@ async def test_server_with_the_wrong_state_object_serves_nothing(machines):
     config = config_of(folder, server=server, disks={"disk": machines.image})
     async with serving(config, folder) as live:
         live.allowed_error = "waiting_for_ceph"
-        assert not live.app.service.config.disks
+        assert not live.app.running.config.disks
         [waiting] = live.events("waiting_for_ceph")
         reason, _, command = waiting["reason"].partition(" and run: ")
         assert f'are in the object "{right}", but' in reason

@@ -18,7 +18,7 @@ WITH_BACKUP = [release for release in RELEASES if (release / "backup.tar.xz").ex
 
 
 def _portals(live):
-    return [str(portal.endpoint) for portal in live.app.service.portals]
+    return [str(portal.endpoint) for portal in live.app.running.portals]
 
 
 async def _assert_same_disks(release, folder):

@@ -119,7 +119,7 @@ async def test_unread_command_responses_use_limited_memory(tmp_path, monkeypatch
 
 
 async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, monkeypatch):
-    monkeypatch.setattr(server_connection, "TURN_S", -1.0)
+    monkeypatch.setattr(server_connection, "TIME_SLICE_S", -1.0)
     async with serving(config_of(tmp_path), tmp_path) as live:
         busy = await live.log_in()
         connection = connection_of(live)
@@ -135,7 +135,7 @@ async def test_a_full_receive_buffer_does_not_block_other_connections(tmp_path, 
 
 async def test_very_short_time_slices_do_not_change_the_result(tmp_path, monkeypatch):
     """Commands that complete inline run in order, wherever a time slice ends."""
-    monkeypatch.setattr(server_connection, "TURN_S", -1.0)
+    monkeypatch.setattr(server_connection, "TIME_SLICE_S", -1.0)
     monkeypatch.setattr(server_connection, "FLUSH_LENGTH", 8192)
     disks = {"disk": {"path": "ram:", "size": 64 * 512}}
     async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
@@ -436,7 +436,7 @@ async def test_internal_error_closes_the_connection(tmp_path, monkeypatch):
     """Its state is unknown, so the initiator must log in again. The error is logged."""
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
-        (device,) = live.app.service.devices.values()
+        (device,) = live.app.running.devices.values()
         monkeypatch.setattr(device, "execute", lambda task: 1 // 0)
         _, pdu = peer.scsi(bytes(6))
         await peer.send(pdu)

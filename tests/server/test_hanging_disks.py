@@ -208,7 +208,7 @@ async def test_reconnecting_host_does_not_accumulate_resources(tmp_path, same_is
             peer.reset()
         connections = live.app.connections
         assert len(connections.open) < 100
-        assert len(live.app.service.units["hanging"].tasks.unfinished) < 200
+        assert len(live.app.running.units["hanging"].tasks.unfinished) < 200
         assert connections.memory.used_length < 32 * MIB
         store.gate.set()
 
@@ -217,7 +217,7 @@ async def test_reconnecting_host_does_not_accumulate_resources(tmp_path, same_is
 
 
 async def request(live, name, **arguments):
-    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
+    return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, name, **arguments)
 
 
 async def test_control_requests_time_out_on_a_hung_disk(tmp_path, monkeypatch):
@@ -285,7 +285,7 @@ async def test_hung_disk_is_logged_and_raises_an_alert(tmp_path, monkeypatch):
             tag = await begin_write(peer, store, b"o" * BLOCK)
             await live.until(lambda: bool(live.events("disk_hangs")))
             assert [event["disk"] for event in live.events("disk_hangs")] == ["hanging"]
-            problems = Problems(live.app.service, live.app._disks, None).find()
+            problems = Problems(live.app.running, live.app._disks, None).find()
             assert [(one.kind, one.disk) for one in problems] == [("disk_hangs", "hanging")]
             await live.until(lambda: checked == {"working"})
             checked.clear()

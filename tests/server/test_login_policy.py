@@ -25,9 +25,9 @@ def policy(
     config = config_of(tmp_path, targets=targets, server=server)
     bound = [Portal(Endpoint(host, 3260), n) for n, host in enumerate(portals, start=1)]
     peer = Peer(address, 50000, arrived_at, bound[reached])
-    service = RunningConfig(config, {})
-    service.portals = bound
-    return PeerPolicy(service, peer)
+    running = RunningConfig(config, {})
+    running.portals = bound
+    return PeerPolicy(running, peer)
 
 
 # Discovery: one address for each portal that this peer can reach
@@ -121,9 +121,9 @@ def test_advertised_port_maps_to_the_portal_with_that_port(tmp_path):
     one, two = (Portal(Endpoint("0.0.0.0", port), tag) for port, tag in ((3260, 1), (3261, 2)))
     for reached in (one, two):
         peer = Peer("203.0.113.1", 50000, "172.17.0.2", reached)
-        service = RunningConfig(config, {})
-        service.portals = [one, two]
-        assert PeerPolicy(service, peer).send_targets(INITIATOR, None) == [
+        running = RunningConfig(config, {})
+        running.portals = [one, two]
+        assert PeerPolicy(running, peer).send_targets(INITIATOR, None) == [
             (TARGET, [f"{NAT_V4},1", "198.51.100.1:3261,2"])
         ]
 

@@ -22,7 +22,7 @@ class FakeRouter:
     def __init__(self, live):
         self.asked: list[tuple[LoginHeld, Peer]] = []
         self.answer: asyncio.Future[Endpoint | None] = asyncio.Future()
-        live.app.service.find_target = self
+        live.app.running.find_target = self
 
     async def __call__(self, login, peer):
         self.asked.append((login, peer))
@@ -40,7 +40,7 @@ async def test_a_redirection_is_followed(tmp_path):
         (event,) = live.events("login_redirected")
         assert (event["target"], event["to"]) == (TARGET, str(found.portals[1]))
         assert not live.events("login_denied")
-        assert not [*live.app.service.refusals]
+        assert not [*live.app.running.denied_logins]
         assert live.app.connections.logins["target_moved_temporarily"] == 1
 
 

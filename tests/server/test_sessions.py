@@ -141,7 +141,7 @@ def test_registry_stays_consistent_in_any_order_of_logins():
     for seed in range(300):
         source = random.Random(seed)
         registry = SessionRegistry(open_service(TARGET))
-        device = registry.service.devices[TARGET]
+        device = registry.running.devices[TARGET]
         connections: list[FakeConnection] = []
         for _ in range(10):
             if connections and source.random() < 0.3:

@@ -174,7 +174,7 @@ def test_only_a_prompt_event_is_followed_by_polling(monkeypatch):
 
 def test_a_series_of_commits_is_polled_for_longer(monkeypatch):
     polled = polls_after((1, WINDOW_S, 1), monkeypatch, lambda reactor: reactor.record_response())
-    assert polled == [0, event_loop.PATIENCE, 0]
+    assert polled == [0, event_loop.LONG_WINDOWS, 0]
 
 
 def test_waiting_for_a_thread_is_not_polled_for(monkeypatch):

@@ -37,7 +37,7 @@ from ...state.store import StateError, StateReader, StateStore, require_state_di
 from ...storage.base import ImageKind
 from ...storage.create import ImageFormat, NewImage, require_possible
 from ...storage.file.new_file import new_file
-from ...storage.open import require_place
+from ...storage.open import require_creatable
 from ...storage.schemes import image_path
 from ...util.errors import ExpectedError, UsageError
 from ..backup_report import known_destinations
@@ -317,7 +317,7 @@ class RestoreDisk(Action):
             return context.ask(config, "restore_disk", opens=[self.disk], **request)
         if disk.differencing_of is not None:
             raise UsageError(f"{new_file}: is missing; create it with `disk create`, then restore")
-        require_place(new_file, folder_of(context.file))
+        require_creatable(new_file, folder_of(context.file))
         require_possible(new_file, self._new_image(config, image, entry.size_bytes))
         if disk.image_format is ImageFormat.RAW:
             directory = next(one for one in new_file.parents if one.is_dir())

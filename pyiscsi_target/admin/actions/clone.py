@@ -24,7 +24,7 @@ from ...storage.create import ImageFormat, NewImage, fill_new, format_of
 from ...storage.file.new_file import new_file
 from ...storage.images.convert import copy_disk
 from ...storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
-from ...storage.open import open_image, require_place
+from ...storage.open import open_image, require_creatable
 from ...storage.schemes import image_path, is_volatile
 from ..backup_client import point_in_time_of
 from ..control import ControlError, require_support
@@ -76,7 +76,7 @@ class CloneDisk(Action):
             config = edit.config
             source = require_disk(config, context.file, self.disk)
             image = new_image_path(config, context.file, self.name, _clone_format(config, source))
-            require_place(image, context.file.absolute().parent)
+            require_creatable(image, context.file.absolute().parent)
             snapshot = self._check_source(context, config, source, image)
             quiet = replace(context, inform=lambda level, text: None)
             target, lun = self._add_to_config(quiet, edit, source, image)

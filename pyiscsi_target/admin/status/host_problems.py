@@ -42,13 +42,13 @@ class HostProblems:
         self.why_full: Callable[[str, str, str], str | None] = lambda *_: None
         self._config_file = config_file
         self.names = DuplicateNames()
-        self.unsteady = FlappingPaths()
+        self.flapping = FlappingPaths()
         self.lost_writes: LostWrites | None = None
 
     def update(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
         """Record the current sessions. Called every second."""
         self.names.update((session for session, _ in sessions), now_s)
-        self.unsteady.update(sessions, now_s)
+        self.flapping.update(sessions, now_s)
         if self.lost_writes is not None:
             self.lost_writes.update((session for session, _ in sessions), now_s)
 
@@ -86,7 +86,7 @@ class HostProblems:
 
     def _flapping_paths(self) -> Iterator[Problem]:
         shared = self.names.current()  # these disconnect each other, and have their own alert
-        for host in self.unsteady:
+        for host in self.flapping:
             who = f"{host.initiator} at {host.address}"
             if host.hung_at_s is not None:
                 text = (
@@ -114,7 +114,7 @@ class HostProblems:
     def _refused(self) -> Iterator[Problem]:
         """Yield the recently denied logins that would still be denied."""
         since, targets = iso_time(time.time() - REFUSED_S), self._running.config.targets
-        for login in self._running.refusals:
+        for login in self._running.denied_logins:
             if login.time < since:
                 continue
             remedy, command = self._denial_remedy(login)

@@ -76,7 +76,7 @@ class ServerStatus:
         self._faults = faults
         self.problems = Problems(running, disks, config_file)
         self.problems.of_initiators.why_full = connections.sessions.why_full
-        connections.on_lost = self.problems.of_initiators.unsteady.closed
+        connections.on_lost = self.problems.of_initiators.flapping.closed
         self._problem_log = ProblemLog()
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start

@@ -14,7 +14,7 @@ from ...log import log_event
 from ...storage.base import ImageKind
 from ...storage.create import NewImage, create_image
 from ...storage.images.children import create_child
-from ...storage.open import require_place
+from ...storage.open import require_creatable
 from ...storage.schemes import image_path
 from ...util.similar_names import SimilarNames
 
@@ -38,7 +38,7 @@ def create_missing_images(config: Config, base_dir: Path) -> None:
             continue
         if any(os.path.realpath(one) not in own for one in similar.of(path)):
             continue
-        require_place(path, base_dir)
+        require_creatable(path, base_dir)
         path.parent.mkdir(parents=True, exist_ok=True)
         if disk.differencing_of is not None:
             folders = disk.parent_folders(config.server.parent_folders)

@@ -154,7 +154,8 @@ def _print_overview(
 ) -> None:
     """Print what is served, and the commands to connect and to check the status."""
     rows = [
-        (row.name, row.luns or "none", row.admitted, row.terms or "-") for row in overview.targets
+        (row.name, row.luns or "none", row.allowed, row.requirements or "-")
+        for row in overview.targets
     ]
     if rows:
         print_table(("Target", "LUNs", "Initiators", "Login"), rows)

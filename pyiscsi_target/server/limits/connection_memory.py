@@ -120,18 +120,18 @@ class ConnectionMemory:
         active_length = self.unsent_length + self.pending_length
         held = active_length + self.received_length + waiting_length
         if self.budget.short:
-            self.give_back(waiting_length)
+            self.release_unused(waiting_length)
             if held <= self.share.room and (active_length or not commands_wait):
                 self.share.stop_waiting()
         return self.unsent_length <= UNSENT_LENGTH_MAX and (
             held <= self.share.room or self.share.ask(held, stuck=True, disk=self._disk_in_use())
         )
 
-    def give_back(self, waiting_length: int) -> None:
+    def release_unused(self, waiting_length: int) -> None:
         """Return memory that is not in use to the budget."""
         if self.share.room > OWN_LENGTH or self.share in self.budget.exceeding:
             held = self.unsent_length + self.pending_length + self.received_length
-            self.share.give_back(held + waiting_length)
+            self.share.release_unused(held + waiting_length)
             self._full_arenas.clear()
 
     def close(self) -> None:

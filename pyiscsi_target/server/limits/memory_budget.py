@@ -173,7 +173,7 @@ class Share:
             budget.changed()  # another share may be next
         return False
 
-    def give_back(self, held: int) -> None:
+    def release_unused(self, held: int) -> None:
         """Return what is not needed to hold `held` bytes."""
         budget = self._budget
         spare = (self.room - max(held, OWN_LENGTH)) // PIECE_LENGTH * PIECE_LENGTH

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 
 ROUND_S = 0.02  # after which time slices are short
-SHORT_TURN_S = 0.0004
+SHORT_SLICE_S = 0.0004
 LOGINS_PER_ROUND = 8  # each takes 0.3 to 0.5 ms
 
 
@@ -24,7 +24,7 @@ class TimeSlices:
 
     def are_short(self, took_s: float) -> bool:
         """Return whether a time slice must end after `took_s`, because this iteration is long."""
-        if took_s < SHORT_TURN_S:
+        if took_s < SHORT_SLICE_S:
             return False  # the common case, which needs no callback at the end of the iteration
         now_s = self._loop.time()
         if self._round_began_s is None:

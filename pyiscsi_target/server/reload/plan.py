@@ -51,26 +51,26 @@ def make_plan(
 ) -> Plan:
     """Compare two configs, given the disks and sessions that are being served under `before`."""
     targets = ConfiguredTargets(after)
-    fates = [
-        (one, fate(one, targets.luns_for(one.target, one.initiator, one.address)))
+    effects = [
+        (one, effect_on(one, targets.luns_for(one.target, one.initiator, one.address)))
         for one in sessions
     ]
     return Plan(
         changes=(
             *_server(before, after),
             *_disks(before, after, disks),
-            *_targets(before, after, fates),
+            *_targets(before, after, effects),
             *_backup_jobs(before, after),
         ),
         impossible=(*_fixed(before, after), *_smaller(before, after, disks)),
-        harmful=(*_in_use(before, after, disks), *_remapped(fates)),
+        harmful=(*_in_use(before, after, disks), *_remapped(effects)),
     )
 
 
 # Sessions
 
 
-class Fate(Enum):
+class SessionEffect(Enum):
     """The effect of a reload on a session. The value appears in messages."""
 
     STAYS = ""
@@ -79,28 +79,28 @@ class Fate(Enum):
     LOGS_IN_AGAIN = "must log in again, because a LUN maps to a different disk"
 
 
-def fate(session: OpenSession, after: Mapping[int, str] | None) -> Fate:
+def effect_on(session: OpenSession, after: Mapping[int, str] | None) -> SessionEffect:
     """Return the effect of a new LUN map on a session. `after` is None if access is revoked.
 
     Within a session, a LUN never changes to a different disk, even if it was unmapped in between,
     because writes in flight would reach the wrong disk.
     """
     if after is None:
-        return Fate.ENDS
+        return SessionEffect.ENDS
     if after == session.luns:
-        return Fate.STAYS
+        return SessionEffect.STAYS
     known = {**session.lost_luns, **session.luns}
     if any(after.get(lun, disk) != disk for lun, disk in known.items()):
-        return Fate.LOGS_IN_AGAIN
-    return Fate.GETS_LUNS
+        return SessionEffect.LOGS_IN_AGAIN
+    return SessionEffect.GETS_LUNS
 
 
-_Fates = Iterable[tuple[OpenSession, Fate]]
+_Effects = Iterable[tuple[OpenSession, SessionEffect]]
 
 
-def _remapped(fates: _Fates) -> Iterator[Message]:
-    for session, its_fate in fates:
-        if its_fate is Fate.LOGS_IN_AGAIN:
+def _remapped(effects: _Effects) -> Iterator[Message]:
+    for session, effect in effects:
+        if effect is SessionEffect.LOGS_IN_AGAIN:
             yield (
                 ("targets", session.target, "luns"),
                 f"maps a different disk to a LUN that {session.initiator} uses or has used, which"
@@ -133,11 +133,11 @@ def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Itera
             yield Change("changed", Subject("disk", name), details, disks[name].initiators)
 
 
-def _targets(before: Config, after: Config, fates: _Fates) -> Iterator[Change]:
+def _targets(before: Config, after: Config, effects: _Effects) -> Iterator[Change]:
     touched: dict[str, list[str]] = {}
-    for session, its_fate in fates:
-        if its_fate is not Fate.STAYS:
-            who = f"{session.initiator} at {session.address} {its_fate.value}"
+    for session, effect in effects:
+        if effect is not SessionEffect.STAYS:
+            who = f"{session.initiator} at {session.address} {effect.value}"
             touched.setdefault(session.target, []).append(who)
     for name in {**before.targets, **after.targets}:
         sessions = tuple(touched.get(name, ()))

@@ -30,7 +30,7 @@ from ..identity.port_numbers import number_ports, portal_tags
 from ..portal import Portals
 from ..running_config import RunningConfig
 from ..sessions import Session
-from .plan import DiskUse, Fate, OpenSession, Plan, fate, make_plan
+from .plan import DiskUse, OpenSession, Plan, SessionEffect, effect_on, make_plan
 
 END_TIMEOUT_S = 15.0  # for running commands that the new config no longer allows
 
@@ -175,18 +175,20 @@ class Reloader:
             if nexus is None or device is None:
                 continue
             luns = self.running.luns_for(device.name, nexus.initiator_name, session.address)
-            its_fate = fate(_open_session(session, nexus), None if luns is None else _names(luns))
+            effect = effect_on(
+                _open_session(session, nexus), None if luns is None else _names(luns)
+            )
             nexus.limit = self.running.rate_limit_for(
                 device.name, nexus.initiator_name, session.address
             )
             units = set() if luns is None else set(luns.values())
             for unit in set(nexus.luns.values()) - units:
                 unit.revoke(nexus)
-            if luns is None or its_fate is Fate.LOGS_IN_AGAIN:
+            if luns is None or effect is SessionEffect.LOGS_IN_AGAIN:
                 # It may use its remaining disks until it has logged out.
                 nexus.luns = {lun: unit for lun, unit in nexus.luns.items() if unit in units}
                 ending.append(session)
-            elif its_fate is Fate.GETS_LUNS:
+            elif effect is SessionEffect.GETS_LUNS:
                 before = nexus.luns
                 nexus.lost_luns |= _names(_seen(nexus, before))
                 nexus.luns = luns

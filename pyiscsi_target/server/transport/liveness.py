@@ -16,15 +16,15 @@ is running, not that the initiator still wants its commands.
 """
 
 PING_S = 1.0  # of uncertainty, after which the server pings
-PATIENCE_S = 5.0  # the shortest path timeout of a multipath initiator
-DOUBT_S = PATIENCE_S - 1.0  # because the server checks each connection once a second
+PATH_TIMEOUT_S = 5.0  # the shortest path timeout of a multipath initiator
+DOUBT_S = PATH_TIMEOUT_S - 1.0  # because the server checks each connection once a second
 
 
 class PathLiveness:
     """What the server knows about the initiator on one connection.
 
-    In the methods, `heard_at_s` is when the initiator last sent anything, and `waits` is whether it
-    has outstanding commands.
+    In the methods, `received_at_s` is when the initiator last sent anything, and `waits` is whether
+    it has outstanding commands.
     """
 
     __slots__ = ("_pinged_at_s", "_stopped_at_s", "_unread_since_s", "checked_at_s")
@@ -46,13 +46,13 @@ class PathLiveness:
 
         Whichever runs first after a pause, the timer or the socket's callback, detects it here.
         """
-        if now_s - self.checked_at_s > PATIENCE_S:
+        if now_s - self.checked_at_s > PATH_TIMEOUT_S:
             self._stopped_at_s = now_s
             if self._unread_since_s is None or self._unread_since_s > self.checked_at_s:
                 self._unread_since_s = self.checked_at_s
         self.checked_at_s = now_s
 
-    def took_answers(self, now_s: float) -> None:
+    def responses_were_read(self, now_s: float) -> None:
         """Record that the initiator has read responses, which shows that it is alive."""
         if self._unread_since_s is not None:
             self._unread_since_s = now_s
@@ -66,18 +66,18 @@ class PathLiveness:
         stopped_since = self._stopped_at_s > self._pinged_at_s
         self._unread_since_s = self._pinged_at_s if stopped_since else None
 
-    def is_doubtful(self, now_s: float, heard_at_s: float, *, waits: bool) -> bool:
+    def is_doubtful(self, now_s: float, received_at_s: float, *, waits: bool) -> bool:
         """Return whether the initiator may have abandoned the connection."""
-        return self._uncertain_s(now_s, heard_at_s, waits) > DOUBT_S
+        return self._uncertain_s(now_s, received_at_s, waits) > DOUBT_S
 
-    def needs_ping(self, now_s: float, heard_at_s: float, *, waits: bool) -> bool:
+    def needs_ping(self, now_s: float, received_at_s: float, *, waits: bool) -> bool:
         """Return whether a new ping is needed. A slow initiator gets time to reply to the last."""
-        uncertain_s = self._uncertain_s(now_s, heard_at_s, waits)
+        uncertain_s = self._uncertain_s(now_s, received_at_s, waits)
         pinged_s = now_s - self._pinged_at_s
         is_too_old = pinged_s > DOUBT_S and self._stopped_at_s > self._pinged_at_s
         return uncertain_s > PING_S and (pinged_s >= uncertain_s or is_too_old)
 
-    def _uncertain_s(self, now_s: float, heard_at_s: float, waits: bool) -> float:
+    def _uncertain_s(self, now_s: float, received_at_s: float, waits: bool) -> float:
         if self._unread_since_s is not None:
             return now_s - self._unread_since_s
-        return now_s - heard_at_s if waits else 0.0
+        return now_s - received_at_s if waits else 0.0

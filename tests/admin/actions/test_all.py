@@ -245,7 +245,7 @@ async def test_action_that_disrupts_hosts_needs_force(tmp_path):
             preview = await page.look(**action, force=True)
             assert preview["command"].endswith(" --force")
             await page.do(preview)
-        assert not page.live.app.service.config.targets
+        assert not page.live.app.running.config.targets
 
 
 @pytest.mark.slow

@@ -72,7 +72,7 @@ async def test_restored_server_has_the_same_data_identities_and_reservations(tmp
 
 
 async def alerts(live):
-    status = await asyncio.to_thread(ask, live.app.service.config.server.state_dir, "status")
+    status = await asyncio.to_thread(ask, live.app.running.config.server.state_dir, "status")
     return [one["text"] for one in status["problems"] if one["kind"] == "backup_failed"]
 
 

@@ -18,7 +18,7 @@ DISKS: dict[str, dict[str, Any]] = {
 
 
 async def request(live, name, **arguments):
-    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
+    return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, name, **arguments)
 
 
 async def test_disk_expands_while_sessions_are_connected(tmp_path):

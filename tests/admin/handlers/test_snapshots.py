@@ -27,7 +27,7 @@ BOTH: dict[str, dict[str, Any]] = {
 
 
 async def request(live, name, **arguments):
-    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, name, **arguments)
+    return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, name, **arguments)
 
 
 async def write(peer, content, lba=0):
@@ -333,7 +333,7 @@ async def test_snapshot_works_after_the_state_files_are_lost(tmp_path):
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)
-        files = [*live.app.service.config.server.state_dir.glob("identities*")]
+        files = [*live.app.running.config.server.state_dir.glob("identities*")]
         for damage in (lambda file: file.write_bytes(b"damaged"), Path.unlink):
             for file in files:
                 damage(file)

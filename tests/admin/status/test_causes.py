@@ -22,7 +22,7 @@ SYNCHRONIZE_CACHE = bytes((0x35, *bytes(9)))
 
 
 async def request(live, name, **arguments):
-    state_dir = live.app.service.config.server.state_dir
+    state_dir = live.app.running.config.server.state_dir
     return await asyncio.to_thread(ask, state_dir, name, **arguments)
 
 
@@ -83,7 +83,7 @@ async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
     async with serving(config, tmp_path) as live:
         await denied("127.0.0.1")
         await denied("127.0.0.2")
-        live.app.service.refusals.add(INITIATOR, "127.0.0.1", NO_TARGET, "an empty discovery")
+        live.app.running.denied_logins.add(INITIATOR, "127.0.0.1", NO_TARGET, "an empty discovery")
         (entry,) = (await request(live, "status"))["summary"]
         assert entry["target"] == TARGET
         for dry_run in (True, False):

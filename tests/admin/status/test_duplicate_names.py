@@ -63,7 +63,7 @@ def test_number_of_remembered_ports_is_limited():
 
 
 async def shared_name_alerts(live):
-    state_dir = live.app.service.config.server.state_dir
+    state_dir = live.app.running.config.server.state_dir
     report = await asyncio.to_thread(ask, state_dir, "status")
     return [one["text"] for one in report["problems"] if one["kind"] == "name_shared"]
 

@@ -44,7 +44,7 @@ async def connect(live):
     await live.log_in()
     live.app.status.measure(0)
     wanted = live.app._lost_writes._document
-    store = StateReader(live.app.service.config.server.state_dir)
+    store = StateReader(live.app.running.config.server.state_dir)
     await live.until(lambda: not wanted["hosts"] or store.load(DOCUMENT) == wanted)
 
 

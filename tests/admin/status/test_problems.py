@@ -45,11 +45,11 @@ async def problems(live):
 
 
 async def report(live):
-    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, "status")
+    return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, "status")
 
 
 async def metrics(live):
-    answer = await asyncio.to_thread(ask, live.app.service.config.server.state_dir, "metrics")
+    answer = await asyncio.to_thread(ask, live.app.running.config.server.state_dir, "metrics")
     return metrics_text(answer).decode().splitlines()
 
 
@@ -236,10 +236,10 @@ async def test_missing_chap_secret_raises_an_alert_until_chap_is_disabled(tmp_pa
         (problem,) = await problems(live)
         assert (problem["needs_password"], problem["target"]) == (True, TARGET)
         assert f'"host" and the secret from {tmp_path / "secret"}' in problem["remedy"]
-        config = live.app.service.config
+        config = live.app.running.config
         open_target = config.targets[TARGET].model_copy(update={"chap": None})
-        live.app.service.config = config.model_copy(update={"targets": {TARGET: open_target}})
-        live.app.service.targets = ConfiguredTargets(live.app.service.config)
+        live.app.running.config = config.model_copy(update={"targets": {TARGET: open_target}})
+        live.app.running.targets = ConfiguredTargets(live.app.running.config)
         assert await problems(live) == []
 
 
@@ -398,7 +398,7 @@ async def test_unavailable_portal_raises_an_alert_and_is_not_advertised(tmp_path
         for name in (portal, "192.0.2.1"):  # the second, if no portal is available
             lines = (await live.app.handlers["connect"](ConnectRequest(target=TARGET)))["lines"]
             assert any(name in line for line in lines)
-            live.app.service.portals = []
+            live.app.running.portals = []
         added = await reload(live, tmp_path, portals=[*portals, "[2001:db8::1]:3260"])
         assert added["applied"]
         assert "[2001:db8::1]:3260" in added["errors"][0]

@@ -13,7 +13,7 @@ ABSENT = "iqn.2026-11.lab.example:absent"
 
 
 async def status(live):
-    return await asyncio.to_thread(ask, live.app.service.config.server.state_dir, "status")
+    return await asyncio.to_thread(ask, live.app.running.config.server.state_dir, "status")
 
 
 async def test_status_lists_disks_sessions_and_missing_initiators(tmp_path):

@@ -144,7 +144,7 @@ async def test_throttled_write_is_fenced_by_a_preempt_and_survives_a_reload(tmp_
         await reserve_out(one, RESERVE, 1)
         assert not (await two.command(read_16(0, 1), read_bytes=BLOCK)).status
         writing = asyncio.create_task(one.command(write_16(0, 1), data=b"w" * BLOCK))
-        unit = live.app.service.units["disk"]
+        unit = live.app.running.units["disk"]
         await live.until(lambda: bool(unit.tasks.unfinished))
         await reserve_out(two, PREEMPT, 2, 1)
         assert not writing.done()
@@ -170,7 +170,7 @@ async def test_throttled_writes_fail_when_their_disk_is_unmapped(tmp_path, scope
         write: dict[str, Any] = {"data": b"w" * BLOCK, "immediate_bytes": BLOCK, "lun": 1}
         writes = [peer.scsi(write_16(0, 1), **write) for _ in range(3)]
         await peer.send(*(pdu for _, pdu in writes))
-        unit = live.app.service.units["b"]
+        unit = live.app.running.units["b"]
         await peer.finish(writes[0][0])
         await live.until(lambda: len(unit.tasks.unfinished) == 2)
         targets = {TARGET: {"initiators": [rule], "luns": {0: "a"}}}

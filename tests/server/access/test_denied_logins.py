@@ -17,7 +17,7 @@ SECRET = "a-secret-of-16-b"
 
 
 def refused(live):
-    return [(one.initiator, one.target, one.reason) for one in live.app.service.refusals]
+    return [(one.initiator, one.target, one.reason) for one in live.app.running.denied_logins]
 
 
 async def discover(live, initiator):
@@ -83,7 +83,7 @@ async def test_login_to_one_target_keeps_the_denial_at_another(tmp_path):
             else:
                 with pytest.raises(LoginRefused):
                     await live.log_in(target)
-            assert [(one.initiator, one.target) for one in live.app.service.refusals] == [
+            assert [(one.initiator, one.target) for one in live.app.running.denied_logins] == [
                 (INITIATOR, OTHER)
             ]
 

@@ -32,7 +32,7 @@ async def test_a_disabled_target_is_offline_and_keeps_its_reservation(tmp_path, 
         assert (await request("reload"))["applied"]
         with pytest.raises(LoginRefused):
             await live.log_in()
-        assert live.app.service.targets.visible_targets(INITIATOR, "127.0.0.1") == []
+        assert live.app.running.targets.visible_targets(INITIATOR, "127.0.0.1") == []
         status = await request("status")
         assert not status["targets"][0]["enabled"]
         assert status["sessions"] == status["problems"] == status["missing"] == []

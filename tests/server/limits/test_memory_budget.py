@@ -73,7 +73,7 @@ def test_stuck_connections_wait_or_exceed_the_budget():
     assert not second.share.ask(2 * FREE_LENGTH, stuck=False), "one command only"
     assert not third.share.ask(FREE_LENGTH, stuck=True)
     assert list(budget.waiting) == [third.share]
-    second.share.give_back(0)
+    second.share.release_unused(0)
     assert third.retries
     assert third.share.ask(FREE_LENGTH, stuck=True)
     assert not budget.waiting
@@ -90,7 +90,7 @@ def test_the_queue_keeps_its_order():
     for client in clients[2:]:
         assert client.retries
         assert client.share.ask(MIB, stuck=True)
-    clients[1].share.give_back(0)
+    clients[1].share.release_unused(0)
     assert not budget.short
 
 
@@ -117,7 +117,7 @@ def test_all_commands_finish_and_all_memory_is_returned(seed):
         client = source.choice(clients)
         if held[client] and source.randrange(2):
             held[client] = 0
-            client.share.give_back(0)
+            client.share.release_unused(0)
         elif to_do[client] and client.share.ask(
             held[client] + wanted[client], stuck=not held[client]
         ):
@@ -129,7 +129,7 @@ def test_all_commands_finish_and_all_memory_is_returned(seed):
         assert budget.free_length >= 0
     assert not any(to_do.values())
     for client in clients:
-        client.share.give_back(0)
+        client.share.release_unused(0)
     assert budget.free_length == free_length
     assert not budget.short
 
@@ -137,7 +137,7 @@ def test_all_commands_finish_and_all_memory_is_returned(seed):
 def test_connection_that_stops_waiting_leaves_the_queue():
     _, (first, second, third) = exhausted_budget()
     second.share.stop_waiting()
-    first.share.give_back(0)
+    first.share.release_unused(0)
     assert third.share.ask(MIB, stuck=True)
 
 
@@ -152,7 +152,7 @@ def test_a_peak_is_reported_once():
     client = Client(budget)
     assert client.share.ask(32 * MIB, stuck=True)
     assert not budget.is_past_peak()
-    client.share.give_back(0)
+    client.share.release_unused(0)
     assert budget.is_past_peak()
     assert not budget.is_past_peak()
 

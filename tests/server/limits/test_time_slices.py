@@ -50,7 +50,7 @@ async def test_time_slices_shorten_after_a_long_round(monkeypatch):
 
 async def test_short_time_slices_finish_all_commands(tmp_path, monkeypatch):
     monkeypatch.setattr(time_slices, "ROUND_S", -1.0)
-    monkeypatch.setattr(time_slices, "SHORT_TURN_S", 0.0)
+    monkeypatch.setattr(time_slices, "SHORT_SLICE_S", 0.0)
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         commands = [peer.scsi(bytes(6)) for _ in range(100)]

@@ -8,10 +8,10 @@ from pyiscsi_target.config.fields import Effect, keys_with
 from pyiscsi_target.config.model import Config, DiskConfig
 from pyiscsi_target.server.reload.plan import (
     DiskUse,
-    Fate,
     OpenSession,
     Plan,
-    fate,
+    SessionEffect,
+    effect_on,
     make_plan,
 )
 from tests.support.servers.live import MIB, config_of
@@ -140,18 +140,18 @@ def test_secrets_are_not_shown(tmp_path):
 @pytest.mark.parametrize(
     ("after", "expected"),
     [
-        ({0: "a", 1: "b"}, Fate.STAYS),
-        ({0: "a", 1: "b", 2: "c"}, Fate.GETS_LUNS),
-        ({1: "b"}, Fate.GETS_LUNS),
-        ({0: "b", 1: "a"}, Fate.LOGS_IN_AGAIN),
-        ({0: "a", 1: "b", 3: "x"}, Fate.GETS_LUNS),
-        ({0: "a", 1: "b", 3: "y"}, Fate.LOGS_IN_AGAIN),
-        (None, Fate.ENDS),
+        ({0: "a", 1: "b"}, SessionEffect.STAYS),
+        ({0: "a", 1: "b", 2: "c"}, SessionEffect.GETS_LUNS),
+        ({1: "b"}, SessionEffect.GETS_LUNS),
+        ({0: "b", 1: "a"}, SessionEffect.LOGS_IN_AGAIN),
+        ({0: "a", 1: "b", 3: "x"}, SessionEffect.GETS_LUNS),
+        ({0: "a", 1: "b", 3: "y"}, SessionEffect.LOGS_IN_AGAIN),
+        (None, SessionEffect.ENDS),
     ],
 )
 def test_lun_changes_decide_what_happens_to_a_session(after, expected):
     session = OpenSession(NODE_A, "192.0.2.1", ONE, {0: "a", 1: "b"}, lost_luns={3: "x", 1: "b"})
-    assert fate(session, after) is expected
+    assert effect_on(session, after) is expected
 
 
 def test_only_known_disk_keys_can_change_without_reopening():

@@ -90,7 +90,7 @@ async def test_removing_a_lun_waits_for_its_running_commands(tmp_path):
         asked = asyncio.create_task(
             reload(live, tmp_path, disks=DISKS, targets={TARGET: {"luns": {0: "a"}}})
         )
-        await live.until(lambda: live.app.service.config is not config)
+        await live.until(lambda: live.app.running.config is not config)
         assert (await peer.command(bytes(6), lun=1)).asc == LUN_NOT_SUPPORTED
         assert not asked.done()
         store.gate.set()
@@ -160,7 +160,7 @@ async def test_old_hosts_write_never_follows_the_new_hosts_write(tmp_path, monke
         asked = asyncio.create_task(
             reload(live, tmp_path, force=True, disks=DISKS, targets={TARGET: new})
         )
-        await live.until(lambda: live.app.service.config is not config)
+        await live.until(lambda: live.app.running.config is not config)
         assert (await peer.command(write_16(1, 1), data=bytes(BLOCK))).asc == LUN_NOT_SUPPORTED
         other = await live.log_in(initiator=INITIATOR + "2")
         tags = []
@@ -447,7 +447,7 @@ async def test_failed_reload_changes_nothing(tmp_path, harm):
         tables = {"disks": DISKS, "targets": {OTHER: {"luns": {0: "b"}}}, **harm(tmp_path)}
         with pytest.raises(ControlError, match="nothing has changed"):
             await reload(live, tmp_path, force=True, **tables)
-        assert live.app.service.config is config
+        assert live.app.running.config is config
         assert {(0x28, 0)} >= set(await attentions_of(peer))
         assert await read(peer) == b"mine"
         assert not await write(peer, b"still mine")

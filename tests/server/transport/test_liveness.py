@@ -3,12 +3,12 @@
 from pyiscsi_target.server.transport.liveness import DOUBT_S, PING_S, PathLiveness
 
 
-def decide(contact, now_s, heard_at_s=0.0, *, waits=False):
+def decide(contact, now_s, received_at_s=0.0, *, waits=False):
     """Return the server's decision: continue, ping the host, or reject its commands."""
-    if contact.needs_ping(now_s, heard_at_s, waits=waits):
+    if contact.needs_ping(now_s, received_at_s, waits=waits):
         contact.pinged(now_s)
-        return "ping" + " in doubt" * contact.is_doubtful(now_s, heard_at_s, waits=waits)
-    return "in doubt" if contact.is_doubtful(now_s, heard_at_s, waits=waits) else "fine"
+        return "ping" + " in doubt" * contact.is_doubtful(now_s, received_at_s, waits=waits)
+    return "in doubt" if contact.is_doubtful(now_s, received_at_s, waits=waits) else "fine"
 
 
 def test_silence_counts_only_while_commands_wait():
@@ -48,5 +48,5 @@ def test_host_that_reads_its_responses_slowly_is_not_in_doubt():
     contact = PathLiveness(0.0)
     contact.left_unread(0.0)
     for second in range(1, 60):
-        contact.took_answers(float(second))
+        contact.responses_were_read(float(second))
         assert decide(contact, second + 0.5) == "fine"

@@ -27,7 +27,7 @@ class AdminPage:
     def __init__(self, directory: Path, live: Live) -> None:
         self.live = live
         self.config = directory / "config.toml"
-        self.state_dir = live.app.service.config.server.state_dir
+        self.state_dir = live.app.running.config.server.state_dir
         self.restart()
 
     def restart(self) -> None:

@@ -11,10 +11,10 @@ TWO_PORTALS = {"portals": ["127.0.0.1:0", "127.0.0.1:0"]}
 
 def redirect_to_second_portal(live: Live) -> Portal:
     """Make the first portal redirect all logins to the second, and return the first."""
-    first, second = (portal.endpoint for portal in live.app.service.portals)
+    first, second = (portal.endpoint for portal in live.app.running.portals)
 
     async def find_target(login: LoginHeld, peer: Peer) -> Endpoint | None:
         return second if peer.portal.endpoint == first else None
 
-    live.app.service.find_target = find_target
+    live.app.running.find_target = find_target
     return Portal(first.host, first.port)

@@ -144,7 +144,7 @@ async def _serve(config: Path, channel: Connection) -> None:
     app = Application(load_config(config), config.parent)
     app.handle_signals()
     await app.start()
-    channel.send(app.service.portals[0].endpoint.port)
+    channel.send(app.running.portals[0].endpoint.port)
     await app.run_until_stopped()
     await app.drain()
 

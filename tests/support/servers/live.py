@@ -123,7 +123,7 @@ class Live:
         self.drained = False
 
     def address(self, portal: int = 0) -> Address:
-        endpoint = self.app.service.portals[portal].endpoint
+        endpoint = self.app.running.portals[portal].endpoint
         return endpoint.host, endpoint.port
 
     async def connect(self, **more: Any) -> Peer:
@@ -183,7 +183,7 @@ class Live:
         assert not app.connections.limits._by_address
         assert not app.connections.sessions.by_key
         assert not app.connections.sessions.by_tsih
-        for device in app.service.devices.values():
+        for device in app.running.devices.values():
             assert not device._attached
         for unit in app._units.values():
             assert not unit.tasks.unfinished

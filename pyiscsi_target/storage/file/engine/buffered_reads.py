@@ -54,9 +54,9 @@ class BufferedReads(Route):
         elif self._unpolled_batches:
             self._unpolled_batches -= 1
             self._read_in_threads(reads)
-        elif self._inline.reads_nowait and self._reactor.patience_s:
+        elif self._inline.reads_nowait and self._reactor.long_window_s:
             self._polled += reads
-            self._poll_until_s = monotonic() + 2 * self._reactor.patience_s
+            self._poll_until_s = monotonic() + 2 * self._reactor.long_window_s
             self._reactor.defer(self._poll)
         else:
             self._read_in_threads(reads)
@@ -79,7 +79,7 @@ class BufferedReads(Route):
             polled.extendleft(reversed(done))
             done, self._poll_until_s = [], 0.0
         if done:
-            self._poll_until_s, self._backoff = monotonic() + 2 * self._reactor.patience_s, 0
+            self._poll_until_s, self._backoff = monotonic() + 2 * self._reactor.long_window_s, 0
         elif monotonic() > self._poll_until_s:
             self._unpolled_batches = self._backoff
             self._backoff = min(2 * self._backoff + 1, MAX_UNPOLLED_BATCHES)
