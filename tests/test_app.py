@@ -215,7 +215,7 @@ async def test_incomplete_login_times_out(tmp_path, sent):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.connect()
         await peer.send(sent)
-        await peer.ended()
+        await peer.wait_closed()
         assert len(live.events("login_timeout")) == 1
 
 
@@ -227,7 +227,7 @@ async def test_a_partial_login_does_not_extend_the_timeout(tmp_path):
         await peer.send(bytes(request))
         response, _ = await peer.receive()
         assert response.status == 0
-        await peer.ended()
+        await peer.wait_closed()
         assert len(live.events("login_timeout")) == 1
 
 
@@ -235,7 +235,7 @@ async def test_the_login_timeout_does_not_end_sessions(tmp_path):
     async with serving(config_of(tmp_path, server={"login_timeout_s": 0.1}), tmp_path) as live:
         session = await live.log_in()
         silent = await live.connect()
-        await silent.ended()  # by now, the session's login deadline has passed too
+        await silent.wait_closed()  # by now, the session's login deadline has passed too
         assert (await session.command(bytes(6))).status == 0
 
 
@@ -243,7 +243,7 @@ async def test_initiator_that_answers_pings_stays_connected(tmp_path):
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
         peer = await live.log_in()
         while len(peer.pings) < 5:
-            await peer.take_one()
+            await peer.receive_one()
         assert (await peer.command(bytes(6))).status == 0
         assert not live.events("connection_lost")
 
@@ -274,7 +274,7 @@ async def test_silent_initiator_with_running_commands_is_disconnected(tmp_path):
         _, pdu = peer.scsi(write_16(0, 1), data=bytes(BLOCK), immediate_bytes=BLOCK)
         await peer.send(pdu)
         await store.begun.get()
-        await peer.ended()
+        await peer.wait_closed()
         store.gate.set()
         await live.until(lambda: not live.app.connections.open)
 
@@ -285,11 +285,11 @@ async def test_ping_response_with_the_wrong_tag_is_ignored(tmp_path):
         peer.answers_pings = False
         ping = None
         while ping is None:
-            await peer.take_one()
+            await peer.receive_one()
             ping = peer.pings[0] if peer.pings else None
         ping.ttt ^= 1
         await peer.answer_ping(ping)
-        await peer.ended()
+        await peer.wait_closed()
         assert live.events("connection_lost")[0]["reason"] == "no answer to a ping"
 
 
@@ -298,7 +298,7 @@ async def test_unread_ping_response_prevents_a_timeout(tmp_path, monkeypatch):
     """A slow disk keeps the server from reading, so the initiator is not silent."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
     async with serving(config_of(tmp_path, server=SHORT), tmp_path) as live:
-        live.leave_no_memory()
+        live.exhaust_memory()
         peer = await live.log_in()
         store = live.hold()
         reads = [peer.scsi(read_16(n * 128, 128), read_bytes=65536) for n in range(2)]
@@ -361,7 +361,7 @@ async def test_drain_asks_initiators_to_log_out(tmp_path):
         drain = asyncio.create_task(live.drain())
         for peer in peers:
             while not peer.messages:
-                await peer.take_one()
+                await peer.receive_one()
             assert peer.messages[0].event == AsyncEvent.LOGOUT_REQUESTED
             assert peer.messages[0].parameter3 > 0, "the time limit for the logout"
             assert not drain.done()
@@ -374,7 +374,7 @@ async def test_drain_accepts_no_new_connections(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         drain = asyncio.create_task(live.drain())
-        await peer.take_one()
+        await peer.receive_one()
         with pytest.raises(OSError, match=r"(?i)refused|failed"):
             await live.connect()
         await peer.log_out()
@@ -387,7 +387,7 @@ async def test_drain_closes_unfinished_logins(tmp_path):
         await peer.send(peer.login_request()[:100])
         await live.until(lambda: bool(live.app.connections.open))
         drain = asyncio.create_task(live.drain())
-        await peer.ended()
+        await peer.wait_closed()
         await drain
 
 
@@ -404,7 +404,7 @@ async def test_drain_waits_for_running_commands(tmp_path):
         await store.begun.get()
         drain = asyncio.create_task(live.drain())
         while not peer.messages:
-            await peer.take_one()
+            await peer.receive_one()
         await peer.send(peer.data_out(r2t, data))
         store.gate.set()
         assert (await peer.finish(in_transfer)).status == 0
@@ -448,7 +448,7 @@ async def test_drain_closes_discovery_sessions(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in(None)
         drain = asyncio.create_task(live.drain())
-        await peer.ended()
+        await peer.wait_closed()
         await drain
         assert not peer.messages
 

@@ -20,7 +20,7 @@ async def test_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatch)
         live.app.stop()
         drain = asyncio.create_task(live.drain())
         while not peer.messages:
-            await peer.take_one()
+            await peer.receive_one()
         signal.raise_signal(signal.SIGINT)
         await peer.take_all()
         assert [message.event for message in peer.messages][1:] == [AsyncEvent.CONNECTION_DROPPED]
@@ -34,7 +34,7 @@ async def test_two_signals_in_quick_succession_count_as_one(tmp_path):
             live.app.stop()
         drain = asyncio.create_task(live.drain())
         while not peer.messages:
-            await peer.take_one()
+            await peer.receive_one()
         assert not live.events("drain_cut_short")
         await peer.log_out()
         await drain

@@ -6,7 +6,7 @@ import json
 from click.testing import CliRunner
 
 from pyiscsi_target.cli import main
-from tests.support.frontends.admin_page import administered
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.server import TARGET
 
@@ -19,7 +19,9 @@ def rules_of(listing):
 
 
 async def test_node_removed_from_the_file_is_listed_until_the_edit_is_applied(tmp_path):
-    async with administered(tmp_path, targets={TARGET: {"initiators": [OTHER, INITIATOR]}}) as page:
+    async with serving_web_api(
+        tmp_path, targets={TARGET: {"initiators": [OTHER, INITIATOR]}}
+    ) as page:
 
         async def target_list(*options):
             words = ["target", "list", str(page.config), *options]
@@ -37,7 +39,7 @@ async def test_node_removed_from_the_file_is_listed_until_the_edit_is_applied(tm
         assert pending["changes"][0]["differences"][0]["removed"][0]["value"] == INITIATOR
         assert "reload" in (await target_list()).stderr
 
-        await page.do(await page.look("reload"))
+        await page.do(await page.preview("reload"))
         assert INITIATOR not in rules_of((await page.ask("/api/inventory"))[1])
         assert await page.ask("/api/pending") == NOTHING_PENDING
         assert not (await target_list()).stderr
@@ -48,7 +50,7 @@ async def test_running_config_is_listed_although_the_file_and_a_secret_are_unusa
     secret.touch(0o600)
     secret.write_text("twelve bytes or more")
     target = {"chap": {"user": "cluster", "secret_file": "secret"}}
-    async with administered(tmp_path, targets={TARGET: target}) as page:
+    async with serving_web_api(tmp_path, targets={TARGET: target}) as page:
         secret.unlink()
         page.config.write_text("[server\n")
         _, inventory = await page.ask("/api/inventory")

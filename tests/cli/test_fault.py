@@ -20,7 +20,7 @@ async def test_dropped_initiator_can_reconnect(tmp_path):
         peer = await live.log_in()
         assert (await fault(tmp_path, "drop", "--initiator", "iqn.x")).stdout[-3:] == " 0\n"
         assert (await fault(tmp_path, "drop", "--initiator", INITIATOR)).stdout[-3:] == " 1\n"
-        await peer.ended()
+        await peer.wait_closed()
         await live.log_in()
         corrupted = await fault(tmp_path, "corrupt", "--initiator", INITIATOR)
         assert corrupted.stdout == "Connections that will receive a bad data digest: 0\n"

@@ -22,7 +22,7 @@ async def test_several_tasks_can_await_a_command(fake):
     await all_held(fake, 1)
     waiting[0].cancel()
     assert not command.done
-    fake.say(fake.targets[-1].answer(fake.targets[-1].commands[0]))
+    fake.send_raw(fake.targets[-1].answer(fake.targets[-1].commands[0]))
     assert (await waiting[1]).good
     assert (await waiting[2]).good
     assert (await command).good
@@ -88,6 +88,6 @@ async def test_response_to_an_aborted_command_is_ignored(fake):
     await session.task_management(TaskManagement.ABORT_TASK, 0, command.tag)
     with pytest.raises(TaskAborted):
         await command
-    fake.say(target.answer(target.commands[0]))
+    fake.send_raw(target.answer(target.commands[0]))
     await session.ping()
     await session.logout()

@@ -71,7 +71,7 @@ class TestConnectionLoss:
     async def test_protocol_violation_fails_all_requests(self, fake):
         session = await connect(fake, queue_depth=2)
         ends = await self.start_requests(fake, session, ProtocolViolated)
-        fake.say(frame(ScsiResponse(itt=0x7777, stat_sn=99)))
+        fake.send_raw(frame(ScsiResponse(itt=0x7777, stat_sn=99)))
         assert (await ends).startswith("protocol error: ")
         await fake.until(lambda: bool(fake.losses))
 
@@ -94,7 +94,7 @@ class TestConnectionLoss:
     async def test_announced_drop_is_given_as_the_reason(self, fake):
         session = await connect(fake)
         fake.targets[-1].connection.announce_drop()
-        fake.tell()
+        fake.flush()
         fake.transports[-1].close()
         await session.wait_closed()
         with pytest.raises(ConnectionLost, match="after announcing it"):
@@ -120,7 +120,7 @@ class TestMessages:
         messages_received: asyncio.Queue[AsyncMessageReceived] = asyncio.Queue()
         session.on_message = messages_received.put_nowait
         fake.targets[-1].connection.request_logout(5)
-        fake.tell()
+        fake.flush()
         message = await messages_received.get()
         assert (message.event, message.parameters[2]) == (AsyncEvent.LOGOUT_REQUESTED, 5)
         assert list(session.messages) == [message]
@@ -131,7 +131,9 @@ class TestMessages:
         stat_sn = session._connected.engine.writer.exp_stat_sn
         event = AsyncEvent.VENDOR_SPECIFIC
         for number in range(100):
-            fake.say(frame(AsyncMessage(event=event, stat_sn=stat_sn + number, parameter1=number)))
+            fake.send_raw(
+                frame(AsyncMessage(event=event, stat_sn=stat_sn + number, parameter1=number))
+            )
         fake.transports[-1].close()
         await session.wait_closed()
         assert [message.parameters[0] for message in session.messages] == list(range(36, 100))
@@ -140,7 +142,7 @@ class TestMessages:
         session = await connect(fake)
         connection = fake.targets[-1].connection
         assert connection.ping()
-        fake.tell()
+        fake.flush()
         await fake.until(connection.ping)  # returns False until the first ping has a response
         await session.close()
 
@@ -155,7 +157,7 @@ class TestTimeAndCancellation:
             await command.result(0.01)
         await all_held(fake, 2)
         target = fake.targets[-1]
-        fake.say(b"".join(target.answer(held) for held in target.commands[:]))
+        fake.send_raw(b"".join(target.answer(held) for held in target.commands[:]))
         assert (await command).good, "the command outlives the timeout"
         target.held = False
         assert (await session.execute(0, TEST_UNIT_READY)).good
@@ -204,7 +206,7 @@ class TestTimeAndCancellation:
         target = fake.targets[-1]
         assert len(target.commands) == 1, "the slot is in use until the target responds"
         target.held = False
-        fake.say(target.answer(target.commands[0]))
+        fake.send_raw(target.answer(target.commands[0]))
         assert (await third).good
         await session.logout()
 
@@ -218,7 +220,7 @@ class TestBounds:
             await fake.until(lambda: bool(target.commands))
             await session.ping()  # everything before it has arrived
             assert len(target.commands) <= 3
-            fake.say(target.answer(target.commands[0]))
+            fake.send_raw(target.answer(target.commands[0]))
         assert all(result.good for result in await running)
         await session.logout()
 
@@ -230,7 +232,7 @@ class TestBounds:
             target = fake.targets[-1]
             assert [held.itt for held in target.commands] == [one.tag for one in commands[:2]]
             target.held = False
-            fake.say(b"".join(target.answer(held) for held in target.commands[:]))
+            fake.send_raw(b"".join(target.answer(held) for held in target.commands[:]))
             for command in commands:
                 assert (await command).good
             await session.logout()
@@ -280,7 +282,7 @@ async def test_rejected_request_raises_and_keeps_the_session_open(fake):
     await all_held(fake, 1)
     stat_sn = session._connected.engine.writer.exp_stat_sn
     rejected = ScsiCommand(itt=command.tag).pack()
-    fake.say(frame(Reject(reason=9, stat_sn=stat_sn, exp_cmd_sn=2, max_cmd_sn=9), rejected))
+    fake.send_raw(frame(Reject(reason=9, stat_sn=stat_sn, exp_cmd_sn=2, max_cmd_sn=9), rejected))
     with pytest.raises(RequestRejected, match="invalid pdu field") as raised:
         await command
     assert raised.value.reason == 9

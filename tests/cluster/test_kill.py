@@ -17,7 +17,7 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.servers.dying_server import STEPS, dying_server
+from tests.support.servers.crashing_server import STEPS, crashing_server
 from tests.support.servers.live import config_of
 from tests.support.servers.server import TARGET
 
@@ -103,7 +103,7 @@ class Cluster:
 
 
 async def state_after_restart(config, boot_id=None):
-    with dying_server(config, boot_id=boot_id) as server:
+    with crashing_server(config, boot_id=boot_id) as server:
         cluster = await Cluster.connect(server.portal)
         found = await cluster.state()
         await cluster.close()
@@ -113,7 +113,7 @@ async def state_after_restart(config, boot_id=None):
 
 async def die_at(config, case, aptpl, step):
     """Send the request, and check that the server is killed at `step`."""
-    with dying_server(config, step) as server:
+    with crashing_server(config, step) as server:
         cluster = await Cluster.connect(server.portal)
         await cluster.make(case.before, aptpl)
         assert await cluster.state() == case.before
@@ -147,7 +147,7 @@ async def test_kill_at_any_step_leaves_the_old_or_the_new_state(config, case, ap
 @every_case
 @both_aptpl
 async def test_acknowledged_change_survives_an_immediate_kill(config, case, aptpl):
-    with dying_server(config) as server:
+    with crashing_server(config) as server:
         cluster = await Cluster.connect(server.portal)
         await cluster.make(case.before, aptpl)
         await case.request(cluster.a, cluster.b, aptpl)
@@ -190,7 +190,7 @@ async def test_server_saves_again_after_it_was_killed_while_saving(config):
         "first half written",
         "first written",
     ):
-        with dying_server(config, step) as server:
+        with crashing_server(config, step) as server:
             cluster = await Cluster.connect(server.portal)
             await cluster.b.register_and_ignore(KEY_B, aptpl=True)
             await cluster.a.register_and_ignore(KEY_A, aptpl=True)

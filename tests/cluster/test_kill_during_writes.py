@@ -26,7 +26,7 @@ async def write_until_killed(server):
         before = len(peer.finished)
         for number in range(ACKNOWLEDGED + DEPTH):
             if number >= DEPTH:
-                await peer.take_one()
+                await peer.receive_one()
             cdb = write_16(number * BLOCKS, BLOCKS, fua=True)
             tag, pdu = peer.scsi(cdb, data=data_of(number), immediate_bytes=LENGTH)
             numbers[tag] = number

@@ -31,7 +31,7 @@ from tests.support.protocol.reserving import (
     persistent_reserve_out,
     reserve_out,
 )
-from tests.support.servers.dying_server import NO_ROOM, dying_server
+from tests.support.servers.crashing_server import NO_SPACE, crashing_server
 from tests.support.servers.live import config_of, serving
 from tests.support.servers.server import TARGET
 from tests.support.system.small_file_system import fill_up, small_file_system
@@ -187,7 +187,7 @@ async def test_partially_written_state_is_never_loaded(tmp_path):
         await session.ready(0)
         return Reservations(session, 0)
 
-    with dying_server(config, NO_ROOM) as server:
+    with crashing_server(config, NO_SPACE) as server:
         a = await connect(server.portal)
         await a.register(KEY_A)
         server.arm()
@@ -206,7 +206,7 @@ async def test_partially_written_state_is_never_loaded(tmp_path):
             await a.clear(KEY_A)
         server.kill()
         await a.session.close()
-    with dying_server(config) as server:
+    with crashing_server(config) as server:
         a = await connect(server.portal)
         assert await a.read_keys() == (1, [KEY_A])
         reservation = await a.read_reservation()

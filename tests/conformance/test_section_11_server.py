@@ -47,8 +47,8 @@ async def test_11_5_1_target_cold_reset_closes_all_sessions_of_the_target(tmp_pa
         peer = await live.log_in()
         response = await peer.manage(TaskManagement.TARGET_COLD_RESET)
         assert response == TaskManagementResponse.FUNCTION_COMPLETE
-        await peer.ended()
-        await bystander.ended()
+        await peer.wait_closed()
+        await bystander.wait_closed()
         again = await live.log_in()
         assert (await again.command(bytes(6))).status == 0
 
@@ -73,7 +73,7 @@ async def test_11_5_1_target_cold_reset_needs_a_view_of_all_luns(tmp_path):
         assert (await owner.command(bytes(6), lun=0)).status == 0
         assert (await owner.command(bytes(6), lun=1)).asc == (0x29, 0x02)
         assert await owner.manage(TaskManagement.TARGET_COLD_RESET) == 0
-        await peer.ended()
+        await peer.wait_closed()
 
 
 async def test_11_5_1_logical_unit_reset_keeps_sessions_open(tmp_path):

@@ -10,7 +10,7 @@ from pyiscsi_target.iscsi.target.login import LoginError, LoginOptions, LoginRes
 from pyiscsi_target.scsi.task import Nexus
 from pyiscsi_target.server.sessions import Session, SessionRegistry
 from tests.support.protocol.engine import INITIATOR_NAME, ISID, TARGET_NAME
-from tests.support.servers.open_service import open_service
+from tests.support.servers.running_config import make_running_config
 
 OTHER_TARGET = "iqn.2026-11.lab.example:other"
 OTHER_ISID = bytes.fromhex("400001370001")
@@ -55,7 +55,7 @@ class Server:
     device: Device = field(default_factory=Device)
 
     def __post_init__(self):
-        running = open_service(TARGET_NAME, OTHER_TARGET)
+        running = make_running_config(TARGET_NAME, OTHER_TARGET)
         running.devices = dict.fromkeys(running.devices, self.device)
         self.registry = SessionRegistry(running)
 

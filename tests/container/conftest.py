@@ -6,7 +6,7 @@ import os
 import pytest
 
 from tests.container.engines import Buildah, Docker
-from tests.support.system.network import own_network
+from tests.support.system.network import network_namespace
 
 ENGINE = "PYISCSI_TEST_ENGINE"  # "docker" uses this machine's engine and its ports 3260 and 9860
 
@@ -45,5 +45,5 @@ def host_network(engine):
     if isinstance(engine, Docker):
         yield None
         return
-    with own_network() as network:
+    with network_namespace() as network:
         yield network

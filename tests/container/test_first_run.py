@@ -8,8 +8,8 @@ from playwright.async_api import expect
 
 from pyiscsi_target.client import Credentials, Initiator, LoginRefused, Portal, Session
 from tests.container.base_image import TIMEOUT_S
-from tests.support.frontends.browser import chromium, confirm, go_to, press, showing
-from tests.support.system.network import enter, ip, own_network
+from tests.support.frontends.browser import chromium, confirm, go_to, open_page, press
+from tests.support.system.network import enter, ip, network_namespace
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(2 * TIMEOUT_S)]  # it may build the image
 
@@ -26,7 +26,7 @@ def setup_link(engine, host_network):
     """Start a container on an empty volume, and move the test to another network namespace."""
     if host_network is None:
         pytest.skip("Docker's containers do not run in the test's network namespace")
-    with engine.named_volume() as volume, own_network() as workstation:
+    with engine.named_volume() as volume, network_namespace() as workstation:
         ip(f"link add eth0 type veth peer name eth1 netns /proc/{os.getpid()}/fd/{host_network}")
         ip(f"address add {WORKSTATION}/24 dev eth0")
         ip("link set eth0 up")
@@ -107,7 +107,7 @@ async def restore_data_disk(page):
 async def test_an_empty_volume_becomes_a_backed_up_cluster_in_a_remote_browser(setup_link):
     assert setup_link.startswith(f"https://{SERVER}:9860/")
     options = {**SELF_SIGNED, "permissions": ["clipboard-read"]}
-    async with chromium() as browser, showing(browser, setup_link, **options) as page:
+    async with chromium() as browser, open_page(browser, setup_link, **options) as page:
         await set_password(page)
         powershell = await follow_checklist(page)
 

@@ -10,7 +10,7 @@ from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import config_of, run_on_server_loop, serving
-from tests.support.storage.vhd_files import made_by, put
+from tests.support.storage.vhd_files import put, with_creator
 
 SIZE = 33 << 20
 SHOWN = geometry_of(SIZE).size_bytes
@@ -42,7 +42,7 @@ def as_left_by_an_older_version(folder):
     [(b"vpc ", new_fixed, False), (b"qemu", new_fixed, True), (b"vs  ", new_dynamic, True)],
 )
 def test_snapshots_change_no_size(tmp_path, creator, new, read_only):
-    put(tmp_path / "a.vhd", made_by(creator, new(SIZE)))
+    put(tmp_path / "a.vhd", with_creator(creator, new(SIZE)))
     assert served_size(tmp_path, read_only=True) == SIZE
     as_left_by_an_older_version(tmp_path)
     assert served_size(tmp_path, read_only=read_only) == SHOWN
@@ -53,7 +53,7 @@ def test_snapshots_change_no_size(tmp_path, creator, new, read_only):
 
 def test_snapshot_size_is_readable_while_the_disk_is_locked(tmp_path):
     """The config needs it during a restore."""
-    image = put(tmp_path / "a.vhd", made_by(b"vpc ", new_fixed(SIZE)))
+    image = put(tmp_path / "a.vhd", with_creator(b"vpc ", new_fixed(SIZE)))
     snapshot = take_snapshot(image, "one", size_bytes=SHOWN).path
     with open_image(image, read_only=False):
         assert snapshot_size(image, snapshot) == SHOWN
@@ -62,7 +62,7 @@ def test_snapshot_size_is_readable_while_the_disk_is_locked(tmp_path):
 @pytest.mark.parametrize("new", [new_fixed, new_dynamic])
 def test_snapshot_from_before_the_first_start_keeps_the_size(tmp_path, new):
     """Until the snapshot is deleted, the served file has only one size."""
-    image = put(tmp_path / "a.vhd", made_by(b"qemu", new(SIZE)))
+    image = put(tmp_path / "a.vhd", with_creator(b"qemu", new(SIZE)))
     done("snapshot", "one", image)
     assert served_size(tmp_path) == SIZE
     done("delete-snapshot", "one", image)
@@ -73,5 +73,5 @@ def test_replacement_file_is_served_with_its_own_size(tmp_path):
     put(tmp_path / "a.vhd", new_dynamic(SIZE))
     assert served_size(tmp_path) == SIZE
     (tmp_path / "a.vhd").unlink()
-    put(tmp_path / "a.vhd", made_by(b"vpc ", new_fixed(SIZE + (1 << 20))))
+    put(tmp_path / "a.vhd", with_creator(b"vpc ", new_fixed(SIZE + (1 << 20))))
     assert served_size(tmp_path) == SIZE + (1 << 20)

@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.runner import run_in_new_loop
 from tests.support.markdown import table
-from tests.support.scenarios.siege import besieged
+from tests.support.scenarios.attack_harness import server_under_attack
 from tests.support.servers.server import ROOT
 from tests.support.storage.images import MIB
 from tests.support.system.machine import machine
@@ -57,7 +57,7 @@ async def measure(name, seconds, seed, pool):
     """Run an attack. Return its row of the table. Raises if a check fails."""
     loop = asyncio.get_running_loop()
     with tempfile.TemporaryDirectory() as directory:
-        async with besieged(Path(directory)) as (endpoint, outcome):
+        async with server_under_attack(Path(directory)) as (endpoint, outcome):
             sent = await loop.run_in_executor(pool, run_in_new_loop, endpoint, name, seconds, seed)
             latencies_s = sorted(outcome.good.latencies_s)
     worst_s = latencies_s[-1]

@@ -6,7 +6,7 @@ import struct
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.constants import BHS_LENGTH, TaskManagement, TaskManagementResponse
 from tests.hostile.attacks import attack
-from tests.support.scenarios.siege import BAD_LUN, DISK_BYTES, SLOW_LUN
+from tests.support.scenarios.attack_harness import BAD_LUN, DISK_BYTES, SLOW_LUN
 from tests.support.storage.images import MIB
 
 BLOCKS = DISK_BYTES // 512
@@ -23,36 +23,36 @@ async def run_commands(peer, *commands):
 
 
 @attack
-async def reads_in_small_segments(siege):
+async def reads_in_small_segments(attacker):
     """Read 16 MiB at a time with a MaxRecvDataSegmentLength of 512 bytes."""
 
     async def read():
-        peer = await siege.attacker(keys={"MaxRecvDataSegmentLength": "512"})
+        peer = await attacker.log_in(keys={"MaxRecvDataSegmentLength": "512"})
         _, pdu = peer.scsi(
             read_16(0, MAX_TRANSFER_BYTES // 512), read_bytes=MAX_TRANSFER_BYTES, lun=BAD_LUN
         )
         await peer.send(pdu)
         for _ in range(500):
-            await peer.take_one()
+            await peer.receive_one()
         peer.close()
 
     await asyncio.gather(*[read() for _ in range(4)])
 
 
 @attack
-async def single_block_reads(siege):
+async def single_block_reads(attacker):
     """Send a thousand single-block reads."""
-    peer = await siege.attacker()
+    peer = await attacker.log_in()
     for _ in range(10):
-        lba = siege.random.randrange(BLOCKS)
+        lba = attacker.random.randrange(BLOCKS)
         reads = [peer.scsi(read_16(lba, 1), read_bytes=512, lun=BAD_LUN) for _ in range(100)]
         await run_commands(peer, *reads)
 
 
 @attack
-async def full_command_queues(siege):
+async def full_command_queues(attacker):
     """Fill the command queues of 120 sessions with small reads at the same time."""
-    peers = [await siege.attacker() for _ in range(120)]
+    peers = [await attacker.log_in() for _ in range(120)]
     for peer in peers:
         reads = [peer.scsi(read_16(n, 8), read_bytes=4096, lun=BAD_LUN)[1] for n in range(100)]
         await peer.send(*reads)
@@ -60,11 +60,11 @@ async def full_command_queues(siege):
 
 
 @attack
-async def random_cdbs(siege):
+async def random_cdbs(attacker):
     """Send CDBs with random operation codes, fields and data."""
-    source = siege.random
+    source = attacker.random
     for _ in range(4):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         commands = []
         for _ in range(60):
             cdb = bytes([source.randrange(256)]) + bytes(
@@ -87,14 +87,14 @@ def unmap(lba, blocks):
 
 
 @attack
-async def maximum_length_ranges(siege):
+async def maximum_length_ranges(attacker):
     """Send UNMAP, WRITE SAME and COMPARE AND WRITE with the longest allowed ranges."""
-    block = siege.random.randbytes(512)
+    block = attacker.random.randbytes(512)
 
     async def change():
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         for _ in range(2):
-            lba = siege.random.randrange(BLOCKS - 32768)
+            lba = attacker.random.randrange(BLOCKS - 32768)
             unmap_cdb, range_list = unmap(0, BLOCKS)
             write_same = struct.pack(">BBQIxx", 0x93, 0, lba, 32768)
             compare = struct.pack(">BBQ3xBxx", 0x89, 0, lba, 255)
@@ -111,11 +111,11 @@ async def maximum_length_ranges(siege):
 
 
 @attack
-async def commands_to_a_slow_disk(siege):
+async def commands_to_a_slow_disk(attacker):
     """Queue many commands on a disk with a latency of 20 ms."""
 
     async def work():
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         data = bytes(65536)
         writes = [peer.scsi(write_16(0, 128), data=data, lun=SLOW_LUN) for _ in range(8)]
         reads = [peer.scsi(read_16(0, 128), read_bytes=65536, lun=SLOW_LUN) for _ in range(8)]
@@ -125,13 +125,13 @@ async def commands_to_a_slow_disk(siege):
 
 
 @attack
-async def abandoned_fua_writes(siege):
+async def abandoned_fua_writes(attacker):
     """Abort FUA writes and disconnect while the kernel is still processing them."""
 
     async def work():
         for _ in range(4):
-            peer = await siege.attacker()
-            cdbs = [write_16(8 * siege.random.randrange(64), 8, fua=True) for _ in range(32)]
+            peer = await attacker.log_in()
+            cdbs = [write_16(8 * attacker.random.randrange(64), 8, fua=True) for _ in range(32)]
             writes = [
                 peer.scsi(cdb, data=bytes(4096), immediate_bytes=4096, lun=BAD_LUN) for cdb in cdbs
             ]
@@ -143,26 +143,26 @@ async def abandoned_fua_writes(siege):
 
 
 @attack
-async def task_aborts(siege):
+async def task_aborts(attacker):
     """Abort commands on a slow disk, from the same session and from other sessions."""
 
     async def work(lun):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         for _ in range(5):
             data = bytes(65536)
             commands = [peer.scsi(write_16(0, 128), data=data, lun=lun) for _ in range(4)]
             await peer.send(*[pdu for _, pdu in commands])
-            function = siege.random.choice([f for f in MANAGEMENT if f not in (WARM, COLD)])
-            await peer.manage(function, lun=lun, tag=siege.random.choice(commands)[0])
+            function = attacker.random.choice([f for f in MANAGEMENT if f not in (WARM, COLD)])
+            await peer.manage(function, lun=lun, tag=attacker.random.choice(commands)[0])
 
     await asyncio.gather(*[work(lun) for lun in (BAD_LUN, SLOW_LUN) * 4])
 
 
 @attack
-async def target_resets(siege):
+async def target_resets(attacker):
     """Reset the target without access to all of its disks. The cold reset must be denied."""
     for _ in range(5):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         await peer.manage(WARM, lun=BAD_LUN)
         response = await peer.manage(COLD, lun=BAD_LUN)
         assert response == TaskManagementResponse.AUTHORIZATION_FAILED

@@ -11,20 +11,20 @@ NAME = "iqn.2026-11.example.test:host"
 
 
 @attack
-async def login_flood(siege):
+async def login_flood(attacker):
     """Open more concurrent sessions than the target allows."""
 
     async def log_in():
         with contextlib.suppress(LoginRefused):
-            await siege.attacker()
+            await attacker.log_in()
 
     await asyncio.gather(*[log_in() for _ in range(280)])
 
 
 @attack
-async def simultaneous_logins(siege):
+async def simultaneous_logins(attacker):
     """Open many connections, then send all their login requests at the same time."""
-    peers = [await siege.connect() for _ in range(380)]
+    peers = [await attacker.connect() for _ in range(380)]
     for peer in peers:
         await peer.send(peer.login_request())
     for peer in peers:
@@ -33,10 +33,10 @@ async def simultaneous_logins(siege):
 
 
 @attack
-async def idle_connections(siege):
+async def idle_connections(attacker):
     """Open more connections than the server allows, and send nothing."""
     for _ in range(440):
-        await siege.connect()
+        await attacker.connect()
 
 
 def unfinished_login(peer):
@@ -46,76 +46,78 @@ def unfinished_login(peer):
 
 
 @attack
-async def incomplete_logins(siege):
+async def incomplete_logins(attacker):
     """Stop each login within its header, within its keys, or before the next stage."""
     for number in range(30):
-        peer = await siege.connect()
+        peer = await attacker.connect()
         if number % 3 == 0:
             await peer.send(unfinished_login(peer))
             await peer.receive()
         else:
             request = peer.login_request()
-            await peer.send(request[: siege.random.randrange(1, len(request))])
+            await peer.send(request[: attacker.random.randrange(1, len(request))])
 
 
 @attack
-async def logins_and_logouts(siege):
+async def logins_and_logouts(attacker):
     """Log out immediately after each login."""
     for _ in range(15):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         await peer.log_out()
 
 
 @attack
-async def session_reinstatements(siege):
+async def session_reinstatements(attacker):
     """Reinstate the same session repeatedly while it has outstanding commands."""
 
     async def reinstate():
         for _ in range(5):
             with contextlib.suppress(ConnectionError, LoginRefused):
-                peer = await siege.attacker(initiator=NAME, isid=b"\x80same!")
+                peer = await attacker.log_in(initiator=NAME, isid=b"\x80same!")
                 await peer.send(*[peer.scsi(bytes(6), lun=2)[1] for _ in range(8)])
 
     await asyncio.gather(*[reinstate() for _ in range(12)])
 
 
 @attack
-async def garbage_before_login(siege):
+async def garbage_before_login(attacker):
     """Send random bytes instead of the first or second login request."""
     for number in range(20):
-        peer = await siege.connect()
+        peer = await attacker.connect()
         if number % 2:
             await peer.send(unfinished_login(peer))
-        await peer.send_and_end(siege.random.randbytes(siege.random.choice([1, 48, 600, 9000])))
+        await peer.send_and_close(
+            attacker.random.randbytes(attacker.random.choice([1, 48, 600, 9000]))
+        )
 
 
 @attack
-async def corrupted_logins(siege):
+async def corrupted_logins(attacker):
     """Send login requests with a few corrupted bytes in the header or the keys."""
     for number in range(40):
-        peer = await siege.connect()
+        peer = await attacker.connect()
         request = bytearray(peer.login_request())
         end = BHS_LENGTH if number % 2 else len(request)
-        for _ in range(siege.random.randint(1, 4)):
-            request[siege.random.randrange(end)] = siege.random.randrange(256)
-        await peer.send_and_end(bytes(request))
+        for _ in range(attacker.random.randint(1, 4)):
+            request[attacker.random.randrange(end)] = attacker.random.randrange(256)
+        await peer.send_and_close(bytes(request))
 
 
 @attack
-async def discovery_flood(siege):
+async def discovery_flood(attacker):
     """Send many SendTargets requests in discovery sessions."""
     for _ in range(4):
-        peer = await siege.connect()
+        peer = await attacker.connect()
         await peer.log_in(None)
         for what in ("All", "iqn.2026-11.example.test:" + "x" * 190, "\x1b[2J") * 5:
             await peer.discover(what)
 
 
 @attack
-async def logins_to_unknown_targets(siege):
+async def logins_to_unknown_targets(attacker):
     """Log in to targets that do not exist. Each attempt is logged."""
     for number in range(40):
-        peer = await siege.connect()
+        peer = await attacker.connect()
         with contextlib.suppress(LoginRefused):
             await peer.log_in(f"iqn.2026-11.example.test:missing{number}")
         peer.close()

@@ -7,7 +7,7 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.iscsi.pdu import DataOut
 from tests.hostile.attacks import attack
 from tests.support.protocol.pdus import frame, write_command
-from tests.support.scenarios.siege import BAD_LUN, LARGEST_SEGMENT_LENGTH
+from tests.support.scenarios.attack_harness import BAD_LUN, LARGEST_SEGMENT_LENGTH
 from tests.support.storage.images import MIB
 
 FUA = 0x08
@@ -20,9 +20,9 @@ WRITE_SEGMENT = write_16(0, SEGMENT_LENGTH // 512)
 
 
 @attack
-async def read_overflows(siege):
+async def read_overflows(attacker):
     """Read 16 MiB with an expected length of 512 bytes. The response must report the residual."""
-    peer = await siege.attacker()
+    peer = await attacker.log_in()
     cdb = bytes([LONGEST_READ[0], FUA]) + LONGEST_READ[2:]
     reads = [peer.scsi(cdb, read_bytes=512, lun=BAD_LUN) for _ in range(100)]
     await peer.send(*[pdu for _, pdu in reads])
@@ -32,9 +32,9 @@ async def read_overflows(siege):
             assert (len(done.data), done.pdu.residual) == (512, MAX_TRANSFER_BYTES - 512)
 
 
-async def withhold_last_blocks(siege):
+async def withhold_last_blocks(attacker):
     """Begin writes of 16 MiB, and send all requested data except the last 512 bytes of each."""
-    peer = await siege.attacker()
+    peer = await attacker.log_in()
     data = bytes(MAX_TRANSFER_BYTES)
     writes = [peer.scsi(LONGEST_WRITE, data=data, lun=BAD_LUN, serve=False) for _ in range(100)]
     await peer.send(*[pdu for _, pdu in writes])
@@ -48,26 +48,26 @@ async def withhold_last_blocks(siege):
 
 
 @attack
-async def incomplete_solicited_data(siege):
+async def incomplete_solicited_data(attacker):
     """Start 100 writes of 16 MiB in each of six sessions, and withhold their last 512 bytes."""
-    await asyncio.gather(*[withhold_last_blocks(siege) for _ in range(6)])
+    await asyncio.gather(*[withhold_last_blocks(attacker) for _ in range(6)])
 
 
 @attack
-async def writes_without_data(siege):
+async def writes_without_data(attacker):
     """Start writes of 16 MiB and never send their data."""
     data = bytes(MAX_TRANSFER_BYTES)
     for _ in range(10):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         writes = [peer.scsi(LONGEST_WRITE, data=data, lun=BAD_LUN, serve=False) for _ in range(100)]
         await peer.send(*[pdu for _, pdu in writes])
 
 
 @attack
-async def unread_responses(siege):
+async def unread_responses(attacker):
     """Send 100 reads of 16 MiB in each of 40 sessions, and never read the responses."""
     for _ in range(40):
-        peer = await siege.attacker(receive_buffer=8192)
+        peer = await attacker.log_in(receive_buffer=8192)
         reads = [
             peer.scsi(LONGEST_READ, read_bytes=MAX_TRANSFER_BYTES, lun=BAD_LUN) for _ in range(100)
         ]
@@ -80,20 +80,20 @@ def segment_write(peer):
 
 
 @attack
-async def writes_after_a_cmdsn_gap(siege):
+async def writes_after_a_cmdsn_gap(attacker):
     """Skip a CmdSN, so that the following writes and their data stay queued."""
     for _ in range(8):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         peer.cmd_sn += 1
         await peer.send_what_fits(*[segment_write(peer) for _ in range(120)])
 
 
 @attack
-async def incomplete_unsolicited_data(siege):
+async def incomplete_unsolicited_data(attacker):
     """Send writes with unsolicited data, and withhold its last 512 bytes."""
     lun = BAD_LUN << 48
     for _ in range(8):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         pdus = []
         for _ in range(120):
             tag = peer.next_tag()
@@ -106,9 +106,9 @@ async def incomplete_unsolicited_data(siege):
 
 
 @attack
-async def slow_reader(siege):
+async def slow_reader(attacker):
     """Keep 30 reads outstanding, so that some responses are always unread."""
-    peer = await siege.attacker(receive_buffer=65536)
+    peer = await attacker.log_in(receive_buffer=65536)
     tags = []
     for number in range(200):
         tag, pdu = peer.scsi(read_16(0, MIB // 512), read_bytes=MIB, lun=BAD_LUN)
@@ -119,17 +119,17 @@ async def slow_reader(siege):
 
 
 @attack
-async def large_incomplete_pdus(siege):
+async def large_incomplete_pdus(attacker):
     """Send NOP-Out PDUs of 16 MiB without their last four bytes."""
     for _ in range(20):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         _, pdu = peer.nop_out(bytes(LARGEST_SEGMENT_LENGTH))
         await peer.send_what_fits(pdu[:-4])
 
 
 @attack
-async def many_incomplete_pdus(siege):
+async def many_incomplete_pdus(attacker):
     """Send a PDU of 256 KiB without its last byte in each of 150 sessions."""
     for _ in range(150):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         await peer.send_what_fits(segment_write(peer)[:-1])

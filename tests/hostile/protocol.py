@@ -10,7 +10,7 @@ from pyiscsi_target.iscsi.pdu import DataOut, TextRequest
 from tests.hostile.attacks import attack
 from tests.support.protocol.pdus import frame
 from tests.support.protocol.peer import Peer
-from tests.support.scenarios.siege import BAD_LUN
+from tests.support.scenarios.attack_harness import BAD_LUN
 
 BLOCK = bytes(512)
 DIGESTS = {"HeaderDigest": "CRC32C", "DataDigest": "CRC32C"}
@@ -35,34 +35,36 @@ PDUS: list[Callable[[Peer], bytes]] = [
 
 
 @attack
-async def garbage_after_login(siege):
+async def garbage_after_login(attacker):
     """Send random bytes instead of PDUs."""
     for _ in range(12):
-        peer = await siege.attacker()
-        await peer.send_and_end(siege.random.randbytes(siege.random.choice([1, 48, 600, 9000])))
+        peer = await attacker.log_in()
+        await peer.send_and_close(
+            attacker.random.randbytes(attacker.random.choice([1, 48, 600, 9000]))
+        )
 
 
 @attack
-async def corrupted_pdu_headers(siege):
+async def corrupted_pdu_headers(attacker):
     """Send PDUs of every kind with a few corrupted header bytes."""
     for _ in range(15):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         sent = []
         for _ in range(20):
-            pdu = bytearray(siege.random.choice(PDUS)(peer))
-            for _ in range(siege.random.randint(0, 2)):
+            pdu = bytearray(attacker.random.choice(PDUS)(peer))
+            for _ in range(attacker.random.randint(0, 2)):
                 # Rarely the lengths: after a wrong length, the rest cannot be decoded.
-                at = siege.random.choice([0, 1, siege.random.randrange(8, BHS_LENGTH)])
-                pdu[at] = siege.random.randrange(256)
+                at = attacker.random.choice([0, 1, attacker.random.randrange(8, BHS_LENGTH)])
+                pdu[at] = attacker.random.randrange(256)
             sent.append(bytes(pdu))
-        await peer.send_and_end(*sent)
+        await peer.send_and_close(*sent)
 
 
 @attack
-async def truncated_pdus(siege):
+async def truncated_pdus(attacker):
     """Close or reset the connection at a random offset in a write PDU."""
-    for length in siege.random.sample(range(560), 20):
-        peer = await siege.attacker()
+    for length in attacker.random.sample(range(560), 20):
+        peer = await attacker.log_in()
         await peer.send(write(peer)[:length])
         if length % 2:
             peer.reset()
@@ -71,9 +73,9 @@ async def truncated_pdus(siege):
 
 
 @attack
-async def one_byte_at_a_time(siege):
+async def one_byte_at_a_time(attacker):
     """Send PDUs one byte at a time. Each must get a response."""
-    peer = await siege.attacker()
+    peer = await attacker.log_in()
     for _ in range(3):
         tag, pdu = peer.scsi(write_16(0, 1), data=BLOCK, immediate_bytes=512, lun=BAD_LUN)
         for byte in pdu:
@@ -83,53 +85,55 @@ async def one_byte_at_a_time(siege):
 
 
 @attack
-async def invalid_digests(siege):
+async def invalid_digests(attacker):
     """Send PDUs with invalid header and data digests."""
     for _ in range(10):
-        peer = await siege.connect()
+        peer = await attacker.connect()
         await peer.log_in(keys=DIGESTS)
         pdu = write(peer)
         header, data = pdu[:BHS_LENGTH], pdu[BHS_LENGTH:]
-        await peer.send_and_end(header, siege.random.randbytes(4), data, siege.random.randbytes(4))
+        await peer.send_and_close(
+            header, attacker.random.randbytes(4), data, attacker.random.randbytes(4)
+        )
 
 
 @attack
-async def invalid_cmdsns(siege):
+async def invalid_cmdsns(attacker):
     """Send commands with duplicate, decreasing, out-of-window or skipped CmdSNs."""
     for _ in range(8):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         sent = []
         for _ in range(50):
             sent.append(write(peer))
-            peer.cmd_sn += siege.random.choice([-2, -1, 0, 0, 1, 5, 127, 1 << 31])
+            peer.cmd_sn += attacker.random.choice([-2, -1, 0, 0, 1, 5, 127, 1 << 31])
             peer.cmd_sn &= 0xFFFFFFFF
-        await peer.send_and_end(*sent)
+        await peer.send_and_close(*sent)
 
 
 @attack
-async def invalid_data_out(siege):
+async def invalid_data_out(attacker):
     """Send Data-Out PDUs that are out of order, too long, duplicated, or for another task."""
     data = bytes(1 << 20)
     for _ in range(6):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         commands = [
             peer.scsi(write_16(0, 2048), data=data, lun=BAD_LUN, serve=False)[1] for _ in range(4)
         ]
         await peer.send(*commands)
         r2ts = [await peer.r2t() for _ in range(4)]
-        siege.random.shuffle(r2ts)
+        attacker.random.shuffle(r2ts)
         sent = []
         for r2t in r2ts:
-            wrong = siege.random.choice(["itt", "ttt", "buffer_offset", "desired_length"])
-            setattr(r2t, wrong, siege.random.choice([0, 1, 512, 65536]))
-            sent += [peer.data_out(r2t, data)] * siege.random.randint(1, 2)
-        await peer.send_and_end(*sent)
+            wrong = attacker.random.choice(["itt", "ttt", "buffer_offset", "desired_length"])
+            setattr(r2t, wrong, attacker.random.choice([0, 1, 512, 65536]))
+            sent += [peer.data_out(r2t, data)] * attacker.random.randint(1, 2)
+        await peer.send_and_close(*sent)
 
 
 @attack
-async def ping_flood(siege):
+async def ping_flood(attacker):
     """Send thousands of small NOP-Out PDUs. Each must get a response."""
-    peer = await siege.attacker()
+    peer = await attacker.log_in()
     for _ in range(10):
         pings = [peer.nop_out(b"x") for _ in range(200)]
         await peer.send(*[pdu for _, pdu in pings])
@@ -138,35 +142,35 @@ async def ping_flood(siege):
 
 
 @attack
-async def immediate_pdu_flood(siege):
+async def immediate_pdu_flood(attacker):
     """Send 48-byte immediate PDUs as fast as possible on several connections."""
 
     async def flood(number):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         immediate = [
             peer.nop_out()[1],
             peer.scsi(bytes(6), lun=BAD_LUN, immediate=True)[1],
             peer.management(TaskManagement.ABORT_TASK, lun=BAD_LUN, tag=1)[1],
         ]
-        await peer.send_and_end(immediate[number % 3] * 2000)
+        await peer.send_and_close(immediate[number % 3] * 2000)
 
     await asyncio.gather(*map(flood, range(6)))
 
 
 @attack
-async def unread_ping_responses(siege):
+async def unread_ping_responses(attacker):
     """Send NOP-Out PDUs with large payloads, and never read the responses."""
     for _ in range(4):
-        peer = await siege.attacker(receive_buffer=8192)
+        peer = await attacker.log_in(receive_buffer=8192)
         data = bytes(8192)
         await peer.send_what_fits(*[peer.nop_out(data)[1] for _ in range(1000)])
 
 
 @attack
-async def endless_text_negotiations(siege):
+async def endless_text_negotiations(attacker):
     """Send text requests that always continue (C=1), and negotiations that never end (F=0)."""
     for number in range(6):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         flags = 0x40 if number % 2 else 0
         key = b"X-" + b"k" * 40 + b"=" + b"v" * 4000
         sent = []
@@ -174,19 +178,19 @@ async def endless_text_negotiations(siege):
             request = TextRequest(Opcode.TEXT_REQUEST, flags, itt=7, cmd_sn=peer.cmd_sn)
             peer.cmd_sn += 1
             sent.append(frame(request, key))
-        await peer.send_and_end(*sent)
+        await peer.send_and_close(*sent)
 
 
 @attack
-async def disconnects_during_writes(siege):
+async def disconnects_during_writes(attacker):
     """Close or reset the connection while sending write data, as a crashed initiator does."""
     data = bytes(1 << 20)
     for number in range(9):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         _, pdu = peer.scsi(write_16(0, 2048), data=data, lun=BAD_LUN, serve=False)
         await peer.send(pdu)
         r2t = await peer.r2t()
-        part = peer.data_out(r2t, data)[: siege.random.randrange(1 << 20)]
+        part = peer.data_out(r2t, data)[: attacker.random.randrange(1 << 20)]
         with contextlib.suppress(ConnectionError):
             await peer.send(part)
         if number % 3:

@@ -17,7 +17,7 @@ from tests.support.protocol.reserving import (
     SPEC_I_PT,
     persistent_reserve_out,
 )
-from tests.support.scenarios.siege import BAD_LUN
+from tests.support.scenarios.attack_harness import BAD_LUN
 
 REGISTER_AND_MOVE = 7
 CONTROL = 0x0A  # the mode page, SPC-5 clause 7.5.8
@@ -38,20 +38,20 @@ async def enable_task_aborted_status(peer):
 
 
 @attack
-async def reservation_changes(siege):
+async def reservation_changes(attacker):
     """Register, reserve, preempt and write from several nodes. Each command must get a response."""
-    await enable_task_aborted_status(await siege.attacker())
+    await enable_task_aborted_status(await attacker.log_in())
 
     async def node(key):
-        peer = await siege.attacker()
+        peer = await attacker.log_in()
         for _ in range(6):
-            flags = siege.random.choice([0, APTPL])
+            flags = attacker.random.choice([0, APTPL])
             await persistent_reserve_out(
                 peer, REGISTER_AND_IGNORE, 0, key, flags=flags, lun=BAD_LUN
             )
-            other = siege.random.randint(1, 4)
-            kind = siege.random.choice([1, 3, 5, 6, 7, 8])
-            action = siege.random.choice(ACTIONS)
+            other = attacker.random.randint(1, 4)
+            kind = attacker.random.choice([1, 3, 5, 6, 7, 8])
+            action = attacker.random.choice(ACTIONS)
             await persistent_reserve_out(peer, action, key, other, kind=kind, lun=BAD_LUN)
             await peer.command(write_16(0, 8), data=bytes(4096), lun=BAD_LUN)
 
@@ -59,10 +59,10 @@ async def reservation_changes(siege):
 
 
 @attack
-async def invalid_transport_ids(siege):
+async def invalid_transport_ids(attacker):
     """Send SPEC_I_PT and REGISTER AND MOVE with many, corrupted or very long TransportIDs."""
-    peer = await siege.attacker()
-    source = siege.random
+    peer = await attacker.log_in()
+    source = attacker.random
     for number in range(17):
         ids = b"".join(
             transport_ids.encode(f"iqn.2026-11.example.test:n{number}-{i},i,0x{i:012x}")

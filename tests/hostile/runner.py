@@ -13,7 +13,7 @@ from tests.hostile import (
     web_and_control,
 )
 from tests.hostile.attacks import ATTACKS
-from tests.support.scenarios.siege import Siege, newcomer
+from tests.support.scenarios.attack_harness import Attacker, newcomer
 
 AREAS = [
     [area.__name__ for area in areas]
@@ -24,21 +24,21 @@ AREAS = [
 ]
 
 
-async def run_attack(siege, name, seconds=None):
+async def run_attack(attacker, name, seconds=None):
     """Run one round, or rounds for `seconds`. Then check that a new client can log in while the
     last round's connections are still open.
     """
     try:
         async with asyncio.timeout(seconds) as limit:
             while True:
-                siege.close()
-                await ATTACKS[name](siege)
+                attacker.close()
+                await ATTACKS[name](attacker)
                 if seconds is None:
                     break
     except TimeoutError:
         if not limit.expired():
             raise
-    await newcomer(siege.target)
+    await newcomer(attacker.target)
 
 
 @dataclass(frozen=True)
@@ -53,11 +53,11 @@ def run_in_new_loop(target, name, seconds, seed):
     """Run an attack in a new event loop, for use in a separate process."""
 
     async def run():
-        siege = Siege(target, seed)
+        attacker = Attacker(target, seed)
         try:
-            await run_attack(siege, name, seconds)
+            await run_attack(attacker, name, seconds)
         finally:
-            siege.close()
-        return Traffic(siege.connections, siege.sent_bytes)
+            attacker.close()
+        return Traffic(attacker.connections, attacker.sent_bytes)
 
     return asyncio.run(run())

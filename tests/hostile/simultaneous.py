@@ -10,7 +10,7 @@ ATTACK_COUNT = 8
 
 
 @attack
-async def simultaneous_attacks(siege):
+async def simultaneous_attacks(attacker):
     """Run eight of the other attacks at the same time.
 
     They interfere with each other (one reserves a disk that another uses), so their own assertions
@@ -19,7 +19,7 @@ async def simultaneous_attacks(siege):
 
     async def join(name):
         with contextlib.suppress(OSError, LoginRefused, AssertionError):
-            await ATTACKS[name](siege)
+            await ATTACKS[name](attacker)
 
     others = sorted(ATTACKS.keys() - {"simultaneous_attacks"})
-    await asyncio.gather(*map(join, siege.random.sample(others, ATTACK_COUNT)))
+    await asyncio.gather(*map(join, attacker.random.sample(others, ATTACK_COUNT)))

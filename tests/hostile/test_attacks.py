@@ -9,7 +9,7 @@ import pytest
 from tests.hostile import commands
 from tests.hostile.attacks import ATTACKS
 from tests.hostile.runner import AREAS, run_attack
-from tests.support.scenarios.siege import under_siege
+from tests.support.scenarios.attack_harness import attacking
 
 
 @pytest.mark.timeout(600)
@@ -17,18 +17,18 @@ from tests.support.scenarios.siege import under_siege
 @pytest.mark.parametrize("areas", AREAS, ids=["small", "large"])
 async def test_server_withstands_every_attack(tmp_path, areas):
     """The attacks run in sequence against one server."""
-    async with under_siege(tmp_path) as siege:
+    async with attacking(tmp_path) as attacker:
         for name, attack in ATTACKS.items():
             if attack.__module__ in areas:
                 print(name)  # after a failure, the last name printed is the culprit
-                await run_attack(siege, name)
+                await run_attack(attacker, name)
 
 
 @pytest.mark.timeout(600)
 @pytest.mark.slow
 async def test_every_io_engine_withstands_the_command_attacks(tmp_path, io_engine):
-    async with under_siege(tmp_path, io_engine.command) as siege:
+    async with attacking(tmp_path, io_engine.command) as attacker:
         for name, attack in ATTACKS.items():
             if attack.__module__ == commands.__name__:
                 print(name)
-                await run_attack(siege, name)
+                await run_attack(attacker, name)

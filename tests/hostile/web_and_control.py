@@ -23,24 +23,24 @@ async def send(family, address, data, *, reads):
 
 
 @attack
-async def invalid_http_requests(siege):
+async def invalid_http_requests(attacker):
     """Mix metrics scrapes with HTTP requests that are malformed, too long or incomplete."""
-    requests = [SCRAPE, SCRAPE[:9], b"X" * 70000 + b"\r\n\r\n", siege.random.randbytes(300)]
+    requests = [SCRAPE, SCRAPE[:9], b"X" * 70000 + b"\r\n\r\n", attacker.random.randbytes(300)]
     for data in requests * 2:
-        await send(socket.AF_INET, siege.target.web, data, reads=data is SCRAPE)
+        await send(socket.AF_INET, attacker.target.web, data, reads=data is SCRAPE)
 
 
 @attack
-async def invalid_control_requests(siege):
+async def invalid_control_requests(attacker):
     """Send control requests that are not JSON, too long, too deeply nested or incomplete."""
     requests = [
         b'{"request": "reservations"}\n',
         b'{"request": "resize", "disk": "bad", "size_bytes": ' + b"9" * 5000 + b"}\n",
         b"[" * 60000 + b"\n",
         b"x" * 100000,
-        siege.random.randbytes(300) + b"\n",
+        attacker.random.randbytes(300) + b"\n",
         b'{"request"',
     ]
-    path = str(siege.target.state_dir / SOCKET_NAME)
+    path = str(attacker.target.state_dir / SOCKET_NAME)
     for data in requests * 2:
         await send(socket.AF_UNIX, path, data, reads=data.endswith(b"\n"))

@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.support.servers.server import Setup
-from tests.support.system.qemu import Where, qemu_io
+from tests.support.system.qemu import QemuDisk, qemu_io
 
 KIB = 1 << 10
 
@@ -15,7 +15,7 @@ KIB = 1 << 10
 def test_qemu_img_map_reports_whole_granules(serve, tmp_path, suffix):
     size = 8196 * KIB  # ends within a granule
     server = serve(Setup({"thin": {"path": tmp_path / f"thin.{suffix}", "size": size}}))
-    qemu_io(Where(server.url()), ["write 36k 4k", "write 1020k 8k", "write 8192k 4k", "flush"])
+    qemu_io(QemuDisk(server.url()), ["write 36k 4k", "write 1020k 8k", "write 8192k 4k", "flush"])
 
     def data_ranges(*options):
         command = ["qemu-img", "map", "--output=json", "-f", "raw", *options, server.url()]

@@ -67,7 +67,7 @@ GARBAGE = {
 async def test_garbage_instead_of_a_login_closes_the_connection(server, garbage):
     with await Peer.connect(server.address) as peer:
         await peer.send(GARBAGE[garbage])
-        await peer.ended()  # after the login timeout at the latest
+        await peer.wait_closed()  # after the login timeout at the latest
     await assert_serves(server)
 
 
@@ -135,7 +135,7 @@ async def test_the_same_isid_again_reinstates_the_session(server):
         await second.log_in()
         await second.ready()
         assert (await second.command(read_16(0, 1), read_bytes=512)).status == 0
-        await first.ended()
+        await first.wait_closed()
         await second.log_out()
     await assert_serves(server)
 

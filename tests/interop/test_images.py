@@ -9,7 +9,7 @@ from tests.support.servers.server import Setup
 from tests.support.storage.images import MIB, random_image
 from tests.support.storage.libvhdi import read_disk
 from tests.support.system.process import run_tool
-from tests.support.system.qemu import Where, compare, qemu_io, upload
+from tests.support.system.qemu import QemuDisk, compare, qemu_io, upload
 
 SIZE = 12 * MIB
 QEMU_NAME = {".vhd": "vpc", ".vhdx": "vhdx"}
@@ -43,7 +43,7 @@ def test_images_by_qemu_are_served(tmp_path, serve):
     disks = {name.replace(".", "-"): {"path": tmp_path / name} for name in BY_QEMU}
     server = serve(Setup(disks))
     for lun in range(len(BY_QEMU)):
-        where = Where(server.url(lun))
+        where = QemuDisk(server.url(lun))
         compare(raw, where)  # the disk may be larger, with zeroes at the end
         qemu_io(where, ["write -P 9 5M 3M", "write -z 1M 4M", "read -P 9 5M 3M"])
     server.process.stop()
@@ -62,8 +62,8 @@ def test_qemu_reads_our_images_after_writing_them_through_the_server(tmp_path, s
     disks = {name.replace(".", "-"): {"path": tmp_path / name} for name in OURS}
     server = serve(Setup(disks))
     for lun in range(len(OURS)):
-        upload(raw, Where(server.url(lun)))
-        compare(raw, Where(server.url(lun)))
+        upload(raw, QemuDisk(server.url(lun)))
+        compare(raw, QemuDisk(server.url(lun)))
     server.process.stop()
     for name in OURS:
         image = tmp_path / name
@@ -85,7 +85,7 @@ def test_children_of_one_golden_image_are_written_independently(tmp_path, serve)
     before = golden.read_bytes()
     server = serve(Setup({name.replace(".", "-"): {"path": tmp_path / name} for name in names}))
     for lun, pattern in enumerate((3, 4)):
-        where = Where(server.url(lun))
+        where = QemuDisk(server.url(lun))
         compare(raw, where)
         qemu_io(where, [f"write -P {pattern} 100k 3M"])
     server.process.stop()

@@ -7,7 +7,7 @@ from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
 from tests.support.servers import server as test_server
 from tests.support.servers.server import Setup
 from tests.support.storage.images import MIB
-from tests.support.system.qemu import Where, qemu_io
+from tests.support.system.qemu import QemuDisk, qemu_io
 
 
 @pytest.mark.slow
@@ -21,4 +21,4 @@ def test_qemu_writes_zeroes_to_an_image_without_holes(serve, tmp_path, monkeypat
     written = ["write -P 5 0 8M", "write -P 6 300M 8M"]
     zeroed = ["write -z 1M 2M", "write -z -u 0 1M", "write -z 256M 300M", "discard 4M 2M"]
     read = ["read -P 0 0 3M", "read -P 5 3M 1M", "read -P 0 4M 2M", "read -P 5 6M 2M"]
-    qemu_io(Where(server.url()), [*written, *zeroed, *read, "read -P 0 300M 8M"])
+    qemu_io(QemuDisk(server.url()), [*written, *zeroed, *read, "read -P 0 300M 8M"])

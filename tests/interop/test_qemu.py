@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.servers.server import Server, Setup
 from tests.support.storage.images import MIB, random_image
-from tests.support.system.qemu import Where, by_options, compare, download, qemu_io, upload
+from tests.support.system.qemu import QemuDisk, by_options, compare, download, qemu_io, upload
 
 SIZE = 48 * MIB
 USER, SECRET = "tester", "secret-of-14-b"
@@ -21,17 +21,19 @@ class Kind:
     """A kind of session: the settings of the target and of QEMU."""
 
     target: dict[str, Any]
-    where: Callable[[Server], Where]
+    where: Callable[[Server], QemuDisk]
     chap: bool = False
 
 
 def plain(server):
-    return Where(server.url())
+    return QemuDisk(server.url())
 
 
 KINDS = {
     "plain": Kind({}, plain),
-    "chap": Kind({}, lambda server: Where(server.url(credentials=f"{USER}%{SECRET}")), chap=True),
+    "chap": Kind(
+        {}, lambda server: QemuDisk(server.url(credentials=f"{USER}%{SECRET}")), chap=True
+    ),
     "header-digest": Kind(
         {"header_digest": "required"}, lambda server: by_options(server, header_digest="crc32c")
     ),
@@ -90,7 +92,7 @@ def test_image_round_trips_through_the_server(kind, server, tmp_path):
 @pytest.mark.parametrize("credentials", ["", f"{USER}%wrong-secret-12", f"nobody%{SECRET}"])
 def test_wrong_credentials_fail_the_login(server, credentials):
     with pytest.raises(AssertionError, match=r"(?i)auth|login|target"):
-        qemu_io(Where(server.url(credentials=credentials)), ["read 0 4k"])
+        qemu_io(QemuDisk(server.url(credentials=credentials)), ["read 0 4k"])
 
 
 BLOCK_SIZES = [512, 4096]
@@ -105,7 +107,7 @@ def test_written_patterns_are_read_back(serve, tmp_path, block_size, write_cache
     settings = disk(
         tmp_path / "disk.img", block_size=block_size, write_cache=write_cache, thin=thin
     )
-    where = Where(serve(Setup({"disk": settings})).url())
+    where = QemuDisk(serve(Setup({"disk": settings})).url())
     spans = [(0, "4k"), (4096 * 3, "60k"), (MIB - 4096, "2M"), (SIZE - MIB, "1M")]
     writes = [f"write -P {n + 1} {at} {length}" for n, (at, length) in enumerate(spans)]
     reads = [f"read -P {n + 1} {at} {length}" for n, (at, length) in enumerate(spans)]
@@ -114,7 +116,7 @@ def test_written_patterns_are_read_back(serve, tmp_path, block_size, write_cache
 
 
 def test_discard_and_zeroes_read_back_as_zeroes(serve, tmp_path):
-    where = Where(serve(Setup({"disk": disk(tmp_path / "disk.img")})).url())
+    where = QemuDisk(serve(Setup({"disk": disk(tmp_path / "disk.img")})).url())
     qemu_io(where, ["write -P 5 0 8M", "flush"])
     allocated = (tmp_path / "disk.img").stat().st_blocks
     zeroed = [f"discard {MIB} 2M", f"write -z {4 * MIB} 1M", f"write -z -u {6 * MIB} 1M"]
@@ -134,12 +136,14 @@ def test_two_initiators_write_concurrently_without_corruption(serve, tmp_path):
         for at in spans:
             steps = range(at, at + MIB, 64 << 10)
             writes = [f"aio_write -P {number + 1} {step} 64k" for step in steps]
-            qemu_io(Where(server.url(0)), [*writes, "aio_flush", f"read -P {number + 1} {at} 1M"])
-        qemu_io(Where(server.url(1)), [f"write -P {number + 1} {number * MIB} 1M"])
+            qemu_io(
+                QemuDisk(server.url(0)), [*writes, "aio_flush", f"read -P {number + 1} {at} 1M"]
+            )
+        qemu_io(QemuDisk(server.url(1)), [f"write -P {number + 1} {number * MIB} 1M"])
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(work, (0, 1)))
     for number in (0, 1):
         reads = [f"read -P {number + 1} {at} 1M" for at in range(number * MIB, 16 * MIB, 2 * MIB)]
-        qemu_io(Where(server.url(0)), reads)
-        qemu_io(Where(server.url(1)), [f"read -P {number + 1} {number * MIB} 1M"])
+        qemu_io(QemuDisk(server.url(0)), reads)
+        qemu_io(QemuDisk(server.url(1)), [f"read -P {number + 1} {number * MIB} 1M"])

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.servers.server import ROOT
 from tests.support.system.process import child, run_tool
-from tests.support.system.qemu import Where, qemu_io
+from tests.support.system.qemu import QemuDisk, qemu_io
 
 LOOPBACK = ("--allow", "127.0.0.1", "--portal", "127.0.0.1:0")
 WRITE, READ = "write -P 7 1M 64k", "read -P 7 1M 64k"
@@ -23,7 +23,7 @@ def use(program, folder, arguments, command):
         if "%SECRET@" in url:
             secret = Path(server.wait_for_line("^# SECRET is in (.+)")[1]).read_text().strip()
             url = url.replace("SECRET", secret)
-        qemu_io(Where(url), [command])
+        qemu_io(QemuDisk(url), [command])
         assert server.stop() == 0
 
 

@@ -64,7 +64,7 @@ async def healthy_and_failing(directory, monkeypatch):
         monkeypatch.setattr(live.app.status.problems.notifier, "problems", lambda _: [failed])
         for _ in range(100):
             live.app._metric_sources.loop_lag.add(0.5)
-        live.leave_no_memory()
+        live.exhaust_memory()
         return healthy, await scrape(live, config.server.state_dir)
 
 

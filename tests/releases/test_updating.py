@@ -9,15 +9,15 @@ from pyiscsi_target.storage.vhd.create import NewVhd, new_dynamic, new_fixed
 from tests.releases import served
 from tests.releases.test_going_back import BEFORE, source_of
 from tests.support.servers.server import ROOT, portals_of
-from tests.support.storage.vhd_files import made_by, put
+from tests.support.storage.vhd_files import put, with_creator
 from tests.support.system.process import child, run_tool
 
 MIB = 1 << 20
 # These programs round 33 MiB down to whole cylinders, and so did the old release.
 ROUNDED: dict[str, NewVhd] = {
-    "read-only": made_by(b"vs  ", new_fixed(33 * MIB)),
-    "fixed": made_by(b"vpc ", new_fixed(33 * MIB)),
-    "dynamic": made_by(b"qemu", new_dynamic(33 * MIB)),
+    "read-only": with_creator(b"vs  ", new_fixed(33 * MIB)),
+    "fixed": with_creator(b"vpc ", new_fixed(33 * MIB)),
+    "dynamic": with_creator(b"qemu", new_dynamic(33 * MIB)),
 }
 DISKS = {
     **{name: {"path": f"disks/{name}.vhd"} for name in ROUNDED},

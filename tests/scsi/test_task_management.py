@@ -238,13 +238,13 @@ async def test_later_commands_wait_for_an_aborted_write(scenario, row):
     reads = []
     waits = row.mine != "none"
     for nexus in (scenario.me, scenario.idle):
-        before = len(store.asked("read"))
+        before = len(store.requests("read"))
         reads.append(start(scenario.disk_read(nexus)))
         assert isinstance(scenario.target.execute(task_for(nexus, TEST_UNIT_READY)), Result)
         elsewhere = task_for(nexus, "28 00 00000001 00 0001")
         reads.append(start(scenario.target.execute(elsewhere)))
         await settle()
-        assert len(store.asked("read")) == before + 1 + (not waits)
+        assert len(store.requests("read")) == before + 1 + (not waits)
     await scenario.finish()
     assert [(await read).status for read in reads] == [Status.GOOD] * 4
     assert not scenario.disk.slow_path
@@ -457,7 +457,7 @@ async def test_commands_wait_for_the_stale_writes_of_a_lost_nexus(scenario):
     scenario.target.detach(scenario.other, lost=True)
     read = start(scenario.disk_read(scenario.idle))
     await settle()
-    assert not scenario.stores[0].asked("read")
+    assert not scenario.stores[0].requests("read")
     await scenario.finish()
     assert (await read).status == Status.GOOD
 

@@ -54,7 +54,7 @@ async def test_long_freeze_closes_the_session_silently(tmp_path):
         assert live.events("connection_lost")[0]["reason"] == "no answer to a ping"
         assert_silent(node)
         live.app.faults.clear()
-        await node.ended()
+        await node.wait_closed()
         again = await live.log_in()
         assert (await again.command(read_16(0, 1), read_bytes=512)).data == bytes(512)
 
@@ -69,9 +69,9 @@ async def test_a_frozen_initiator_cannot_log_in(tmp_path, monkeypatch):
             await peer.send(peer.login_request())
             await live.until(lambda: not live.app.connections.open)
         first, second = live.peers
-        await first.ended()  # the number of held sockets is limited
+        await first.wait_closed()  # the number of held sockets is limited
         assert_silent(second)
         await live.log_in(initiator=OTHER)
         live.app.faults.clear()
-        await second.ended()
+        await second.wait_closed()
         await live.log_in()

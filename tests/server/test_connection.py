@@ -203,7 +203,7 @@ async def test_postponed_commands_keep_their_data_and_order(tmp_path, monkeypatc
     """While there is no memory, commands wait. Then all are executed in order."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 65536)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        live.leave_no_memory()
+        live.exhaust_memory()
         peer, other = await live.log_in(), await live.log_in(isid=bytes(5) + b"\x01")
         store = live.hold(held_from=HELD_FROM)
         source = random.Random(6)
@@ -238,7 +238,7 @@ async def test_backlog_resumes_after_a_large_response(tmp_path, monkeypatch):
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
     monkeypatch.setattr(connection_memory, "UNSENT_LENGTH_MAX", 4096)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        live.leave_no_memory()
+        live.exhaust_memory()
         peer = await live.log_in()
         store = live.hold(held_from=HELD_FROM)
         large, first = peer.scsi(read_16(HELD_LBA, 128), read_bytes=65536)
@@ -254,7 +254,7 @@ async def test_an_ordered_command_does_not_block_the_data_of_a_write(tmp_path, m
     """The ORDERED command waits for the write, so the write must not wait for it."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        live.leave_no_memory()
+        live.exhaust_memory()
         peer = await live.log_in()
         data = bytes([7]) * 4096
         first, write = peer.scsi(write_16(0, 8), data=data, serve=False)
@@ -344,7 +344,7 @@ async def test_a_half_closed_connection_is_closed(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer = await live.log_in()
         peer.socket.shutdown(socket.SHUT_WR)
-        await peer.ended()
+        await peer.wait_closed()
         (lost,) = live.events("connection_lost")
         assert lost["reason"] == "closed by the initiator"
 
@@ -367,7 +367,7 @@ async def test_commands_after_a_logout_are_not_executed(tmp_path):
         _, write = peer.scsi(write_16(0, 1), data=bytes([1]) * 512, immediate_bytes=512)
         peer.send_now(logout_pdu, write)
         assert (await peer.finish(logout)).pdu.response == 0
-        await peer.ended()
+        await peer.wait_closed()
         again = await live.log_in()
         assert (await again.command(read_16(0, 1), read_bytes=512)).data == bytes(512)
 
@@ -384,7 +384,7 @@ async def test_a_logout_terminates_running_commands(tmp_path):
         await peer.send(logout_pdu)
         assert (await peer.finish(logout)).pdu.response == 0
         store.gate.set()
-        await peer.ended()
+        await peer.wait_closed()
         assert peer.finished[-1] == logout
 
 
@@ -440,7 +440,7 @@ async def test_internal_error_closes_the_connection(tmp_path, monkeypatch):
         monkeypatch.setattr(device, "execute", lambda task: 1 // 0)
         _, pdu = peer.scsi(bytes(6))
         await peer.send(pdu)
-        await peer.ended()
+        await peer.wait_closed()
         live.allowed_error = "internal_error"
         assert len(live.events("internal_error")) == 1
 
@@ -449,7 +449,7 @@ async def test_protocol_error_closes_only_its_session(tmp_path):
     async with serving(config_of(tmp_path), tmp_path) as live:
         peer, other = await live.log_in(), await live.log_in(isid=bytes(5) + b"\x01")
         await peer.send(bytes([Opcode.SCSI_COMMAND, 0x80, 0, 0, 0, 0xFF, 0xFF, 0xFF]) + bytes(40))
-        await peer.ended()
+        await peer.wait_closed()
         (failed,) = live.events("protocol_error")
         assert "DataSegmentLength" in str(failed["reason"])
         assert (await other.command(bytes(6))).status == 0
@@ -508,7 +508,7 @@ async def test_random_pdus_cause_no_errors_or_leaks(tmp_path, monkeypatch, seed)
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", source.choice([4096, 1 << 17]))
     async with serving(config_of(tmp_path), tmp_path) as live:
         if source.randrange(2):
-            live.leave_no_memory()
+            live.exhaust_memory()
         healthy = await live.log_in(initiator="iqn.2026-11.example.test:honest")
         store = live.hold(held_from=HELD_FROM)
         for _ in range(10):

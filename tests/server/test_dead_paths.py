@@ -39,7 +39,7 @@ async def pass_time(live, monkeypatch, seconds, answering=None):
             await live.until(partial(was_checked, contact, due_s))
         with contextlib.suppress(BlockingIOError):
             while answering is not None and answering.socket.recv(1, socket.MSG_PEEK):
-                await answering.take_one()
+                await answering.receive_one()
 
 
 async def write(peer, lba, letter):

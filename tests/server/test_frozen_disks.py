@@ -59,7 +59,7 @@ async def test_the_login_timeout_works_while_threads_hang(tmp_path, monkeypatch)
             hanging = asyncio.create_task(asyncio.to_thread(released.wait))
             try:
                 peer = await live.connect()
-                await peer.ended()
+                await peer.wait_closed()
             finally:
                 released.set()
                 await hanging

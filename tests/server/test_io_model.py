@@ -95,7 +95,7 @@ async def run_node(peer, model, source, image, commands):
             tag, pdu, checks[tag] = next_command(peer, model, source)
             await peer.send(pdu)
         finished = len(peer.finished)
-        await peer.take_one()
+        await peer.receive_one()
         for tag in peer.finished[finished:]:
             done = await peer.finish(tag)
             assert done.status == 0

@@ -298,7 +298,7 @@ async def test_target_name_is_case_insensitive(tmp_path, variant):
     async with serving(config_of(tmp_path), tmp_path) as live:
         first = await live.log_in()
         second = await live.log_in(variant)
-        await first.ended()
+        await first.wait_closed()
         assert (await second.command(bytes(6))).status == 0
         assert live.app.connections.sessions.count_by_target() == {TARGET: 1}
 
@@ -308,7 +308,7 @@ async def test_initiator_name_is_case_insensitive(tmp_path):
     async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
         first = await live.log_in()
         await live.log_in(initiator=INITIATOR.upper())
-        await first.ended()
+        await first.wait_closed()
         second = INITIATOR.replace("host", "ho\u017ft")
         with pytest.raises(LoginRefused, match="0200h"):
             await live.log_in(initiator=second)

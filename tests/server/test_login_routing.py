@@ -93,7 +93,7 @@ async def test_held_logins_are_evicted_for_new_connections(tmp_path):
             await peer.send(peer.login_request())
         await live.until(lambda: len(router.asked) == 2)
         await live.connect()
-        await peers[0].ended()
+        await peers[0].wait_closed()
         assert len(live.events("connection_dropped")) == 1
 
 

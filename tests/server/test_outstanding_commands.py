@@ -89,7 +89,7 @@ async def test_a_failed_write_whose_data_never_arrives_can_be_aborted(live):
 
 async def test_the_tag_of_a_command_that_waits_for_memory_is_in_use(live, monkeypatch):
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
-    live.leave_no_memory()
+    live.exhaust_memory()
     peer = await live.log_in()
     store = live.hold()
     _, running = peer.scsi(read_16(0, 128), read_bytes=65536)

@@ -23,7 +23,7 @@ from pyiscsi_target.server.portal import (
 )
 from tests.support.servers.live import config_of, recording, serving
 from tests.support.servers.server import TARGET
-from tests.support.system.network import ip, needs_root, own_network
+from tests.support.system.network import ip, needs_root, network_namespace
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
 
@@ -178,7 +178,7 @@ async def test_portals_follow_addresses_that_are_added_and_removed():
     """This includes an interface that is recreated with another index."""
     hosts = ["127.0.0.1", "192.0.2.1", "2001:db8::1", "fe80::1%veth0"]
     endpoints = [Endpoint(host, 3260) for host in hosts]
-    with own_network(), recording(), closing(Portals()) as portals:
+    with network_namespace(), recording(), closing(Portals()) as portals:
         assert [*portals.prepare(endpoints)] == endpoints[1:]
         portals.change(endpoints, [1, 2, 3, 4], lambda accepted, _: accepted.close())
         assert listening_at(portals) == hosts[:1]
@@ -207,7 +207,7 @@ async def test_portals_follow_addresses_that_are_added_and_removed():
 async def test_missing_addresses_are_fatal_only_at_startup():
     """A running server continues without any address, even across a reload."""
     endpoints = [Endpoint("192.0.2.1", 3260), Endpoint("2001:db8::1", 3260)]
-    with own_network(), recording(), closing(Portals()) as portals:
+    with network_namespace(), recording(), closing(Portals()) as portals:
         with pytest.raises(PortalError, match=r"192\.0\.2\.1:3260.*\[2001:db8::1\]:3260"):
             portals.prepare(endpoints)
         ip("address add 192.0.2.1/24 dev lo")
@@ -225,7 +225,7 @@ async def test_missing_addresses_are_fatal_only_at_startup():
 async def test_port_in_use_at_a_new_address_is_fatal_only_at_startup():
     """Later, it must not stop a server that hosts are using."""
     endpoints = [Endpoint("127.0.0.1", 3260), Endpoint("192.0.2.1", 3260)]
-    with own_network(), recording(), closing(Portals()) as portals:
+    with network_namespace(), recording(), closing(Portals()) as portals:
         portals.prepare(endpoints)
         portals.change(endpoints, [1, 2], lambda accepted, _: accepted.close())
         ip("address add 192.0.2.1/24 dev lo")
@@ -243,7 +243,7 @@ async def test_port_in_use_at_a_new_address_is_fatal_only_at_startup():
 async def test_startup_waits_for_a_tentative_address(monkeypatch):
     """After a boot, an IPv6 address is not usable immediately."""
     endpoint = Endpoint("2001:db8::1", 3260)
-    with own_network(), recording(), closing(Portals()) as portals:
+    with network_namespace(), recording(), closing(Portals()) as portals:
         ip("link add veth0 type veth peer name veth1")
         ip("link set veth0 up")
         ip("address add 2001:db8::1/64 dev veth0")  # tentative until its cable is plugged in

@@ -15,7 +15,7 @@ from pyiscsi_target.scsi.task import TaskAttribute
 from pyiscsi_target.server.sessions import Session, SessionRegistry
 from tests.support.protocol.peer import INITIATOR, ISID, Peer
 from tests.support.servers.live import MIB, config_of, serving
-from tests.support.servers.open_service import open_service
+from tests.support.servers.running_config import make_running_config
 from tests.support.servers.server import TARGET
 
 OTHER_ISID = bytes(5) + b"\x01"
@@ -52,7 +52,7 @@ async def test_a_write_in_transfer_is_never_applied_after_reinstatement(tmp_path
         new = await live.log_in()
         with contextlib.suppress(ConnectionError):
             await old.send(burst[-BLOCK:])
-        await old.ended()
+        await old.wait_closed()
         assert (await new.command(read_16(0, 2048), read_bytes=MIB)).data == bytes(MIB)
 
 
@@ -80,7 +80,7 @@ async def test_connection_reinstatement_keeps_the_nexus(tmp_path):
         old, other = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         assert (await old.command(RESERVE_6)).status == 0
         new = await (await live.connect()).log_in(tsih=old.tsih, cid=0)
-        await old.ended()
+        await old.wait_closed()
         assert new.tsih == old.tsih
         assert (await new.command(bytes(6))).status == 0, "no unit attention: no nexus was lost"
         assert (await other.command(read_16(0, 1), read_bytes=BLOCK)).status == CONFLICT
@@ -140,7 +140,7 @@ def test_registry_stays_consistent_in_any_order_of_logins():
     """There is at most one session, with an open connection, and only its nexus is attached."""
     for seed in range(300):
         source = random.Random(seed)
-        registry = SessionRegistry(open_service(TARGET))
+        registry = SessionRegistry(make_running_config(TARGET))
         device = registry.running.devices[TARGET]
         connections: list[FakeConnection] = []
         for _ in range(10):
@@ -164,7 +164,7 @@ async def refusal(live, **more):
     peer = await live.connect()
     with pytest.raises(LoginRefused) as refused:
         await peer.log_in(**more)
-    await peer.ended()
+    await peer.wait_closed()
     return refused.value.status
 
 
@@ -182,7 +182,7 @@ async def test_sessions_of_a_target_are_limited(tmp_path):
         (event,) = live.events("login_denied")
         assert "there are 2 sessions; raise max_sessions" in str(event["reason"])
         await live.log_in()  # a reinstatement does not add a session
-        await one.ended()
+        await one.wait_closed()
         await (await live.connect()).log_in(second, isid=third)
         await live.log_in(None, isid=third)
         (newest,) = [

@@ -192,7 +192,7 @@ async def test_target_cold_reset_closes_sessions_with_running_commands(tmp_path)
         await settle()
         store.gate.set()
         assert await answer == COMPLETE
-        await other.ended()
+        await other.wait_closed()
 
 
 # Three sessions on one disk: the requester, another at the same target, and one at another target.
@@ -322,7 +322,7 @@ async def test_cold_reset_keeps_the_sessions_of_another_target(tmp_path):
         await elsewhere.peer.send(pdu)
         await elsewhere.peer.r2t()
         assert await peer.manage(TaskManagement.TARGET_COLD_RESET) == COMPLETE
-        await peer.ended()
+        await peer.wait_closed()
         assert await elsewhere.attentions() == [POWER_ON]
         assert in_transfer not in elsewhere.peer.finished
         again = BusySession(await (await live.connect()).log_in(), 2)
@@ -354,7 +354,7 @@ async def test_reset_releases_reserve_but_keeps_persistent_reservations(tmp_path
             await holder.attentions()
             assert await write_status(holder.peer) == GOOD
         assert await holder.peer.manage(TaskManagement.TARGET_COLD_RESET) == COMPLETE
-        await holder.peer.ended()
+        await holder.peer.wait_closed()
         other = BusySession(await live.log_in(isid=OTHER_ISID), 2)
         assert await write_status(other.peer) == CONFLICT
         assert await write_status(await live.log_in()) == GOOD

@@ -143,16 +143,16 @@ async def test_a_write_waits_while_its_block_is_read(old):
     inner.gate.clear()
     reader = Reader(store)
     reading = asyncio.create_task(reader.step())
-    while not inner.asked("read"):  # noqa: ASYNC110
+    while not inner.requests("read"):  # noqa: ASYNC110
         await asyncio.sleep(0)
     assert not store.write_now(0, (bytes(512),))
     writing = asyncio.create_task(store.write(0, (bytes(512),)))
     for _ in range(10):
         await asyncio.sleep(0)
-    assert not inner.asked("write")
+    assert not inner.requests("write")
     inner.gate.set()
     await asyncio.gather(reading, writing)
-    assert inner.asked("write") == [(0, 512)]
+    assert inner.requests("write") == [(0, 512)]
     assert await reader.rest() == before
 
 
@@ -162,7 +162,7 @@ async def test_overlapping_writes_save_a_block_once(old):
     inner.slow = ["read"]
     writes = (store.write(at * 4 * KIB, (bytes(8 * KIB),)) for at in range(3))
     await asyncio.gather(*writes)
-    assert inner.asked("read") == [(0, CHUNK_BYTES)]
+    assert inner.requests("read") == [(0, CHUNK_BYTES)]
     assert await Reader(store).rest() == before
 
 
@@ -173,7 +173,7 @@ async def test_holes_take_neither_space_nor_time(old, tmp_path):
     store = copied(inner, old)
     await store.deallocate(0, 1 << 30)
     pieces = [piece async for batch in store.copy.pieces() for piece in batch]
-    assert not inner.asked("read")
+    assert not inner.requests("read")
     assert sum(piece.length_bytes for piece in pieces) == inner.size_bytes
     assert len(pieces) == 16
 
@@ -183,7 +183,7 @@ async def test_a_large_unmap_needs_few_reads(old):
     inner = filled(SlowStore)
     before, store = bytes(inner.content), copied(inner, old)
     await store.deallocate(0, SIZE)
-    assert len(inner.asked("read")) == 2  # the two halves of one read
+    assert len(inner.requests("read")) == 2  # the two halves of one read
     assert await Reader(store).rest() == before
 
 
@@ -194,7 +194,7 @@ async def test_slow_save_fails_the_backup_instead_of_delaying_writes(old, monkey
     inner.slow = ["read"]
     inner.gate.clear()
     await asyncio.gather(*(store.write(at * MIB, (bytes(512),)) for at in range(3)))
-    assert len(inner.asked("write")) == 3
+    assert len(inner.requests("write")) == 3
     assert "command waited" in store.copy.ended.result()
     inner.gate.set()
 
@@ -203,7 +203,7 @@ async def test_without_space_the_backup_fails_and_not_the_write(tmp_path):
     inner, scratch = filled(), ScratchFile(tmp_path, 1 << 60)
     store = copied(inner, scratch)
     await store.write(0, (bytes(512),))
-    assert inner.asked("write") == [(0, 512)]
+    assert inner.requests("write") == [(0, 512)]
     assert "not enough space" in store.copy.ended.result()
     with pytest.raises(StorageError):
         scratch.require_space()

@@ -7,7 +7,7 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
-from tests.support.frontends.browser import barriers, go_to, press, showing
+from tests.support.frontends.browser import accessibility_violations, go_to, open_page, press
 from tests.support.servers.server import TARGET, Setup, serving
 
 NODE = "iqn.2026-11.lab.example:node1"
@@ -48,11 +48,11 @@ async def test_every_view_is_accessible_and_fits_the_screen(tmp_path, browser, c
         details = [("Targets", "disks"), ("Initiators", "node1"), ("Disks", "disk-0")]
         theme, width = ("light", 390) if count else ("dark", 1280)
         options = {"color_scheme": theme, "viewport": {"width": width, "height": 900}}
-        async with showing(browser, url, **options) as page:
+        async with open_page(browser, url, **options) as page:
             await expect(page.locator(".problems")).to_contain_text(DENIED)
             for view in [*zip(VIEWS), *details[: 3 if count else 2]]:
                 await go_to(page, *view)
-                assert count == 500 or await barriers(page) == [], view
+                assert count == 500 or await accessibility_violations(page) == [], view
                 root = "document.documentElement."
                 assert await page.evaluate(f"{root}scrollWidth") == width, view
                 assert await page.evaluate(f"{root}scrollHeight") <= 3000, view
@@ -63,7 +63,7 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
     """Its graphs can be read with the keyboard too."""
     with served(tmp_path, 30) as (server, url):
         session = await log_in(server)
-        async with showing(browser, f"{url}#/disks") as page:
+        async with open_page(browser, f"{url}#/disks") as page:
             rows = page.locator("tbody th")
             await expect(rows).to_have_count(25)
             await page.get_by_role("button", name="Next").press("Enter")
@@ -98,7 +98,7 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
 @pytest.mark.slow
 async def test_link_to_a_missing_object_shows_a_message(tmp_path, browser):
     with served(tmp_path, 1) as (_, url):
-        async with showing(browser, f"{url}#/disks/%3Cb%3Egone") as page:
+        async with open_page(browser, f"{url}#/disks/%3Cb%3Egone") as page:
             await expect(page.locator(".empty")).to_contain_text('no disk "<b>gone"')
             for fragment, title in (("targets/%", "%"), ("constructor", "Overview")):
                 await page.goto(f"{url}#/{fragment}")
@@ -110,7 +110,7 @@ async def test_events_can_be_filtered(tmp_path, browser):
     with served(tmp_path, 1) as (server, url):
         with pytest.raises(LoginRefused):
             await log_in(server, DENIED)
-        async with showing(browser, f"{url}#/events") as page:
+        async with open_page(browser, f"{url}#/events") as page:
             await expect(page.locator("table")).to_contain_text("The server started with 1 disk.")
             await press(page, "Warnings and errors")
             await expect(page.locator("table")).not_to_contain_text("The server started")
@@ -123,7 +123,7 @@ async def test_hovering_shows_the_values_in_all_graphs(tmp_path, browser):
         session = await log_in(server)
         await session.ready(0)
         await session.read(0, 0, 8)
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             titles = page.locator(".graph .what")
             await page.get_by_role("slider").first.hover()
             await expect(titles.nth(1)).to_contain_text(" at ")  # in the adjacent graph too

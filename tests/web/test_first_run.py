@@ -21,7 +21,13 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -69,7 +75,7 @@ async def continue_after(event, route):
 
 async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
     with serving_in_a_terminal(tmp_path) as url:
-        async with showing(browser, url, permissions=["clipboard-read"]) as page:
+        async with open_page(browser, url, permissions=["clipboard-read"]) as page:
             for label in ("New password", "Confirm password"):
                 await page.get_by_label(label).fill("correct horse battery")
             await press(page, "Set password")
@@ -94,7 +100,7 @@ async def test_an_empty_server_becomes_a_cluster(tmp_path, browser):
             await press(page, "Validate")
             await expect(page.locator(".verdict.good")).to_be_visible()
             await expect(page.get_by_role("dialog")).to_have_count(0)
-            assert await barriers(page) == []
+            assert await accessibility_violations(page) == []
 
             with pytest.raises(LoginRefused):
                 await connect(powershell, NODES[0], has_secret=False)

@@ -4,7 +4,13 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
-from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.servers.server import Setup, serving
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -18,7 +24,7 @@ async def test_images_are_managed_and_edits_applied_in_the_browser(tmp_path, bro
     settings = {"web": "127.0.0.1:0", "disk_folders": ["ssd", "hdd"]}
     with serving(Setup(disks, target={"initiators": NODES}, server=settings), tmp_path) as server:
         url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
-        async with showing(browser, url, viewport={"width": 390, "height": 800}) as page:
+        async with open_page(browser, url, viewport={"width": 390, "height": 800}) as page:
             for name in disks:
                 await go_to(page, "Disks", name)
                 await press(page, "Detach")
@@ -49,7 +55,7 @@ async def test_images_are_managed_and_edits_applied_in_the_browser(tmp_path, bro
             await go_to(page, "Targets", "disks")
             allowed = page.get_by_role("region", name="Allowed initiators")
             await expect(allowed).to_contain_text(NODES[1])
-            assert await barriers(page) == []
+            assert await accessibility_violations(page) == []
             await press(pending, "Apply edits")
             await confirm(page)
             await press(page, "Close")

@@ -9,7 +9,7 @@ from pyiscsi_target.web import inventory
 from pyiscsi_target.web.actions import previews
 from pyiscsi_target.web.actions.forms import forms
 from pyiscsi_target.web.app import STATIC
-from tests.support.frontends.admin_page import TOKEN, administered
+from tests.support.frontends.web_api import TOKEN, serving_web_api
 
 
 def rows_of(script):
@@ -29,8 +29,8 @@ def test_every_script_that_is_imported_exists():
 
 
 async def test_inventory_needs_the_read_token_and_has_no_secrets(tmp_path):
-    async with administered(tmp_path) as page:
-        secret = (await page.do(await page.look("password")))["password"]["secret"]
+    async with serving_web_api(tmp_path) as page:
+        secret = (await page.do(await page.preview("password")))["password"]["secret"]
         for path in ("/api/events", "/api/backups", "/api/inventory"):
             assert (await page.ask(path, client="192.0.2.7", authorization=""))[0] == 401
             status, body = await page.ask(path, client="192.0.2.7", authorization=f"Bearer {TOKEN}")
@@ -49,7 +49,7 @@ async def test_a_hung_file_system_blocks_only_one_thread(tmp_path, monkeypatch):
         return read_inventory(*arguments)
 
     monkeypatch.setattr(inventory, "read_inventory", hang)
-    async with administered(tmp_path) as page:
+    async with serving_web_api(tmp_path) as page:
         with monkeypatch.context() as patch:
             patch.setattr(previews, "READ_TIMEOUT_S", 0.05)
             responses = await asyncio.gather(*(page.ask("/api/inventory") for _ in range(5)))

@@ -4,7 +4,7 @@ import pytest
 from playwright.async_api import expect
 
 from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
-from tests.support.frontends.browser import showing
+from tests.support.frontends.browser import open_page
 from tests.web.test_page import NODE, Node, served
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -16,7 +16,7 @@ async def test_unused_placeholder_nodes_are_not_counted(tmp_path, browser):
     with served(tmp_path, target=target) as (server, url):
         node = Node(server, "node1", 1)
         await node.join()
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             # The placeholders come from the inventory, so wait until it has been loaded.
             await expect(page.get_by_role("region", name="Initiators")).to_contain_text("node1.lab")
             await expect(page.get_by_role("link", name="Initiators connected")).to_contain_text(

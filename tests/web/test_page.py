@@ -16,7 +16,7 @@ from pyiscsi_target.client import (
     ReservationType,
     Session,
 )
-from tests.support.frontends.browser import barriers, go_to, showing
+from tests.support.frontends.browser import accessibility_violations, go_to, open_page
 from tests.support.servers.server import TARGET, Setup, serving
 
 TYPE = ReservationType.WRITE_EXCLUSIVE_REGISTRANTS_ONLY
@@ -79,7 +79,7 @@ async def failed_over(server):
 
 async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
     with served(tmp_path) as (server, url):
-        async with showing(browser, url) as page, failed_over(server) as second:
+        async with open_page(browser, url) as page, failed_over(server) as second:
             await expect(page.locator(".state")).to_have_text("Failover in progress")
             await second.write()
             await expect(page.locator(".state")).to_have_text("Healthy")
@@ -100,7 +100,7 @@ async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
                 await page.get_by_role("button", name="Save as HTML").click()
             saved = tmp_path / "saved.html"
             await (await saving.value).save_as(saved)
-    async with showing(browser, saved.as_uri(), java_script_enabled=False) as page:
+    async with open_page(browser, saved.as_uri(), java_script_enabled=False) as page:
         assert await page.locator(".timeline").inner_text() == timeline
         gap = await page.locator(".gap").bounding_box()
         assert gap is not None
@@ -110,20 +110,20 @@ async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
 async def test_overview_is_accessible_and_fits_the_screen(tmp_path, browser):
     """This includes a phone screen and a screen reader."""
     with served(tmp_path) as (server, url):
-        async with failed_over(server), showing(browser, url) as page:
+        async with failed_over(server), open_page(browser, url) as page:
             await page.get_by_role("button", name="Full IQNs").click()
             for theme, width in (("light", 360), ("dark", 1280)):
                 await page.emulate_media(color_scheme=theme)
                 await page.set_viewport_size({"width": width, "height": 800})
                 await expect(page.locator(".timeline")).to_contain_text(NODE.format("node1"))
-                assert await barriers(page) == []
+                assert await accessibility_violations(page) == []
                 assert await page.evaluate("document.documentElement.scrollWidth") == width
 
 
 @pytest.mark.slow
 async def test_a_fault_needs_the_token(idle_server, browser):
     _, url, folder = idle_server
-    async with showing(browser, url) as page:
+    async with open_page(browser, url) as page:
         await page.get_by_label("Fault type").select_option("busy")
         await page.get_by_role("button", name="Inject fault").click()
         for token in ("wrong", url_with_token(url, folder / "state")):
@@ -149,7 +149,7 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
     """Names stay text, even in a shell command and even if they are JavaScript properties."""
     name = "<img/src=x/onerror=alert(1)>"
     with served(tmp_path, disk="constructor") as (server, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             state, command = page.locator(".state"), page.locator(".problems code")
             node, again = Node(server, name, 1), Node(server, name, 2)
             await node.join()
@@ -175,7 +175,7 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
 async def test_connection_commands_can_be_copied(idle_server, browser):
     options = {"permissions": ["clipboard-read"]}
     server, url, _ = idle_server
-    async with showing(browser, url, **options) as page:
+    async with open_page(browser, url, **options) as page:
         await go_to(page, "Targets", "disks")
         await page.get_by_role("button", name="Linux").click()
         await page.get_by_role("button", name="Copy: iscsiadm").click()
@@ -190,7 +190,7 @@ async def test_missing_chap_alert_shows_setup_steps_without_the_secret(tmp_path,
     with served(tmp_path, target={"chap": chap}) as (server, url):
         with pytest.raises(LoginRefused):
             await Node(server, "node1", 1).session.reconnect()
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             problem = page.locator(".problems li")
             await expect(problem).to_contain_text("cluster")
             await problem.locator("summary").click()
@@ -206,7 +206,7 @@ async def test_hidden_page_closes_its_stream(idle_server, browser):
         document.dispatchEvent(new Event("visibilitychange"));
     }"""
     _, url, _ = idle_server
-    async with showing(browser, url) as page:
+    async with open_page(browser, url) as page:
         await expect(page.locator(".state")).to_have_text("Healthy")
         async with page.expect_event("requestfailed"):
             await page.evaluate(hide, True)
@@ -218,7 +218,7 @@ async def test_hidden_page_closes_its_stream(idle_server, browser):
 async def test_page_recovers_after_the_server_restarts(tmp_path, browser):
     with served(tmp_path) as (server, url):
         web = url.removeprefix("http://").rstrip("/")
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             title = page.locator(".state")
             await expect(title).to_have_text("Healthy")
             server.process.kill()

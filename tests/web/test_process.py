@@ -23,7 +23,7 @@ from pyiscsi_target.admin.web_process import WebProcess
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.web.listener import CONNECTIONS_MAX
 from tests.support.servers.server import ROOT, TARGET, Setup, serving
-from tests.support.system.network import ip, needs_root, own_network
+from tests.support.system.network import ip, needs_root, network_namespace
 from tests.support.system.process import run_tool
 
 DISKS = {"data": {"path": "ram:", "size": "64 MiB"}}
@@ -289,7 +289,7 @@ def test_web_ui_listens_on_an_address_that_appears_later(tmp_path):
     """This happens if a management network is connected after startup."""
     addresses = {"web": "192.0.2.1:9860", "metrics": "[2001:db8::1]:9861"}
     setup = Setup(DISKS, server=addresses)
-    with own_network(), serving(setup, tmp_path, source=ROOT) as server:
+    with network_namespace(), serving(setup, tmp_path, source=ROOT) as server:
         server.process.wait_for_line("event=metrics")
         for address in ("192.0.2.1/32", "2001:db8::1/128"):
             ip(f"address add {address} dev lo")

@@ -5,7 +5,7 @@ from playwright.async_api import expect
 
 from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import Initiator, Portal, Session
-from tests.support.frontends.browser import go_to, showing
+from tests.support.frontends.browser import go_to, open_page
 from tests.support.servers.server import TARGET, Setup, serving
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -20,7 +20,7 @@ async def test_names_and_changes_come_from_the_server(tmp_path, browser):
     with serving(setup, tmp_path) as server:
         url = url_with_token(f"http://{server.web()}/", tmp_path / "state", ADMIN_TOKEN_FILE)
         connected = Session.connect(Portal(*server.address), TARGET, Initiator(EUI))
-        async with connected as session, showing(browser, url) as page:
+        async with connected as session, open_page(browser, url) as page:
             await session.ready(1)
             await go_to(page, "Initiators")
             for name in (EUI, "node1"):

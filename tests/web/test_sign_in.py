@@ -16,7 +16,7 @@ from pyiscsi_target.web import throttle
 from pyiscsi_target.web.access import ACCOUNT, ANONYMOUS_BODY_MAX, SIGN_IN
 from pyiscsi_target.web.app import PAGE
 from pyiscsi_target.web.client import client_address
-from tests.support.frontends.admin_page import ADMIN, PATH, TOKEN, administered
+from tests.support.frontends.web_api import ADMIN, PATH, TOKEN, serving_web_api
 
 PASSWORD, OTHER = "correct horse battery", "another long password"
 STRANGER = "198.51.100.9"
@@ -28,7 +28,7 @@ PROXIED = {"client": "127.0.0.1", "scheme": "http", "x_forwarded_for": "192.0.2.
 async def page(tmp_path, monkeypatch):
     monkeypatch.setattr(password, "SCRYPT_COST", {"n": 2, "r": 1, "p": 1})
     monkeypatch.setattr(throttle, "DELAY_MAX_S", 0.001)
-    async with administered(tmp_path) as page:
+    async with serving_web_api(tmp_path) as page:
         yield page
 
 
@@ -163,7 +163,7 @@ async def test_passwords_and_chap_secrets_travel_only_over_https_or_loopback(pag
         ({"x_forwarded_proto": "http"}, False),  # only the hop from the proxy is encrypted
     ]:
         assert await attempt(page, **connection) == (200 if is_secure else 403), connection
-        done = await page.do(await page.look("password"), **{**REMOTE, **connection})
+        done = await page.do(await page.preview("password"), **{**REMOTE, **connection})
         (target,) = load_config(page.config).targets.values()
         secret = target.chap[0].secret.path.read_text().strip()
         assert done["password"]["secret"] == (secret if is_secure else None)

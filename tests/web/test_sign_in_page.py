@@ -3,7 +3,13 @@
 import pytest
 from playwright.async_api import expect
 
-from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.frontends.commands import succeeds
 from tests.support.frontends.https import PASSWORD, web_url
 from tests.support.servers.server import Setup, serving
@@ -27,14 +33,14 @@ async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_pat
         url = web_url(server).replace("127.0.0.1", "nas.localhost")
         link = (await succeeds("web", tmp_path / "config.toml", "--setup")).stdout.strip()
         async with (
-            showing(browser, url, ignore_https_errors=True) as page,
-            showing(browser, url, ignore_https_errors=True) as other,
+            open_page(browser, url, ignore_https_errors=True) as page,
+            open_page(browser, url, ignore_https_errors=True) as other,
         ):
             await expect(page.get_by_label("Setup link")).to_be_focused()
             await fill(page, "Continue", Setup_link=link)
             await fill(page, "Set password", New_password=PASSWORD, Confirm_password="mistyped")
             await expect(page.get_by_role("alert")).to_be_visible()
-            assert not await barriers(page)
+            assert not await accessibility_violations(page)
             await fill(page, "Set password", Confirm_password=PASSWORD)
             await expect(page.locator("h1")).to_have_text("Overview")
             tab = await page.context.new_page()
@@ -55,7 +61,7 @@ async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_pat
             fields = dict.fromkeys(("New_password", "Confirm_password"), NEW_PASSWORD)
             await fill(page, "Change password", Current_password=PASSWORD, **fields)
             await expect(page.locator(".changed")).to_be_visible()
-            assert not await barriers(page)
+            assert not await accessibility_violations(page)
             await expect(other.locator("h1")).to_have_text("Sign in")
             await go_to(tab, "Disks")
 
@@ -68,7 +74,7 @@ async def test_a_local_reader_signs_in_to_finish_an_action(tmp_path, browser):
     with serving(Setup(DISKS, server={"web": "127.0.0.1:0"}), tmp_path) as server:
         web_url(server)
         link = (await succeeds("web", tmp_path / "config.toml", "--setup")).stdout.strip()
-        async with showing(browser, link) as page:
+        async with open_page(browser, link) as page:
             await fill(page, "Set password", New_password=PASSWORD, Confirm_password=PASSWORD)
             await page.get_by_role("link", name="Account").click()
             await press(page, "Sign out")

@@ -18,7 +18,7 @@ from pyiscsi_target.admin.actions.validate import Validate
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.base import ImageKind
 from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
-from tests.support.frontends.admin_page import administered
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.protocol.reserving import REGISTER, reserve_out
 from tests.support.servers.live import MIB
@@ -110,8 +110,8 @@ async def test_web_ui_and_cli_have_the_same_effect(tmp_path, actions):
     by_page.mkdir()
     by_command.mkdir()
     async with (
-        administered(by_page, **config()) as page,
-        administered(by_command, **config()) as twin,
+        serving_web_api(by_page, **config()) as page,
+        serving_web_api(by_command, **config()) as twin,
     ):
         for one in (page, twin):
             peer = await one.live.log_in()
@@ -119,7 +119,7 @@ async def test_web_ui_and_cli_have_the_same_effect(tmp_path, actions):
             await peer.log_out()
         for action in actions:
             before = state_of(page)
-            preview = await page.look(**action)
+            preview = await page.preview(**action)
             line = preview["command"].replace(str(by_page), str(by_command))
             planned = await run(line, "--dry-run")
             assert not planned.exit_code, planned.output
@@ -206,7 +206,7 @@ async def test_rejected_action_changes_nothing(tmp_path):
     for name in ("fixed.img", "free.img", "damaged.vhdx", "odd.img"):
         (tmp_path / "disks" / name).write_bytes(bytes(5 if name == "odd.img" else MIB))
     create_image(tmp_path / "disks/vhdx.raw", NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, MIB))
-    async with administered(tmp_path, **config(disks=disks)) as page:
+    async with serving_web_api(tmp_path, **config(disks=disks)) as page:
         before = state_of(page)
         for action, message in REFUSED:
             assert message in await page.refused(**action)
@@ -225,15 +225,15 @@ async def test_rejected_action_changes_nothing(tmp_path):
 @pytest.mark.slow
 async def test_action_that_disrupts_hosts_needs_force(tmp_path):
     """The web UI asks for confirmation instead."""
-    async with administered(tmp_path, **config()) as page:
-        await page.do(await page.look(**SNAPSHOT))
+    async with serving_web_api(tmp_path, **config()) as page:
+        await page.do(await page.preview(**SNAPSHOT))
         await page.live.log_in()
         for action in (
             {**SNAPSHOT, "action": "restore"},
             {"action": "detach", "disk": "data"},
             {"action": "remove-target", "name": TARGET},
         ):
-            before, preview = state_of(page), await page.look(**action)
+            before, preview = state_of(page), await page.preview(**action)
             assert preview["id"] is None
             assert INITIATOR in " ".join(preview["harmful"])
             for line in (preview["command"], f"{preview['command']} --dry-run"):
@@ -242,7 +242,7 @@ async def test_action_that_disrupts_hosts_needs_force(tmp_path):
                 for text in (INITIATOR, "--force"):
                     assert text in refused.stderr
             assert state_of(page) == before
-            preview = await page.look(**action, force=True)
+            preview = await page.preview(**action, force=True)
             assert preview["command"].endswith(" --force")
             await page.do(preview)
         assert not page.live.app.running.config.targets
@@ -251,15 +251,15 @@ async def test_action_that_disrupts_hosts_needs_force(tmp_path):
 @pytest.mark.slow
 async def test_previews_warn_of_data_loss_and_of_enabling_chap(tmp_path):
     disks = {**DISKS, "scratch": {"path": "scratch.img", "size": MIB, "discard_on_exit": True}}
-    async with administered(tmp_path, **config(disks=disks)) as page:
+    async with serving_web_api(tmp_path, **config(disks=disks)) as page:
 
         async def warnings(action, **request):
-            preview = await page.look(action, **request)
+            preview = await page.preview(action, **request)
             return " ".join(preview["warnings"])
 
         assert "will not be deleted" in await warnings("detach", disk="raw")
         assert "since the server started will be lost" in await warnings("detach", disk="scratch")
         assert "RAM disk, so its data will be lost" in await warnings("detach", disk="memory")
         assert "does not use CHAP yet" in await warnings("password")
-        await page.do(await page.look("password"))
+        await page.do(await page.preview("password"))
         assert "does not use CHAP yet" not in await warnings("password", old="kept")

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.file.locks import Locks
 from pyiscsi_target.storage.images.children import create_child
-from tests.support.frontends.admin_page import PATH, administered
+from tests.support.frontends.web_api import PATH, serving_web_api
 from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
 
@@ -20,7 +20,7 @@ DELETE = {"name": "data", "confirm": "data"}
 
 
 async def act(page, action, **fields):
-    return await page.do(await page.look(action, **fields))
+    return await page.do(await page.preview(action, **fields))
 
 
 async def images_of(page):
@@ -38,14 +38,14 @@ async def command(*words):
 
 
 async def test_image_is_deleted_only_after_its_name_is_typed(tmp_path):
-    async with administered(tmp_path, disks={"data": DATA}) as page:
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         assert await why_kept(page) == {}
         await page.refused("delete-image", **DELETE)
         await act(page, "detach", disk="data")
         assert await why_kept(page) == {"data": None}
         await page.refused("delete-image", name="data")
         await page.refused("delete-image", name="data", confirm="Data")
-        preview = await page.look("delete-image", **DELETE)
+        preview = await page.preview("delete-image", **DELETE)
         assert (tmp_path / DATA["path"]).exists()
         await page.do(preview)
         assert not (tmp_path / DATA["path"]).exists()
@@ -54,7 +54,7 @@ async def test_image_is_deleted_only_after_its_name_is_typed(tmp_path):
 
 async def test_image_that_the_server_did_not_create_is_kept(tmp_path):
     (tmp_path / "data.img").write_bytes(bytes(MIB))
-    async with administered(tmp_path, disks={"data": {"path": "data.img", "size": MIB}}) as page:
+    async with serving_web_api(tmp_path, disks={"data": {"path": "data.img", "size": MIB}}) as page:
         await act(page, "detach", disk="data")
         assert "created" in await page.refused("delete-image", **DELETE)
     assert (tmp_path / "data.img").exists()
@@ -65,11 +65,11 @@ async def test_image_is_kept_while_anything_depends_on_it(tmp_path):
     """Each obstacle appears after the preview, and also shows in the list."""
     image, other = tmp_path / DATA["path"], tmp_path / "other"
     other.mkdir()
-    async with administered(
+    async with serving_web_api(
         tmp_path, server={"disk_folders": ["other"]}, disks={"data": DATA}
     ) as page:
         await act(page, "detach", disk="data")
-        previews = [await page.look("delete-image", **DELETE) for _ in range(5)]
+        previews = [await page.preview("delete-image", **DELETE) for _ in range(5)]
 
         async def assert_kept(fact):
             assert fact in (await why_kept(page))["data"]
@@ -96,7 +96,7 @@ async def test_image_is_kept_while_anything_depends_on_it(tmp_path):
 
 @pytest.mark.slow
 async def test_image_with_snapshots_is_deletable_once_they_are_deleted(tmp_path):
-    async with administered(tmp_path, disks={"data": DATA}) as page:
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         await act(page, "snapshot", disk="data", snapshot="monday")
         await act(page, "detach", disk="data")
         assert "snapshots" in await page.refused("delete-image", **DELETE)
@@ -111,7 +111,7 @@ async def test_image_with_snapshots_is_deletable_once_they_are_deleted(tmp_path)
 @pytest.mark.parametrize("is_served_again", [False, True])
 async def test_other_file_at_the_same_path_is_kept(tmp_path, is_served_again):
     image = tmp_path / DATA["path"]
-    async with administered(tmp_path, disks={"data": DATA}) as page:
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         await act(page, "detach", disk="data")
         os.replace(shutil.copy2(image, tmp_path / "copy"), image)
         if is_served_again:
@@ -123,7 +123,7 @@ async def test_other_file_at_the_same_path_is_kept(tmp_path, is_served_again):
 
 @pytest.mark.slow
 async def test_unlocked_image_that_is_only_missing_from_the_file_is_kept(tmp_path):
-    async with administered(tmp_path, disks={"data": DATA}) as page:
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         await act(page, "disable-target", name=TARGET)
         page.config.write_text(page.config.read_text().partition("[disks")[0])
         assert await why_kept(page) == {}
@@ -135,7 +135,7 @@ async def test_unlocked_image_that_is_only_missing_from_the_file_is_kept(tmp_pat
 
 @pytest.mark.slow
 async def test_clone_is_detached_and_deleted_without_a_server(tmp_path):
-    async with administered(tmp_path, disks={"data": DATA}) as page:
+    async with serving_web_api(tmp_path, disks={"data": DATA}) as page:
         await act(page, "clone", disk="data", name="copy")
     config = ("--config", page.config)
     assert not (await command("disk", "detach", "copy", *config)).exit_code
@@ -150,9 +150,9 @@ async def test_clone_is_detached_and_deleted_without_a_server(tmp_path):
 async def test_attaching_a_formerly_read_only_image_warns_that_it_is_writable(tmp_path):
     (tmp_path / "base.img").write_bytes(bytes(MIB))
     disks = {"base": {"path": "base.img", "read_only": True}}
-    async with administered(tmp_path, disks=disks) as page:
+    async with serving_web_api(tmp_path, disks=disks) as page:
         await act(page, "detach", disk="base")
-        assert "read_only" in " ".join((await page.look("attach", image="base.img"))["warnings"])
+        assert "read_only" in " ".join((await page.preview("attach", image="base.img"))["warnings"])
 
 
 @pytest.mark.slow(after=1)
@@ -160,7 +160,7 @@ async def test_attaching_a_formerly_read_only_image_warns_that_it_is_writable(tm
     ("path", "typed"), [("disks/data.vhdx", "data.vhdx"), ("old/data.vhdx", "old/data.vhdx")]
 )
 async def test_image_is_attached_after_the_only_target_was_removed(tmp_path, path, typed):
-    async with administered(tmp_path, disks={"data": {**DATA, "path": path}}) as page:
+    async with serving_web_api(tmp_path, disks={"data": {**DATA, "path": path}}) as page:
         await act(page, "remove-target", name=TARGET)
         await act(page, "add-target", name="new")
         result = (await act(page, "attach", image=typed))["result"]
@@ -170,7 +170,7 @@ async def test_image_is_attached_after_the_only_target_was_removed(tmp_path, pat
 async def test_web_ui_creates_disks_only_in_permitted_directories(tmp_path):
     (tmp_path / "other").mkdir()
     server = {"disk_folders": ["ssd", "/no/such/directory"]}
-    async with administered(tmp_path, server=server, disks={"data": DATA}) as page:
+    async with serving_web_api(tmp_path, server=server, disks={"data": DATA}) as page:
         directories = (await images_of(page))["directories"]
         assert [(one["path"], bool(one["free_bytes"])) for one in directories] == [
             (str(tmp_path / "ssd"), True),

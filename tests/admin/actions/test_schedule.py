@@ -8,8 +8,8 @@ import pytest
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.admin_page import administered
 from tests.support.frontends.commands import fails, succeeds
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import config_of, serving
 
@@ -126,22 +126,22 @@ async def test_api_schedules_backups_only_within_backup_folder(tmp_path):
     allowed = tmp_path / "backups"
     allowed.mkdir()
     (allowed / "link").symlink_to(tmp_path)
-    async with administered(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
+    async with serving_web_api(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
         for name in ("..", "../other", "link", "link/x", ".unfinished", "2027-01-01T03-00-00Z"):
             await page.refused("add-backup-job", name="a", folder=f"{allowed}/{name}", force=True)
         await page.refused("add-backup-job", name="a", folder=str(allowed), time="noon")
         for name, folder in (("a", allowed), ("b", allowed / "weekly")):
-            await page.do(await page.look("add-backup-job", name=name, folder=str(folder)))
-        await page.do(await page.look("remove-backup-job", name="a"))
+            await page.do(await page.preview("add-backup-job", name=name, folder=str(folder)))
+        await page.do(await page.preview("remove-backup-job", name="a"))
         assert [job["name"] for job in await jobs_of(page.config)] == ["b"]
 
 
 @pytest.mark.slow
 async def test_api_starts_a_job_in_a_backup_folder_that_does_not_exist_yet(tmp_path):
     folder = tmp_path / "backups/nightly"
-    async with administered(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
-        await page.do(await page.look("add-backup-job", name="a", folder=str(folder)))
-        await page.do(await page.look("run-backup-job", name="a"))
+    async with serving_web_api(tmp_path, disks=DISKS, server={"backup_folder": "backups"}) as page:
+        await page.do(await page.preview("add-backup-job", name="a", folder=str(folder)))
+        await page.do(await page.preview("run-backup-job", name="a"))
         async with asyncio.timeout(PATIENCE_S):
             while (await jobs_of(page.config))[0]["running"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.2)

@@ -8,7 +8,7 @@ import pytest
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.validate import Validate
 from pyiscsi_target.util.errors import ExpectedError
-from tests.support.frontends.admin_page import administered
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.reserving import REGISTER, reserve_out
 from tests.support.servers.live import MIB
 
@@ -24,13 +24,13 @@ def reservations_of(page):
 async def test_only_an_empty_unused_disk_is_reserved_and_none_is_written(tmp_path, use):
     image = tmp_path / "disk.img"
     image.write_bytes((b"data" if use == "data" else bytes(4)) + bytes(8 * MIB - 4))
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         if use == "registration":
             await reserve_out(await page.live.log_in(), REGISTER, 0, 1)
         before, modified_ns = reservations_of(page), image.stat().st_mtime_ns
         for option in ("idle", "allow_writes"):
             assert (await page.ask(body={"action": "validate", option: True}))[0] == 422
-        done = await page.do(await page.look("validate"))
+        done = await page.do(await page.preview("validate"))
         assert done["result"]["conclusion"] == ("unproven" if use else "ready")
         assert bool(done["errors"]) == bool(use)
         assert (reservations_of(page) == before) == bool(use)  # this includes the generation
@@ -40,7 +40,7 @@ async def test_only_an_empty_unused_disk_is_reserved_and_none_is_written(tmp_pat
 
 @pytest.mark.slow
 async def test_cancelled_validation_leaves_no_registration(tmp_path):
-    async with administered(tmp_path) as page:
+    async with serving_web_api(tmp_path) as page:
 
         @contextmanager
         def cancel_once_registered(step):

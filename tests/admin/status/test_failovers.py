@@ -6,13 +6,13 @@ import pytest
 
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.client import Initiator, Portal, Reservations, ReservationType, Session
-from tests.support.frontends.admin_page import administered
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.servers.server import TARGET
 
 
 @pytest.mark.parametrize("end", ["disable", "log out"])
 async def test_taking_a_cluster_offline_is_not_a_failover(tmp_path, end):
-    async with administered(tmp_path) as page:
+    async with serving_web_api(tmp_path) as page:
 
         async def failovers():
             return (await asyncio.to_thread(ask, page.state_dir, "status"))["failovers"]
@@ -31,7 +31,7 @@ async def test_taking_a_cluster_offline_is_not_a_failover(tmp_path, end):
         assert len(await failovers()) == 1
 
         if end == "disable":
-            await page.do(await page.look("disable-target", name=TARGET, force=True))
+            await page.do(await page.preview("disable-target", name=TARGET, force=True))
         await other.close()
         await page.live.until(lambda: not sessions)
         assert await failovers() == []

@@ -12,7 +12,7 @@ from pyiscsi_target.client import cdbs
 from pyiscsi_target.server.transport.tcp_info import TcpState
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import config_of, serving
-from tests.support.system.network import enter, ip, needs_root, own_network
+from tests.support.system.network import enter, ip, needs_root, network_namespace
 
 
 class Host:
@@ -104,7 +104,7 @@ async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
             plug_in = live.app.connections.freeze(INITIATOR) if is_cut else lambda: None
             await live.until(lambda: not live.app.connections.sessions.by_tsih)
             plug_in()
-            await peer.ended()
+            await peer.wait_closed()
         (problem,) = live.app.status.problems.find()
         assert (problem.kind, problem.initiator) == ("host_unsteady", INITIATOR)
         assert "3 times" in problem.text
@@ -120,7 +120,7 @@ def narrow(request):
     addresses = ("192.0.2.1/24", "192.0.2.2/24")
     if version == 6:
         addresses = ("2001:db8::1/64 nodad", "2001:db8::2/64 nodad")
-    with own_network() as server, own_network() as host:
+    with network_namespace() as server, network_namespace() as host:
         enter(server)
         ip("link add bridge type bridge")
         ip("link add port type veth peer name cable")

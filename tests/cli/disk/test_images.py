@@ -14,7 +14,7 @@ from pyiscsi_target.cli.disk.images import bar
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx import replay as vhdx_replay
-from tests.support.frontends.disk_commands import disk, done, names, refused, told
+from tests.support.frontends.disk_commands import disk, done, image_info, names, refused
 from tests.support.storage.images import random_image
 from tests.support.storage.vhdx_disks import lose_power
 from tests.support.system.process import run_tool
@@ -32,7 +32,7 @@ def test_create_writes_an_image_that_qemu_reads(tmp_path, suffix, kind):
     image_format = suffix[1:] if suffix.startswith(".v") else "raw"
     printed = done("create", path, "--size", "10MiB", "--kind", kind)
     assert printed == f"{path}: {kind} {image_format}, 10 MiB\n"
-    report = told(path)
+    report = image_info(path)
     assert report["format"] == image_format
     assert report["kind"] == kind
     assert report["size_bytes"] == 10 * MIB
@@ -47,7 +47,7 @@ def test_create_with_a_parent_makes_a_differencing_image(tmp_path, suffix):
     parent, child = tmp_path / f"golden{suffix}", tmp_path / f"child{suffix}"
     done("create", parent, "--size", "10MiB")
     assert not disk("create", child, "--parent", parent).stderr
-    report = told(child)
+    report = image_info(child)
     assert report["kind"] == "differencing"
     assert report["size_bytes"] == 10 * MIB
     assert isinstance(report["chain"], list)
@@ -79,7 +79,7 @@ def test_names_in_images_cannot_control_the_terminal(tmp_path, suffix):
 def test_create_applies_the_block_and_sector_size(tmp_path):
     path = tmp_path / "d.vhdx"
     done("create", path, "--size", "1G", "--block-size", "4M", "--sector-size", 4096)
-    report = told(path)
+    report = image_info(path)
     assert (report["block_bytes"], report["sector_bytes"]) == (4 * MIB, 4096)
 
 
@@ -94,7 +94,7 @@ def test_files_are_only_overwritten_with_force(tmp_path):
     assert "already exists" in refused("create", path, "--size", "1M")
     assert path.read_bytes() == b"precious"
     done("create", path, "--size", "1M", "--force")
-    assert told(path)["size_bytes"] == MIB
+    assert image_info(path)["size_bytes"] == MIB
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_info_shows_the_allocation_map(tmp_path):
     path = tmp_path / "d.vhd"
     done("create", path, "--size", "256MiB")
     run_tool(["qemu-io", "-f", "vpc", "-c", "write 64M 64M", path])
-    shares = told(path)["mapped"]
+    shares = image_info(path)["mapped"]
     assert shares == [0.0] * 16 + [1.0] * 16 + [0.0] * 32
     printed = done("info", path)
     assert "[" + " " * 16 + "█" * 16 + " " * 32 + "] 25% mapped" in printed
@@ -201,7 +201,7 @@ def test_converting_a_child_flattens_the_chain(source, tmp_path):
 def test_convert_pads_a_raw_file_to_a_whole_sector(tmp_path):
     (tmp_path / "odd.img").write_bytes(b"x" * 1000)
     done("convert", tmp_path / "odd.img", tmp_path / "d.vhd")
-    assert told(tmp_path / "d.vhd")["size_bytes"] == 1024
+    assert image_info(tmp_path / "d.vhd")["size_bytes"] == 1024
     done("convert", tmp_path / "d.vhd", tmp_path / "even.img")
     assert (tmp_path / "even.img").read_bytes() == b"x" * 1000 + bytes(24)
 
@@ -226,7 +226,7 @@ def test_convert_overwrites_only_with_force(source, tmp_path):
     assert "already exists" in refused("convert", source, target)
     assert target.read_bytes() == b"precious"
     done("convert", source, target, "--force")
-    assert told(target)["size_bytes"] == 12 * MIB
+    assert image_info(target)["size_bytes"] == 12 * MIB
 
 
 def test_convert_fails_if_the_copy_differs(source, tmp_path, monkeypatch):
@@ -276,9 +276,9 @@ def test_resize_expands_and_shrinks_an_image(tmp_path, suffix):
     path = tmp_path / f"d{suffix}"
     done("create", path, "--size", "10M")
     assert done("resize", path, "3G") == f'Resized disk "{path}" to 3 GiB.\n'
-    assert told(path)["size_bytes"] == 3 << 30
+    assert image_info(path)["size_bytes"] == 3 << 30
     done("resize", path, "10M")
-    assert told(path)["size_bytes"] == 10 * MIB
+    assert image_info(path)["size_bytes"] == 10 * MIB
 
 
 def test_a_disk_does_not_shrink_into_its_data(tmp_path):
@@ -286,7 +286,7 @@ def test_a_disk_does_not_shrink_into_its_data(tmp_path):
     done("create", path, "--size", "10M")
     qemu_write(path, "write 9M 64k")
     assert "holds data at byte" in refused("resize", path, "5M")
-    assert told(path)["size_bytes"] == 10 * MIB
+    assert image_info(path)["size_bytes"] == 10 * MIB
 
 
 # check and repair

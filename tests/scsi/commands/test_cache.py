@@ -28,7 +28,7 @@ def test_prefetch_forwards_the_range_to_the_store(size, flags):
     result = run(lu, nexus, PREFETCH[size] + flags + extent(size, 8, 4))
     assert result.status == Status.GOOD
     run(lu, nexus, PREFETCH[size] + flags + extent(size, 2040, 0))
-    assert store.asked("prefetch") == [(8 * 512, 4 * 512), (2040 * 512, 8 * 512)]
+    assert store.requests("prefetch") == [(8 * 512, 4 * 512), (2040 * 512, 8 * 512)]
 
 
 @pytest.mark.parametrize("flags", ["00", "02"], ids=["", "immediate"])
@@ -49,7 +49,7 @@ def test_range_beyond_the_capacity_is_rejected(opcodes, size):
         result = run(lu, make_nexus(), opcodes[size] + "00" + extent(size, lba, blocks))
         assert sense_of(result) == OUT_OF_RANGE
     assert store.flushes == 0
-    assert store.asked("prefetch") == []
+    assert store.requests("prefetch") == []
 
 
 def test_a_failed_flush_is_a_write_fault():

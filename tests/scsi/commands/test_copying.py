@@ -132,9 +132,9 @@ async def test_preempt_completes_after_the_last_write_of_the_copy(addressed):
     assert not preempting.done()
     gate.set()
     assert (await preempting).status == Status.GOOD
-    written = store_of(disks[1]).asked("write")
+    written = store_of(disks[1]).requests("write")
     await copying
-    assert store_of(disks[1]).asked("write") == written == [(0, PIECE * 512)]
+    assert store_of(disks[1]).requests("write") == written == [(0, PIECE * 512)]
 
 
 @pytest.mark.parametrize("operation", ["read", "write"])
@@ -178,7 +178,7 @@ async def test_restoring_a_snapshot_fails_the_copy(replaced):
         disks[replaced].content_replaced()
     gate.set()
     assert (await copying).status == Status.CHECK_CONDITION
-    assert len(store_of(disks[1]).asked("write")) == (replaced == 0)
+    assert len(store_of(disks[1]).requests("write")) == (replaced == 0)
 
 
 @pytest.mark.parametrize("operation", ["read", "write"])
@@ -197,7 +197,7 @@ async def test_aborted_copy_starts_no_further_write(operation, addressed):
     assert overlapping.done() is (operation == "read")
     gate.set()
     await asyncio.gather(overlapping, copying)
-    assert store_of(disks[1]).asked("write")[operation == "write" :] == [(0, 512)]
+    assert store_of(disks[1]).requests("write")[operation == "write" :] == [(0, 512)]
     assert content(disks[1])[:512] == b"o" * 512
 
 
@@ -210,7 +210,7 @@ async def test_reset_of_the_other_disk_fails_the_copy():
     TargetDevice("t", disks).manage(reset, OTHER, 1 << 48)
     gate.set()
     assert sense_of(await copying) == FAILED
-    assert not store_of(disks[1]).asked("write")
+    assert not store_of(disks[1]).requests("write")
 
 
 async def test_unmapping_the_destination_from_the_host_fails_the_copy():
@@ -221,7 +221,7 @@ async def test_unmapping_the_destination_from_the_host_fails_the_copy():
     disks[1].revoke(HOST)
     gate.set()
     assert sense_of(await copying) == FAILED
-    assert not store_of(disks[1]).asked("write")
+    assert not store_of(disks[1]).requests("write")
 
 
 @pytest.mark.parametrize("to", [0, 1, PIECE, 2 * PIECE + 3])

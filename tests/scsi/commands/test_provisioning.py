@@ -47,7 +47,7 @@ def test_unmap_deallocates_the_listed_ranges():
     result = run(lu, NEXUS, unmap_cdb(len(data)), [data[:10], data[10:]])
     assert result.status == Status.GOOD
     assert result.data_out_length == len(data)
-    assert store.asked("deallocate") == [(2 * BLOCK, 3 * BLOCK), (2047 * BLOCK, BLOCK)]
+    assert store.requests("deallocate") == [(2 * BLOCK, 3 * BLOCK), (2047 * BLOCK, BLOCK)]
     assert store.flushes == 0
 
 
@@ -56,8 +56,8 @@ def test_unmap_with_anchor_anchors_the_listed_ranges():
     store.content[:] = b"\xff" * len(store.content)
     data = unmap_list((2, 3), (8, 0), (2047, 1))
     assert run(lu, NEXUS, unmap_cdb(len(data), ANCHOR), [data]).status == Status.GOOD
-    assert store.asked("anchor") == [(2 * BLOCK, 3 * BLOCK), (2047 * BLOCK, BLOCK)]
-    assert store.asked("deallocate") == []
+    assert store.requests("anchor") == [(2 * BLOCK, 3 * BLOCK), (2047 * BLOCK, BLOCK)]
+    assert store.requests("deallocate") == []
     assert store.content[2 * BLOCK : 5 * BLOCK] == bytes(3 * BLOCK)
 
 
@@ -67,7 +67,7 @@ def test_large_anchor_is_split_into_abortable_chunks():
     lu.block_count = store.size_bytes // BLOCK
     data = unmap_list((0, lu.block_count))
     assert run(lu, NEXUS, unmap_cdb(len(data), ANCHOR), [data]).status == Status.GOOD
-    assert store.asked("anchor") == [(0, 1 << 27), (1 << 27, 1 << 27), (1 << 28, 1 << 26)]
+    assert store.requests("anchor") == [(0, 1 << 27), (1 << 27, 1 << 27), (1 << 28, 1 << 26)]
 
 
 def test_anchor_is_rejected_if_the_store_does_not_support_it():
@@ -76,7 +76,7 @@ def test_anchor_is_rejected_if_the_store_does_not_support_it():
     result = run(lu, NEXUS, unmap_cdb(len(data), ANCHOR), [data])
     assert sense_of(result) == (SenseKey.ILLEGAL_REQUEST, Asc.INVALID_FIELD_IN_CDB)
     assert field_of(result) == (1, 0, True)
-    assert store.asked("deallocate") == store.asked("anchor") == []
+    assert store.requests("deallocate") == store.requests("anchor") == []
 
 
 def test_anchor_without_space_reports_space_allocation_failed():
@@ -99,7 +99,7 @@ def test_an_empty_list_unmaps_nothing():
     assert run(lu, NEXUS, unmap_cdb(0)).status == Status.GOOD
     assert run(lu, NEXUS, unmap_cdb(8), [unmap_list()]).status == Status.GOOD
     assert run(lu, NEXUS, unmap_cdb(24), [unmap_list((5, 0))]).status == Status.GOOD
-    assert store.asked("deallocate") == []
+    assert store.requests("deallocate") == []
 
 
 @pytest.mark.parametrize(
@@ -120,21 +120,21 @@ def test_an_empty_list_unmaps_nothing():
 def test_a_bad_list_unmaps_nothing(data, sense):
     lu, store = make_disk_and_store()
     assert sense_of(run(lu, NEXUS, unmap_cdb(len(data)), [data])) == sense
-    assert store.asked("deallocate") == []
+    assert store.requests("deallocate") == []
 
 
 def test_parameter_list_shorter_than_the_cdb_length_is_rejected():
     lu, store = make_disk_and_store()
     data = unmap_list((0, 1), (4, 1))
     assert sense_of(run(lu, NEXUS, unmap_cdb(len(data)), [data[:30]])) == LIST_LENGTH
-    assert store.asked("deallocate") == []
+    assert store.requests("deallocate") == []
 
 
 def test_an_incomplete_last_descriptor_is_ignored():
     lu, store = make_disk_and_store()
     data = struct.pack(">HH4xQI4x8x", 30, 24, 3, 1)
     assert run(lu, NEXUS, unmap_cdb(len(data)), [data]).status == Status.GOOD
-    assert store.asked("deallocate") == [(3 * BLOCK, BLOCK)]
+    assert store.requests("deallocate") == [(3 * BLOCK, BLOCK)]
 
 
 def test_maximum_descriptor_count_is_accepted():
@@ -142,7 +142,7 @@ def test_maximum_descriptor_count_is_accepted():
     most = limits.MAXIMUM_UNMAP_BLOCK_DESCRIPTOR_COUNT
     data = unmap_list(*[(n, 1) for n in range(most)])
     assert run(lu, NEXUS, unmap_cdb(len(data)), [data]).status == Status.GOOD
-    assert len(store.asked("deallocate")) == most
+    assert len(store.requests("deallocate")) == most
 
 
 def test_unmap_above_the_maximum_lba_count_is_rejected():

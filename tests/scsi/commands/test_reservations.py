@@ -430,7 +430,7 @@ async def test_purge_removes_the_registration_and_aborts_its_tasks():
     assert await lu.purge_registrations(NAMES[0]) == 1
     reading = start(execute(lu, task_for(THREE, "28 00 00000000 00 0001")))
     await settle()
-    assert not medium.asked("read")
+    assert not medium.requests("read")
     medium.gate.set()
     await reading
     assert writing.done()

@@ -49,7 +49,7 @@ def test_pattern_is_written_even_if_unmap_is_set(size, flags):
     assert result.status == Status.GOOD
     assert result.data_out_length == BLOCK
     assert store.content[4 * BLOCK : 9 * BLOCK] == bytes(BLOCK) + PATTERN * 3 + bytes(BLOCK)
-    assert store.asked("deallocate") == store.asked("write_zeroes") == []
+    assert store.requests("deallocate") == store.requests("write_zeroes") == []
     assert lu.statistics.write_bytes == 3 * BLOCK
 
 
@@ -70,8 +70,8 @@ def test_zeroes_are_deallocated_only_if_unmap_is_set(size, flags, data, dealloca
     assert run(lu, NEXUS, build(size, 2, 4, flags), data).status == Status.GOOD
     assert store.content[: 7 * BLOCK] == b"\xff" * 2 * BLOCK + bytes(4 * BLOCK) + b"\xff" * BLOCK
     expected = [(2 * BLOCK, 4 * BLOCK)]
-    assert store.asked("deallocate") == (expected if deallocates else [])
-    assert store.asked("write_zeroes") == ([] if deallocates else expected)
+    assert store.requests("deallocate") == (expected if deallocates else [])
+    assert store.requests("write_zeroes") == ([] if deallocates else expected)
     assert store.flushes == 0
 
 
@@ -108,8 +108,8 @@ def test_zero_blocks_without_data_clear_the_medium(flags):
     assert run(lu, NEXUS, build(16, 8, 0, flags)).status == Status.GOOD
     assert store.content == b"\xff" * 8 * BLOCK + bytes(len(store.content) - 8 * BLOCK)
     cleared = [(8 * BLOCK, len(store.content) - 8 * BLOCK)]
-    assert (store.asked("deallocate") or store.asked("write_zeroes")) == cleared
-    assert bool(store.asked("deallocate")) is bool(flags & UNMAP)
+    assert (store.requests("deallocate") or store.requests("write_zeroes")) == cleared
+    assert bool(store.requests("deallocate")) is bool(flags & UNMAP)
 
 
 @pytest.mark.parametrize("size", [10, 16])
@@ -171,8 +171,8 @@ def test_anchor_keeps_zeroed_blocks_allocated(size):
     store.content[:] = b"\xff" * len(store.content)
     result = run(lu, NEXUS, build(size, 8, 3, ANCHOR | UNMAP), [bytes(BLOCK)])
     assert result.status == Status.GOOD
-    assert store.asked("anchor") == [(8 * BLOCK, 3 * BLOCK)]
-    assert store.asked("deallocate") == store.asked("write_zeroes") == []
+    assert store.requests("anchor") == [(8 * BLOCK, 3 * BLOCK)]
+    assert store.requests("deallocate") == store.requests("write_zeroes") == []
     assert store.content[7 * BLOCK : 12 * BLOCK] == b"\xff" * BLOCK + bytes(3 * BLOCK) + (
         b"\xff" * BLOCK
     )
@@ -181,13 +181,13 @@ def test_anchor_keeps_zeroed_blocks_allocated(size):
 def test_anchor_with_ndob_anchors_to_the_end_of_the_medium():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     assert run(lu, NEXUS, build(16, 8, 0, NDOB | ANCHOR | UNMAP)).status == Status.GOOD
-    assert store.asked("anchor") == [(8 * BLOCK, len(store.content) - 8 * BLOCK)]
+    assert store.requests("anchor") == [(8 * BLOCK, len(store.content) - 8 * BLOCK)]
 
 
 def test_pattern_is_written_even_if_anchor_is_set():
     lu, store = make_disk_and_store(capabilities=ANCHORING)
     run(lu, NEXUS, build(16, 8, 2, ANCHOR | UNMAP), [PATTERN])
-    assert store.asked("anchor") == []
+    assert store.requests("anchor") == []
     assert store.content[8 * BLOCK : 10 * BLOCK] == PATTERN * 2
 
 
@@ -197,7 +197,7 @@ def test_anchor_needs_unmap(size):
     result = run(lu, NEXUS, build(size, 0, 1, ANCHOR), [bytes(BLOCK)])
     assert sense_of(result) == INVALID_FIELD
     assert field_of(result) == (1, 4, True)
-    assert store.asked("anchor") == []
+    assert store.requests("anchor") == []
 
 
 @pytest.mark.parametrize("size", [10, 16])
@@ -230,10 +230,10 @@ async def test_aborted_write_same_stops_after_the_current_chunk():
     task = task_for(NEXUS, build(16, 0, 4 * step // BLOCK), [PATTERN])
     pending = start(execute(lu, task))
     await settle()
-    assert store.asked("write") == [(0, step)]
+    assert store.requests("write") == [(0, step)]
     lu.abort([task])
     store.gate.set()
     await asyncio.wait_for(pending, 10)
-    assert store.asked("write") == [(0, step)]
+    assert store.requests("write") == [(0, step)]
     assert not lu.tasks.unfinished
     assert not lu.ranges.conflicts(0, lu.block_count, True)

@@ -45,7 +45,7 @@ class SlowStore(MemoryStore):
     @property
     def written(self):
         """The LBAs of all writes that have started."""
-        return [lba for lba, _ in self.asked("write")]
+        return [lba for lba, _ in self.requests("write")]
 
 
 def slow_disk(reservations=None):

@@ -34,8 +34,8 @@ async def write_over_stale_write(lu, store):
     new_write = start(execute(lu, write(NEW, b"n")))
     read = start(execute(lu, command(NEW, read_16(0, 1))))
     await settle()
-    assert len(store.asked("write")) == 1, "the new write overtook the stale write"
-    assert not store.asked("read")
+    assert len(store.requests("write")) == 1, "the new write overtook the stale write"
+    assert not store.requests("read")
     store.gate.set()
     assert (await new_write).status == (await read).status == Status.GOOD
     return bytes(store.content[:1])
@@ -110,7 +110,7 @@ async def test_commands_behind_a_stalled_write_take_linear_time(monkeypatch):
     store.gate.set()
     await working
     assert {(await read).status for read in reads} == {Status.GOOD}
-    assert len(store.asked("read")) == 50
+    assert len(store.requests("read")) == 50
     assert len(checks) < 5 * len(tasks)
 
 
@@ -123,7 +123,7 @@ async def test_a_preempt_does_not_wait_for_the_rest_of_long_commands():
     await settle()
     assert (await start(execute(lu, command(NEW, PREEMPT, KEYS)))).status == Status.GOOD
     assert {(await one).status for one in long} == {Status.RESERVATION_CONFLICT}
-    assert not store.asked("write")
+    assert not store.requests("write")
     store.gate.set()
     assert (await verify).status == Status.GOOD
     assert not lu.slow_path
@@ -149,11 +149,11 @@ async def test_nexus_in_doubt_starts_no_new_writes():
     assert device.data_out_length(write(OLD, b"x")).status == Status.BUSY
     new_write = start(execute(lu, write(NEW, b"n")))
     await settle()
-    started = len(store.asked("write"))
+    started = len(store.requests("write"))
     store.gate.set()
     assert (await old).status == (await new_write).status == Status.GOOD
-    assert store.asked("write")[-1] == (0, 512)
-    assert len(store.asked("write")) == started + 1
+    assert store.requests("write")[-1] == (0, 512)
+    assert len(store.requests("write")) == started + 1
     assert [(await one).status for one in long] == [Status.GOOD, Status.BUSY]
     device.set_in_doubt(OLD, False)
     assert (await start(execute(lu, write(OLD, b"a")))).status == Status.GOOD

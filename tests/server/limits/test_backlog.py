@@ -15,7 +15,7 @@ async def test_a_command_that_waits_for_memory_can_be_aborted(tmp_path, monkeypa
     """It is not executed, and later commands are."""
     monkeypatch.setattr(memory_budget, "OWN_LENGTH", 4096)
     async with serving(config_of(tmp_path), tmp_path) as live:
-        live.leave_no_memory()
+        live.exhaust_memory()
         peer = await live.log_in()
         store = live.hold(held_from=0)
         first, read = peer.scsi(read_16(0, 128), read_bytes=65536)

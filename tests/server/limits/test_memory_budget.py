@@ -177,7 +177,7 @@ async def server_out_of_memory(directory, *, memory_left):
     async with serving(config, directory) as live:
         budget = live.app.connections.memory
         if not memory_left:
-            live.leave_no_memory()
+            live.exhaust_memory()
         free_length = budget.free_length
         writers = [await live.log_in(isid=bytes(5) + bytes([n])) for n in range(3)]
         store = live.hold("frozen")

@@ -118,7 +118,7 @@ async def test_reusing_a_lun_for_another_disk_needs_force(tmp_path):
         await peer.send(peer.data_out(r2t, bytes([7]) * MIB))
         assert (await peer.finish(late)).status
         assert (await reload(live, tmp_path, force=True, disks=disks, targets=other))["applied"]
-        await peer.ended()
+        await peer.wait_closed()
         assert not any((tmp_path / "c.img").read_bytes())
 
 
@@ -194,7 +194,7 @@ async def test_removing_a_disk_in_use_needs_force(tmp_path):
         assert INITIATOR in answer["harmful"][0]["message"]
         assert await attentions_of(peer) == []
         assert (await reload(live, tmp_path, force=True, **without))["applied"]
-        await peer.ended()
+        await peer.wait_closed()
         assert list(live.app._units) == ["b"]
         assert (await reload(live, tmp_path, **both))["applied"]
         peer = await live.log_in()
@@ -383,7 +383,7 @@ async def test_queued_writes_never_reach_the_new_file_of_a_disk(tmp_path):
         await live.until(lambda: len(tasks.unfinished) == len(writes))
         store.gate.set()
         assert (await asked)["applied"]
-        await peer.ended()
+        await peer.wait_closed()
         assert (tmp_path / "a.img").read_bytes()[:BLOCK] == b"w" * BLOCK
         assert not any((tmp_path / "new.img").read_bytes())
         assert await attentions_of(other) == []

@@ -298,7 +298,7 @@ async def test_parent_extents_are_queried_once_for_a_large_range():
     disk = Known(1 << 14, parent)
     await disk.deallocate(512, disk.size_bytes - 512)
     assert not disk.discarded
-    assert len(parent.asked("extents")) == 1
+    assert len(parent.requests("extents")) == 1
     found = await disk.extents(0, disk.size_bytes, 64)
     assert found == [Extent(0, disk.size_bytes, DEALLOCATED)]
-    assert len(parent.asked("extents")) == 2
+    assert len(parent.requests("extents")) == 2

@@ -96,7 +96,7 @@ def test_a_hidden_nvme_path_is_not_a_second_device(devices):
 
 def test_paths_of_a_multipath_device_may_share_a_wwn(devices):
     paths = [devices.add(name, device__wwid="naa.6001") for name in ("sda", "sdb")]
-    devices.make_of(devices.add("dm-0", dm__uuid="mpath-36001"), *paths)
+    devices.stack_on(devices.add("dm-0", dm__uuid="mpath-36001"), *paths)
     link = devices.link("disk/by-id/wwn-0x6001", paths[0])
     assert persistent_link(paths[0]) == link
 

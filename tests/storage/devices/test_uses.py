@@ -23,7 +23,7 @@ def test_mounted_partition_uses_itself_and_its_disk(devices):
 def test_partition_of_a_multipath_member_is_in_use(devices):
     disk = devices.add("sdb")
     part = devices.add("sdb1", disk, partition="1")
-    devices.make_of(devices.add("dm-0", dm__uuid="mpath-36", dm__name="mpatha"), disk)
+    devices.stack_on(devices.add("dm-0", dm__uuid="mpath-36", dm__name="mpatha"), disk)
     (use,) = uses_of(part)
     assert (
         str(use) == 'it is a path of the multipath device "mpatha"; set path = "/dev/mapper/mpatha"'
@@ -44,9 +44,9 @@ def test_stacked_volumes_are_released_from_the_top(devices, tmp_path):
     array = devices.add("md0", md__level="raid1")
     root = devices.add("dm-1", dm__uuid="LVM-a", dm__name="my--group-root")
     swap = devices.add("dm-2", dm__uuid="LVM-b", dm__name="my--group-swap--1")
-    devices.make_of(array, disk)
-    devices.make_of(root, array)
-    devices.make_of(swap, array)
+    devices.stack_on(array, disk)
+    devices.stack_on(root, array)
+    devices.stack_on(swap, array)
     devices.mount(root, "/mnt")
     uses = uses_of(disk)
     assert commands(uses) == ["umount /mnt", "vgchange -an my-group", f"mdadm --stop {array.node}"]
@@ -64,7 +64,7 @@ def test_stacked_volumes_are_released_from_the_top(devices, tmp_path):
 )
 def test_device_mapper_holders_get_a_removal_command(devices, uuid, command):
     disk = devices.add("sdb")
-    devices.make_of(devices.add("dm-1", dm__uuid=uuid, dm__name="safe"), disk)
+    devices.stack_on(devices.add("dm-1", dm__uuid=uuid, dm__name="safe"), disk)
     assert commands(uses_of(disk)) == [command]
 
 
@@ -75,7 +75,7 @@ def test_no_command_is_suggested_for_the_system_disk(devices, folder):
         devices.add(f"dm-{name}", dm__uuid="LVM-1", dm__name=f"debian-{name}") for name in "ab"
     )
     for volume in (data, root):
-        devices.make_of(volume, disk)
+        devices.stack_on(volume, disk)
     devices.mount(data, "/srv")
     devices.mount(root, folder)
     (use,) = uses_of(disk)

@@ -9,6 +9,7 @@ from pyiscsi_target.storage.images.merge import merge_into_parent
 from pyiscsi_target.storage.vhd.create import new_fixed
 from pyiscsi_target.storage.vhd.open import open_vhd
 from tests.support.storage import vhdx_disks
+from tests.support.storage.crash_recording_file import CrashRecordingFile, check_progress
 from tests.support.storage.images import MIB
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhd_files import (
@@ -20,7 +21,6 @@ from tests.support.storage.vhd_files import (
     small_dynamic,
     write_bytes,
 )
-from tests.support.storage.watched_file import WatchedFile, forget
 
 BLOCK = 16 * 512
 SIZE = 6 * BLOCK + 512
@@ -58,7 +58,7 @@ async def test_merged_parent_has_the_childs_content(empty):
     parent, child, content = await make_chain(empty)
     file = RecordingFile(parent)
     disk = open_blocks(RecordingFile(child), over(open_vhd(file)))
-    await merge_into_parent(disk, forget)
+    await merge_into_parent(disk, check_progress)
     await disk.close()
     assert await read_all(open_vhd(RecordingFile(file.killed()))) == content
     with pytest.raises(StorageError, match="time stamp"):
@@ -68,9 +68,9 @@ async def test_merged_parent_has_the_childs_content(empty):
 async def test_power_loss_during_a_merge_loses_no_data(empty):
     """The child keeps its content until the parent has all of it."""
     parent, child, content = await make_chain(empty)
-    file = WatchedFile(parent)
+    file = CrashRecordingFile(parent)
     disk = open_blocks(RecordingFile(child), over(open_vhd(file)))
-    await merge_into_parent(disk, forget)
+    await merge_into_parent(disk, check_progress)
     on_child = 0
     for state in file.states | set(file.crash_states(5)):
         try:
@@ -90,7 +90,7 @@ async def test_power_loss_during_a_merge_that_resizes_the_parent_loses_no_data(e
     parent_disk = open_vhd(file)
     await write_bytes(parent_disk, 0, random.Random(1).randbytes(SIZE))
     await parent_disk.close()
-    recorded = WatchedFile(file.killed())
+    recorded = CrashRecordingFile(file.killed())
     child = RecordingFile(small_child(size, BLOCK, parent_disk.footer))
     disk = open_blocks(child, open_parent(file.killed()))
     await write_bytes(disk, 512, b"c" * 1024)
@@ -98,7 +98,7 @@ async def test_power_loss_during_a_merge_that_resizes_the_parent_loses_no_data(e
     content = await read_all(disk)
     await disk.close()
     disk = open_blocks(RecordingFile(child.killed()), over(open_vhd(recorded)))
-    await merge_into_parent(disk, forget, adopts=True)
+    await merge_into_parent(disk, check_progress, adopts=True)
     states = recorded.states | set(recorded.crash_states(5))
     assert len(states) > 5
     for state in states:
@@ -119,7 +119,7 @@ async def test_power_loss_during_a_merge_that_resizes_the_parent_loses_no_data(e
 async def test_disk_without_a_parent_cannot_be_merged():
     disk = open_blocks(RecordingFile(small_dynamic(SIZE, BLOCK)))
     with pytest.raises(StorageError, match="no parent"):
-        await merge_into_parent(disk, forget)
+        await merge_into_parent(disk, check_progress)
 
 
 # VHDX
@@ -147,9 +147,9 @@ async def make_vhdx_chain(kind):
 @pytest.mark.parametrize("kind", [ImageKind.FIXED, ImageKind.DYNAMIC])
 async def test_power_loss_during_a_vhdx_merge_loses_no_data(kind):
     parent, child, content = await make_vhdx_chain(kind)
-    file = WatchedFile(parent, share=0.5)
+    file = CrashRecordingFile(parent, share=0.5)
     disk = vhdx_disks.reopened(child, vhdx_disks.open_disk(file))
-    await merge_into_parent(disk, forget)
+    await merge_into_parent(disk, check_progress)
     await disk.close()
     assert len(file.states) > 5
     assert await read_all(vhdx_disks.reopened(file.killed())) == content
@@ -175,9 +175,9 @@ async def test_power_loss_during_a_vhdx_merge_with_a_resize_loses_no_data(kind, 
     await write_bytes(disk, size - 1024, b"d" * 512)
     content = await read_all(disk)
     await disk.close()
-    child, recorded = file.killed(), WatchedFile(parent, share=0.3)
+    child, recorded = file.killed(), CrashRecordingFile(parent, share=0.3)
     disk = vhdx_disks.reopened(child, vhdx_disks.open_disk(recorded))
-    await merge_into_parent(disk, forget, adopts=True)
+    await merge_into_parent(disk, check_progress, adopts=True)
     for state in (*recorded.states, recorded.killed()):
         again = vhdx_disks.reopened(child, vhdx_disks.reopened(state))
         assert await read_all(again) == content

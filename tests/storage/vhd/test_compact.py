@@ -7,6 +7,7 @@ import pytest
 
 from pyiscsi_target.storage.vhd.compact import MOVE_BATCH_BLOCKS
 from pyiscsi_target.storage.vhd.format import parse_footer
+from tests.support.storage.crash_recording_file import CrashRecordingFile, check_progress
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhd_files import (
     open_blocks,
@@ -16,7 +17,6 @@ from tests.support.storage.vhd_files import (
     small_dynamic,
     write_bytes,
 )
-from tests.support.storage.watched_file import WatchedFile, forget
 
 BLOCK = 16 * 512
 SIZE = 40 * BLOCK + 512
@@ -45,7 +45,7 @@ async def with_gaps(raw):
 async def test_compacting_shrinks_the_file_to_its_used_blocks():
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))
     disk = open_blocks(RecordingFile(raw))
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     short = disk.file.killed()
     used = sum(any(content[at : at + BLOCK]) for at in range(0, SIZE, BLOCK))
@@ -53,7 +53,7 @@ async def test_compacting_shrinks_the_file_to_its_used_blocks():
     assert disk.footer.time_stamp == open_blocks(RecordingFile(raw)).footer.time_stamp
     again = open_blocks(RecordingFile(short))
     assert await read_all(again) == content
-    await again.compact(forget)
+    await again.compact(check_progress)
     await again.close()
     assert len(again.file.killed()) == len(short)
 
@@ -62,9 +62,9 @@ async def test_power_loss_during_compaction_loses_no_data(monkeypatch):
     monkeypatch.setattr("pyiscsi_target.storage.vhd.compact.MOVE_BATCH_BLOCKS", 3)
     assert MOVE_BATCH_BLOCKS > 3
     raw, content = await with_gaps(small_dynamic(SIZE, BLOCK))
-    file = WatchedFile(raw, 3)
+    file = CrashRecordingFile(raw, 3)
     disk = open_blocks(file)
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     assert len(file.states) > 20
     for state in file.states:
@@ -80,9 +80,9 @@ async def test_power_loss_while_zeroed_blocks_are_freed_loses_no_data():
     await write_bytes(disk, 0, bytes(BLOCK))
     content = await read_all(disk)
     await disk.close()
-    watched = WatchedFile(file.killed(), 3)
+    watched = CrashRecordingFile(file.killed(), 3)
     disk = open_blocks(watched)
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     assert len(watched.states) > 5
     for state in watched.states:
@@ -104,7 +104,7 @@ async def test_compacting_a_child_keeps_its_content():
     await disk.close()
     length = len(file.killed())
     disk = open_blocks(RecordingFile(file.killed()), find)
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     short = disk.file.killed()
     assert len(short) < length
@@ -124,9 +124,9 @@ async def test_compacting_a_resized_disk_moves_its_table_to_the_front(shrinks):
     raw = disk.file.killed()
     disk = open_blocks(RecordingFile(raw, read_only=True))
     assert any("the block table follows data blocks" in one.text for one in await disk.findings())
-    file = WatchedFile(raw, 3)
+    file = CrashRecordingFile(raw, 3)
     disk = open_blocks(file)
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     short = file.killed()
     used = sum(any(content[at : at + BLOCK]) for at in range(0, SIZE, BLOCK))
@@ -150,7 +150,7 @@ async def test_xenserver_batmap_is_invalidated_by_a_write_or_compaction():
     await write_bytes(disk, 0, b"x" * 512)
     await disk.close()
     disk = open_blocks(compacted)
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     for file in (written, compacted):
         for at in (0, -512):

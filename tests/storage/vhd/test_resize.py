@@ -11,6 +11,7 @@ from pyiscsi_target.storage.vhd.disk import VhdDisk
 from pyiscsi_target.storage.vhd.fixed import FixedVhd
 from pyiscsi_target.storage.vhd.format import parse_footer
 from pyiscsi_target.storage.vhd.open import open_vhd
+from tests.support.storage.crash_recording_file import CrashRecordingFile
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhd_files import (
     contents,
@@ -20,7 +21,6 @@ from tests.support.storage.vhd_files import (
     small_dynamic,
     write_bytes,
 )
-from tests.support.storage.watched_file import WatchedFile
 from tests.support.system.process import run_tool
 
 BLOCK = 16 * 512
@@ -160,7 +160,7 @@ async def test_expanded_child_does_not_expose_its_parents_data(size, larger):
     await disk.deallocate(size, SIZE - size)
     await disk.resize(size)
     await disk.close()
-    file = WatchedFile(file_of(disk).killed())
+    file = CrashRecordingFile(file_of(disk).killed())
     disk = open_vhd(file, find_parent=open_parent(parent))
     content = DATA[:512] + b"c" * 512 + DATA[1024:size]
     assert await read_all(disk) == content
@@ -187,7 +187,7 @@ async def test_blocks_beyond_the_end_read_as_zeroes_after_expanding():
 @pytest.mark.parametrize("size", [SIZE + 512, SIZE + 300 * BLOCK, 2 * BLOCK])
 async def test_power_loss_during_a_resize_leaves_the_old_or_the_new_size(empty, size):
     data = DATA[: 2 * BLOCK]
-    file = WatchedFile(await filled(empty, data))
+    file = CrashRecordingFile(await filled(empty, data))
     disk = open_vhd(file)
     await disk.resize(size)
     file.states.update(file.crash_states(6))
@@ -203,7 +203,7 @@ async def test_power_loss_during_a_resize_leaves_the_old_or_the_new_size(empty, 
 @pytest.mark.parametrize("size", [SIZE + 512, SIZE + 2 * BLOCK, SIZE + 4 * BLOCK])
 async def test_fixed_disk_can_be_expanded_after_an_interrupted_expansion(size):
     """No old footer appears in the new range, whatever the final size."""
-    file = WatchedFile(await filled(contents(new_fixed(SIZE))))
+    file = CrashRecordingFile(await filled(contents(new_fixed(SIZE))))
     await open_vhd(file).resize(SIZE + 2 * BLOCK)
     for state in file.states:
         found = open_raw(state)

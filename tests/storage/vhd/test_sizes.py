@@ -10,8 +10,8 @@ from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.vhd.create import new_dynamic, new_fixed
 from pyiscsi_target.storage.vhd.format import geometry_of, parse_footer
-from tests.support.frontends.disk_commands import done, told
-from tests.support.storage.vhd_files import made_by, put
+from tests.support.frontends.disk_commands import done, image_info
+from tests.support.storage.vhd_files import put, with_creator
 
 MIB = 1 << 20
 SIZE = 33 * MIB
@@ -62,7 +62,7 @@ def footer_of(path):
 
 def test_info_and_convert_use_the_full_size(image):
     assert 0 < SIZE - SHOWN < 2 * MIB
-    assert told(image)["size_bytes"] == SIZE
+    assert image_info(image)["size_bytes"] == SIZE
     copy = image.with_name("copy.img")
     done("convert", image, copy)
     assert copy.stat().st_size == SIZE
@@ -81,7 +81,7 @@ def test_new_disk_is_served_with_its_full_size(image):
 
 
 def test_a_snapshot_of_a_served_disk_keeps_its_size(tmp_path):
-    image = put(tmp_path / "data.vhd", made_by(b"vpc ", new_dynamic(SIZE)))
+    image = put(tmp_path / "data.vhd", with_creator(b"vpc ", new_dynamic(SIZE)))
     assert size_of(image, read_only=False, served_bytes=0) == SHOWN
     assert footer_of(image).current_size == SHOWN  # which all programs then use
     take_snapshot(image, "one")
@@ -103,11 +103,11 @@ def test_backup_gpt_at_the_end_of_the_geometry_selects_the_geometry_size(image):
     assert size_of(image, read_only=False) == SHOWN
     child = image.with_name("child.vhd")
     done("create", child, "--parent", image)
-    assert told(child)["size_bytes"] == SHOWN
+    assert image_info(child)["size_bytes"] == SHOWN
 
 
 def test_file_that_ends_at_the_geometry_has_the_geometry_size(tmp_path):
-    new = made_by(b"vpc ", new_fixed(SHOWN))
+    new = with_creator(b"vpc ", new_fixed(SHOWN))
     path = put(tmp_path / "data.vhd", new)
     footer = replace(footer_of(path), current_size=SIZE).pack()
     path.write_bytes(path.read_bytes()[:-512] + footer)

@@ -5,10 +5,10 @@ import random
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
+from tests.support.storage.crash_recording_file import CrashRecordingFile, check_progress
 from tests.support.storage.images import MIB
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhdx_disks import new_file, open_disk, read, reopened, write
-from tests.support.storage.watched_file import WatchedFile, forget
 
 BLOCKS = 8
 SIZE = BLOCKS * MIB
@@ -36,14 +36,14 @@ async def test_compacting_shrinks_the_file_to_its_used_blocks():
     file = RecordingFile(file.killed())
     disk = open_disk(file)
     identity = disk.data_write_guid
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     short = file.killed()
     assert len(short) == before - 4 * MIB
     again = reopened(short)
     assert again.data_write_guid == identity
     assert await read(again, 0, SIZE) == content
-    await again.compact(forget)
+    await again.compact(check_progress)
     await again.close()
     assert again.file.size_bytes == len(short)
 
@@ -64,9 +64,9 @@ async def test_power_loss_during_compaction_loses_no_data(kind):
 
     empty = new_file(SIZE, parent=parent())
     content = await with_gaps(empty, parent())
-    file = WatchedFile(empty.killed(), 3, 0.2)
+    file = CrashRecordingFile(empty.killed(), 3, 0.2)
     disk = open_disk(file, parent())
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     assert file.size_bytes <= len(empty.killed())
     assert len(file.states) > 10
@@ -77,7 +77,7 @@ async def test_power_loss_during_compaction_loses_no_data(kind):
 async def test_fixed_disk_cannot_be_compacted():
     disk = open_disk(new_file(SIZE, ImageKind.FIXED))
     with pytest.raises(StorageError, match="only dynamic and differencing"):
-        await disk.compact(forget)
+        await disk.compact(check_progress)
 
 
 async def test_disk_survives_a_kill_after_compaction_and_a_write():
@@ -85,7 +85,7 @@ async def test_disk_survives_a_kill_after_compaction_and_a_write():
     file = new_file(SIZE)
     content = bytearray(await with_gaps(file))
     disk = open_disk(RecordingFile(file.killed()))
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await write(disk, 0, b"later".ljust(512))
     content[:512] = b"later".ljust(512)
     assert isinstance(disk.file, RecordingFile)
@@ -102,9 +102,9 @@ async def test_compacting_a_resized_disk_moves_and_shrinks_its_bat():
     await disk.close()
     assert isinstance(disk.file, RecordingFile)
     grown = disk.file.killed()
-    watched = WatchedFile(grown, 3, 0.1)
+    watched = CrashRecordingFile(grown, 3, 0.1)
     disk = open_disk(watched)
-    await disk.compact(forget)
+    await disk.compact(check_progress)
     await disk.close()
     assert len(watched.killed()) <= len(file.killed()) - 3 * MIB < len(grown)
     assert not await reopened(watched.killed()).findings()

@@ -22,9 +22,9 @@ from tests.support.storage.vhdx_disks import (
     PowerLost,
     apply_step,
     check_crashes,
+    child_of_filled_parent,
     differing,
     fill,
-    made_child,
     new_file,
     open_disk,
     read,
@@ -225,7 +225,7 @@ async def test_power_loss_during_the_first_write_leaves_a_valid_disk(lost):
 
 async def test_anchoring_reserves_the_metadata_too():
     """In files of other programs, log, BAT and bitmaps may be holes."""
-    file, parent, _ = await made_child()
+    file, parent, _ = await child_of_filled_parent()
     disk = open_disk(file, parent)
     await disk.write(512, [fill(1, 512)])  # a sector bitmap tracks this block
     file.reserved.clear()
@@ -419,7 +419,7 @@ async def test_concurrent_writes_allocate_each_block_once():
 
 
 async def test_child_overlays_its_writes_on_its_parent():
-    file, parent, model = await made_child()
+    file, parent, model = await child_of_filled_parent()
     child = open_disk(file, parent)
     assert await read(child, 0, 4 * MIB) == model.content
     await apply_step(child, model, "write", MIB - 512, fill(1, 1024))
@@ -440,7 +440,7 @@ async def test_child_overlays_its_writes_on_its_parent():
 
 @pytest.mark.slow
 async def test_fully_written_block_uses_the_fast_path_without_a_bitmap():
-    file, parent, model = await made_child()
+    file, parent, model = await child_of_filled_parent()
     child = open_disk(file, parent)
     await apply_step(child, model, "write", 0, fill(1, MIB))
     await apply_step(child, model, "write", MIB, fill(2, MIB // 2))
@@ -453,7 +453,7 @@ async def test_fully_written_block_uses_the_fast_path_without_a_bitmap():
 
 
 async def test_space_of_a_failed_copy_is_not_reused_as_clean():
-    file, parent, _ = await made_child()
+    file, parent, _ = await child_of_filled_parent()
     child = open_disk(file, parent)
     await write(child, 3 * MIB, fill(1, 512))
     file.slow = True
@@ -496,7 +496,7 @@ async def test_garbage_under_clear_bitmap_bits_is_never_exposed():
 
 
 async def test_child_rejects_a_modified_missing_or_mismatched_parent():
-    file, parent, _ = await made_child()
+    file, parent, _ = await child_of_filled_parent()
     content = parent.file.killed()
     changed = RecordingFile(content)
     disk = open_disk(changed)
@@ -514,7 +514,7 @@ async def test_child_rejects_a_modified_missing_or_mismatched_parent():
 
 
 async def test_grandchild_reads_through_both_ancestors():
-    file, parent, model = await made_child()
+    file, parent, model = await child_of_filled_parent()
     child = open_disk(file, parent)
     await apply_step(child, model, "write", 512, fill(1, 512))
     await child.close()
@@ -532,7 +532,7 @@ async def test_grandchild_reads_through_both_ancestors():
 @pytest.mark.slow
 async def test_unmapping_parent_data_copies_nothing(monkeypatch):
     """It therefore works without free space."""
-    file, parent, model = await made_child()
+    file, parent, model = await child_of_filled_parent()
     child = open_disk(file, parent)
     await apply_step(child, model, "write", 0, fill(1, 512))
     copied: list[int] = []
@@ -553,7 +553,7 @@ async def test_unmapping_parent_data_copies_nothing(monkeypatch):
 
 
 async def test_a_disk_that_cannot_be_flushed_still_closes_its_parent():
-    file, parent, _ = await made_child()
+    file, parent, _ = await child_of_filled_parent()
     disk = open_disk(file, parent)
     await write(disk, 0, fill(1, 512))
 

@@ -12,7 +12,14 @@ from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from pyiscsi_target.storage.vhdx.disk import open_vhdx
 from tests.support.storage.images import MIB
 from tests.support.storage.recording_file import RecordingFile
-from tests.support.storage.vhdx_disks import fill, made_child, open_disk, read, reopened, write
+from tests.support.storage.vhdx_disks import (
+    child_of_filled_parent,
+    fill,
+    open_disk,
+    read,
+    reopened,
+    write,
+)
 
 TIB = 1 << 40
 
@@ -109,7 +116,7 @@ async def test_large_child_reads_through_its_large_parent():
 
 async def test_concurrent_writes_survive_bitmap_eviction(monkeypatch):
     monkeypatch.setattr(tables, "_BITMAP_SECTORS_MAX", 0)  # at every flush
-    file, parent, _ = await made_child()
+    file, parent, _ = await child_of_filled_parent()
     child = open_disk(file, parent)
 
     async def write_some(number):

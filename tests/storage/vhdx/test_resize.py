@@ -14,8 +14,8 @@ from tests.support.storage.vhdx_disks import (
     PowerLost,
     apply_step,
     check_crashes,
+    child_of_filled_parent,
     fill,
-    made_child,
     new_file,
     open_disk,
     read,
@@ -87,7 +87,7 @@ async def test_power_loss_during_an_expansion_leaves_the_old_or_the_new_size(siz
 
 
 async def test_a_child_grows_with_zeroes_even_where_its_parent_has_more():
-    _, parent, _ = await made_child()
+    _, parent, _ = await child_of_filled_parent()
     small = new_file(MIB // 2, parent=parent)
     child = open_disk(small, parent)
     assert await read(child, 0, MIB // 2) == fill(200, MIB // 2)
@@ -199,7 +199,7 @@ async def test_foreign_bat_entries_beyond_the_end_are_never_exposed():
 @pytest.mark.parametrize("start_bytes", [MIB // 2, MIB, MIB + 512])
 async def test_power_loss_while_a_child_grows_never_exposes_parent_data(start_bytes, size_bytes):
     """The second size moves the BAT."""
-    _, parent, _ = await made_child()
+    _, parent, _ = await child_of_filled_parent()
     original = new_file(start_bytes, parent=parent).killed()
     content = fill(200, min(start_bytes, MIB)) + fill(201, max(0, start_bytes - MIB))
     for flushes in itertools.count():

@@ -173,14 +173,14 @@ async def _lose_hosts(pair: Pair) -> None:
     print("lost its hosts: the other gateway has the disks")
 
 
-def own_network() -> None:
+def network_namespace() -> None:
     """Set up routing in a new network namespace, so that `Cut` works."""
     for command in ("link set lo up", "rule add pref 10 lookup local", "rule del pref 0"):
         run_tool(["ip", *command.split()])
 
 
 def _main() -> None:
-    own_network()
+    network_namespace()
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)

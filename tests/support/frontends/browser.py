@@ -27,7 +27,7 @@ async def chromium() -> AsyncIterator[Browser]:
 
 
 @contextlib.asynccontextmanager
-async def showing(browser: Browser, url: str, **options: Any) -> AsyncIterator[Page]:
+async def open_page(browser: Browser, url: str, **options: Any) -> AsyncIterator[Page]:
     """Open a page during the block, with `options` for its browser context.
 
     Afterwards, check that it contacted no other host, violated no Content-Security-Policy rule, and
@@ -77,7 +77,7 @@ async def confirm(page: Page, fields: Mapping[str, str] | None = None) -> None:
     await expect(dialog.get_by_role("heading", level=2)).to_have_text("Done")
 
 
-async def barriers(page: Page) -> list[str]:
+async def accessibility_violations(page: Page) -> list[str]:
     """Return the accessibility violations that axe finds."""
     if not AXE.exists():
         missing_tool("axe-core")

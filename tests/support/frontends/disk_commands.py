@@ -27,10 +27,10 @@ def refused(*arguments: object, status: int = 1) -> str:
     return result.stderr
 
 
-def told(path: Path) -> dict[str, object]:
+def image_info(path: Path) -> dict[str, object]:
     """Return what `disk info` prints about an image."""
-    told: dict[str, object] = json.loads(done("info", path, "--json"))
-    return told
+    image_info: dict[str, object] = json.loads(done("info", path, "--json"))
+    return image_info
 
 
 def names(directory: Path) -> list[str]:

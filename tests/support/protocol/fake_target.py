@@ -1,7 +1,7 @@
 """A target on a real socket whose responses the test controls, including invalid ones.
 
 Each connection has its own `engine.Target`. With `silent` it does not respond, `script` responds in
-its place, and `say` sends raw bytes.
+its place, and `send_raw` sends raw bytes.
 """
 
 import asyncio
@@ -30,13 +30,13 @@ class FakeTarget:
         self.heard = asyncio.Event()  # set when data arrives or a connection ends
         self.portal = Portal("", 0)
 
-    def say(self, data: bytes) -> None:
+    def send_raw(self, data: bytes) -> None:
         """Send bytes on the newest connection."""
         self.transports[-1].write(data)
 
-    def tell(self) -> None:
+    def flush(self) -> None:
         """Send what the engine of the newest connection has to send."""
-        self.say(self.targets[-1].sent())
+        self.send_raw(self.targets[-1].sent())
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the condition is true. It is checked whenever data arrives."""

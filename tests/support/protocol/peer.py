@@ -72,7 +72,7 @@ PREFERRED_KEYS = {
 Address = tuple[str, int]
 
 
-class Done:
+class Completion:
     """The response to a request: its last PDU, and all data that was received for it."""
 
     def __init__(self, pdu: Any, data: bytes) -> None:
@@ -112,7 +112,7 @@ class Peer:
         self._tag = 0
         self._writes: dict[int, memoryview] = {}  # served when R2Ts ask for it
         self._data_in: dict[int, bytearray] = {}
-        self._done: dict[int, Done] = {}
+        self._done: dict[int, Completion] = {}
 
     @classmethod
     async def connect(
@@ -186,7 +186,7 @@ class Peer:
         """Read this number of bytes and ignore them."""
         await self._receive_exactly(length)
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         """Read until the server closes the connection."""
         with contextlib.suppress(ConnectionError):
             async with asyncio.timeout(PATIENCE_S):
@@ -207,7 +207,7 @@ class Peer:
         self.sent_bytes += sent
         return sent
 
-    async def send_and_end(self, *pdus: bytes) -> None:
+    async def send_and_close(self, *pdus: bytes) -> None:
         """Send everything and close, while reading until the server closes the connection."""
 
         async def send() -> None:
@@ -215,7 +215,7 @@ class Peer:
                 await self.send(*pdus)
                 self.socket.shutdown(socket.SHUT_WR)
 
-        await asyncio.gather(send(), self.ended())
+        await asyncio.gather(send(), self.wait_closed())
         self.close()
 
     # Login
@@ -283,7 +283,7 @@ class Peer:
     ) -> tuple[int, bytes]:
         """Make a SCSI command. Return its tag and bytes.
 
-        With `serve`, `take_one` answers the R2Ts for `data`. Otherwise they wait in `r2ts`.
+        With `serve`, `receive_one` answers the R2Ts for `data`. Otherwise they wait in `r2ts`.
         """
         tag = self.next_tag()
         flags = FINAL | attribute
@@ -356,13 +356,13 @@ class Peer:
 
     # Send requests and wait for the response
 
-    async def finish(self, tag: int) -> Done:
+    async def finish(self, tag: int) -> Completion:
         """Receive PDUs, and answer R2Ts and pings, until the request `tag` has completed."""
         while tag not in self._done:
-            await self.take_one()
+            await self.receive_one()
         return self._done.pop(tag)
 
-    async def take_one(self) -> Any:
+    async def receive_one(self) -> Any:
         """Receive one PDU, and react as an initiator does. Return the PDU."""
         pdu, data = await self.receive()
         match pdu:
@@ -389,17 +389,17 @@ class Peer:
         """Receive PDUs until the server closes the connection."""
         with contextlib.suppress(ConnectionError):
             while True:
-                await self.take_one()
+                await self.receive_one()
 
     def _end(self, pdu: Any, data: bytes) -> None:
         self.finished.append(pdu.itt)
-        self._done[pdu.itt] = Done(pdu, data)
+        self._done[pdu.itt] = Completion(pdu, data)
 
     async def answer_ping(self, ping: NopIn) -> None:
         opcode = Opcode.NOP_OUT | IMMEDIATE
         await self.send(frame(NopOut(opcode, lun=ping.lun, ttt=ping.ttt, cmd_sn=self.cmd_sn)))
 
-    async def command(self, cdb: bytes, **more: Any) -> Done:
+    async def command(self, cdb: bytes, **more: Any) -> Completion:
         tag, pdu = self.scsi(cdb, **more)
         await self.send(pdu)
         return await self.finish(tag)
@@ -413,7 +413,7 @@ class Peer:
     async def r2t(self) -> ReadyToTransfer:
         """Wait for an R2T of a command that was made without `serve`."""
         while not self.r2ts:
-            await self.take_one()
+            await self.receive_one()
         return self.r2ts.pop(0)
 
     async def manage(
@@ -434,5 +434,5 @@ class Peer:
         itt, pdu = self.logout_request()
         await self.send(pdu)
         await self.finish(itt)
-        await self.ended()
+        await self.wait_closed()
         self.close()

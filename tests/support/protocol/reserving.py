@@ -1,7 +1,7 @@
 """Send PERSISTENT RESERVE OUT through a `Peer`."""
 
 from pyiscsi_target.scsi.task import TaskAttribute
-from tests.support.protocol.peer import Done, Peer
+from tests.support.protocol.peer import Completion, Peer
 
 REGISTER, RESERVE, RELEASE, CLEAR, PREEMPT, PREEMPT_AND_ABORT, REGISTER_AND_IGNORE = range(7)
 APTPL, ALL_TG_PT, SPEC_I_PT = 0x01, 0x04, 0x08
@@ -18,7 +18,7 @@ async def persistent_reserve_out(
     flags: int = 0,
     more: bytes = b"",
     lun: int = 0,
-) -> Done:
+) -> Completion:
     """Send the command with HEAD OF QUEUE and immediate data, as clusters do."""
     parameters = key.to_bytes(8) + action_key.to_bytes(8) + bytes((0, 0, 0, 0, flags, 0, 0, 0))
     parameters += more

@@ -145,7 +145,7 @@ class Live:
         unit.store = store
         return store
 
-    def leave_no_memory(self) -> None:
+    def exhaust_memory(self) -> None:
         """Exhaust the memory budget, so that connections must take turns exceeding it."""
         self.app.connections.memory.free_length = 0
 
@@ -167,7 +167,7 @@ class Live:
         self.drained = True
         await self.app.drain()
 
-    def assert_quiet(self) -> None:
+    def assert_no_errors(self) -> None:
         """Check that the server logged no error."""
         gc.collect()  # reports exceptions that nobody retrieved
         assert not self.faults, self.faults
@@ -176,7 +176,7 @@ class Live:
             errors = {error for error in errors if not error.startswith(self.allowed_error)}
         assert not errors
 
-    def assert_nothing_left(self) -> None:
+    def assert_no_leaks(self) -> None:
         """Check that connections and sessions have released all their resources."""
         app = self.app
         assert not app.connections.open
@@ -210,5 +210,5 @@ async def serving(config: Config, directory: Path) -> AsyncIterator[Live]:
             if not live.drained:
                 await live.drain()
             loop.set_exception_handler(None)
-        live.assert_quiet()
-        live.assert_nothing_left()
+        live.assert_no_errors()
+        live.assert_no_leaks()

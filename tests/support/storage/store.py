@@ -50,13 +50,13 @@ class MemoryStore(BackingStore):
         self.log: list[tuple[Operation, int, int]] = []  # operation, offset, length
         self.durable_writes: list[int] = []  # their offsets
 
-    def asked(self, operation: Operation) -> list[tuple[int, int]]:
+    def requests(self, operation: Operation) -> list[tuple[int, int]]:
         """Return offset and length of each request for this operation."""
         return [(offset, length) for name, offset, length in self.log if name == operation]
 
     @property
     def flushes(self) -> int:
-        return len(self.asked("flush"))
+        return len(self.requests("flush"))
 
     def _fail_if_configured(self, operation: Operation) -> None:
         if operation in self.failing:

@@ -38,7 +38,7 @@ def put(path: Path, new: NewVhd) -> Path:
     return path
 
 
-def made_by(creator: bytes, new: NewVhd) -> NewVhd:
+def with_creator(creator: bytes, new: NewVhd) -> NewVhd:
     """Return the file with another creator application, which may imply a rounded size."""
     pieces = tuple(
         (at, replace(parse_footer(data), creator_application=creator).pack())

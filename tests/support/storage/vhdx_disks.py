@@ -180,7 +180,7 @@ def fill(byte: int, length_bytes: int = MIB) -> bytes:
     return bytes((byte,)) * length_bytes
 
 
-async def made_child() -> tuple[RecordingFile, VhdxDisk, Model]:
+async def child_of_filled_parent() -> tuple[RecordingFile, VhdxDisk, Model]:
     """Return a child of a disk whose first two blocks are filled with 200 and 201."""
     parent_file = new_file(4 * MIB)
     parent, model = open_disk(parent_file), Model(bytearray(4 * MIB))

@@ -60,7 +60,7 @@ class FakeDevices:
         """Make a path refer to a device, whose data is stored in a file at that path."""
         self._at[sparse_image(path, size_bytes)] = found
 
-    def make_of(self, holder: Device, *parts: Device) -> None:
+    def stack_on(self, holder: Device, *parts: Device) -> None:
         """Stack a device on top of others."""
         for part in parts:
             (part.folder / "holders").mkdir(exist_ok=True)

@@ -22,7 +22,7 @@ def ip(command: str) -> None:
 
 
 @contextlib.contextmanager
-def own_network() -> Iterator[int]:
+def network_namespace() -> Iterator[int]:
     """Move this thread to a new namespace that has only loopback, and yield its descriptor.
 
     Sockets stay in the namespace in which they were created.

@@ -12,7 +12,7 @@ from tests.support.system.process import run_tool
 
 
 @dataclass(frozen=True)
-class Where:
+class QemuDisk:
     """A disk for QEMU's tools: a file name, a URL, or blockdev options with their objects."""
 
     name: str
@@ -31,7 +31,7 @@ class Where:
 
 def by_options(
     server: Server, lun: int = 0, *, user: str = "", secret: str = "", **options: str
-) -> Where:
+) -> QemuDisk:
     """Return blockdev options for a LUN. `options` are those of QEMU's iscsi driver."""
     fixed = {
         "driver": "raw",
@@ -47,10 +47,10 @@ def by_options(
         more |= {"file.user": user, "file.password-secret": "chap"}
         objects = (f"secret,id=chap,data={secret}",)
     text = ",".join(f"{key}={value}" for key, value in (fixed | more).items())
-    return Where(text, is_options=True, objects=objects)
+    return QemuDisk(text, is_options=True, objects=objects)
 
 
-def qemu_io(where: Where, commands: Sequence[str], *options: str, timeout_s: float = 60) -> str:
+def qemu_io(where: QemuDisk, commands: Sequence[str], *options: str, timeout_s: float = 60) -> str:
     """Run commands in one session. Raises if a pattern does not match."""
     arguments = [part for command in commands for part in ("-c", command)]
     done = run_tool(["qemu-io", *options, *arguments, *where.source], timeout_s=timeout_s)
@@ -58,7 +58,7 @@ def qemu_io(where: Where, commands: Sequence[str], *options: str, timeout_s: flo
     return done.stdout
 
 
-def upload(image: Path, where: Where) -> None:
+def upload(image: Path, where: QemuDisk) -> None:
     """Write a raw file to the disk."""
     local = f"driver=raw,file.driver=file,file.filename={image}"
     target = ["--target-image-opts"] if where.is_options else ["-O", "raw"]
@@ -66,12 +66,12 @@ def upload(image: Path, where: Where) -> None:
     run_tool(["qemu-img", "convert", *objects, "-n", "--image-opts", *target, local, where.name])
 
 
-def download(where: Where, image: Path) -> None:
+def download(where: QemuDisk, image: Path) -> None:
     """Read the disk into a new raw file."""
     run_tool(["qemu-img", "convert", *where.source, "-O", "raw", image])
 
 
-def compare(image: Path, where: Where) -> None:
+def compare(image: Path, where: QemuDisk) -> None:
     """Check that the disk and the raw file have the same content."""
     if where.is_options:
         local = f"driver=raw,file.driver=file,file.filename={image}"

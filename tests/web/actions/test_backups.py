@@ -12,7 +12,7 @@ from pyiscsi_target.backup.destination import directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.web.actions.operations import Operation
-from tests.support.frontends.admin_page import PATH, TOKEN, administered
+from tests.support.frontends.web_api import PATH, TOKEN, serving_web_api
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB
 from tests.support.storage.backups import damage, read_image, run
@@ -24,7 +24,7 @@ OPERATIONS = "/api/operations"
 @pytest.fixture
 async def page(tmp_path):
     disks = {"data": {"path": "data.img", "size": 8 * MIB}}
-    async with administered(tmp_path, disks=disks, server={"backup_folder": "backups"}) as page:
+    async with serving_web_api(tmp_path, disks=disks, server={"backup_folder": "backups"}) as page:
         page.folder = tmp_path / "backups"
         await write(page, OLD)
         yield page
@@ -47,7 +47,7 @@ def read_image_file(path):
 
 
 async def apply(page, action, wait_s=PATIENCE_S, **fields):
-    preview = await page.look(action, **fields)
+    preview = await page.preview(action, **fields)
     return await page.ask(f"{PATH}/{preview['id']}?wait_s={wait_s}", {})
 
 
@@ -102,10 +102,10 @@ async def test_restore_needs_force_while_an_initiator_is_connected(page):
     await write(page, NEW)
     peer = await page.live.log_in()
     request = {"folder": str(page.folder), "disk": "data"}
-    preview = await page.look("restore-disk", **request)
+    preview = await page.preview("restore-disk", **request)
     assert preview["id"] is None
     assert "--" not in preview["harmful"][0]
-    await page.do(await page.look("restore-disk", force=True, **request))
+    await page.do(await page.preview("restore-disk", force=True, **request))
     assert await content(page) == (OLD, OLD)
     assert (await peer.command(read_16(0, 1), read_bytes=512)).status  # a unit attention
     assert (await page.ask(OPERATIONS))[1] == []
@@ -177,7 +177,7 @@ async def test_cancelled_clone_leaves_no_file(page, monkeypatch):
 
 async def test_backup_and_verify_respond_immediately_and_list_their_result(page):
     for action in ("backup", "verify-backups"):
-        started = await page.do(await page.look(action, folder=str(page.folder)))
+        started = await page.do(await page.preview(action, folder=str(page.folder)))
         operation = await finished(page)
         assert (operation["id"], operation["state"]) == (started["operation"]["id"], "succeeded")
         await page.ask(f"{PATH}/operations/{operation['id']}/dismiss", {})
@@ -188,12 +188,12 @@ async def test_deleting_a_base_keeps_the_later_backup_intact(page):
     first = await back_up(page, format="vhdx")
     await write(page, NEW)
     second = await back_up(page)
-    preview = await page.look("delete-backup", folder=str(first))
+    preview = await page.preview("delete-backup", folder=str(first))
     assert not preview["warnings"]
     await page.do(preview)
     assert directories_in(page.folder) == [second]
     assert (await asyncio.to_thread(read_image, next(second.rglob("data.vhdx"))))[:512] == NEW
-    assert '"data"' in (await page.look("delete-backup", folder=str(second)))["warnings"][0]
+    assert '"data"' in (await page.preview("delete-backup", folder=str(second)))["warnings"][0]
 
 
 async def test_paths_outside_the_config_are_rejected(page, tmp_path, monkeypatch):
@@ -232,19 +232,19 @@ async def test_paths_outside_the_config_are_rejected(page, tmp_path, monkeypatch
     assert listed["same_file_system"][str(inside)] == ["data"]
 
     await asyncio.to_thread(run, "schedule", "add", page.config, "weekly", other)
-    await page.look("restore-disk", folder=str(foreign), disk="data")
-    await page.look("delete-backup", folder=str(foreign))
+    await page.preview("restore-disk", folder=str(foreign), disk="data")
+    await page.preview("delete-backup", folder=str(foreign))
 
 
 async def test_job_settings_can_be_changed_but_cannot_name_a_program(page):
     async def job_after(**fields):
-        await page.do(await page.look("change-backup-job", name="a", **fields))
+        await page.do(await page.preview("change-backup-job", name="a", **fields))
         job = load_config(page.config).backup_jobs["a"]
         return job.time, job.day, job.keep
 
-    await page.do(await page.look("add-backup-job", name="a", folder=str(page.folder), keep=7))
+    await page.do(await page.preview("add-backup-job", name="a", folder=str(page.folder), keep=7))
     assert await job_after(time="4:30", day="sunday") == ("04:30", "sunday", 7)
-    assert (await page.look("change-backup-job", name="a", keep="2"))["warnings"]
+    assert (await page.preview("change-backup-job", name="a", keep="2"))["warnings"]
     assert await job_after(keep="2") == ("04:30", "sunday", 2)
     assert await job_after(day="daily", keep="all") == ("04:30", None, None)
     for fields in ({"keep": 0}, {"on_problem": ["x"]}, {"destination": "/"}):

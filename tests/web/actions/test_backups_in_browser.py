@@ -9,7 +9,13 @@ from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.backup.destination import directories_in, locked
 from pyiscsi_target.config.edit import edit_config
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.storage.backups import Lab, run
 from tests.support.storage.images import MIB
 
@@ -32,7 +38,7 @@ async def act(page, label, fields=None):
 
 
 async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser):
-    async with showing(browser, lab.url) as page:
+    async with open_page(browser, lab.url) as page:
         await go_to(page, "Backups")
         await expect(page.locator(".caution")).to_contain_text(str(lab.destination))
         await act(page, "Schedule backups", {"Time": "22:30"})
@@ -66,14 +72,14 @@ async def test_restore_survives_a_closed_tab_and_can_be_cancelled_in_another(lab
     image = lab.directory / "data.img"
     await asyncio.to_thread(run, "backup", lab.config, lab.destination)
     await asyncio.to_thread(run, "disk", "resize", lab.config, "data", "4MiB")
-    async with showing(browser, lab.url) as page:
+    async with open_page(browser, lab.url) as page:
         operations = page.get_by_role("region", name="Operations")
         with edit_config(lab.config):  # the restore waits for this lock to expand the disk
-            async with showing(browser, lab.url) as first:
+            async with open_page(browser, lab.url) as first:
                 await start_restore(first)
             await press(operations, "Cancel")
             await expect(operations.get_by_role("button", name="Cancel")).to_be_disabled()
-            assert not await barriers(page)
+            assert not await accessibility_violations(page)
         await expect(operations.locator(".badge")).to_have_text("Cancelled")
         assert image.stat().st_size == load_config(lab.config).disks["data"].size_bytes == 4 * MIB
         await press(operations, "Dismiss")

@@ -18,7 +18,13 @@ from pyiscsi_target.client import (
     Session,
 )
 from pyiscsi_target.config.load import load_config
-from tests.support.frontends.browser import barriers, confirm, go_to, press, showing
+from tests.support.frontends.browser import (
+    accessibility_violations,
+    confirm,
+    go_to,
+    open_page,
+    press,
+)
 from tests.support.servers.server import TARGET, Setup, events, serving
 from tests.support.system.process import run_tool
 
@@ -43,7 +49,7 @@ def served(directory, web="127.0.0.1:0", count=1, **target):
 async def test_action_is_previewed_and_then_applied(tmp_path, browser):
     """Only the keyboard is used, and the page starts without a token."""
     with served(tmp_path) as (server, url):
-        async with showing(browser, url.partition("#")[0] + "#/disks/data") as page:
+        async with open_page(browser, url.partition("#")[0] + "#/disks/data") as page:
             await page.get_by_role("button", name="Expand").focus()
             await page.keyboard.press("Enter")
             dialog = page.get_by_role("dialog")
@@ -78,13 +84,13 @@ async def test_action_is_previewed_and_then_applied(tmp_path, browser):
 async def test_dialogs_are_accessible_and_fit_the_screen(tmp_path, browser):
     """This includes a phone screen."""
     with served(tmp_path) as (_, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
 
             async def check():
                 for theme, width in (("light", 360), ("dark", 1280)):
                     await page.emulate_media(color_scheme=theme)
                     await page.set_viewport_size({"width": width, "height": 800})
-                    assert await barriers(page) == []
+                    assert await accessibility_violations(page) == []
                     box = await page.get_by_role("dialog").evaluate(
                         "it => [it.scrollWidth, it.clientWidth]"
                     )
@@ -109,7 +115,7 @@ async def test_dialogs_are_accessible_and_fit_the_screen(tmp_path, browser):
 @pytest.mark.slow
 async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
     with served(tmp_path, initiators=[FIRST]) as (server, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             second = Session(Portal(*server.address), TARGET, Initiator(SECOND))
             with pytest.raises(LoginRefused):
                 await second.reconnect()
@@ -139,7 +145,7 @@ async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
 async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path, browser):
     """They are cloned and deleted individually."""
     with served(tmp_path, count=3) as (server, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             await go_to(page, "Disks")
             await press(page, "Snapshot all disks")
             await confirm(page, {"Snapshot name": "monday"})
@@ -165,7 +171,7 @@ async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path
 @pytest.mark.slow
 async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
     with served(tmp_path, initiators=[FIRST, "192.0.2.0/24"]) as (server, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             await go_to(page, "Targets", "disks")
             for button, state in (("Disable", "Disabled"), ("Enable", "Enabled")):
                 await press(page, button)
@@ -191,7 +197,7 @@ async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
 async def test_double_click_does_not_apply_the_preview(tmp_path, browser):
     """The second click lands on the button that applies it."""
     with served(tmp_path) as (_, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             await go_to(page, "Disks", "data")
             await press(page, "Detach")
             button = page.get_by_role("dialog").get_by_role("button", name="Detach")
@@ -206,7 +212,7 @@ async def test_restart_after_a_preview_requires_a_new_confirmation(tmp_path, bro
     """The dialog reports that nothing was done, and shows a new preview."""
     with served(tmp_path) as (server, url):
         web = urlsplit(url).netloc
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             await go_to(page, "Disks", "data")
             await press(page, "Detach")
             await expect(page.locator(".changes")).to_be_visible()
@@ -227,7 +233,7 @@ async def test_names_stay_text(tmp_path, browser):
     name = "<img src=x onerror=alert(1)>$(id)'.img"
     (tmp_path / name).write_bytes(bytes(MIB))
     with served(tmp_path) as (_, url):
-        async with showing(browser, url) as page:
+        async with open_page(browser, url) as page:
             await go_to(page, "Disks")
             await press(page, "Attach image")
             await page.get_by_label("Image file").fill("data")

@@ -10,7 +10,7 @@ from pyiscsi_target.cli import main
 from pyiscsi_target.client.cdbs import write_16
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.web.actions import previews as previews_module
-from tests.support.frontends.admin_page import ADMIN, PATH, TOKEN, administered
+from tests.support.frontends.web_api import ADMIN, PATH, TOKEN, serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB
 from tests.support.servers.server import TARGET
@@ -25,8 +25,8 @@ def allowed(page):
 
 async def test_repeated_confirmation_runs_the_action_once(tmp_path):
     """It gets the result of the first one, even if that is still running."""
-    async with administered(tmp_path, disks=DISKS) as page:
-        preview = await page.look("snapshot", disk="data", snapshot="a")
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        preview = await page.preview("snapshot", disk="data", snapshot="a")
         first, second = await asyncio.gather(page.do(preview), page.do(preview))
         assert first == second == await page.do(preview)
         assert not [one for one in page.live.events("image_created") if ".tmp" in str(one)]
@@ -35,8 +35,8 @@ async def test_repeated_confirmation_runs_the_action_once(tmp_path):
 
 async def test_action_completes_after_the_client_disconnects(tmp_path):
     """The client can fetch the result later."""
-    async with administered(tmp_path, disks=DISKS) as page:
-        preview = await page.look("grow", disk="data", size="16 MiB")
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        preview = await page.preview("grow", disk="data", size="16 MiB")
         asking = asyncio.create_task(page.do(preview))
         await page.live.until(lambda: page.live.app._units["data"].store.size_bytes != 8 * MIB)
         asking.cancel()
@@ -53,56 +53,56 @@ async def outdated(page, preview):
 
 
 async def test_preview_is_outdated_after_another_action(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
-        first = await page.look("grow", disk="data", size="16 MiB")
-        second = await page.look("grow", disk="data", size="32 MiB")
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        first = await page.preview("grow", disk="data", size="16 MiB")
+        second = await page.preview("grow", disk="data", size="32 MiB")
         await page.do(first)
         assert "out of date" in await outdated(page, second)
-        await page.do(await page.look("grow", disk="data", size="32 MiB"))
+        await page.do(await page.preview("grow", disk="data", size="32 MiB"))
 
 
 @pytest.mark.slow
 async def test_second_secret_replacement_is_outdated(tmp_path):
     """The first administrator may already have given the new secret to a host."""
-    async with administered(tmp_path, disks=DISKS) as page:
-        await page.do(await page.look("password"))
-        first, second = [await page.look("password") for _ in range(2)]
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        await page.do(await page.preview("password"))
+        first, second = [await page.preview("password") for _ in range(2)]
         await page.do(first)
         assert "out of date" in await outdated(page, second)
 
 
 @pytest.mark.slow
 async def test_restore_is_outdated_if_its_snapshot_was_recreated(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         about = {"disk": "data", "snapshot": "a"}
-        await page.do(await page.look("snapshot", **about))
-        restore = await page.look("restore", **about)
-        await page.do(await page.look("delete-snapshot", **about))
+        await page.do(await page.preview("snapshot", **about))
+        restore = await page.preview("restore", **about)
+        await page.do(await page.preview("delete-snapshot", **about))
         peer = await page.live.log_in()
         assert not (await peer.command(write_16(0, 1), data=b"x" * 512)).status
         await peer.log_out()
-        await page.do(await page.look("snapshot", **about))
+        await page.do(await page.preview("snapshot", **about))
         assert "out of date" in await outdated(page, restore)
 
 
 @pytest.mark.slow
 async def test_preview_is_outdated_after_a_cli_command(tmp_path):
     targets = {TARGET: {"initiators": [INITIATOR]}}
-    async with administered(tmp_path, disks=DISKS, targets=targets) as page:
-        preview = await page.look("admit", initiator=NODE.format(1))
+    async with serving_web_api(tmp_path, disks=DISKS, targets=targets) as page:
+        preview = await page.preview("admit", initiator=NODE.format(1))
         words = ["allow", str(page.config), NODE.format(2)]
         assert not (await asyncio.to_thread(CliRunner().invoke, main, words)).exit_code
         assert "nothing was changed" in await outdated(page, preview)
-        await page.do(await page.look("admit", initiator=NODE.format(1)))
+        await page.do(await page.preview("admit", initiator=NODE.format(1)))
         assert allowed(page) == [INITIATOR, NODE.format(2), NODE.format(1)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["# a comment\n", "nonsense"])
 async def test_preview_is_outdated_after_a_manual_config_edit(tmp_path, change):
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         for action in ({"action": "detach", "disk": "data"}, {"action": "password"}):
-            preview = await page.look(**action)
+            preview = await page.preview(**action)
             text = page.config.read_text()
             page.config.write_text(change + text)
             assert "nothing was changed" in await outdated(page, preview)
@@ -112,25 +112,25 @@ async def test_preview_is_outdated_after_a_manual_config_edit(tmp_path, change):
 
 @pytest.mark.slow
 async def test_detach_is_outdated_after_a_host_logs_in(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
-        preview = await page.look("detach", disk="data")
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        preview = await page.preview("detach", disk="data")
         await page.live.log_in()
         assert "nothing was changed" in await outdated(page, preview)
 
 
 async def test_preview_is_outdated_after_the_web_process_restarts(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
-        preview = await page.look("grow", disk="data", size="16 MiB")
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        preview = await page.preview("grow", disk="data", size="16 MiB")
         page.restart()
         assert "the server was restarted" in await outdated(page, preview)
 
 
 async def test_action_is_rejected_if_the_server_has_stopped(tmp_path):
     """The web UI never opens disks itself, because the next server may be about to."""
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         previews = [
-            await page.look("grow", disk="data", size="16 MiB"),
-            await page.look("snapshot", disk="data", snapshot="a"),
+            await page.preview("grow", disk="data", size="16 MiB"),
+            await page.preview("snapshot", disk="data", snapshot="a"),
         ]
     for preview in previews:
         assert "no server is running" in await outdated(page, preview)
@@ -138,8 +138,8 @@ async def test_action_is_rejected_if_the_server_has_stopped(tmp_path):
 
 async def test_failed_action_returns_the_cli_error(tmp_path):
     """A repeated confirmation gets the same error."""
-    async with administered(tmp_path, disks=DISKS) as page:
-        preview = await page.look("grow", disk="data", size="16 MiB")
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        preview = await page.preview("grow", disk="data", size="16 MiB")
         (tmp_path / ".config.toml.old").mkdir()  # so the config cannot change
         for _ in range(2):
             status, answer = await page.ask(f"{PATH}/{preview['id']}", {})
@@ -154,9 +154,9 @@ async def test_failed_action_returns_the_cli_error(tmp_path):
 
 
 async def test_read_only_token_cannot_run_actions(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         body = {"action": "detach", "disk": "data"}
-        preview = await page.look(**body)
+        preview = await page.preview(**body)
         for path, content in ((PATH, None), (PATH, body), (f"{PATH}/{preview['id']}", {})):
             for token in (f"Bearer {TOKEN}", f"Bearer {ADMIN}x", ""):
                 status, answer = await page.ask(path, content, authorization=token)
@@ -168,7 +168,7 @@ async def test_read_only_token_cannot_run_actions(tmp_path):
 
 async def test_cross_site_requests_are_rejected(tmp_path):
     """This holds even if the other site knows the token."""
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         body = {"action": "detach", "disk": "data"}
         for headers, expected in (
             ({"origin": "http://other.example"}, 403),
@@ -183,7 +183,7 @@ async def test_cross_site_requests_are_rejected(tmp_path):
 
 @pytest.mark.slow
 async def test_new_secret_warns_of_the_hosts_that_it_locks_out(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         await page.live.log_in()
         for old, are_warned in (
             ("kept", True),
@@ -191,17 +191,17 @@ async def test_new_secret_warns_of_the_hosts_that_it_locks_out(tmp_path):
             ("dropped", True),
             ("replaced", True),
         ):
-            preview = await page.look("password", old=old)
+            preview = await page.preview("password", old=old)
             assert (INITIATOR in str(preview["warnings"])) == are_warned
             await page.do(preview)
 
 
 async def test_new_secret_is_shown_once_and_only_locally(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         here, there = {}, {"client": "192.0.2.7"}
         through_a_proxy = {"x_forwarded_for": "192.0.2.7"}
         for number, where in enumerate((here, there, through_a_proxy)):
-            preview = await page.look("password", old="kept")
+            preview = await page.preview("password", old="kept")
             password = (await page.do(preview, **where))["password"]
             secret = await asyncio.to_thread(Path(password["file"]).read_text)
             assert password["secret"] == (None if where else secret)
@@ -212,7 +212,7 @@ async def test_new_secret_is_shown_once_and_only_locally(tmp_path):
 
 async def test_long_change_of_one_disk_does_not_block_other_changes(tmp_path, monkeypatch):
     monkeypatch.setattr(previews_module, "EXCLUSIVE_S", 0)
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         begun, gate = asyncio.Event(), asyncio.Event()
         handlers = page.live.app.handlers
         snapshot = handlers["snapshot"]
@@ -224,10 +224,10 @@ async def test_long_change_of_one_disk_does_not_block_other_changes(tmp_path, mo
             return await snapshot(request)
 
         handlers["snapshot"] = slow_snapshot
-        slow = await page.look("snapshot", disk="data", snapshot="a")
+        slow = await page.preview("snapshot", disk="data", snapshot="a")
         running = asyncio.create_task(page.ask(f"{PATH}/{slow['id']}", {}))
         await begun.wait()
-        quick = await page.look("add-target", name="other")
+        quick = await page.preview("add-target", name="other")
         status, _ = await page.ask(f"{PATH}/{quick['id']}", {})
         gate.set()
         assert (status, (await running)[0]) == (200, 200)

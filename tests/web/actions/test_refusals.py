@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.frontends.admin_page import administered
+from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.peer import INITIATOR
 from tests.support.protocol.reserving import REGISTER, RESERVE, reserve_out
 from tests.support.servers.live import MIB
@@ -27,7 +27,7 @@ def read_only_image(tmp_path):
 
 async def test_web_ui_rejects_some_actions_that_the_cli_allows(tmp_path):
     targets = {TARGET: {"initiators": [INITIATOR]}}
-    async with administered(tmp_path, disks=DISKS, targets=targets) as page:
+    async with serving_web_api(tmp_path, disks=DISKS, targets=targets) as page:
         for action, message in (
             (
                 {"action": "grow", "disk": "data", "size": "1 MiB"},
@@ -75,8 +75,8 @@ ODD = [
 
 @pytest.mark.slow
 async def test_any_input_gets_a_short_response_and_changes_nothing(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
-        await page.do(await page.look("snapshot", disk="data", snapshot="a"))
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        await page.do(await page.preview("snapshot", disk="data", snapshot="a"))
         text = page.config.read_text()
         for action, arguments in GOOD.items():
             for name in arguments:
@@ -92,7 +92,7 @@ async def test_any_input_gets_a_short_response_and_changes_nothing(tmp_path):
 
 async def test_only_images_in_known_directories_can_be_attached(tmp_path):
     """The token must not give access to other files on the server through a disk."""
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         (tmp_path / "disks" / "folder.img").mkdir()
         for name in ("other.img", "disks/notes.txt", "disks/notes"):
             (tmp_path / name).write_bytes(bytes(MIB))
@@ -116,13 +116,13 @@ async def test_only_images_in_known_directories_can_be_attached(tmp_path):
 
 
 async def test_bare_file_name_is_placed_next_to_the_other_images(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
-        await page.do(await page.look("attach", image="new.vhdx", size="8 MiB"))
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
+        await page.do(await page.preview("attach", image="new.vhdx", size="8 MiB"))
     assert (tmp_path / "disks" / "new.vhdx").exists()
 
 
 async def test_choices_list_only_attachable_images(tmp_path):
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         for name in ("b.img", "a.vhdx", "data@old.img", "notes.txt"):
             (tmp_path / "disks" / name).write_bytes(bytes(MIB))
         os.mkfifo(tmp_path / "disks" / "pipe.img")
@@ -133,14 +133,14 @@ async def test_choices_list_only_attachable_images(tmp_path):
 
 
 async def test_free_previews_and_removes_the_registrations_of_a_node(tmp_path):
-    async with administered(tmp_path, disks={"data": DISKS["data"]}) as page:
+    async with serving_web_api(tmp_path, disks={"data": DISKS["data"]}) as page:
         peer = await page.live.log_in()
         await reserve_out(peer, REGISTER, 0, 1)
         await reserve_out(peer, RESERVE, 1)
-        preview = await page.look("free", initiator=INITIATOR)
+        preview = await page.preview("free", initiator=INITIATOR)
         assert "It is still connected" in preview["warnings"][-1]
         await peer.log_out()
-        preview = await page.look("free", initiator=INITIATOR)
+        preview = await page.preview("free", initiator=INITIATOR)
         registration, reservation = preview["changes"][0]["details"]
         assert registration == f"1 registration of {INITIATOR} will be removed"
         assert "reservation" in reservation
@@ -153,7 +153,7 @@ async def test_free_previews_and_removes_the_registrations_of_a_node(tmp_path):
 
 async def test_unusable_file_names_are_not_offered_or_accepted(tmp_path):
     (tmp_path / "disks" / os.fsdecode(b"caf\xe9.img")).write_bytes(bytes(MIB))
-    async with administered(tmp_path, disks=DISKS) as page:
+    async with serving_web_api(tmp_path, disks=DISKS) as page:
         status, choices = await page.ask()
         assert (status, choices["images"]) == (200, [])
         refusal = await page.refused(action="attach", image="x" * 300 + ".img", size="1 MiB")

@@ -21,7 +21,7 @@ TOKEN, ADMIN = "for-reading", "for-acting"
 PATH = "/api/actions"
 
 
-class AdminPage:
+class WebApi:
     """Sends requests to the web application of a server."""
 
     def __init__(self, directory: Path, live: Live) -> None:
@@ -87,7 +87,7 @@ class AdminPage:
         await self.app(scope, receive, send)
         return sent[0]["status"], json.loads(b"".join(one["body"] for one in sent[1:]))
 
-    async def look(self, action: str, **request: object) -> dict[str, Any]:
+    async def preview(self, action: str, **request: object) -> dict[str, Any]:
         """Return the preview of an action."""
         status, preview = await self.ask(body={"action": action, **request})
         assert status == 200, preview
@@ -109,7 +109,7 @@ class AdminPage:
 
 
 @contextlib.asynccontextmanager
-async def administered(directory: Path, **config: Any) -> AsyncIterator[AdminPage]:
+async def serving_web_api(directory: Path, **config: Any) -> AsyncIterator[WebApi]:
     """Run a server and its web application. `config` is passed to `config_of`."""
     async with serving(config_of(directory, **config), directory) as live:
-        yield AdminPage(directory, live)
+        yield WebApi(directory, live)

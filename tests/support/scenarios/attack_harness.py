@@ -9,7 +9,7 @@ from typing import Any
 
 from pyiscsi_target.client import Initiator, Portal, Session
 from tests.support.protocol.peer import Address, Peer
-from tests.support.scenarios.good_client import PATIENCE_S, GoodClient, good_client
+from tests.support.scenarios.verifying_client import PATIENCE_S, VerifyingClient, verifying_client
 from tests.support.servers.server import ROOT, TARGET, Server, Setup, serving
 from tests.support.storage.images import MIB
 from tests.support.system.meter import peak_resident_bytes, reset_peak, resident_bytes
@@ -53,7 +53,7 @@ class AttackTarget:
     state_dir: Path
 
 
-class Siege:
+class Attacker:
     """What an attack needs: connections to the server, and a seeded random source."""
 
     def __init__(self, target: AttackTarget, seed: int) -> None:
@@ -76,7 +76,7 @@ class Siege:
         self.peers.append(peer)
         return peer
 
-    async def attacker(self, *, receive_buffer: int | None = None, **login: Any) -> Peer:
+    async def log_in(self, *, receive_buffer: int | None = None, **login: Any) -> Peer:
         """Log in, and clear the unit attentions of the attacked disk."""
         peer = await self.connect(receive_buffer=receive_buffer)
         await peer.log_in(**login)
@@ -101,7 +101,7 @@ async def newcomer(target: AttackTarget) -> None:
         await session.read(0, 0, 8)
 
 
-def _place_of(server: Server, directory: Path) -> AttackTarget:
+def _target_of(server: Server, directory: Path) -> AttackTarget:
     host, _, port = server.web().rpartition(":")
     return AttackTarget(server.address, (host, int(port)), directory / "state")
 
@@ -110,25 +110,25 @@ def _place_of(server: Server, directory: Path) -> AttackTarget:
 class Outcome:
     """The effect of the attack on the client and on the server's memory."""
 
-    good: GoodClient
+    good: VerifyingClient
     grown_bytes: int = 0
 
 
 @contextlib.asynccontextmanager
-async def besieged(
+async def server_under_attack(
     directory: Path, command: Sequence[str] = ()
 ) -> AsyncIterator[tuple[AttackTarget, Outcome]]:
     """Run a server to attack. At the end, check the client, the log and the memory."""
     with serving(SETUP, directory, command=command, source=ROOT) as process:
         pid = process.process.pid
-        async with good_client(process.address) as good:
-            await good.goes_on(20)
+        async with verifying_client(process.address) as good:
+            await good.wait_for_commands(20)
             outcome = Outcome(good)
             good.latencies_s.clear()
             reset_peak(pid)
             before = resident_bytes(pid)
-            yield _place_of(process, directory), outcome
-            await good.goes_on()
+            yield _target_of(process, directory), outcome
+            await good.wait_for_commands()
             outcome.grown_bytes = peak_resident_bytes(pid) - before
     assert not process.process.matches(FAULTS), process.process.output
     grown = outcome.grown_bytes
@@ -138,11 +138,11 @@ async def besieged(
 
 
 @contextlib.asynccontextmanager
-async def under_siege(directory: Path, command: Sequence[str] = ()) -> AsyncIterator[Siege]:
+async def attacking(directory: Path, command: Sequence[str] = ()) -> AsyncIterator[Attacker]:
     """Run a server, and attack it in the event loop of the correct client."""
-    async with besieged(directory, command) as (target, _):
-        siege = Siege(target, seed=1)
+    async with server_under_attack(directory, command) as (target, _):
+        attacker = Attacker(target, seed=1)
         try:
-            yield siege
+            yield attacker
         finally:
-            siege.close()
+            attacker.close()

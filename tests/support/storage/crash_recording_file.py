@@ -5,7 +5,7 @@ import random
 from tests.support.storage.recording_file import RecordingFile
 
 
-class WatchedFile(RecordingFile):
+class CrashRecordingFile(RecordingFile):
     """Before each flush, adds `share` of the crash states (`count` of them random) to `states`."""
 
     def __init__(self, content: bytes, count: int = 5, share: float = 1.0) -> None:
@@ -20,6 +20,6 @@ class WatchedFile(RecordingFile):
         super().flush_blocking()
 
 
-def forget(done: int, total: int) -> None:
+def check_progress(done: int, total: int) -> None:
     """A progress callback that only checks its arguments."""
     assert 0 <= done <= total

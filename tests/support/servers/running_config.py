@@ -10,7 +10,7 @@ from pyiscsi_target.server.running_config import RunningConfig
 from tests.support.storage.logical_unit import make_disk
 
 
-def open_service(*targets: str) -> RunningConfig:
+def make_running_config(*targets: str) -> RunningConfig:
     """Return targets that have one disk and two portals, and allow every initiator."""
     tables = {
         "disks": {"disk": {"path": "ram:", "size": 512}},

@@ -39,7 +39,7 @@ STEPS = (
 
 
 # Instead of a kill: while the server is armed, files cannot grow (RLIMIT_FSIZE).
-NO_ROOM = "no room"
+NO_SPACE = "no room"
 _ROOM_BYTES = 100
 
 
@@ -48,7 +48,7 @@ def _die() -> None:
 
 
 @contextlib.contextmanager
-def _no_room() -> Iterator[None]:
+def _no_space() -> Iterator[None]:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (_ROOM_BYTES, hard))
     try:
@@ -105,7 +105,7 @@ class _Steps:
 
         def run(path: Path, content: bytes) -> None:
             self._file = "second" if path.suffix == ".1" else "first"
-            with _no_room() if self.is_last(NO_ROOM) else contextlib.nullcontext():
+            with _no_space() if self.is_last(NO_SPACE) else contextlib.nullcontext():
                 write_copy(path, content)
 
         _put(state_file, "write_copy", run)
@@ -149,7 +149,7 @@ async def _serve(config: Path, channel: Connection) -> None:
     await app.drain()
 
 
-class DyingServer:
+class CrashingServer:
     """A running server that kills itself at its step after `arm`."""
 
     def __init__(self, config: Path, last: str, boot_id: str | None) -> None:
@@ -195,11 +195,11 @@ class DyingServer:
 
 
 @contextlib.contextmanager
-def dying_server(
+def crashing_server(
     config: Path, last: str = "", *, boot_id: str | None = None
-) -> Iterator[DyingServer]:
+) -> Iterator[CrashingServer]:
     """Run a server during the block. It kills itself at the step `last`, if there is one."""
-    server = DyingServer(config, last, boot_id)
+    server = CrashingServer(config, last, boot_id)
     try:
         yield server
     finally:

@@ -17,7 +17,7 @@ BLOCK_LENGTH = 512
 PATIENCE_S = 60.0
 
 
-class GoodClient:
+class VerifyingClient:
     """Writes and reads with one command at a time."""
 
     def __init__(self, session: Session, lun: int, lengths: Sequence[int], seed: int) -> None:
@@ -51,7 +51,7 @@ class GoodClient:
                 self._done += 1
                 self._progress.notify_all()
 
-    async def goes_on(self, commands: int = 50) -> None:
+    async def wait_for_commands(self, commands: int = 50) -> None:
         """Wait until this many more commands have completed."""
         until = self._done + commands
         async with self._progress:
@@ -59,23 +59,23 @@ class GoodClient:
 
 
 @contextlib.asynccontextmanager
-async def good_client(
+async def verifying_client(
     address: tuple[str, int],
     *,
     lun: int = 0,
     lengths: Sequence[int] = (4 * KIB, 64 * KIB),
     seed: int = 1,
-) -> AsyncIterator[GoodClient]:
+) -> AsyncIterator[VerifyingClient]:
     """Run a client during the block, which fails if data is wrong or the session is lost."""
     initiator = Initiator(name=f"iqn.2026-11.example.test:good{seed}")
     portal = Portal(*address)
     async with Session.connect(portal, TARGET, initiator, timeout_s=PATIENCE_S) as session:
         await session.ready(lun)
-        client = GoodClient(session, lun, lengths, seed)
+        client = VerifyingClient(session, lun, lengths, seed)
         async with asyncio.TaskGroup() as group:
             work = group.create_task(client.work())
-            await client.goes_on(1)
+            await client.wait_for_commands(1)
             yield client
-            await client.goes_on(1)
+            await client.wait_for_commands(1)
             assert not session.closed
             work.cancel()
