@@ -252,13 +252,13 @@ class File(Backend):
 
     def _origin(self, served: DiskRecord | None, *, is_new: bool, is_exchanged: bool) -> Entry:
         """Return the changes to `CREATED` and `DETACHED` for the file that was just opened."""
+        if served is not None and is_exchanged:  # a snapshot must not depend on the state files
+            return {}
         entry = self._entry() or {}
         if served is None:
             is_created = is_new or take_announcement(self._path, self.records.store.directory)
         else:
-            is_created = bool(entry.get(CREATED)) and (
-                is_exchanged or is_same_file(served.image, self._image())
-            )
+            is_created = bool(entry.get(CREATED)) and is_same_file(served.image, self._image())
         changes = {CREATED: is_created} if is_created != entry.get(CREATED, False) else {}
         return {**changes, DETACHED: None} if entry.get(DETACHED) else changes
 

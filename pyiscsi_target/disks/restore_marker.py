@@ -15,7 +15,7 @@ from pathlib import Path
 from socket import gethostname
 from typing import Any
 
-from ..state.state_file import give_to_owner_of
+from ..state.state_file import DamagedState, give_to_owner_of
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import first_data
 from ..storage.file.durability import sync_directory
@@ -52,7 +52,9 @@ class RestoreMarker:
     def exists(self) -> bool:
         """Return whether the disk is marked, after reconciling the file with the record."""
         with self._errors():
-            record = (self._records.of(self._disk) or {}).get(RECORD_KEY)
+            record = None
+            with suppress(DamagedState):  # a disk that is being served must stay online
+                record = (self._records.of(self._disk) or {}).get(RECORD_KEY)
             has_file = os.path.exists(self._file)
             if not record:
                 return has_file
