@@ -39,10 +39,11 @@ def pytest_collection_finish():
 
 
 @pytest.fixture(params=ENGINES, ids=lambda engine: engine.name)
-def io_engine(request):
+def io_engine(request, monkeypatch):
     """Run the test on each I/O engine. Start server processes with `io_engine.command`."""
     with request.param.selected():
         yield request.param
+        monkeypatch.undo()  # later, it would restore the values of this engine
 
 
 @pytest.fixture(scope="session")

@@ -57,7 +57,7 @@ def _served(file: Path, as_json: bool) -> tuple[Config, StatusReport | None, Jso
     """
     loaded = load_config(file)
     state_dir, status = loaded.server.state_dir, current_status(loaded)
-    served_file = status and status["server"]["config"]
+    served_file = status and status["server"].get("config")  # the first releases omit it
     if not served_file or os.path.realpath(served_file) != os.path.realpath(file):
         return loaded, status, {"running": status is not None, "pending": None}
     pending = PendingEditsCheck(file, state_dir).run()

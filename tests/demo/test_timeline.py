@@ -71,7 +71,7 @@ def test_records_of_one_node_share_a_row():
     assert rows[0].event.at_s == 0.3
 
 
-async def picture(height=24, events=0, width=80):
+async def rendered(height=24, events=0, width=80):
     printer, output = console(terminal=True, height=height, width=width)
     timeline = LiveTimeline(printer)
     simulation = await make_simulation()
@@ -83,12 +83,12 @@ async def picture(height=24, events=0, width=80):
     simulation.scene.log.writers = dict.fromkeys(range(1, 16), "A")
     for number in range(events):
         timeline.on_event(Event(number, "AB"[number % 2], "step", f"event {number}", "disk"))
-    printer.print(timeline.picture(simulation))
+    printer.print(timeline.render(simulation))
     return output.getvalue().splitlines()
 
 
-async def test_a_picture_shows_both_nodes_and_the_disk():
-    lines = await picture(events=2)
+async def test_the_view_shows_both_nodes_and_the_disk():
+    lines = await rendered(events=2)
     text = "\n".join(lines)
     for expected in (
         "Node A",
@@ -110,7 +110,7 @@ async def test_a_picture_shows_both_nodes_and_the_disk():
 
 
 async def test_the_log_has_a_column_for_each_node():
-    lines = await picture(events=2)
+    lines = await rendered(events=2)
     first, second = (next(line for line in lines if f"event {n}" in line) for n in (0, 1))
     assert first.index("event 0") < first.index("disk")
     assert second.index("event 1") > second.index("disk")
@@ -119,7 +119,7 @@ async def test_the_log_has_a_column_for_each_node():
 
 @pytest.mark.parametrize(("height", "width"), [(24, 80), (50, 80), (20, 60), (20, 40)])
 async def test_view_fits_the_terminal_and_shows_the_latest_event(height, width):
-    lines = await picture(height, events=100, width=width)
+    lines = await rendered(height, events=100, width=width)
     assert len(lines) < height
     assert "event 99" in lines[-1]
 
@@ -129,7 +129,7 @@ async def test_the_last_event_is_visible_if_lines_wrap():
     timeline = LiveTimeline(printer)
     for number in range(100):
         timeline.on_event(Event(number, "A", "step", f"says what it takes two lines for: {number}"))
-    printer.print(timeline.picture(await make_simulation()))
+    printer.print(timeline.render(await make_simulation()))
     lines = output.getvalue().splitlines()
     assert len(lines) < 20
     assert "for: 99" in lines[-1]
