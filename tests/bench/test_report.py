@@ -54,7 +54,7 @@ def test_table_columns_are_aligned():
     [
         ("/usr", "'--enable-shared' '--prefix=/usr'", True),  # Debian's
         ("/usr/local", "'--enable-optimizations' '--with-lto'", True),  # python.org's images
-        ("/root/.pyenv/versions/3.13.0", "'--enable-shared'", False),
+        ("/home/me/.pyenv/versions/3.13.0", "'--enable-shared'", False),
     ],
 )
 def test_unoptimized_python_build_is_detected(prefix, configure_arguments, expected):
