@@ -47,7 +47,7 @@ def test_source_archive_builds_a_complete_wheel(archive, tmp_path):
         data = [name.partition(".data/data/")[2] for name in files.namelist()]
         metadata = message_from_bytes(files.read(f"pyiscsi_target-{version}.dist-info/METADATA"))
         (man_page,) = (name for name in files.namelist() if name.endswith("pyiscsi-target.1"))
-        assert b".SS disk create [OPTIONS] PATH" in files.read(man_page)
+        assert b".SS disk create [OPTIONS] [CONFIG] PATH" in files.read(man_page)
     assert {
         "share/man/man1/pyiscsi-target.1",
         "share/pyiscsi-target/alerts.yml",
