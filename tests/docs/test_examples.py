@@ -52,11 +52,14 @@ class Reader:
         (folder / ".venv").symlink_to(sys.prefix)
         shutil.copytree(ROOT / "examples", folder / "examples")
         lab = (ROOT / "configs" / "lab.toml").read_text(encoding="utf-8")
-        (folder / "lab.toml").write_text(lab.replace(":3260", f":{self._port}"), encoding="utf-8")
+        config = folder / "configs" / "lab.toml"
+        config.parent.mkdir()
+        config.write_text(lab.replace(":3260", f":{self._port}"), encoding="utf-8")
+        shutil.copy(ROOT / "pyproject.toml", folder)
         self._env = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(folder),
-            "CONFIG": str(folder / "lab.toml"),  # what `make serve` serves
+            "CONFIG": str(config),  # what `make serve` serves
         }
 
     def write(self, name, text):

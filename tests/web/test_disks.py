@@ -64,7 +64,7 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
     with served(tmp_path, 30) as (server, url):
         session = await log_in(server)
         async with open_page(browser, f"{url}#/disks") as page:
-            rows = page.locator("tbody th")
+            rows = page.get_by_role("table").first.locator("tbody th")
             await expect(rows).to_have_count(25)
             await page.get_by_role("button", name="Next").press("Enter")
             await expect(rows).to_have_count(5)

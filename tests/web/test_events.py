@@ -30,5 +30,5 @@ def test_each_event_has_a_sentence():
         .partition("\n};")[0]
     )
     known = set(re.findall(r"^  (\w+): ", table, re.MULTILINE))
-    missing = set(_logged()) - known
+    missing = set(_logged()) - known - {"setup_link"}  # a secret, which never reaches the web UI
     assert not missing, f"{SENTENCES} has no sentence for {', '.join(sorted(missing))}"
