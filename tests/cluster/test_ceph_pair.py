@@ -56,7 +56,7 @@ def health_check():
     """Return the Dockerfile's health check command."""
     found = re.search(r"^HEALTHCHECK .*CMD (\[.*\])$", (ROOT / "Dockerfile").read_text(), re.M)
     assert found is not None
-    return [sys.executable, *json.loads(found[1])[1:]]
+    return [sys.executable, "-m", "pyiscsi_target", *json.loads(found[1])[1:]]
 
 
 async def test_standby_redirects_hosts_to_the_active_gateway(pair):
