@@ -19,15 +19,19 @@ import selectors
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from time import monotonic
+from functools import partial
+from time import monotonic, sleep
 
 LATE = 2  # windows; this includes the wake-up time, which is about one window
 LONG_WINDOWS = 5  # windows to poll for a disk, and for an initiator that has waited for one
 COMMITS_S = 0.002  # the longest gap between the responses to consecutive commits
+TIME_SLICE_S = 0.0007  # the shortest that Linux gives a busy program
+CONTENDED_S = 0.2  # how long not to yield after a busy program has taken the processor
 LONGEST_SLEEP_S = 3600.0
 
 _READABLE, _WRITABLE = 1, 4  # EPOLLIN and EPOLLOUT
 _MAX_EVENTS = 64  # per round
+_sched_yield: Callable[[], None] = getattr(os, "sched_yield", partial(sleep, 0))
 
 Callback = Callable[[], object]
 
@@ -43,7 +47,8 @@ class Reactor:
         self._loop = loop
         self.defer: Callable[[Callback], object] = loop.call_soon
         self.long_window_s = 0.0  # how long to poll for an expected event
-        self._poll_until_s = self._responded_at_s = 0.0
+        self._poll_until_s = self._yield_until_s = self._contended_until_s = 0.0
+        self._responded_at_s = 0.0
         self._is_polling = False  # whether to poll after this round
 
     def add_reader(self, fd: int, read: Callback) -> None:
@@ -71,6 +76,17 @@ class Reactor:
         """Poll for a completion that comes straight from a disk, if its `latency_s` is short."""
         if latency_s < 2 * self.long_window_s:
             self._poll_until_s = monotonic() + self.long_window_s
+
+    def expect_worker(self, latency_s: float) -> None:
+        """Like `expect_interrupt`, for a completion that a kernel worker delivers.
+
+        The worker may need this processor, so the loop either yields while it polls, or sleeps.
+        """
+        now_s = monotonic()
+        if latency_s < 2 * self.long_window_s and now_s > self._contended_until_s:
+            self._poll_until_s = self._yield_until_s = now_s + self.long_window_s
+        else:
+            self.stop_polling()
 
     def stop_polling(self) -> None:
         """Sleep until the next event, because it comes from a thread that needs the processor."""
@@ -165,8 +181,22 @@ class _PollingReactor(Reactor, selectors.DefaultSelector):
                 self._worked_at_s = now_s
                 if self._is_polling and self._poll_until_s < now_s + window_s:
                     self._poll_until_s = now_s + window_s
+            elif now_s < self._yield_until_s:
+                now_s = self._yield_processor(now_s)
             if others or callbacks or now_s >= deadline_s or len(timers) != timer_count:
                 return others
+
+    def _yield_processor(self, started_s: float) -> float:
+        """Let other threads run, and return the time afterwards.
+
+        A busy program keeps the processor for a whole time slice, whereas a loop that sleeps can
+        preempt it. The loop therefore sleeps instead of yielding for a while after that.
+        """
+        _sched_yield()
+        now_s = monotonic()
+        if now_s - started_s > TIME_SLICE_S:
+            self._contended_until_s = now_s + CONTENDED_S
+        return now_s
 
     def _run_deferred(self) -> None:
         """Run what has been deferred so far. What that defers waits for the next round."""

@@ -141,7 +141,7 @@ def test_each_signal_of_an_eventfd_is_reported_once(run):
     assert run(main()) == 0
 
 
-def polls_after(gaps_s, monkeypatch, work=lambda reactor: None):
+def polls_after(gaps_s, monkeypatch, work=lambda reactor: None, yield_s=0):
     """Return how long the loop polls after each event, with a simulated clock and selector."""
     loop, now_s, polled_s, gaps_s = PollingEventLoop(), 1.0, [], list(gaps_s)
     reactor, due_s = loop.reactor, now_s + gaps_s.pop(0)
@@ -159,7 +159,12 @@ def polls_after(gaps_s, monkeypatch, work=lambda reactor: None):
         polled_s.append(0.0)
         return [(-1, 1)]
 
+    def yield_processor():
+        nonlocal now_s, yield_s
+        now_s, yield_s = now_s + yield_s, 0
+
     monkeypatch.setattr(event_loop, "monotonic", lambda: now_s)
+    monkeypatch.setattr(event_loop, "_sched_yield", yield_processor)
     reactor._poll, reactor._direct_readers[-1] = poll, lambda: work(reactor)
     reactor.set_polling(WINDOW_S)
     reactor.select(100)
@@ -182,9 +187,18 @@ def test_waiting_for_a_thread_is_not_polled_for(monkeypatch):
     assert polls_after(gaps_s, monkeypatch, lambda reactor: reactor.stop_polling()) == [0, 0, 0]
 
 
-@pytest.mark.parametrize(("latency_s", "polled"), [(0, [5, 5]), (1, [0, 0])])
-def test_only_a_fast_disk_is_polled_for(monkeypatch, latency_s, polled):
-    assert polls_after((1, 1), monkeypatch, lambda it: it.expect_interrupt(latency_s)) == polled
+@pytest.mark.parametrize(
+    ("latency_s", "yield_s", "polled"),
+    [(0, 0, [5, 5, 5]), (1, 0, [0, 0, 0]), (0, 10 * WINDOW_S, [0, 0, 5])],
+    ids=["fast disk", "slow disk", "busy processor"],
+)
+def test_polls_for_a_kernel_worker_only_on_a_fast_disk_and_idle_cpus(
+    monkeypatch, latency_s, yield_s, polled
+):
+    """In the last case, only the first yield finds a busy program."""
+    gaps_s = (1, event_loop.CONTENDED_S / 2, event_loop.CONTENDED_S)
+    found = polls_after(gaps_s, monkeypatch, lambda it: it.expect_worker(latency_s), yield_s)
+    assert found == polled
 
 
 def test_the_reactor_reports_whether_other_callbacks_follow():
@@ -206,3 +220,8 @@ def test_the_reactor_reports_whether_other_callbacks_follow():
     with asyncio.Runner(loop_factory=PollingEventLoop) as runner:
         runner.run(two_callbacks())
     assert seen == [True, False]
+
+
+@pytest.mark.parametrize(("latency_s", "polled"), [(0, [5, 5]), (1, [0, 0])])
+def test_only_a_fast_disk_is_polled_for(monkeypatch, latency_s, polled):
+    assert polls_after((1, 1), monkeypatch, lambda it: it.expect_interrupt(latency_s)) == polled

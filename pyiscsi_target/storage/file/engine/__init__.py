@@ -3,15 +3,16 @@
 `FileIo` assembles the parts below. Each part changes only its own state, and uses only the parts
 that are listed after it.
 
-  request_queue    routes submitted requests, and completes them through callbacks
-  direct_io        submitted reads and durable writes with O_DIRECT
-  buffered_reads   submitted reads that fill the page cache
-  buffered_writes  submitted writes to the page cache, and their group commit
-  threaded         coroutines that use the file's threads; they also repeat failed requests
-  inline           the calls that may run on the event loop
-  flushes          shared syncs, dirty data, and the permanence of a failed sync
-  in_flight        what the file has in flight, and how long that has been taking
-  blocking         the blocking operations themselves
+  request_queue      routes submitted requests, and completes them through callbacks
+  direct_io          submitted reads and durable writes with O_DIRECT
+  sequential_writes  prepares the range ahead of a log for them
+  buffered_reads     submitted reads that fill the page cache
+  buffered_writes    submitted writes to the page cache, and their group commit
+  threaded           coroutines that use the file's threads; they also repeat failed requests
+  inline             the calls that may run on the event loop
+  flushes            shared syncs, dirty data, and the permanence of a failed sync
+  in_flight          what the file has in flight, and how long that has been taking
+  blocking           the blocking operations themselves
 """
 
 from .file_io import FileIo

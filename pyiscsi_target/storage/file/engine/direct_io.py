@@ -2,8 +2,8 @@
 
 They are submitted to Linux AIO on the event loop with RWF_NOWAIT, in one system call per batch. If
 that may block, or the kernel reports that it would, a thread submits them instead. Each write of a
-short queue is a blocking call in a thread while AIO completes late (`late_completions`), or while
-the writes need a thread anyway.
+short queue is a blocking call in a thread while AIO completes late (`late_completions`).
+`sequential_writes` keeps most writes of a log from needing a thread.
 """
 
 import errno
@@ -17,6 +17,7 @@ from .aio import DSYNC, NOWAIT, READ, REJECTED, WRITE, AioContext
 from .in_flight import Request
 from .late_completions import LateCompletions
 from .route import Handler, Parts, Route
+from .sequential_writes import SequentialWrites
 
 STALL_S = 0.02  # above this latency, a queue below the file's device may be full
 BLOCKED_WRITES = 8  # after this many, the range that is being written is probably cached or a hole
@@ -37,9 +38,10 @@ class DirectIo(Route):
         super().__init__(parts, aio, complete, repeat)
         self.alignment_bytes = parts.file.direct_alignment_bytes
         self._late = LateCompletions()
+        self._sequential = SequentialWrites(parts)
         self._deep_batches = 0  # left; a deep queue has more requests than there are threads
         self._blocked_writes = 0  # consecutive ones that the event loop could not submit
-        self._skipped_attempts = 0  # the number of requests that go straight to threads next
+        self._skipped_attempts = 0  # left; requests of a deep queue that go straight to threads
 
     def start(self, requests: list[Request]) -> None:
         """Start requests that have a buffer. The writes must be in `WriteExclusion.direct`."""
@@ -54,7 +56,7 @@ class DirectIo(Route):
         if (
             has_writes
             and not self._deep_batches
-            and (skips or self._late.prefers_thread())
+            and self._late.prefers_thread()
             and self._workers.has_thread()
             and self._file.has_full_length()
             and not (requests := self._write_in_threads(requests))
@@ -81,7 +83,7 @@ class DirectIo(Route):
         elif file.has_full_length() and self._inline.is_thawed():
             # Reads ignore RWF_DSYNC, so they can share the call.
             self._aio.submit(requests, file.direct_fd, DSYNC | NOWAIT, self._ended_inline)
-            self._reactor.stop_polling()
+            self._reactor.expect_worker(self._in_flight.latency_s)
         else:
             return False
         return True
@@ -122,13 +124,19 @@ class DirectIo(Route):
     def _ended_inline(self, requests: list[Request]) -> None:
         if blocked := [request for request in requests if request.result in _WOULD_BLOCK]:
             requests = [request for request in requests if request.result not in _WOULD_BLOCK]
-            self._start_in_thread(blocked)
-            self._blocked_writes += sum(request.durable for request in blocked)
-            if self._blocked_writes >= BLOCKED_WRITES:
-                self._skipped_attempts = SKIPPED_ATTEMPTS
+            self._retry_in_thread(blocked)
         if requests:
             self._blocked_writes = 0
             self._submitted_ended(requests)
+
+    def _retry_in_thread(self, blocked: list[Request]) -> None:
+        retry = partial(self._start_in_thread, blocked)
+        is_one_write = len(blocked) == 1 and blocked[0].durable
+        if not (is_one_write and self._sequential.prepare(blocked[0], retry)):
+            retry()
+        self._blocked_writes += sum(request.durable for request in blocked)
+        if self._blocked_writes >= BLOCKED_WRITES and self._deep_batches:
+            self._skipped_attempts = SKIPPED_ATTEMPTS
 
     def _submitted_ended(self, requests: list[Request]) -> None:
         if requests[0].durable and not self._deep_batches:

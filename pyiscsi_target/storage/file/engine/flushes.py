@@ -155,6 +155,7 @@ class Syncs:
     _device: DeviceQueue
     _late: LateCompletions = field(default_factory=LateCompletions)
     _has_aio_sync: bool = True
+    _latency_s: float = 0.0  # of the last sync through AIO
 
     def start(self, on_synced: OnSynced) -> None:
         """Start a sync. Raises StorageError if no thread can be started."""
@@ -168,11 +169,13 @@ class Syncs:
                 self._dirty.remove(dirty_bytes)
             on_synced(error)
 
-        if not self._submit(ended):
+        if self._submit(ended):
+            running_reactor().expect_worker(self._latency_s)
+        else:
             self._start_in_thread(ended)
+            running_reactor().stop_polling()
         self._in_flight.calls += 1
         self._device.room -= load
-        running_reactor().stop_polling()
 
     def _start_in_thread(self, on_synced: OnSynced) -> None:
         self._workers.start(Job(self._file.sync, lambda jobs: on_synced(jobs[0].error)))
@@ -189,7 +192,8 @@ class Syncs:
 
         def ended(_: list[Operation]) -> None:
             if sync.result not in (REJECTED, -errno.EAGAIN):
-                self._late.record(monotonic() - started_s)
+                self._latency_s = monotonic() - started_s
+                self._late.record(self._latency_s)
                 on_synced(OSError(-sync.result, os.strerror(-sync.result)) if sync.result else None)
                 return
             self._has_aio_sync = sync.result != REJECTED  # as before Linux 4.18

@@ -1,9 +1,10 @@
 """Detects that the kernel completes durable writes and syncs late, because the CPUs are busy.
 
 With AIO, a kernel worker runs the sync and delivers the result. On busy CPUs, that worker often
-waits for a whole time slice, whereas a thread that sleeps in the system call is woken immediately. On
-idle CPUs, the thread is slower. Threads are therefore used only after late completions, and AIO is
-tried again regularly. A slow disk looks the same, and there the cost of a thread does not matter.
+waits for a whole time slice, whereas a thread that sleeps in the system call is woken
+immediately. On idle CPUs, the thread is slower. Threads are therefore used only after late
+completions, and AIO is tried again regularly. A slow disk looks the same, and there the cost of a
+thread does not matter.
 """
 
 from time import monotonic

@@ -18,6 +18,8 @@ WRITES_PER_REVIEW = 64
 
 _PAGE_SHIFT = mmap.PAGESIZE.bit_length() - 1
 _FOLIO_SHIFT = 2 * _PAGE_SHIFT - 3  # the largest unit of the page cache: 2 MiB with 4 KiB pages
+_WHOLE_FILE = Operation()
+_WHOLE_FILE.offset_bytes, _WHOLE_FILE.length_bytes = 0, 1 << 63
 
 
 class CachePolicy:
@@ -95,6 +97,19 @@ class WriteExclusion:
         if self._changed is not None:
             self._changed.set()
             self._changed = None
+
+    def lock_file(self, write: Operation) -> bool:
+        """Keep new writes out of the whole file. Return False unless `write` is the only one."""
+        if self.buffered or self.direct != {write}:
+            return False
+        self.direct.add(_WHOLE_FILE)  # buffered writes wait for it
+        self.buffered.add(_WHOLE_FILE)  # no write goes direct
+        return True
+
+    def unlock_file(self) -> None:
+        """Undo `lock_file`."""
+        self.buffered.remove(_WHOLE_FILE)
+        self.direct_ended((_WHOLE_FILE,))
 
     @asynccontextmanager
     async def buffered_write(self, offset_bytes: int, length_bytes: int) -> AsyncIterator[None]:

@@ -238,7 +238,8 @@ async def test_a_data_journal_rules_out_direct_io(tmp_path, monkeypatch, has_sta
         await file.close()
 
 
-async def test_writes_to_cached_pages_stop_being_submitted_twice(direct_file, monkeypatch):
+async def test_a_deep_queue_stops_submitting_writes_to_cached_pages_twice(direct_file, monkeypatch):
+    monkeypatch.setattr(direct_io, "THREADS_PER_STORE", 0)  # every queue is deep
     attempts, submit = [], aio.AioContext.submit
 
     def recording(context, operations, *arguments):

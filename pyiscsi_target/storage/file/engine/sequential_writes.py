@@ -1,0 +1,73 @@
+"""Prepares the range ahead of a log, so that its durable writes are plain direct overwrites.
+
+A direct write needs a thread if its range is in the page cache or in a hole. The sync of a hole
+must also write the file system's metadata, even after `fallocate`. The range ahead of a run of
+small writes is therefore evicted, and its holes are filled, as a database initializes its log
+files. A log that was zeroed first needs this too, because a dynamic image does not store those
+zeroes. Like readahead, the range grows with the length of the run.
+
+The content of the file never changes: a hole is written with what was just read from it, while all
+other writes to the file wait.
+"""
+
+import os
+from collections.abc import Callable
+from functools import partial
+
+from ....util.memory import page_aligned
+from ..allocation import data_runs
+from ..workers import Job
+from .aio import Operation
+from .route import Parts
+
+MAX_WRITE_BYTES = 64 * 1024  # for larger writes, filling costs more than it saves
+MIN_RUN_BYTES = 128 * 1024
+MAX_AHEAD_BYTES = 1024 * 1024
+
+
+class SequentialWrites:
+    """Detects runs among the direct writes of a file that would block."""
+
+    __slots__ = ("_exclusion", "_file", "_run_end", "_run_start", "_workers")
+
+    def __init__(self, parts: Parts) -> None:
+        self._file, self._workers = parts.file, parts.workers
+        self._exclusion = parts.threaded.exclusion
+        self._run_start = self._run_end = 0  # the end includes the prepared range
+
+    def prepare(self, write: Operation, on_prepared: Callable[[], None]) -> bool:
+        """Start to prepare the range from `write` on. Return False if that is not worthwhile.
+
+        The write must be in `exclusion.direct`, and must not be submitted before `on_prepared`.
+        """
+        start_bytes = write.offset_bytes
+        end_bytes = start_bytes + write.length_bytes
+        if not self._run_start < start_bytes <= self._run_end:
+            self._run_start = start_bytes
+        elif end_bytes <= self._run_end:
+            return False
+        self._run_end = end_bytes
+        run_bytes = end_bytes - self._run_start
+        if run_bytes < MIN_RUN_BYTES or write.length_bytes > MAX_WRITE_BYTES:
+            return False
+        if not (self._workers.has_thread() and self._exclusion.lock_file(write)):
+            return False
+        self._run_end = start_bytes + min(run_bytes, MAX_AHEAD_BYTES)
+
+        def ended(jobs: list[Job]) -> None:
+            self._exclusion.unlock_file()
+            on_prepared()  # even after an error, which the write reports if it is affected
+
+        self._workers.start(Job(partial(self._evict_and_fill, start_bytes, self._run_end), ended))
+        return True
+
+    def _evict_and_fill(self, start_bytes: int, end_bytes: int) -> None:
+        file, alignment = self._file, self._file.direct_alignment_bytes
+        os.posix_fadvise(file.fd, start_bytes, end_bytes - start_bytes, os.POSIX_FADV_DONTNEED)
+        end_bytes = min(end_bytes, file.length.minimum_size_bytes)
+        end_bytes, _ = next(data_runs(file.fd, start_bytes, end_bytes), (end_bytes, 0))
+        if alignment and (length_bytes := (end_bytes - start_bytes) // alignment * alignment) > 0:
+            content = page_aligned(length_bytes)
+            is_read = os.preadv(file.direct_fd, (content,), start_bytes) == length_bytes
+            if is_read and file.has_full_length():
+                os.pwrite(file.direct_fd, content, start_bytes)
