@@ -26,7 +26,7 @@ def device(request, tmp_path):
 async def test_device_can_be_written_and_reopened(device, opener):
     store = opener(device, None)
     assert store.size_bytes == 16 * MIB
-    assert store.write_now(512, [b"a" * 512, b"b" * 1024])
+    await store.write(512, [b"a" * 512, b"b" * 1024])
     await store.write(16 * MIB - 512, [b"z" * 512], durable=True)
     into = memoryview(bytearray(2048))
     await store.read(512, into)
@@ -42,7 +42,7 @@ async def test_device_can_be_written_and_reopened(device, opener):
 @pytest.mark.parametrize("operation", ["deallocate", "write_zeroes"])
 async def test_zeroing_changes_exactly_its_range(device, opener, operation):
     store = opener(device, 16 * MIB)
-    assert store.write_now(0, [b"x" * MIB])
+    await store.write(0, [b"x" * MIB])
     await getattr(store, operation)(512, MIB - 1024)
     into = memoryview(bytearray(MIB))
     await store.read(0, into)
