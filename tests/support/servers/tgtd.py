@@ -5,10 +5,13 @@ begin at 1.
 """
 
 import contextlib
+import os
 import socket
 import time
 from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
+
+import pytest
 
 from tests.support.servers.server import TARGET, Server
 from tests.support.system.process import child, run_tool, tool
@@ -37,6 +40,8 @@ def tgtd(
 
     Images whose index is in `uncached` have no write cache.
     """
+    if os.geteuid():
+        pytest.skip("needs root")  # for its control socket in /run
     port = _free_port()
     number = port % 32768  # the port is unique, so this number is too
     full = [*command, tool("tgtd"), "-f", "-C", str(number), "--iscsi", f"portal=127.0.0.1:{port}"]
