@@ -14,7 +14,7 @@ from tests.support.system.process import child
 
 pytestmark = pytest.mark.slow
 
-PREVIOUS = "0da55953"
+PREVIOUS = "756d7015"
 DISKS = {name: served.DISKS[name] for name in ("vhdx", "raw")}
 NODE, OTHER_NODE = served.NODES[0], "iqn.2026-11.example.other:c"
 
@@ -55,11 +55,16 @@ COMMANDS = {
         f"target disable config.toml {TARGET}",
         f"target enable config.toml {TARGET}",
     ],
-    PREVIOUS: [
+    "0da55953": [
         "health config.toml",
         "schedule add config.toml nightly nightly --time 03:00",
         "schedule list config.toml",
         "schedule remove config.toml nightly",
+    ],
+    PREVIOUS: [
+        "disk describe config.toml raw scratch",
+        "disk list config.toml --disk raw",
+        f"target change config.toml {TARGET} --alias lab",
     ],
 }
 # One process runs them all, because starting each release's program takes seconds.
