@@ -21,8 +21,8 @@ from pydantic.fields import FieldInfo
 
 from pyiscsi_target.admin.actions.action import fields_of
 from pyiscsi_target.admin.actions.all import ACTIONS
-from pyiscsi_target.admin.metrics import METRICS
-from pyiscsi_target.admin.schema import StatusReport
+from pyiscsi_target.admin.control.schema import StatusReport
+from pyiscsi_target.admin.monitoring.metrics import METRICS
 from pyiscsi_target.config.fields import Effect, Throughput
 from pyiscsi_target.config.model import (
     BackupJobConfig,

@@ -13,7 +13,6 @@ from pathlib import Path
 from socket import gethostname
 
 from . import __version__
-from .admin.connect_commands import answer_connect
 from .admin.control import ControlError, Json
 from .admin.control.dispatcher import Dispatcher, Handler
 from .admin.control.requests import (
@@ -23,18 +22,19 @@ from .admin.control.requests import (
     ReloadRequest,
     Request,
 )
+from .admin.control.schema import ReservationReport
 from .admin.control.server import ControlServer
+from .admin.handlers.connect_commands import answer_connect
 from .admin.handlers.disks import operator_requests, report_of
 from .admin.handlers.faults import ActiveFaults
 from .admin.handlers.reload import answer_reload
-from .admin.metrics import Sources, answer_metrics, sample_loop_lag
-from .admin.overview import Overview, overview_of
-from .admin.schedule.scheduler import Scheduler
-from .admin.schema import ReservationReport
-from .admin.status.last_backups import LastBackups
-from .admin.status.lost_writes import LostWrites
-from .admin.status.recent_events import RecentEvents
-from .admin.status.server_status import ServerStatus
+from .admin.jobs.scheduler import Scheduler
+from .admin.monitoring.last_backups import LastBackups
+from .admin.monitoring.lost_writes import LostWrites
+from .admin.monitoring.metrics import Sources, answer_metrics, sample_loop_lag
+from .admin.monitoring.overview import Overview, overview_of
+from .admin.monitoring.recent_events import RecentEvents
+from .admin.monitoring.server_status import ServerStatus
 from .backup.offline_lock import preempting_offline_backup
 from .config.gateways import NO_GATEWAY, own_gateway
 from .config.iscsi_names import normalise

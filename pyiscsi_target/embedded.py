@@ -23,14 +23,14 @@ import tomlkit
 from . import log
 from .admin.actions.all import action_of
 from .admin.actions.context import ActionContext
-from .admin.config_detection import is_config
 from .admin.control import ControlError, Json, ask
+from .admin.control.config_detection import is_config
 from .admin.control.dispatcher import parse_arguments
 from .app import Application
 from .app import StartError as StartError
 from .config.load import ConfigError, load_config
 from .config.model import Config
-from .config.pipe import folder_of
+from .config.pipe import base_dir_of
 from .config.values import Endpoint
 from .storage.schemes import image_path, resolve_path
 from .util.errors import ExpectedError
@@ -219,7 +219,7 @@ def _application(request: Request, folder: Path) -> tuple[Application, Path | No
     if any(is_config(Path(path)) for path in request.paths):
         if len(request.paths) > 1:
             raise StartError("specify either one config file or disk images, not both")
-        base_dir = folder_of(path)
+        base_dir = base_dir_of(path)
     else:
         path = folder / "config.toml"
         path.write_text(_config_text(request, folder), encoding="utf-8")

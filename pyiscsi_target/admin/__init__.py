@@ -1,1 +1,9 @@
-"""The control plane: the control socket, its request handlers, actions, status and metrics."""
+"""The control plane. Each subpackage imports only from those below it.
+
+actions      operator actions and the inventory         commands, the web process, job workers
+jobs         the scheduler; the backup client           the server; whichever process backs up
+monitoring   status, alerts and metrics                 the server
+handlers     the server's side of control requests      the server, or a command if none runs
+hosting      the web process, its secrets, and grants   the server, commands, the web process
+control      the protocol, its schema, and names        every process
+"""

@@ -1,6 +1,6 @@
 """The disks and the state of a server at one point in time, as a backup reads them.
 
-`admin.backup_client` provides one, from a running server or from disks that no server uses.
+`admin.jobs.backup_client` provides one, from a running server or from disks that no server uses.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

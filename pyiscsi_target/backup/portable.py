@@ -12,7 +12,7 @@ from typing import Any
 from ..config.create import numbers
 from ..config.edit import set_portals
 from ..config.model import Config
-from ..config.pipe import folder_of
+from ..config.pipe import base_dir_of
 from ..config.toml_layout import dump_toml, parse_toml
 from ..disks.records import DiskRecord
 from ..disks.restore_marker import RECORD_KEY
@@ -84,7 +84,7 @@ def portable_config(
                 tables[disk.name][key] = value
     files: dict[Path, str] = {}
     for chap in _tables_with_secrets(document):
-        old = folder_of(path) / Path(chap["secret_file"]).expanduser()
+        old = base_dir_of(path) / Path(chap["secret_file"]).expanduser()
         if old not in files:
             names = (f"{SECRETS}/{old.stem}{number}{old.suffix}" for number in numbers())
             files[old] = next(name for name in names if name not in files.values())

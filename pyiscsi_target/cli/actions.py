@@ -24,10 +24,10 @@ from ..admin.actions.action import (
 )
 from ..admin.actions.all import ACTIONS
 from ..admin.actions.context import ActionContext, Outcome
-from ..admin.actions.image_files import ImageFiles
+from ..admin.actions.disks.image_files import ImageFiles
+from ..admin.actions.inventory import current_status, list_disks, list_targets
 from ..admin.control import ControlError, Json
-from ..admin.inventory import current_status, list_disks, list_targets
-from ..admin.validation import describe_error
+from ..admin.control.validation import describe_error
 from ..config.load import load_config
 from ..config.values import MAX_SECRET_FILE_BYTES
 from ..util.errors import ExpectedError

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.access import Allow, AllowExactName
 from ..admin.actions.configs import require_target
 from ..admin.actions.context import ActionContext
-from ..admin.command_line import command_line
+from ..admin.actions.targets.access import Allow, AllowExactName
 from ..admin.control import ControlError, Json, ask
+from ..admin.control.command_line import command_line
 from ..config.load import load_config
 from ..config.model import Config
 from ..iscsi.constants import LoginStatus

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import click
 
-from ..admin.actions.backup import BackUp
+from ..admin.actions.backups.backup import BackUp
 from ..backup.destination import require_no_pasted_option
 from ..util.errors import UsageError
 from .actions import command_of

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.backups import VerifyBackups
+from ..admin.actions.backups.backups import VerifyBackups
 from ..admin.actions.context import ActionContext
-from ..admin.backup_report import DestinationReport, backup_report
+from ..admin.jobs.backup_report import DestinationReport, backup_report
 from ..backup.destination import local_directory
 from ..config.load import load_config
 from ..config.values import format_size

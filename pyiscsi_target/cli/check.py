@@ -9,11 +9,11 @@ from pathlib import Path
 
 import click
 
-from ..admin.preflight import host_problems
+from ..admin.hosting.preflight import host_problems
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
 from ..config.model import Config
-from ..config.pipe import folder_of
+from ..config.pipe import base_dir_of
 from ..config.values import format_size
 from ..disks.file_checks import unstable_device_paths
 from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
@@ -55,7 +55,7 @@ def check(config: Path, config_only: bool) -> None:
         echo(f"{config}: OK: {_summary(loaded)}")
         return
     problems = _host_problems(loaded, config)
-    base_dir = folder_of(config)
+    base_dir = base_dir_of(config)
     changing = partial(unstable_device_paths, base_dir=base_dir)
     incomplete = partial(_incomplete, base_dir=base_dir)
     for find in (_copies, changing, incomplete) if not problems else ():
@@ -79,7 +79,7 @@ def check_host(config: Config, path: Path) -> None:
 def _host_problems(config: Config, path: Path) -> list[Problem]:
     # Without a handler, Python would print the log to stderr and duplicate the reported problems.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
-    return warnings_of(config, path, partial(host_problems, base_dir=folder_of(path)))
+    return warnings_of(config, path, partial(host_problems, base_dir=base_dir_of(path)))
 
 
 def _copies(config: Config) -> Iterator[Message]:

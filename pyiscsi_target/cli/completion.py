@@ -11,9 +11,9 @@ from pathlib import Path
 import click
 from click.shell_completion import CompletionItem
 
-from ..admin.config_detection import CONFIG_SUFFIXES
-from ..admin.inventory import named_initiators
-from ..admin.names import short_names
+from ..admin.actions.inventory import named_initiators
+from ..admin.control.config_detection import CONFIG_SUFFIXES
+from ..admin.control.names import short_names
 from ..config.load import load_config
 from ..config.model import Config
 from ..storage.images.snapshots import list_snapshots

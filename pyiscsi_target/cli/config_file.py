@@ -21,7 +21,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from ..admin.actions.configs import listed
-from ..admin.config_detection import CONFIG_SUFFIXES, configs_with, is_config, server_configs
+from ..admin.control.config_detection import (
+    CONFIG_SUFFIXES,
+    configs_with,
+    is_config,
+    server_configs,
+)
 from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
 from ..storage.base import StorageError

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import click
 from rich.console import Console
 
-from ..admin.web_process import WebProcess, url_with_token
+from ..admin.hosting.web_process import WebProcess, url_with_token
 from ..app import StartError
 from ..client import ClientError
 from ..config.values import Endpoint

@@ -7,9 +7,9 @@ from typing import Any, get_args
 import click
 
 from ..admin.actions.configs import full_initiator_name
+from ..admin.actions.inventory import current_status, list_initiators
 from ..admin.control import ControlError, Json, ask
 from ..admin.handlers.faults import ErrorName
-from ..admin.inventory import current_status, list_initiators
 from ..config.iscsi_names import PREFIXES
 from ..config.load import load_config
 from ..util import shell

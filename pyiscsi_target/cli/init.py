@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import click
 
-from ..admin.actions.new_disk import new_disk, unused_name
+from ..admin.actions.disks.new_disk import new_disk, unused_name
 from ..config.create import (
     NewDisk,
     create_config,

@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from .. import __version__
-from ..admin.web_secrets.files import secrets_directory
-from ..admin.web_secrets.password import PasswordStore
+from ..admin.hosting.web_secrets.files import secrets_directory
+from ..admin.hosting.web_secrets.password import PasswordStore
 from ..config.fields import WEB_PORT
 from ..service.installer import Installation, Request
 from ..service.program import PRODUCT, Package

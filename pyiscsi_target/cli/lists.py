@@ -10,10 +10,8 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.detached_images import DetachedImageInfo, DetachedImages
-from ..admin.command_line import command_line
-from ..admin.control import Json
-from ..admin.inventory import (
+from ..admin.actions.disks.detached_images import DetachedImageInfo, DetachedImages
+from ..admin.actions.inventory import (
     AccessRuleInfo,
     DiskInfo,
     InitiatorInfo,
@@ -24,10 +22,12 @@ from ..admin.inventory import (
     list_portals,
     list_targets,
 )
-from ..admin.list_filters import ListFilter, with_snapshot
-from ..admin.names import short_names
-from ..admin.running_config import PendingEditsCheck, running_config
-from ..admin.schema import StatusReport
+from ..admin.actions.list_filters import ListFilter, with_snapshot
+from ..admin.control import Json
+from ..admin.control.applied_config import PendingEditsCheck, running_config
+from ..admin.control.command_line import command_line
+from ..admin.control.names import short_names
+from ..admin.control.schema import StatusReport
 from ..config.load import load_config
 from ..config.model import Config
 from ..config.values import format_size

@@ -7,7 +7,7 @@ from typing import Any, Generic, TypeVar, cast
 import click
 from click.shell_completion import CompletionItem
 
-from ..admin.names import expand_initiator, initiator_name
+from ..admin.control.names import expand_initiator, initiator_name
 from ..config.create import DEFAULT_PORTALS
 from ..config.edit import EnteredSize, size_warning
 from ..config.fields import WEB_PORT

@@ -12,10 +12,10 @@ from rich.console import Console
 from .. import log
 from ..admin.actions.configs import full_initiator_name, listed
 from ..admin.actions.context import ActionContext
-from ..admin.actions.reservations import PurgeRegistrations, read_reservations
+from ..admin.actions.disks.reservations import PurgeRegistrations, read_reservations
+from ..admin.actions.inventory import current_status
 from ..admin.control import ControlError, NotRunning, ask
-from ..admin.inventory import current_status
-from ..admin.schema import ReservationReport
+from ..admin.control.schema import ReservationReport
 from ..config.load import load_config
 from ..config.model import Config
 from ..state.store import require_state_dir

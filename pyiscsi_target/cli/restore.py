@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from ..admin.command_line import command_line
+from ..admin.control.command_line import command_line
 from ..backup.destination import local_directory
 from ..backup.manifest import CONFIG
 from ..backup.restore.server import RestoreOptions

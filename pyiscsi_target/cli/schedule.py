@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 
-from ..admin.command_line import command_line
-from ..admin.inventory import current_status
-from ..admin.schedule.history import stored_reports
-from ..admin.schema import BackupJobReport
+from ..admin.actions.inventory import current_status
+from ..admin.control.command_line import command_line
+from ..admin.control.schema import BackupJobReport
+from ..admin.jobs.history import stored_reports
 from ..config.backup_jobs import describe_schedule
 from ..config.load import load_config
 from .actions import add_commands

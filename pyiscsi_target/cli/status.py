@@ -10,7 +10,7 @@ import click
 from rich.console import Console
 
 from ..admin.control import Json, ask
-from ..admin.names import short_names
+from ..admin.control.names import short_names
 from ..config.load import load_config
 from ..config.values import format_size
 from ..log import Field, KeyValueFormatter

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from ..admin import requirements
+from ..admin.hosting import requirements
 from ..config.load import load_config
 from ..config.model import Config
 from .config_file import config_argument

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
-from ..admin.actions.own_target import find_access
+from ..admin.actions.targets.own_target import find_access
 from ..client import ConnectionLost, TargetUrl
 from ..validate import (
     CHECKS,

@@ -8,15 +8,15 @@ from urllib.parse import urlsplit
 import click
 
 from ..admin.control import ControlError, NotRunning, ask
-from ..admin.web_process import (
+from ..admin.hosting.web_process import (
     ADMIN_TOKEN_FILE,
     TOKEN_FILE,
     Https,
     url_for_passwords,
     url_with_token,
 )
-from ..admin.web_secrets.files import secrets_directory
-from ..admin.web_secrets.password import SETUP_LINK_S, PasswordStore
+from ..admin.hosting.web_secrets.files import secrets_directory
+from ..admin.hosting.web_secrets.password import SETUP_LINK_S, PasswordStore
 from ..config.load import load_config
 from ..config.model import ServerConfig
 from ..config.values import Endpoint

@@ -27,7 +27,7 @@ from .fields import BACKSLASH_HINT, LoadContext, normalise_eui64, normalise_naa
 from .gateways import as_gateway, gateway_errors
 from .messages import KeyLines, KeyPath, Message, explain, invisible_hint, shorten, spell, toml_hint
 from .model import Config
-from .pipe import folder_of, is_pipe, read_pipe
+from .pipe import base_dir_of, is_pipe, read_pipe
 from .values import format_size
 
 MAX_CONFIG_BYTES = MAX_TEXT_BYTES
@@ -99,7 +99,7 @@ def _load(path: Path, text: str, *, reads_secrets: bool = True) -> Config:
     data = _parse(path, text)
     disks = data.get("disks")
     context = LoadContext(
-        base_dir=folder_of(path),
+        base_dir=base_dir_of(path),
         disk_names=frozenset(disks if isinstance(disks, dict) else ()),
         reads_secrets=reads_secrets,
     )
@@ -129,7 +129,7 @@ def _causes(errors: Sequence[ErrorDetails]) -> Iterator[ErrorDetails]:
 def disk_files(path: Path) -> set[str]:
     """Return the disk files of a config, even if it has invalid keys. Raises ConfigError."""
     disks = _tables(_parse(path, read_text(path)).get("disks"))
-    files = (_file_of(disk.get("path"), folder_of(path)) for _, disk in disks)
+    files = (_file_of(disk.get("path"), base_dir_of(path)) for _, disk in disks)
     return {file for file in files if file is not None}
 
 

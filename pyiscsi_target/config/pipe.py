@@ -16,7 +16,7 @@ def is_pipe(path: Path) -> bool:
         return False
 
 
-def folder_of(config: Path) -> Path:
+def base_dir_of(config: Path) -> Path:
     """Return the base directory for a config's relative paths: for a pipe, the current one."""
     return Path.cwd() if is_pipe(config) else config.absolute().parent
 

@@ -11,7 +11,7 @@ from typing import cast
 
 from ..admin.control import ControlError, Json
 from ..admin.control.requests import DemoRequest
-from ..admin.schema import DemoAction, DemoReport
+from ..admin.control.schema import DemoAction, DemoReport
 from ..client import ClientError
 from .incidents import SEED_MAXIMUM, IncidentType, plan
 from .outcome import summary

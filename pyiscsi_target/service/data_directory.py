@@ -8,7 +8,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from ..admin.config_detection import server_configs
+from ..admin.control.config_detection import server_configs
 from ..util.errors import ExpectedError
 from ..util.permissions import is_on_share, make_private_directory
 from ..windows.sddl import REPLACE, WRITE, Access, service_sid

@@ -7,7 +7,7 @@ from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
-from ..admin.requirements import FLUSH_S
+from ..admin.hosting.requirements import FLUSH_S
 from ..config.model import Config
 from ..util.errors import ExpectedError
 from ..util.permissions import is_on_share

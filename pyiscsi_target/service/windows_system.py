@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from ..admin import grants
 from ..admin.control import ControlError, Json, ask
+from ..admin.hosting import grants
 from ..config.model import Config
 from ..util.errors import ExpectedError
 from ..windows import security, services, setup

@@ -1,5 +1,5 @@
 """The web UI, its API and `/metrics`, served by a separate process that queries the server.
 
 No browser, scrape or bug in this package can therefore block a disk or delay a shutdown.
-`admin.web_process` starts the process.
+`admin.hosting.web_process` starts the process.
 """

@@ -1,6 +1,7 @@
-"""The web process. `admin.web_process` starts it and writes its settings to its standard input.
+"""The web process. `admin.hosting.web_process` starts it.
 
-It exits when that input is closed, so it never outlives the server, even one that was killed.
+It reads its settings from its standard input, and exits when that is closed, so it never outlives
+the server, even one that was killed.
 """
 
 import json
@@ -17,9 +18,9 @@ from typing import Any
 
 from .. import log
 from ..admin.actions.context import ActionContext
-from ..admin.web_secrets.certificate import Certificate
-from ..admin.web_secrets.files import secrets_directory
-from ..admin.web_secrets.password import PasswordStore
+from ..admin.hosting.web_secrets.certificate import Certificate
+from ..admin.hosting.web_secrets.files import secrets_directory
+from ..admin.hosting.web_secrets.password import PasswordStore
 from .app import METRICS, metrics_app, web_app
 from .feed import Feed
 from .https import RequireHttps, Tls

@@ -25,7 +25,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from ..admin.web_secrets.password import SIGN_IN_PREFIX, PasswordStore
+from ..admin.hosting.web_secrets.password import SIGN_IN_PREFIX, PasswordStore
 from .client import is_cross_site, is_local
 
 ACTIONS = "/api/actions"  # the prefix of all paths that change disks or the configuration

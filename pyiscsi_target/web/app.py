@@ -19,10 +19,10 @@ from typing_extensions import TypedDict
 from .. import __version__
 from ..admin.actions.context import ActionContext
 from ..admin.control import ControlError, Json, NotRunning
+from ..admin.control.schema import StatusReport
+from ..admin.control.validation import describe_error
 from ..admin.handlers.faults import FaultOptions
-from ..admin.schema import StatusReport
-from ..admin.validation import describe_error
-from ..admin.web_secrets.password import PasswordStore
+from ..admin.hosting.web_secrets.password import PasswordStore
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError
 from ..util.printable import one_line

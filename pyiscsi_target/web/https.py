@@ -12,7 +12,7 @@ from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from ..admin.web_secrets.certificate import Certificate, CertificateError
+from ..admin.hosting.web_secrets.certificate import Certificate, CertificateError
 from ..log import log_event
 from ..util.threads import run_in_thread
 from .client import is_loopback

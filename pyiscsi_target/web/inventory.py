@@ -10,14 +10,14 @@ from typing import TypeVar, get_args
 from fastapi import APIRouter
 from typing_extensions import TypedDict
 
+from ..admin.actions.backups.web_backups import device_of, disks_by_device, is_permitted
 from ..admin.actions.context import ActionContext
-from ..admin.actions.detached_images import DetachedImageInfo, DetachedImages
-from ..admin.actions.web_backups import device_of, disks_by_device, is_permitted
-from ..admin.actions.web_images import DirectoryInfo, list_directories
-from ..admin.backup_report import BackupReport, backup_report
-from ..admin.inventory import Inventory, read_inventory
-from ..admin.names import OperatingSystem, rescan_command
-from ..admin.running_config import PendingEdits, PendingEditsCheck, running_config
+from ..admin.actions.disks.detached_images import DetachedImageInfo, DetachedImages
+from ..admin.actions.disks.web_images import DirectoryInfo, list_directories
+from ..admin.actions.inventory import Inventory, read_inventory
+from ..admin.control.applied_config import PendingEdits, PendingEditsCheck, running_config
+from ..admin.control.names import OperatingSystem, rescan_command
+from ..admin.jobs.backup_report import BackupReport, backup_report
 from ..util.threads import run_in_thread
 from .actions.previews import read_timeout
 from .feed import Feed

@@ -11,7 +11,7 @@ from fastapi import APIRouter, HTTPException, Request
 from pydantic import BaseModel, SecretStr
 from typing_extensions import TypedDict
 
-from ..admin.web_secrets.password import PasswordHash, PasswordStore, require_acceptable
+from ..admin.hosting.web_secrets.password import PasswordHash, PasswordStore, require_acceptable
 from ..log import iso_time, log_event
 from ..util.os_errors import reason
 from .access import ACCOUNT, SIGN_IN, Role, bearer_token

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.config_detection import is_config
+from pyiscsi_target.admin.control.config_detection import is_config
 from pyiscsi_target.cli import init as module
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from pyiscsi_target.admin.preflight import host_problems
+from pyiscsi_target.admin.hosting.preflight import host_problems
 from pyiscsi_target.app import StartError
 from pyiscsi_target.client import Portal, Session
 from pyiscsi_target.client.reservations import Reservations

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import socket
 
-from pyiscsi_target.admin.private_folder import SOCKET_NAME
+from pyiscsi_target.admin.control.private_folder import SOCKET_NAME
 from tests.hostile.attacks import attack
 
 SCRAPE = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from pyiscsi_target.admin.actions.backup import BackUp
+from pyiscsi_target.admin.actions.backups.backup import BackUp
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.backup.restore.server import RestoreOptions, restore
 from pyiscsi_target.client import Portal, Session

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from pyiscsi_target.admin.command_line import command_line
+from pyiscsi_target.admin.control.command_line import command_line
 from tests.support.system.process import run_tool
 
 WORDS = [

@@ -9,8 +9,8 @@ from datetime import timedelta
 
 import pytest
 
-from pyiscsi_target.admin.web_secrets import certificate as certificates
-from pyiscsi_target.admin.web_secrets.certificate import Certificate
+from pyiscsi_target.admin.hosting.web_secrets import certificate as certificates
+from pyiscsi_target.admin.hosting.web_secrets.certificate import Certificate
 from pyiscsi_target.cli.report import parts
 from pyiscsi_target.config.create import create_appliance_config
 from pyiscsi_target.web import https, listener

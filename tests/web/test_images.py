@@ -3,7 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from tests.support.frontends.browser import (
     accessibility_violations,
     confirm,

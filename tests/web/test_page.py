@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.admin.web_process import url_with_token
+from pyiscsi_target.admin.hosting.web_process import url_with_token
 from pyiscsi_target.client import (
     Initiator,
     LoginRefused,

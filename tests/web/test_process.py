@@ -17,9 +17,9 @@ from urllib.request import Request, urlopen
 import pytest
 from prometheus_client import ProcessCollector, generate_latest
 
-from pyiscsi_target.admin import web_process
 from pyiscsi_target.admin.control import Json, ask
-from pyiscsi_target.admin.web_process import WebProcess
+from pyiscsi_target.admin.hosting import web_process
+from pyiscsi_target.admin.hosting.web_process import WebProcess
 from pyiscsi_target.config.values import Endpoint
 from pyiscsi_target.web.listener import CONNECTIONS_MAX
 from tests.support.servers.server import ROOT, TARGET, Setup, serving

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, token_of
-from pyiscsi_target.admin.web_secrets.certificate import Certificate
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, token_of
+from pyiscsi_target.admin.hosting.web_secrets.certificate import Certificate
 from tests.support.frontends.commands import succeeds
 from tests.support.frontends.https import WebClient
 from tests.support.servers.server import ROOT, Setup, serving

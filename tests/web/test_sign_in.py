@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyiscsi_target.admin.web_secrets import password
-from pyiscsi_target.admin.web_secrets.password import PasswordHash
+from pyiscsi_target.admin.hosting.web_secrets import password
+from pyiscsi_target.admin.hosting.web_secrets.password import PasswordHash
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.web import throttle
 from pyiscsi_target.web.access import ACCOUNT, ANONYMOUS_BODY_MAX, SIGN_IN

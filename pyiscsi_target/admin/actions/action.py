@@ -18,7 +18,7 @@ from pydantic.fields import FieldInfo
 
 from ...config.edit import EnteredSize, size_warning
 from ...util.errors import UsageError
-from ..command_line import command_line
+from ..control.command_line import command_line
 from .context import ActionContext, Outcome
 
 MAX_TEXT = 1000

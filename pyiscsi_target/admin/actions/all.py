@@ -6,26 +6,26 @@ from typing import Annotated, get_args
 from pydantic import Field, TypeAdapter, ValidationError
 
 from ...util.errors import UsageError
-from ..validation import describe_error
-from .access import Allow, AllowExactName, Deny, DismissDeniedLogin
+from ..control.validation import describe_error
 from .action import Action
-from .attach import Attach
-from .backup import BackUp
-from .backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
-from .chap import SetChapSecret
-from .clone import CloneDisk
-from .detached_images import DeleteImage
-from .disks import AcceptDevice, CreateDisk, DescribeDisk, Detach
-from .mappings import MapDisk, UnmapDisk
+from .backups.backup import BackUp
+from .backups.backups import DeleteBackup, ForgetDestination, RestoreDisk, VerifyBackups
+from .backups.schedule import AddJob, CancelJob, ChangeJob, RemoveJob, RunJob
+from .disks.attach import Attach
+from .disks.clone import CloneDisk
+from .disks.detached_images import DeleteImage
+from .disks.disks import AcceptDevice, CreateDisk, DescribeDisk, Detach
+from .disks.mappings import MapDisk, UnmapDisk
+from .disks.rename import Rename
+from .disks.reservations import PurgeRegistrations
+from .disks.resize import Resize
+from .disks.snapshots import DeleteSnapshot, RevertToSnapshot, TakeSnapshot
 from .reload import Reload
-from .rename import Rename
-from .reservations import PurgeRegistrations
-from .resize import Resize
-from .schedule import AddJob, CancelJob, ChangeJob, RemoveJob, RunJob
-from .snapshots import DeleteSnapshot, Restore, TakeSnapshot
-from .target_settings import ChangeTarget
-from .targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
-from .validate import Validate
+from .targets.access import Allow, AllowExactName, Deny, DismissDeniedLogin
+from .targets.chap import SetChapSecret
+from .targets.target_settings import ChangeTarget
+from .targets.targets import AddTarget, DisableTarget, EnableTarget, RemoveTarget
+from .targets.validate import Validate
 
 AnyAction = Annotated[
     CreateDisk
@@ -34,7 +34,7 @@ AnyAction = Annotated[
     | UnmapDisk
     | Resize
     | TakeSnapshot
-    | Restore
+    | RevertToSnapshot
     | DeleteSnapshot
     | CloneDisk
     | Rename

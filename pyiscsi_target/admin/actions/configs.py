@@ -6,13 +6,13 @@ from pathlib import Path
 from ...config.iscsi_names import PREFIXES, normalise
 from ...config.load import ConfigError, config_error
 from ...config.model import Config, DiskConfig
-from ...config.pipe import folder_of
+from ...config.pipe import base_dir_of
 from ...storage.schemes import image_path, is_in_ceph, without_filters
 from ...util.errors import ErrorKind, UsageError
-from ..command_line import command_line
-from ..config_detection import disks_by_file
-from ..inventory import current_status
-from ..names import display_name, expand_name, initiator_name
+from ..control.command_line import command_line
+from ..control.config_detection import disks_by_file
+from ..control.names import display_name, expand_name, initiator_name
+from .inventory import current_status
 
 _MAX_LISTED = 20
 _EXACT = "name="  # no iSCSI name contains "="
@@ -115,7 +115,7 @@ def listed(names: Collection[str]) -> str:
 
 def disk_path(disk: DiskConfig, config: Path) -> str:
     """Return the absolute path of a disk's file, or its `path` if it has no file."""
-    return str(image_path(disk.path, folder_of(config)) or disk.path)
+    return str(image_path(disk.path, base_dir_of(config)) or disk.path)
 
 
 def relative_path(image: Path, config: Path) -> str:

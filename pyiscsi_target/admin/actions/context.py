@@ -14,8 +14,8 @@ from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan
 from ...util.errors import ErrorKind
 from ..control import ControlError, Json, NotRunning, ask_for_change
-from ..grants import Grant, awaits_grants, for_change, granted
-from ..offline import MAX_WAIT_S, change_disks
+from ..handlers.offline import MAX_WAIT_S, change_disks
+from ..hosting.grants import Grant, awaits_grants, for_change, granted
 from .secret_files import release_unused
 
 Inform = Callable[[int, str], None]

@@ -3,7 +3,7 @@
 from typing import Literal
 
 from ..control import ControlError
-from ..grants import granted
+from ..hosting.grants import granted
 from .action import Action, Button, Force
 from .context import ActionContext, Outcome
 

@@ -2,7 +2,8 @@
 
 Each connection carries one request and one response, each a line of JSON. Binary data may follow
 the response. `requests` lists the requests, `dispatcher` runs them, and `admin.handlers` implements
-most of them.
+most of them. `server`, `dispatcher` and `streams` run in the server, `client` in its clients, and
+the other modules in both.
 
 Released container health checks import `ask` from here.
 """

@@ -24,7 +24,7 @@ from ...config.values import Endpoint
 from ...server.portal import bind
 from ...util.files import open_private, remove
 from ...util.permissions import make_private_directory
-from ..private_folder import SOCKET_NAME, choose_folder, folder_of
+from .private_folder import SOCKET_NAME, choose_folder, private_folder_of
 
 FOLDER_NAME, FILE_NAME = "loopback", "control.json"  # used instead of the Unix socket
 TOKEN_LENGTH = 32
@@ -109,7 +109,7 @@ def connect(directory: Path, timeout_s: float) -> Iterator[socket.socket]:
     Raises OSError: FileNotFoundError, NotADirectoryError or ConnectionRefusedError if no server is
     listening, and TimeoutError if it is not accepting connections.
     """
-    folder = folder_of(directory) if _has_unix_sockets() else directory
+    folder = private_folder_of(directory) if _has_unix_sockets() else directory
     if _has_unix_sockets() and not (folder / SOCKET_NAME).is_file():
         with socket.socket(socket.AF_UNIX) as connection, short_path(folder) as path:
             connection.settimeout(timeout_s)

@@ -17,10 +17,10 @@ from pydantic import ValidationError
 from ... import __version__
 from ...disks.operation_locks import NOTHING, Busy, Operation, OperationLocks, Scope
 from ...log import log_event
-from ..validation import describe_error
 from .messages import ControlError, Json, error_response
 from .requests import FEATURES, REQUESTS, Flags, Request, RequestRow
 from .streams import Client
+from .validation import describe_error
 
 LOCKING_MAXIMUM = 24  # requests that hold locks or wait for them
 NOTICE_DELAY_S = 0.5  # a client is not told about a shorter wait

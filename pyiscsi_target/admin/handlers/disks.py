@@ -25,8 +25,8 @@ from ..control.requests import (
     Request,
     ResizeRequest,
 )
+from ..control.schema import ReservationReport
 from ..control.streams import StreamingResponse
-from ..schema import ReservationReport
 from .backup import BackupRequests
 from .snapshots import initiators_of, quiesced, snapshot_requests, unknown_disk
 

@@ -27,8 +27,8 @@ from ...storage.base import StorageFault
 from ..control import ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import AddFaultRequest, ClearFaultsRequest
-from ..schema import FaultReport
-from ..validation import describe_error
+from ..control.schema import FaultReport
+from ..control.validation import describe_error
 from .snapshots import unknown_disk
 
 ErrorName = Literal["medium", "hardware", "not-ready", "busy", "task-set-full", "full"]

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from ...admin.actions.attach import Attach
+from ...admin.actions.disks.attach import Attach
 from ..actions import add_commands, command_of
 from ..group import Group
 from ..lists import disk_list

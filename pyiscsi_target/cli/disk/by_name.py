@@ -10,7 +10,7 @@ import click
 
 from ...admin.actions.configs import listed
 from ...config.load import config_error, load_config
-from ...config.pipe import folder_of
+from ...config.pipe import base_dir_of
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.ceph.image import Login
 from ...storage.create import format_of
@@ -79,7 +79,7 @@ def find_image(
     if in_ceph and is_in_ceph(disk.path):
         login = Login(config.server.ceph_conf, config.server.ceph_user)
         return Image(Path(without_filters(disk.path)), (), login=login, disk=name, config=file)
-    path = image_path(disk.path, folder_of(file))
+    path = image_path(disk.path, base_dir_of(file))
     if path is None:
         raise config_error(file, ("disks", name), f"has no image file; its path is {disk.path}")
     if not any_format and disk.image_format is not format_of(path):

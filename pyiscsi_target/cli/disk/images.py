@@ -8,8 +8,8 @@ from pathlib import Path
 import click
 
 from ...admin.actions.configs import disk_path
-from ...admin.actions.resize import in_whole_blocks, sector_bytes_of
-from ...admin.inventory import current_status, list_disks
+from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
+from ...admin.actions.inventory import current_status, list_disks
 from ...config.load import load_config
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault

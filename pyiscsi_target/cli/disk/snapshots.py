@@ -5,8 +5,8 @@ from pathlib import Path
 import click
 
 from ...admin.actions.context import ActionContext
-from ...admin.actions.image_files import ImageFiles
-from ...admin.actions.snapshots import images_with_snapshots
+from ...admin.actions.disks.image_files import ImageFiles
+from ...admin.actions.disks.snapshots import images_with_snapshots
 from ...admin.control import Json
 from ...config.values import format_size
 from ...log import iso_time

@@ -12,11 +12,11 @@ from importlib.metadata import requires, version
 from pathlib import Path
 
 from ... import __version__
-from ...admin.actions.reservations import read_reservations
+from ...admin.actions.disks.reservations import read_reservations
 from ...admin.control import Json, ask
 from ...config.load import load_config, warnings_of
 from ...config.model import Config
-from ...config.pipe import folder_of
+from ...config.pipe import base_dir_of
 from ...log import KeyValueFormatter
 from ...server.limits.host import available_bytes, available_processors
 from ...server.local_addresses import in_container
@@ -101,7 +101,7 @@ def journal() -> list[str]:
 
 def file_systems(config: Config, path: Path) -> list[str]:
     """Describe the file systems that contain the disks and the state directory."""
-    files = {name: image_path(disk.path, folder_of(path)) for name, disk in config.disks.items()}
+    files = {name: image_path(disk.path, base_dir_of(path)) for name, disk in config.disks.items()}
     paths = {"state_dir": config.server.state_dir, **files}
     known = mount_table()
     return [f"{name}: {_file_system(file, known)}" for name, file in paths.items() if file]
@@ -119,7 +119,7 @@ def _file_system(file: Path, known: list[MountEntry]) -> str:
 def image(config: Config, name: str, path: Path) -> Json:
     """Return the metadata of an image and its parents, and any problems that a check finds."""
     disk = config.disks[name]
-    file = image_path(disk.path, folder_of(path))
+    file = image_path(disk.path, base_dir_of(path))
     if file is None:
         return {"path": disk.path}
     status = file.stat()

@@ -16,8 +16,8 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from ...admin.web_process import TOKEN_FILE
-from ...admin.web_secrets.files import secrets_directory
+from ...admin.hosting.web_process import TOKEN_FILE
+from ...admin.hosting.web_secrets.files import secrets_directory
 from ...config.load import config_error, read_content
 from ...config.messages import KeyPath
 from ...config.model import (
@@ -28,7 +28,7 @@ from ...config.model import (
     TargetConfig,
     TargetLimits,
 )
-from ...config.pipe import folder_of
+from ...config.pipe import base_dir_of
 from ...server.reload.change import SECRET_KEYS
 from ...util.os_errors import reason
 from ...util.user_text import decode_text
@@ -95,7 +95,7 @@ class Cleaner:
         if key in SECRET_KEYS:
             return REDACTED
         if key in _CHAP or table in _CHAP:
-            self._secrets.update({str(value), *_lines(folder_of(self._config) / str(value))})
+            self._secrets.update({str(value), *_lines(base_dir_of(self._config) / str(value))})
             return REDACTED
         return value if key in _KNOWN or table in _NAMED else REDACTED
 

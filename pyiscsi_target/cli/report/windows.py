@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 
 from ...admin.control import Json
-from ...admin.grants import services_of
-from ...admin.requirements import writable_directories
+from ...admin.hosting.grants import services_of
+from ...admin.hosting.requirements import writable_directories
 from ...config.model import Config
-from ...config.pipe import folder_of
+from ...config.pipe import base_dir_of
 from ...windows import security, services
 from ...windows.sddl import service_sid
 from ...windows.service_command import State, log_of
@@ -79,7 +79,7 @@ def _event_log(file: Path) -> list[str]:
 
 def _permissions(file: Path, config: Config | None) -> list[str]:
     """Return the ACLs of the config and of the directories that the server writes to."""
-    directories = writable_directories(config, folder_of(file)) if config else {folder_of(file)}
+    directories = writable_directories(config, base_dir_of(file)) if config else {base_dir_of(file)}
     lines = [f'service "{name}": {service_sid(name)}' for name in services_of(file)]
     for path in (file, *sorted(directories)):
         try:

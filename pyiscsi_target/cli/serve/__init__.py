@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from ... import log
-from ...admin.config_detection import is_config
+from ...admin.control.config_detection import is_config
 from ...config.load import load_config
 from ...util.files import remove
 from ..config_file import config_option, environment_config, given_config

@@ -19,11 +19,11 @@ from pathlib import Path
 
 import click
 
-from ...admin.actions.new_disk import new_disk, unused_name
-from ...admin.command_line import command_line
-from ...admin.config_detection import configs_with, disks_by_file, server_configs
+from ...admin.actions.disks.new_disk import new_disk, unused_name
 from ...admin.control import ControlError, NotRunning, ask
-from ...admin.names import DEFAULT_AUTHORITY
+from ...admin.control.command_line import command_line
+from ...admin.control.config_detection import configs_with, disks_by_file, server_configs
+from ...admin.control.names import DEFAULT_AUTHORITY
 from ...config.create import (
     NewDisk,
     create_appliance_config,

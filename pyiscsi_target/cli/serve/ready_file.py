@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from ...admin.overview import Overview
+from ...admin.monitoring.overview import Overview
 from ...app import StartError
 from ...util.files import discard, read_file, remove, replace
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import NoReturn
 
 from ... import log
-from ...admin.connect_commands import connect_lines
-from ...admin.overview import Overview
-from ...admin.systemd import notify_ready
-from ...admin.web_process import WebProcess
+from ...admin.handlers.connect_commands import connect_lines
+from ...admin.hosting.systemd import notify_ready
+from ...admin.hosting.web_process import WebProcess
+from ...admin.monitoring.overview import Overview
 from ...app import Application, StartError, StoppedWhileStarting
 from ...config.load import load_config, warnings_of
 from ...config.model import Config
-from ...config.pipe import folder_of, is_pipe
+from ...config.pipe import base_dir_of, is_pipe
 from ...config.values import parse_endpoint
 from ...server.limits.descriptors import raise_limit
 from ...util import shell
@@ -75,7 +75,7 @@ def run_server(file: Path, options: ServerOptions, supervisor: Supervisor) -> in
         log.log_event(_log, logging.WARNING, "config_warning", file=file, **asdict(warning))
     _warn_of_closed_targets(config)
     if options.create_missing:
-        create_missing_images(config, folder_of(file))
+        create_missing_images(config, base_dir_of(file))
     raise_limit()
     with contextlib.ExitStack() as logged, asyncio.Runner(loop_factory=PollingEventLoop) as runner:
         logged.enter_context(log.written_in_thread())
@@ -90,7 +90,7 @@ async def _serve(
     supervisor: Supervisor,
     close_log: Callable[[], None],
 ) -> int:
-    app = Application(config, folder_of(file), file)
+    app = Application(config, base_dir_of(file), file)
     supervisor.attach(app)
     try:
         require_writable(options.ready_file)

@@ -8,13 +8,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from ...admin.web_process import (
-    Https,
-    WebProcess,
-    url_for_passwords,
-)
-from ...admin.web_secrets.files import secrets_directory
-from ...admin.web_secrets.password import PasswordStore
+from ...admin.hosting.web_process import Https, WebProcess, url_for_passwords
+from ...admin.hosting.web_secrets.files import secrets_directory
+from ...admin.hosting.web_secrets.password import PasswordStore
 from ...config.fields import WEB_PORT
 from ...config.model import Config, ServerConfig
 from ...config.pipe import is_pipe

@@ -3,8 +3,8 @@
 from typing_extensions import TypedDict
 
 from ...admin.actions.context import ActionContext
-from ...admin.actions.snapshots import images_with_snapshots
-from ...admin.actions.web_images import DirectoryInfo, free_images, list_directories
+from ...admin.actions.disks.snapshots import images_with_snapshots
+from ...admin.actions.disks.web_images import DirectoryInfo, free_images, list_directories
 from ...log import iso_time
 from ...storage.images.snapshots import list_snapshots
 

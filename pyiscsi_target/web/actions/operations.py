@@ -23,7 +23,7 @@ from typing_extensions import TypedDict
 
 from ...admin.actions.action import Action
 from ...admin.actions.context import ActionContext, Outcome
-from ...admin.schema import ProgressReport
+from ...admin.control.schema import ProgressReport
 from ...log import iso_time
 from ...util.errors import ExpectedError
 

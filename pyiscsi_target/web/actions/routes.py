@@ -11,8 +11,8 @@ from fastapi.responses import JSONResponse, Response
 from typing_extensions import TypedDict
 
 from ...admin.actions.all import AnyAction
-from ...admin.actions.backup import BackUp
-from ...admin.actions.backups import VerifyBackups
+from ...admin.actions.backups.backup import BackUp
+from ...admin.actions.backups.backups import VerifyBackups
 from ...admin.control import OR_FORCE, Json
 from ...config.values import read_secret
 from ...util.errors import ExpectedError

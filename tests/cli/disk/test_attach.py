@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.actions.attach import Attach
 from pyiscsi_target.admin.actions.context import ActionContext
+from pyiscsi_target.admin.actions.disks.attach import Attach
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import identities_of

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from pyiscsi_target.admin.offline import change_disks
+from pyiscsi_target.admin.handlers.offline import change_disks
 from pyiscsi_target.cli import main
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.base import ImageKind

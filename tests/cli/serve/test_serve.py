@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from pyiscsi_target.admin.overview import overview_of
+from pyiscsi_target.admin.monitoring.overview import overview_of
 from pyiscsi_target.app import StartError
 from pyiscsi_target.cli import main
 from tests.support.servers.server import Setup, serving

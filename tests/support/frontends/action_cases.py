@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.admin.control import Json, ask
-from pyiscsi_target.admin.schedule import process
+from pyiscsi_target.admin.jobs import process
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Reservations, Session
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, Live

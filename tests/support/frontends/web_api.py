@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 from starlette.types import Message
 
 from pyiscsi_target.admin.actions.context import ActionContext
-from pyiscsi_target.admin.web_secrets.files import secrets_directory
-from pyiscsi_target.admin.web_secrets.password import PasswordStore
+from pyiscsi_target.admin.hosting.web_secrets.files import secrets_directory
+from pyiscsi_target.admin.hosting.web_secrets.password import PasswordStore
 from pyiscsi_target.web.app import web_app
 from pyiscsi_target.web.feed import Feed
 from tests.support.servers.live import Live, config_of, serving

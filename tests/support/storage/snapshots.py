@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from pyiscsi_target.admin.actions.image_files import ImageFiles
+from pyiscsi_target.admin.actions.disks.image_files import ImageFiles
 
 
 def change_snapshots(request, images, name):

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.backup.destination import directories_in, locked
 from pyiscsi_target.config.edit import edit_config
 from pyiscsi_target.config.load import load_config

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.client import (
     Initiator,
     LoginRefused,

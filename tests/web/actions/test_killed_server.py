@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, token_of
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, token_of
 from pyiscsi_target.config.load import load_config
 from tests.support.servers.server import Setup, serving
 

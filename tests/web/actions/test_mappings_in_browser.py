@@ -3,7 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
-from pyiscsi_target.admin.web_process import ADMIN_TOKEN_FILE, url_with_token
+from pyiscsi_target.admin.hosting.web_process import ADMIN_TOKEN_FILE, url_with_token
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.browser import confirm, go_to, open_page, press
 from tests.support.servers.server import TARGET, Setup, serving

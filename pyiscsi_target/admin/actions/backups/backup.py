@@ -1,0 +1,359 @@
+"""The `backup` action: checks the destination, writes a backup, and removes expired ones."""
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Literal, Self
+
+from pydantic import Field
+
+from ....backup.destination import (
+    Backup,
+    InUse,
+    backups_in,
+    directories_in,
+    images_by_disk,
+    is_backup,
+    local_directory,
+    missing_mount,
+    mount_point,
+    require_unused,
+)
+from ....backup.output_file import FileSystem, require_space
+from ....backup.point_in_time import PointInTime
+from ....backup.pruning import (
+    Pruner,
+    StillNeeded,
+    changing,
+    configured_files,
+    expired,
+    interrupted_removals,
+)
+from ....backup.verification import describe_ranges, problems_of, recheck
+from ....backup.writing import (
+    CHECK_DAYS,
+    Job,
+    remembered_format,
+    require_some_disk,
+    small_files,
+    write_backup,
+)
+from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....config.values import format_size
+from ....storage.base import StorageError, StorageFault
+from ....storage.file.errors import open_error
+from ....storage.schemes import is_volatile
+from ....util.errors import ExpectedError, UsageError
+from ...control.command_line import command_line
+from ...hosting.grants import show_backups
+from ...jobs.backup_client import ServerStarting, point_in_time_of
+from ...jobs.backup_report import known_destinations
+from ...monitoring.last_backups import running_backup, try_report
+from ..action import Action, Button, FormField, Text
+from ..context import ActionContext, Outcome, change
+from .backup_removal import remove_backups
+from .web_backups import is_permitted, outside_config
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """A backup that has passed all checks."""
+
+    job: Job
+    served: PointInTime  # without content
+    too_large: dict[str, str]  # the disks that the destination cannot hold, with the reasons
+    pruner: Pruner
+
+    @property
+    def disks(self) -> list[str]:
+        return [disk.name for disk in self.served.disks if disk.name not in self.too_large]
+
+
+class BackUp(Action):
+    """Back up the disks of CONFIG to FOLDER, with the config, the state and the CHAP secrets.
+
+    Each backup is a new directory in FOLDER with an image of each disk. All disks are copied as of
+    the same point in time, and hosts stay online. Snapshots are not included.
+
+    After the first backup, only the changes are read and stored: with --format vhdx on any file
+    system, and with raw images on XFS and btrfs. Once a week, a backup also verifies the data that
+    it builds on, and reads the disks completely to check that no change was missed.
+
+    Exits with status 1 if a disk is missing or incomplete. The other disks are still saved.
+    """
+
+    command = "backup"
+    summary = "Back up the disks, the config and the state."
+    button = Button("backups", "Back up now", "Back up all disks", "Back up")
+    cancellable = True
+
+    action: Literal["backup"] = "backup"
+    folder: Annotated[Text, FormField("Destination", choices="backup folder")]
+    keep: Annotated[
+        int | None,
+        Field(
+            ge=1,
+            description="Keep this many good copies of each disk, and remove older backups."
+            " Default: keep all.",
+        ),
+    ] = None
+    format: Annotated[
+        Literal["raw", "vhdx"] | None,
+        Field(description="Image format. Default: that of the last backup in FOLDER, or raw."),
+    ] = None
+    disk: Annotated[
+        tuple[Text, ...], Field(description="Back up only this disk. Can be repeated.")
+    ] = ()
+    full: Annotated[
+        bool, Field(description="Read every disk completely, and share no data with older backups.")
+    ] = False
+    check_every: Annotated[
+        int,
+        Field(
+            ge=0,
+            le=36500,
+            description="Days between the checks that verify the last backup and compare it with"
+            " the whole disk. 0 checks now.",
+        ),
+    ] = CHECK_DAYS
+
+    def run(self, context: ActionContext) -> Outcome:
+        config, folder = context.load(), local_directory(self.folder)
+        if context.dry_run:
+            require_unused(folder)
+            file_system = self._check_destination(context, config, folder)
+            return self._preview(context, self._plan(context, config, folder, file_system))
+        return self._run_and_report(context, config, folder)
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        if not is_permitted(context.load(), Path(self.folder)):
+            raise outside_config(self.folder, self.command)
+        return self
+
+    def _run_and_report(self, context: ActionContext, config: Config, folder: Path) -> Outcome:
+        state_dir = config.server.state_dir
+        with ExitStack() as stack:
+            try:
+                file_system = self._check_destination(context, config, folder)
+                stack.enter_context(changing(folder))
+                stack.enter_context(running_backup(state_dir, folder))
+                return self._back_up(context, self._plan(context, config, folder, file_system))
+            except InUse:
+                raise
+            except (ExpectedError, OSError) as error:
+                failure = (
+                    error if isinstance(error, ExpectedError) else open_error(error, str(folder))
+                )
+                try_report(state_dir, folder, error=str(failure))
+                raise failure from None
+            except Exception as error:
+                try_report(state_dir, folder, error=f"internal error: {error!r}")
+                raise
+
+    # Checks, for dry runs and real runs alike
+
+    def _check_destination(
+        self, context: ActionContext, config: Config, folder: Path
+    ) -> FileSystem:
+        """Raise ExpectedError unless backups can be written to the directory. Creates nothing."""
+        if is_backup(folder):
+            raise UsageError(f"{folder}: is a backup itself; specify the directory above it")
+        if point := missing_mount(folder):
+            message = f"{folder}: nothing is mounted at {point}, which /etc/fstab lists; mount it"
+            raise StorageError(StorageFault.MISSING, message)
+        known = known_destinations(config).get(folder)
+        if known is not None and (known.times_s or known.id):
+            backups = backups_in(folder) if folder.is_dir() else []
+            ids = {backup.manifest.destination for backup in backups if backup.manifest}
+            is_same_mount = known.mount_point in (None, mount_point(folder))  # None: not recorded
+            if not is_same_mount and not (backups if known.id is None else known.id in ids):
+                forget = command_line("backups", "forget", str(context.file), str(folder))
+                raise StorageError(
+                    StorageFault.MISSING,
+                    f"{folder}: the earlier backups are missing, so its drive is probably not"
+                    f" mounted; mount it, or to start over in this directory, run `{forget}`",
+                )
+            if not backups:
+                context.inform(
+                    logging.WARNING, f"{folder}: the earlier backups are no longer there"
+                )
+        file_system = FileSystem.probe(folder)
+        if warning := file_system.secrets_warning:
+            context.inform(logging.WARNING, warning)
+        return file_system
+
+    def _plan(
+        self, context: ActionContext, config: Config, folder: Path, file_system: FileSystem
+    ) -> _Plan:
+        earlier = backups_in(folder) if folder.is_dir() else []
+        image_format = self.format or remembered_format(earlier)
+        job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
+        job.check_days = self.check_every
+        needs_server = context.web_state_dir is not None
+        with point_in_time_of(
+            config, context.file, self.disk, needs_server=needs_server, dry_run=True
+        ) as served:
+            pass
+        for disk in served.disks:
+            if is_volatile(disk.path):
+                raise UsageError(f'disk "{disk.name}" is in memory and cannot be backed up')
+        job.require_same_server(served)
+        reserve_bytes = served.reserves.get(file_system.device, 0)
+        configured = configured_files(config, base_dir_of(context.file))
+        pruner = Pruner(earlier, configured, context.inform, reserve_bytes)
+        try:
+            plan = _Plan(job, served, job.too_large_disks(served), pruner)
+            require_some_disk(plan.disks, {**served.not_ready, **plan.too_large})
+            require_space(folder if folder.is_dir() else folder.parent, reserve_bytes, 1)
+            small_files(job, served)
+        except OSError as error:
+            raise open_error(error, str(error.filename or folder)) from error
+        if image_format == "raw" and not file_system.has_holes:
+            text = "this file system has no sparse files, so every raw image takes the full size"
+            context.inform(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
+        elif earlier and not job.is_incremental:
+            text = "every raw image is a full copy on this file system"
+            context.inform(logging.INFO, f"{folder}: {text}; --format vhdx stores only the changes")
+        return plan
+
+    def _preview(self, context: ActionContext, plan: _Plan) -> Outcome:
+        job = plan.job
+        disks = ", ".join(f'"{name}"' for name in plan.disks)
+        changes = [change("added", f"a {job.format} backup in {job.destination}", [disks])]
+        for old in expired(job.earlier, self.keep, plan.disks) if self.keep else ():
+            try:
+                plan.pruner.plan(old.path, gone=interrupted_removals(job.destination))
+            except StillNeeded as why:
+                context.explain(f"{old.path} will be kept: {why}")
+            else:
+                changes.append(change("removed", f"backup {old.path}"))
+        missing = {**plan.served.not_ready, **plan.too_large}
+        errors = (f'disk "{name}" will be missing: {why}' for name, why in missing.items())
+        outcome = Outcome(errors=tuple(errors), changes=tuple(changes))
+        return outcome.with_result(format=job.format, disks=plan.disks, missing=[*missing])
+
+    # The real run
+
+    def _back_up(self, context: ActionContext, plan: _Plan) -> Outcome:
+        job = plan.job
+        errors: list[str] = []
+        before = directories_in(job.destination)
+        lines = remove_backups(context, plan.pruner, interrupted_removals(job.destination), errors)
+        damage = [*self._recheck(context, plan)]
+        for text in damage:
+            context.inform(logging.WARNING, text)
+        if not self.full:
+            job.choose_bases()
+        new = self._write(context, plan)
+        assert new.manifest is not None
+        show_backups(context.file, job.destination)
+        plan.pruner.add(new)
+        mismatch = _untracked_changes(context, job, new)
+        lines.append(_summary(new))
+        errors += [problem for image in new.images.values() for problem in problems_of(image)]
+        errors += [f'disk "{name}" is missing: {why}' for name, why in new.manifest.missing.items()]
+        if self.keep is not None:
+            lines += remove_backups(
+                context, plan.pruner, [old.path for old in expired(job.earlier, self.keep)], errors
+            )
+        try_report(
+            job.config.server.state_dir,
+            job.destination,
+            error="; ".join(errors) or None,
+            damage="; ".join(damage) or None,
+            mismatch=mismatch,
+            mount_point=mount_point(job.destination),
+            id=job.destination_id,
+        )
+        return Outcome(tuple(lines), tuple(errors)).with_result(
+            backup=str(new.path),
+            format=job.format,
+            disks=[*new.manifest.disks],
+            missing=[*new.manifest.missing],
+            removed=[str(path) for path in before if not os.path.lexists(path)],
+        )
+
+    def _recheck(self, context: ActionContext, plan: _Plan) -> Iterator[str]:
+        """Verify doubtful images, and the changes that will be merged. Yields new damage."""
+        job, earlier = plan.job, plan.job.earlier
+        # If a disk fails tonight, fewer backups expire than planned, but never other ones.
+        old = {*expired(earlier, self.keep, plan.disks)} if self.keep else set()
+        with context.progress("verifying") as progress:
+            for disk, images in images_by_disk(earlier).items():
+                try:
+                    due = job.due_images(images) if disk in plan.disks and not self.full else []
+                    families = plan.pruner.damaged_families(images, old)
+                    due += [image for image in images if image.entry.family in families]
+                    damaged = recheck(images, due, context.inform, progress)
+                except StorageError as error:  # an image is open for writing, or access is denied
+                    job.unverified.add(disk)
+                    context.inform(logging.WARNING, f"{error}, so it cannot be verified")
+                    continue
+                for image in damaged:
+                    yield from (f"{image.backup.path}: {text}" for text in problems_of(image))
+
+    def _write(self, context: ActionContext, plan: _Plan) -> Backup:
+        job = plan.job
+        since = {
+            disk: (base.manifest.id, base.entry.size_bytes, base.entry.block_size)
+            for disk, base in job.bases.items()
+        }
+        compare = [disk for disk, base in job.bases.items() if job.is_due(base.entry.read_s)]
+        while True:
+            try:
+                with (
+                    context.progress("backing up") as progress,
+                    point_in_time_of(
+                        job.config,
+                        context.file,
+                        self.disk,
+                        needs_server=context.web_state_dir is not None,
+                        skip=[*plan.too_large],
+                        destination=job.destination_id if job.is_incremental else None,
+                        backup=job.id,
+                        since=since,
+                        compare=compare,
+                    ) as served,
+                ):
+                    context.inform(logging.INFO, "Captured the point in time; hosts can continue.")
+                    for disk in served.disks:
+                        if job.base_for(disk) is not None and not disk.only_changes:
+                            why = "its changes were not tracked"
+                            if disk.name in compare:
+                                why = "its periodic comparison with the last backup is due"
+                            text = f"{why}, so all of it is read"
+                            context.inform(logging.INFO, f'Disk "{disk.name}": {text}.')
+                    return write_backup(job, served, plan.too_large, progress)
+            except ServerStarting:
+                context.inform(
+                    logging.INFO, "A server is starting; the backup restarts through it."
+                )
+
+
+def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | None:
+    """Warn of changes that tracking had missed, and return the text for an alert."""
+    texts = {
+        name: f'disk "{name}" had changed without a write from a host'
+        f" ({describe_ranges(image.entry.untracked)})"
+        for name, image in new.images.items()
+        if image.entry.untracked
+    }
+    for text in texts.values():
+        context.inform(logging.WARNING, f"Earlier backups may be outdated, because {text}.")
+    if texts:  # the other destinations have missed the same changes
+        with suppress(ExpectedError):
+            context.ask(
+                job.config, "forget_changes", opens=[*texts], destination=None, disks=[*texts]
+            )
+    return "; ".join(texts.values()) or None
+
+
+def _summary(new: Backup) -> str:
+    images = new.images.values()
+    written = format_size(sum(image.entry.written_bytes for image in images))
+    shares = any(image.entry.family != image.manifest.id for image in images)
+    return f"{new.path}: {written} written" + (", the rest is shared with earlier backups" * shares)

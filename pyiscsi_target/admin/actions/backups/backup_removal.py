@@ -1,0 +1,81 @@
+"""Removes backups for `backup --keep` and `backups delete`, and reports what happened."""
+
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from ....backup.destination import backups_in, directories_in, is_backup, require_unused
+from ....backup.pruning import (
+    DamageFound,
+    Pruner,
+    StillNeeded,
+    changing,
+    configured_files,
+    interrupted_removals,
+)
+from ....backup.verification import problems_of
+from ....config.pipe import base_dir_of
+from ....server.reload.change import Predicate
+from ....storage.base import StorageError
+from ....util.errors import ExpectedError, UsageError
+from ...jobs.backup_client import point_in_time_of
+from ..context import ActionContext, Outcome, change
+
+
+def remove_backups(
+    context: ActionContext, pruner: Pruner, paths: Iterable[Path], errors: list[str]
+) -> list[str]:
+    """Remove backups, newest first. Returns what to report, and adds failures to `errors`."""
+    lines = []
+    for path in paths:
+        try:
+            with context.progress("removing") as progress:
+                merges = pruner.remove(path, progress)
+        except StillNeeded as why:
+            context.inform(logging.WARNING, f"Kept {path}: {why}")
+            if isinstance(why, DamageFound):  # older backups may have the last good copies now
+                errors += [f"{why.image.backup.path}: {text}" for text in problems_of(why.image)]
+                break
+        except (StorageError, OSError) as error:
+            errors.append(f"{path} could not be removed: {error}")
+        else:
+            lines.append(f"Removed {path}" + (" and merged its images." if merges else "."))
+    return lines
+
+
+def delete_backup(context: ActionContext, path: Path) -> Outcome:
+    """Delete one backup, after finishing any interrupted removal. Raises ExpectedError."""
+    destination, config = path.parent, context.load()
+    if not is_backup(path) or path not in directories_in(destination):
+        raise UsageError(f"{path}: is not a backup in a destination; see `backups list`")
+    configured = configured_files(config, base_dir_of(context.file))
+
+    def prepare() -> tuple[Pruner, list[Path]]:
+        others = [other for other in interrupted_removals(destination) if other != path]
+        return Pruner(backups_in(destination), configured, context.inform), others
+
+    if context.dry_run:
+        require_unused(destination)
+        pruner, interrupted = prepare()
+        merges = pruner.plan(path, gone=interrupted)
+        if context.web_state_dir is None:  # the web UI cannot wait; the real run verifies anyway
+            with context.progress("verifying") as progress:
+                pruner.verify(merges, progress)
+        details = [Predicate(f"will be merged into {child.path}") for child in merges.values()]
+        changes = [change("removed", f"the rest of backup {other}") for other in interrupted]
+        return Outcome(changes=(*changes, change("removed", f"backup {path}", details)))
+    errors: list[str] = []
+    with changing(destination):
+        pruner, interrupted = prepare()
+        with suppress(ExpectedError), point_in_time_of(config, context.file, dry_run=True) as now:
+            pruner.reserve_bytes = now.reserves.get(destination.stat().st_dev, 0)
+        lines = remove_backups(context, pruner, interrupted, errors)
+        for error in errors:
+            context.inform(logging.WARNING, error)
+        try:
+            with context.progress("removing") as progress:
+                pruner.remove(path, progress)
+        except StillNeeded as why:
+            raise StillNeeded(f"{path}: was not deleted, because {why}") from why
+    return Outcome((*lines, f"Deleted {path}."))

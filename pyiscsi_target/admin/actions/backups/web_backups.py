@@ -1,0 +1,83 @@
+"""Restricts the web UI and the API to the backup directories that the config permits.
+
+These are `backup_folder`, the directories directly inside it, and the destinations of the jobs.
+Otherwise, access to the web UI would be enough to copy the disks and the CHAP secrets to any
+directory, to read another server's backups into a disk, or to delete them.
+
+The config's own paths may be links, but a requested path may not pass through a link below them.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from ....backup.destination import is_backup
+from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....storage.schemes import image_path
+from ...control import ControlError
+
+
+def is_permitted(config: Config, destination: Path) -> bool:
+    """Return whether the web UI may write to a destination. Blocking."""
+    if not destination.is_absolute():
+        return False
+    path, root = _normalized(destination), config.server.backup_folder
+    configured = [job.destination for job in config.backup_jobs.values()]
+    if path in map(_normalized, [*configured, root] if root else configured):
+        return True
+    return (
+        root is not None
+        and path.parent == _normalized(root)
+        and path.name[0].isalpha()  # the backups and their lock files have the other names
+        and not _is_link(path)
+        and not is_backup(path)
+    )
+
+
+def is_permitted_backup(config: Config, backup: Path) -> bool:
+    """Return whether a path is a backup that the web UI may restore or delete. Blocking."""
+    path = _normalized(backup)
+    return (
+        backup.is_absolute()
+        and is_permitted(config, path.parent)
+        and not _is_link(path)
+        and is_backup(path)
+    )
+
+
+def outside_config(folder: object, command: str) -> ControlError:
+    """Return the error for a directory that only `command` on the server may use."""
+    return ControlError(
+        f"{folder}: the web UI and the API can use only the config's backup_folder, the directories"
+        " directly inside it and the destinations of backup jobs, by absolute path and without"
+        f" links; for other directories, run `pyiscsi-target {command}` on the server"
+    )
+
+
+def _normalized(path: Path) -> Path:
+    """Resolve ".." as `local_directory` does, so that the path that is checked is the one used."""
+    return Path(os.path.abspath(path))
+
+
+def _is_link(path: Path) -> bool:
+    """Unlike `Path.is_symlink`, this also detects a Windows junction."""
+    return Path(os.path.realpath(path)) != Path(os.path.realpath(path.parent), path.name)
+
+
+def disks_by_device(config: Config, file: Path) -> dict[int | None, list[str]]:
+    """Return the disks that are image files, by the `device_of` the file. Blocking."""
+    found: dict[int | None, list[str]] = {}
+    for name, disk in config.disks.items():
+        image = image_path(disk.path, base_dir_of(file))
+        if image is not None and os.path.isfile(image):
+            found.setdefault(device_of(image), []).append(name)
+    return found
+
+
+def device_of(path: Path) -> int | None:
+    """Identify the file system that has, or would have, a path. Blocking."""
+    for one in (path, *path.parents):
+        with suppress(OSError):
+            return one.stat().st_dev
+    return None

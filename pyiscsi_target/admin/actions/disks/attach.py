@@ -1,0 +1,288 @@
+"""The action that adds an existing image or device to a config, or a new image at any path."""
+
+import logging
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field
+
+from ....config.create import NewDisk
+from ....config.edit import ConfigEdit, add_disk, disk_name
+from ....config.load import config_error
+from ....config.model import Config
+from ....config.values import format_size, parse_disk_size, parse_size
+from ....disks.detached import recorded_images
+from ....disks.images import KnownDisks
+from ....state.store import is_in_use
+from ....storage.base import ImageKind
+from ....storage.blocks.chain import folders_of
+from ....storage.ceph.image import Login
+from ....storage.create import SECTOR_BYTES, ImageFormat, NewImage, format_of
+from ....storage.images.neighbors import Neighbors
+from ....storage.images.orphans import identity, parents_of
+from ....storage.images.source import FORMATS
+from ....storage.schemes import is_volatile, split
+from ....util.errors import ErrorKind, UsageError
+from ...control import ControlError
+from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
+from ..configs import disk_path, find_disk, listed, relative_path
+from ..context import ActionContext, Outcome
+from .mappings import (
+    Lun,
+    NoTarget,
+    OptionalTarget,
+    chosen_target,
+    describe_mapping,
+    explain_rescan,
+    map_disk,
+)
+from .new_disk import (
+    fresh_name,
+    new_disk,
+    require_creatable,
+    unused_name,
+    warn_of_known_name,
+)
+from .new_image import PlannedImage
+from .web_images import usable_image
+
+_UNIQUE_KEYS = ("serial", "naa", "eui64", "t10_id")
+
+
+class Attach(Action):
+    """Add DISK, an image file or a device, to the config, and map it to a target.
+
+    A running server starts serving the disk immediately. An image that was detached gets its
+    previous serial number and WWN again. To keep those of a disk from another iSCSI target, use
+    --serial, --naa and the related options.
+    """
+
+    command = "disk attach"
+    summary = "Add an image or a device, and map it to a target."
+    button = Button("disks", "Attach image", "Attach an image", "Attach")
+
+    action: Literal["attach"] = "attach"
+    disk: Annotated[
+        Text, Field(alias="image"), FormField("Image file", "data.vhdx", choices="images")
+    ]
+    target: OptionalTarget = None
+    lun: Lun = None
+    no_target: NoTarget = False
+    size: Annotated[
+        Text | None,
+        SIZE,
+        Field(description="Create the image with this size if it does not exist."),
+        FormField("Size (only for a new image)", "20 GiB"),
+    ] = None
+    name: Annotated[
+        Text | None,
+        Field(description="Name of the new disk.  [default: derived from the file name]"),
+    ] = None
+    description: Description = None
+    format: Annotated[
+        Literal["raw", "vhd", "vhdx"] | None,
+        Field(description="Image format.  [default: by extension (.vhd, .vhdx), otherwise raw]"),
+    ] = None
+    ignore_children: Annotated[
+        bool,
+        Field(
+            description="Attach an image that has a checkpoint or another child, which the first"
+            " write makes unusable."
+        ),
+    ] = False
+    create: Annotated[
+        bool,
+        Field(description="Create the image and its directory now, and fail if the image exists."),
+    ] = False
+    kind: Annotated[
+        Literal["dynamic", "fixed"] | None,
+        Field(description="With --create: how space is allocated.  [default: dynamic]"),
+    ] = None
+    parent: Annotated[
+        Text | None,
+        Field(description="The parent of a differencing image, which may be in any directory."),
+    ] = None
+    block_size: Annotated[
+        Text | None,
+        Value("size", parse_size),
+        Field(description="With --create: the allocation unit of a VHD or VHDX image."),
+    ] = None
+    sector_size: Annotated[
+        int | None, Field(description="Logical sector size: 512 or 4096.  [default: the image's]")
+    ] = None
+    physical_sector_size: Annotated[
+        int | None, Field(description="The physical sector size to report to initiators.")
+    ] = None
+    serial: Annotated[Text | None, Field(description="Serial number.")] = None
+    naa: Annotated[Text | None, Field(description="WWN (NAA designator).")] = None
+    eui64: Annotated[Text | None, Field(description="EUI-64 designator.")] = None
+    t10_id: Annotated[Text | None, Field(description="T10 vendor ID designator.")] = None
+    vendor: Annotated[Text | None, Field(description="Vendor in INQUIRY data.")] = None
+    product: Annotated[Text | None, Field(description="Product in INQUIRY data.")] = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        if not self.create and (self.kind or self.block_size):
+            raise UsageError("--kind and --block-size require --create")
+        if not self._creates_file:
+            return self._attach(context)
+        config, planned = context.load(), self._plan(context)
+        planned.check(config)
+        if leftovers := Neighbors().named_like_snapshots(planned.path):
+            context.inform(
+                logging.WARNING,
+                "These files are left from an earlier disk at this path, and will be listed as"
+                f" snapshots of the new one: {listed([str(path) for path in leftovers])}",
+            )
+        if context.dry_run:
+            context.explain(f"A {planned.image.kind.value} image will be created: {planned.path}")
+            return self._attach(context)
+        quiet = replace(context, dry_run=True, inform=lambda level, text: None)
+        self._attach(quiet)
+        # The config is unlocked meanwhile, because a fixed image can take minutes to allocate.
+        with planned.created(context, config):
+            return self._attach(context)
+
+    def _plan(self, context: ActionContext) -> PlannedImage:
+        path = Path(os.path.abspath(self.disk))
+        parent = Path(os.path.abspath(self.parent)) if self.parent else None
+        if split(self.disk)[0]:
+            raise UsageError(f"{self.disk}: --create requires a file name; use only --size")
+        if parent is None and self.size is None:
+            raise UsageError("--create requires --size or --parent")
+        if parent is not None and (self.kind or self.sector_size):
+            raise UsageError("--parent cannot be combined with --kind or --sector-size")
+        size = requested_size(self.size, context) if self.size else 0
+        image = NewImage(
+            FORMATS[self.format] if self.format else format_of(path),
+            ImageKind.DIFFERENCING if parent else ImageKind(self.kind or "dynamic"),
+            size and parse_disk_size(self.size, self.sector_size or SECTOR_BYTES),
+            parse_size(self.block_size) if self.block_size else 0,
+            self.sector_size or 0,
+        )
+        return PlannedImage(path, image, parent)
+
+    def _attach(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            config = edit.config
+            target = chosen_target(
+                config, context.file, self.target, self.lun, no_target=self.no_target
+            )
+            disk = find_disk(config, self.disk)
+            if disk is None:
+                disk = self._add_image(context, edit)
+            elif target is None or self._describes_new_disk():
+                message = "is already in the config"
+                if target is not None:
+                    message += "; options such as --name, --size and --format are for new disks"
+                raise config_error(context.file, ("disks", disk), message, ErrorKind.EXISTS)
+            lun = None if target is None else map_disk(context, edit, target, disk, self.lun)
+            result = f'Attached disk "{disk}" {describe_mapping(target, lun)}.'
+            outcome = context.apply(edit, result)
+        explain_rescan(outcome, context)
+        assert outcome.config is not None
+        path = disk_path(outcome.config.disks[disk], context.file)
+        return outcome.with_result(disk=disk, path=path, target=target, lun=lun)
+
+    def _describes_new_disk(self) -> bool:
+        mapping = {"action", "disk", "target", "lun", "ignore_children"}
+        return any(self.model_dump(exclude=mapping).values())
+
+    def _add_image(self, context: ActionContext, edit: ConfigEdit) -> str:
+        """Add an image that is not in the config yet, and return the name of its disk."""
+        image, name, config = Path(self.disk), self.name, edit.config
+        if name in config.disks:
+            message = "already exists; use a different --name"
+            raise config_error(context.file, ("disks", name), message, ErrorKind.EXISTS)
+        known = KnownDisks(config.server.state_dir)
+        rename = "detach it and attach it again with --name {}"
+        if self.create:
+            name = name or fresh_name(disk_name(image), config.disks, known)
+        name = name or unused_name(image, config.disks, known, rename, context.inform)
+        keys = _previous_settings(name, image, config, context) | self._config_keys(context)
+        new = self._inspect(context, config, keys.get("differencing_of"))
+        if self.name:
+            warn_of_known_name(name, image, known, context.inform)
+        block_size = keys.pop("block_size", new.block_size)
+        is_raw = (FORMATS[self.format] if self.format else format_of(image)) is ImageFormat.RAW
+        if block_size != new.block_size and not is_raw and image.exists():
+            raise UsageError(f"{image}: has {new.block_size}-byte sectors; omit --sector-size")
+        add_disk(
+            edit.document, name, new.path, block_size, self.format, new.size_bytes, other_keys=keys
+        )
+        if new.size_bytes is not None:
+            if is_in_use(config.server.state_dir):  # otherwise it is created at the next start
+                require_creatable(edit.draft()[1].disks[name], context.file)
+            context.explain(f"A {format_size(new.size_bytes)} image will be created: {image}")
+        return name
+
+    def _config_keys(self, context: ActionContext) -> dict[str, Any]:
+        parent = self.parent and relative_path(Path(os.path.abspath(self.parent)), context.file)
+        keys = {
+            "description": self.description or None,
+            "differencing_of": parent,
+            "ignore_children": self.ignore_children or None,
+            "block_size": self.sector_size,
+            "physical_block_size": self.physical_sector_size,
+            **{key: getattr(self, key) for key in (*_UNIQUE_KEYS, "vendor", "product")},
+        }
+        return {key: value for key, value in keys.items() if value is not None}
+
+    def _inspect(self, context: ActionContext, config: Config, parent: str | None) -> NewDisk:
+        """Return the config entry of the image. `parent` is relative to the config."""
+        image, directories = Path(self.disk), config.server.parent_folders
+        if self._creates_file and context.dry_run:  # it does not exist yet
+            return NewDisk(relative_path(image, context.file))
+        if parent is not None:
+            directories = (*directories, *folders_of(context.file.parent / parent))
+        return new_disk(
+            image,
+            requested_size(self.size, context) if self.size and not self._creates_file else None,
+            context.file,
+            "--size",
+            context.inform,
+            format_name=self.format,
+            parent_folders=directories,
+            login=Login(config.server.ceph_conf, config.server.ceph_user),
+            ignore_children=self.ignore_children,
+        )
+
+    @property
+    def _creates_file(self) -> bool:
+        return self.create and not is_volatile(self.disk)
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        config = context.load()
+        if self.disk in config.disks:
+            return self
+        image = usable_image(config, context.file, self.disk)
+        if not os.path.exists(image) and self.size is None and not self.create:
+            raise ControlError(f"{image}: no such file; to create it, enter a size")
+        parent = self.parent and str(usable_image(config, context.file, self.parent))
+        return self.model_copy(update={"disk": str(image), "parent": parent})
+
+
+def _previous_settings(
+    name: str, image: Path, config: Config, context: ActionContext
+) -> dict[str, Any]:
+    """Return the config keys that the image had as disk `name`, before it was detached."""
+    settings: dict[str, Any] = {}
+    for one in recorded_images(config.server.state_dir):
+        if identity(one.path) != identity(image):
+            continue
+        if one.was_read_only:
+            context.inform(
+                logging.WARNING,
+                f'{image}: disk "{one.name}" was read-only, but is attached as writable; to protect'
+                " it, set read_only = true in the config",
+            )
+        if one.name == name:
+            settings = dict(one.settings)
+    for key in _UNIQUE_KEYS:  # a copy of the image may have taken over its identity
+        if any(getattr(disk, key) == settings.get(key, "") for disk in config.disks.values()):
+            del settings[key]
+    parent = settings.pop("differencing_of", None)
+    if parent and identity(Path(parent)) in map(identity, parents_of(image)):
+        settings["differencing_of"] = relative_path(Path(parent), context.file)
+    return settings

@@ -1,0 +1,242 @@
+"""Clones a disk or a snapshot into a new, independent disk."""
+
+import asyncio
+import logging
+import os
+import shutil
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from ....backup.point_in_time import Piece
+from ....config.edit import ConfigEdit, add_disk, add_lun
+from ....config.load import config_error
+from ....config.model import Config
+from ....config.values import format_size
+from ....disks.detached import announce_new_image, take_announcement
+from ....storage.base import BackingStore, ImageKind, StorageError, StorageFault
+from ....storage.blocks.buffers import all_zero
+from ....storage.create import ImageFormat, NewImage, fill_new, format_of
+from ....storage.file.new_file import new_file_async
+from ....storage.images.convert import copy_disk
+from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
+from ....storage.open import open_image, require_creatable
+from ....storage.schemes import image_path, is_volatile
+from ....util.files import discard
+from ...jobs.backup_client import point_in_time_of
+from ...control import ControlError, require_support
+from ..inventory import current_status, list_disks
+from ..action import Action, Button, Disk, FormField, Target, Text
+from ..configs import relative_path, require_disk, require_target
+from ..context import ActionContext, Outcome
+from .luns import free_lun
+from .mappings import Lun
+from .new_disk import new_image_path
+from .snapshots import images_with_snapshots
+
+MAX_RESERVE_BYTES = 1 << 30
+"""A clone leaves this much space, or 5% of a smaller file system, for the disks that are served."""
+
+# The other keys identify the source, describe its file, or keep that file unchanged.
+_INHERITED_KEYS = (
+    *("physical_block_size", "write_cache", "thin", "copy_offload", "removable", "multi_writer"),
+    *("space_warning", "max_iops", "max_throughput", "vendor", "product", "revision"),
+)
+
+
+class CloneDisk(Action):
+    """Copy DISK, or one of its snapshots, to a new disk called NAME, and map it to a target.
+
+    The clone is a complete, independent image with its own serial number and WWN, and without
+    reservations or snapshots. It inherits settings such as write_cache and the rate limits, and
+    is always writable. DISK stays online; the copy is crash-consistent.
+    """
+
+    command = "disk clone"
+    summary = "Copy a disk or a snapshot to a new disk."
+    button = Button("image", "Clone", 'Clone disk "{disk}"', "Clone")
+    cancellable = True
+
+    action: Literal["clone"] = "clone"
+    disk: Disk
+    name: Annotated[Text, FormField("Name of the new disk", "data-copy")]
+    snapshot: Annotated[
+        Text | None, Field(description="Copy this snapshot instead of the current data.")
+    ] = None
+    target: Annotated[
+        Target, Field(description="Target of the new disk.  [default: the target of DISK]")
+    ] = None
+    lun: Lun = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            config = edit.config
+            source = require_disk(config, context.file, self.disk)
+            image = new_image_path(config, context.file, self.name, _clone_format(config, source))
+            require_creatable(image, context.file.absolute().parent)
+            snapshot = self._check_source(context, config, source, image)
+            quiet = replace(context, inform=lambda level, text: None)
+            target, lun = self._add_to_config(quiet, edit, source, image)
+            preview = replace(context, dry_run=True).apply(edit, "")
+        facts = {"disk": self.name, "source": source, "path": str(image.absolute())}
+        context.inform(
+            logging.WARNING,
+            f'The clone has the same partition and file system IDs as disk "{source}". Change them'
+            " before you use both disks on one initiator.",
+        )
+        if context.dry_run:
+            context.explain(f"A copy of {self._describe(source)} will be written to {image}.")
+            return preview.with_result(**facts, target=target, lun=lun)
+        image.parent.mkdir(parents=True, exist_ok=True)
+        # The config is unlocked while the data is copied, which can take hours.
+        with context.progress("copying") as progress:
+            if snapshot is None:
+                _copy_disk(context, config, source, image, progress)
+            else:
+                asyncio.run(_copy_snapshot(context, config, source, snapshot, image, progress))
+        announce_new_image(image, config.server.state_dir)
+        try:
+            with context.edit() as edit:
+                target, lun = self._add_to_config(context, edit, source, image)
+                message = (
+                    f'Cloned {self._describe(source)} to disk "{self.name}", LUN {lun} of target'
+                    f" {target}."
+                )
+                return context.apply(edit, message).with_result(**facts, target=target, lun=lun)
+        except Exception:
+            take_announcement(image, config.server.state_dir)
+            discard(image)
+            raise
+
+    def _check_source(
+        self, context: ActionContext, config: Config, source: str, image: Path
+    ) -> Path | None:
+        """Check that the source can be copied to `image`, and return the snapshot's file if any."""
+        if is_volatile(config.disks[source].path):
+            raise config_error(context.file, ("disks", source), "a RAM disk cannot be cloned")
+        _require_reserve(image)
+        if self.snapshot is not None:
+            file = images_with_snapshots(config, context.file, [source])[source]
+            snapshot = existing_snapshot(file, self.snapshot)
+            if any(one.path == snapshot and not one.is_intact for one in list_snapshots(file)):
+                raise ControlError(f"{snapshot}: cannot be cloned, because it is partly deleted")
+            return snapshot
+        if (status := current_status(config)) is not None:
+            require_support(config.server.state_dir, "forget_changes")  # as `point_in_time_of` does
+        only_source = config.model_copy(update={"disks": {source: config.disks[source]}})
+        (info,) = list_disks(only_source, context.file, status)
+        if status is None and info["supports_snapshots"] and info["allocated_bytes"] is None:
+            raise ControlError(f"{info['path']}: no such file")
+        is_ready = status is None or any(
+            d["name"] == source and d["ready"] for d in status["disks"]
+        )
+        if not is_ready:
+            raise ControlError(f'disk "{source}" is unavailable: {info["problem"] or "not served"}')
+        return None
+
+    def _add_to_config(
+        self, context: ActionContext, edit: ConfigEdit, source: str, image: Path
+    ) -> tuple[str, int]:
+        """Add the clone to the edited config, and return its target and LUN."""
+        config, name = edit.config, self.name
+        if name in config.disks:
+            raise config_error(context.file, ("disks", name), "already exists")
+        disk = config.disks[require_disk(config, context.file, source)]
+        targets = [one for one, target in config.targets.items() if source in target.disks]
+        wanted = self.target or (targets[0] if len(targets) == 1 else None)
+        target = require_target(config, context.file, wanted)
+        lun = free_lun(config, context.file, target, name, self.lun, context.inform)
+        add_disk(edit.document, name, relative_path(image, context.file), disk.block_size)
+        settings = edit.document.unwrap()["disks"][source]
+        inherited = {key: value for key, value in settings.items() if key in _INHERITED_KEYS}
+        edit.document["disks"][name].update(inherited)
+        add_lun(edit.document, target, lun, name)
+        return target, lun
+
+    def _describe(self, source: str) -> str:
+        disk = f'disk "{source}"'
+        return disk if self.snapshot is None else f'snapshot "{self.snapshot}" of {disk}'
+
+
+def _clone_format(config: Config, source: str) -> ImageFormat:
+    """Return the format of the source's image file, or VHDX for devices and Ceph images."""
+    file = image_path(config.disks[source].path, Path())
+    is_file = file is not None and os.path.isfile(file)
+    return config.disks[source].image_format if is_file else ImageFormat.VHDX
+
+
+def _copy_disk(
+    context: ActionContext,
+    config: Config,
+    source: str,
+    image: Path,
+    progress: Callable[[int, int], None],
+) -> None:
+    """Write a point-in-time copy of a disk, which may be in use, to `image`."""
+
+    async def write(size_bytes: int, block_size: int, pieces: Iterator[Piece]) -> None:
+        async with _new_image(image, size_bytes, block_size) as copy:
+            for piece in pieces:
+                if piece.data is not None and not all_zero((piece.data,)):
+                    _require_reserve(image)
+                    await copy.write(piece.offset_bytes, (piece.data,))
+                progress(piece.offset_bytes + piece.length_bytes, size_bytes)
+
+    needs_server = context.web_state_dir is not None
+    with point_in_time_of(config, context.file, [source], needs_server=needs_server) as instant:
+        if source in instant.not_ready:
+            raise ControlError(f'disk "{source}" is unavailable: {instant.not_ready[source]}')
+        disk, pieces = next(instant.read())
+        asyncio.run(write(disk.size_bytes, disk.block_size, pieces))
+
+
+async def _copy_snapshot(
+    context: ActionContext,
+    config: Config,
+    source: str,
+    snapshot: Path,
+    image: Path,
+    progress: Callable[[int, int], None],
+) -> None:
+    def advance(done_bytes: int) -> None:
+        _require_reserve(image)
+        progress(done_bytes, size_bytes)
+
+    disk = config.disks[source]
+    size_bytes = snapshot_size(
+        images_with_snapshots(config, context.file, [source])[source], snapshot
+    )
+    directories = disk.parent_folders(config.server.parent_folders)
+    async with (
+        open_image(
+            snapshot, read_only=True, image_format=disk.image_format, parent_folders=directories
+        ) as store,
+        _new_image(image, max(size_bytes, store.size_bytes), disk.block_size) as copy,
+    ):
+        await copy_disk(store, copy, advance)
+
+
+@asynccontextmanager
+async def _new_image(path: Path, size_bytes: int, block_size: int) -> AsyncIterator[BackingStore]:
+    """Open a new dynamic image, which appears at `path` only if the block succeeds."""
+    image = NewImage(format_of(path), ImageKind.DYNAMIC, size_bytes, sector_bytes=block_size)
+    async with new_file_async(path) as temporary:
+        fill_new(temporary, path, image, None)
+        async with open_image(temporary, read_only=False, image_format=image.format) as store:
+            yield store
+
+
+def _require_reserve(image: Path) -> None:
+    """Raise StorageError before a clone takes the space that served disks need to grow."""
+    usage = shutil.disk_usage(next(parent for parent in image.parents if parent.exists()))
+    reserve_bytes = min(MAX_RESERVE_BYTES, usage.total // 20)
+    if usage.free < reserve_bytes:
+        message = (
+            f"{image}: not enough free space for the clone; {format_size(reserve_bytes)} must"
+            " remain free for the other disks"
+        )
+        raise StorageError(StorageFault.OUT_OF_SPACE, message)

@@ -1,0 +1,127 @@
+"""Runs actions on image files that are given without a config."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from ....config.model import Config, DiskConfig
+from ....disks.file_checks import require_resizable
+from ....storage.base import StorageError, StorageFault
+from ....storage.blocks.chain import ParentFolders
+from ....storage.file.locks import Locks
+from ....storage.images.orphans import NO_IMAGES, Images
+from ....storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
+from ....storage.images.snapshots import settle, supports_differencing
+from ....storage.open import open_image
+from ....util.tasks import run_inline
+from ...control import Json
+from ...control.requests import ResizeRequest, SnapshotRequest
+from ...handlers.snapshot_request import change_snapshots, snapshot_changes
+from ..context import ActionContext
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class ImageFiles(ActionContext):
+    """Presents the files in `names` as the disks of a config whose server is not running."""
+
+    names: Sequence[str] = ()
+
+    def load(self) -> Config:
+        files = {name: str(Path(name).absolute()) for name in self.names}
+        disks = {name: DiskConfig.model_construct(path=file) for name, file in files.items()}
+        return Config().model_copy(update={"disks": disks})
+
+    def ask(
+        self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object
+    ) -> Json:
+        """Handle a resize or snapshot request directly on the files."""
+        if request == "resize":
+            resize = ResizeRequest.model_validate(arguments)
+            if not Path(resize.disk).exists():
+                message = f"{resize.disk}: no such file; to resize a disk by name, add --config"
+                raise StorageError(StorageFault.MISSING, message)
+            return asyncio.run(self._resize(resize))
+        wanted = SnapshotRequest.model_validate(arguments)
+        with ExitStack() as held:
+            files = _Files(wanted.disks, held, self.parent_folders, wanted.dry_run)
+            # Not in an event loop, which would keep Ctrl-C from interrupting a long merge.
+            return run_inline(change_snapshots(files, snapshot_changes(None)[request], wanted))
+
+    async def _resize(self, request: ResizeRequest) -> Json:
+        image, size_bytes, dry_run = Path(request.disk), request.size_bytes, request.dry_run
+        folders = self.parent_folders
+        async with open_image(image, read_only=dry_run, parent_folders=folders) as disk:
+            block_bytes, before_bytes = disk.capabilities.logical_block_bytes, disk.size_bytes
+            if size_bytes % block_bytes:
+                message = f"the size must be a multiple of {block_bytes} bytes, not {size_bytes}"
+                raise StorageError(StorageFault.INVALID, f"{image}: {message}")
+            if dry_run:
+                await require_resizable(image, disk, size_bytes)
+            elif size_bytes != before_bytes:
+                await disk.resize(size_bytes)
+        return {"before_bytes": before_bytes, "initiators": ()}
+
+
+class _Files:
+    """Image files that are not being served, as `SnapshotDisks`. All methods block."""
+
+    def __init__(
+        self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders, dry_run: bool
+    ) -> None:
+        self._held = held
+        self._locks = held.enter_context(Locks())
+        self._parent_folders = parent_folders
+        self._dry_run = dry_run
+        # Snapshots are next to a link's target.
+        self._images = {name: Path(name).resolve() for name in names}
+        self._sizes_bytes: dict[str, int] = {}
+
+    async def image(self, disk: str, change: SnapshotChange) -> Path:
+        image = self._images[disk]
+        if change is RESTORE and self._dry_run:
+            with suppress(StorageError):  # a damaged image can be restored too
+                self._sizes_bytes[disk] = self._measure(image)
+        elif change is not RESTORE and change is not TAKE:
+            self._measure(image)  # a deletion writes to the parents, so they must be allowed
+        # Others may read a raw file while it is copied.
+        self._locks.lock(image, shared=change is TAKE and not supports_differencing(image))
+        return image
+
+    def _measure(self, image: Path) -> int:
+        with open_image(image, read_only=True, parent_folders=self._parent_folders) as store:
+            return store.size_bytes
+
+    def configured_images(self) -> Images:
+        return NO_IMAGES
+
+    def size_bytes(self, disk: str) -> int | None:
+        return self._sizes_bytes.get(disk)
+
+    def users(self, disk: str) -> list[str]:
+        return []
+
+    def why_in_use(self, disk: str) -> str | None:
+        return None
+
+    async def read(self, disk: str, call: Callable[[], T]) -> T:
+        return call()
+
+    @asynccontextmanager
+    async def paused(self, disks: Sequence[str], change: SnapshotChange) -> AsyncIterator[None]:
+        for disk in disks if change is TAKE else ():
+            settle(self._images[disk], self._locks)
+        yield
+
+    async def exchange(
+        self, disk: str, step: Callable[[Locks], object], *, keeps_content: bool
+    ) -> None:
+        try:
+            step(self._locks)
+        except StorageError:
+            self._held.close()  # the shared locks would keep the other images from being reverted
+            raise

@@ -1,0 +1,64 @@
+"""Chooses the LUN for a disk that is added to a target."""
+
+import logging
+from pathlib import Path
+
+from ....config.load import config_error
+from ....config.model import Config
+from ....server.identity.lun_history import known_luns
+from ....state.store import StateReader
+from ....util.errors import ErrorKind
+from ...control import ControlError, ask
+from ..context import Inform
+
+_MAX_AUTOMATIC_LUN = 255  # Windows ignores higher LUNs
+
+
+def free_lun(
+    config: Config, path: Path, target: str, disk: str, wanted: int | None, inform: Inform
+) -> int:
+    """Return the `wanted` LUN, or a free one that no initiator associates with another disk.
+
+    `path` is the config file. Raises ConfigError.
+    """
+    taken, key = config.targets[target].luns, ("targets", target, "luns")
+    for lun, mapped in taken.items():
+        if mapped == disk:
+            message = f'disk "{disk}" is already mapped as LUN {lun}'
+            raise config_error(path, key, message, ErrorKind.EXISTS)
+    if wanted is None:
+        seen = _seen_luns(config, target)
+        others = {*taken, *(lun for lun, mapped in seen if mapped != disk)}
+        previous = [lun for lun, mapped in seen if mapped == disk]
+        for lun in (*previous, *range(_MAX_AUTOMATIC_LUN + 1)):
+            if lun not in others:
+                return lun
+        message = f"no LUN up to {_MAX_AUTOMATIC_LUN} is free; use --lun or a different --target"
+        raise config_error(path, key, message)
+    if wanted in taken:
+        message = f'is in use by disk "{taken[wanted]}"; choose a different --lun'
+        raise config_error(path, (*key, str(wanted)), message, ErrorKind.EXISTS)
+    before = known_luns(target, StateReader(config.server.state_dir)).get(wanted, [])
+    if before and disk not in before:
+        names = ", ".join(f'"{name}"' for name in before)
+        inform(
+            logging.WARNING,
+            f"LUN {wanted} of {target} was previously disk {names}. Initiators that used it must"
+            " log out and in again, or they may mistake the new disk for the old one.",
+        )
+    return wanted
+
+
+def _seen_luns(config: Config, target: str) -> list[tuple[int, str]]:
+    """Return the (LUN, disk) pairs that initiators may have cached, including detached disks.
+
+    A running server knows what each session has seen. Otherwise, initiators may reconnect and
+    expect any disk that the target has ever had.
+    """
+    try:
+        sessions = ask(config.server.state_dir, "status")["sessions"]
+    except ControlError:
+        stored = known_luns(target, StateReader(config.server.state_dir))
+        return [(lun, name) for lun, names in stored.items() for name in names]
+    sessions = [session for session in sessions if session["target"] == target]
+    return [(one["lun"], one["disk"]) for it in sessions for one in it.get("known_luns", ())]

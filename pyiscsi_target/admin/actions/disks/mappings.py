@@ -1,0 +1,162 @@
+"""Actions that map a configured disk to a target, and unmap it."""
+
+import logging
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from ....config.edit import ConfigEdit, add_lun, remove_luns
+from ....config.fields import MAX_LUN
+from ....config.load import config_error
+from ....config.model import Config
+from ....util.errors import ErrorKind, UsageError
+from ...control import OR_FORCE, ControlError
+from ..inventory import current_status, disk_users
+from ...control.names import operating_system, rescan_command
+from ..action import Action, Button, Disk, Force, FormField, Target
+from ..configs import listed, require_disk, require_target
+from ..context import ActionContext, Outcome
+from .luns import free_lun
+
+Lun = Annotated[
+    int | None,
+    Field(ge=0, le=MAX_LUN, description="LUN of the disk.  [default: the next free LUN]"),
+]
+OptionalTarget = Annotated[Target, FormField("Target", choices="optional targets")]
+NoTarget = Annotated[
+    bool, Field(description="Do not map the disk to a target yet; see `disk map`.")
+]
+
+
+def chosen_target(
+    config: Config, file: Path, target: str | None, lun: int | None, *, no_target: bool
+) -> str | None:
+    """Return the target for a new disk, or None if it stays unmapped. Raises ExpectedError."""
+    if not no_target:
+        return require_target(config, file, target)
+    if target is not None or lun is not None:
+        raise UsageError("--no-target cannot be combined with --target or --lun")
+    return None
+
+
+def describe_mapping(target: str | None, lun: int | None) -> str:
+    return "without a target" if target is None else f"to target {target} as LUN {lun}"
+
+
+def rescan_advice(initiators: Iterable[str]) -> str:
+    """Tell the user how to rescan disks on these initiators' operating systems."""
+    commands = {rescan_command(operating_system(name)) for name in initiators}
+    known = " or ".join(f"`{command}`" for command in sorted(filter(None, commands)))
+    return f"rescan the disks on each initiator{known and f' with {known}'}"
+
+
+def explain_rescan(outcome: Outcome, context: ActionContext) -> None:
+    """Add to the preview how the affected initiators can detect a new LUN."""
+    sessions = [session for one in outcome.changes for session in one["sessions"]]
+    if sessions:
+        context.explain(f"If the new disk does not appear, {rescan_advice(sessions)}.")
+
+
+def map_disk(
+    context: ActionContext, edit: ConfigEdit, target: str, disk: str, wanted: int | None
+) -> int:
+    """Add the disk to the target's LUN map, and return its LUN. Raises ConfigError."""
+    lun = free_lun(edit.config, context.file, target, disk, wanted, context.inform)
+    add_lun(edit.document, target, lun, disk)
+    rules = edit.config.targets[target].initiators
+    masked = [str(one) for one in rules if one.luns is not None and disk not in one.luns.values()]
+    if masked:
+        context.inform(
+            logging.WARNING,
+            f"These initiators have their own `luns` in the config, so they do not see disk"
+            f' "{disk}": {listed(masked)}',
+        )
+    return lun
+
+
+class MapDisk(Action):
+    """Map DISK, given by name or by image file, to a target. It must be in the config already.
+
+    A disk can be mapped to several targets, on which it has the same serial number, WWN and
+    reservations.
+    """
+
+    command = "disk map"
+    summary = "Map a disk to a target."
+    button = Button("mappable disk", "Map to target", 'Map disk "{disk}" to a target', "Map")
+
+    action: Literal["map"] = "map"
+    disk: Annotated[Disk, FormField("Disk", choices="unmapped disks")]
+    target: Annotated[Target, FormField("Target", choices="other targets")] = None
+    lun: Annotated[Lun, FormField("LUN", "The next free LUN")] = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            disk = require_disk(edit.config, context.file, self.disk)
+            target = require_target(edit.config, context.file, self.target)
+            lun = map_disk(context, edit, target, disk, self.lun)
+            outcome = context.apply(edit, f'Mapped disk "{disk}" to target {target} as LUN {lun}.')
+        explain_rescan(outcome, context)
+        return outcome.with_result(disk=disk, target=target, lun=lun)
+
+
+class UnmapDisk(Action):
+    """Remove DISK, given by name or by image file, from a target, but keep it in the config.
+
+    All initiators of the target lose the disk, including those with their own LUN maps. The disk
+    keeps its data, serial number, WWN and reservations. If initiators are connected or the disk is
+    reserved, --force is required.
+    """
+
+    command = "disk unmap"
+    summary = "Remove a disk from a target and keep it in the config."
+    button = Button("lun", "Unmap", 'Unmap disk "{disk}" from {target}', "Unmap")
+
+    action: Literal["unmap"] = "unmap"
+    disk: Disk
+    target: Annotated[
+        Target, Field(description="The target. Optional if the disk is mapped to only one.")
+    ] = None
+    force: Force = False
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            config, disk = edit.config, require_disk(edit.config, context.file, self.disk)
+            mapped = [name for name, one in config.targets.items() if disk in one.disks]
+            wanted = self.target or (mapped[0] if len(mapped) == 1 else None)
+            target = require_target(config, context.file, wanted) if wanted or mapped else None
+            if target is None or target not in mapped:
+                message = f"is not mapped to {target or 'a target'}"
+                raise config_error(context.file, ("disks", disk), message, ErrorKind.NOT_FOUND)
+            harmful = require_unused(context, uses_of(config, target, [disk]), force=self.force)
+            remove_luns(edit.document, target, disk)
+            context.explain(f'Disk "{disk}" will keep its data, identity and reservations.')
+            result = f'Unmapped disk "{disk}" from target {target}.'
+            outcome = context.apply(edit, result, force=self.force)
+        outcome = replace(outcome, harmful=(*harmful, *outcome.harmful))
+        return outcome.with_result(disk=disk, target=target)
+
+
+def uses_of(config: Config, target: str, disks: Collection[str]) -> Iterator[str]:
+    """Yield reasons for `require_unused` if initiators depend on these disks of the target."""
+    if (status := current_status(config)) is None:
+        return
+    users = disk_users(config, (one for one in status["sessions"] if one["target"] == target))
+    for report in status["disks"]:
+        if (disk := report["name"]) not in disks:
+            continue
+        if disk in users:
+            yield f'disk "{disk}" is in use by {listed(sorted(users[disk]))}; log out first'
+        elif report["reservations"]["type"] or report["reservations"]["reserved_by"]:
+            yield f'disk "{disk}" is reserved; release it first'
+
+
+def require_unused(context: ActionContext, uses: Iterable[str], *, force: bool) -> tuple[str, ...]:
+    """Raise ControlError if there are `uses`, unless forced. A dry run returns them instead."""
+    harmful = () if force else tuple(use + OR_FORCE for use in uses)
+    if harmful and not context.dry_run:
+        raise ControlError(harmful[0]).of_kind(ErrorKind.IN_USE)
+    return harmful

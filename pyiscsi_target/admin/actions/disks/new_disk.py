@@ -1,0 +1,261 @@
+"""Prepares the config entries of new disks: their names, paths and sizes."""
+
+import logging
+import os
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from ....config.create import NewDisk, numbers
+from ....config.edit import disk_name
+from ....config.load import config_error
+from ....config.model import Config, DiskConfig
+from ....config.values import format_size
+from ....disks.file_checks import parent_warning
+from ....disks.images import KnownDisks
+from ....storage.base import ImageKind
+from ....storage.block_sizes import partitioned_block_size
+from ....storage.ceph.image import Login, NoImage
+from ....storage.create import ImageFormat, format_of
+from ....storage.file.new_file import require_valid_name
+from ....storage.images.in_ceph import name_in_ceph, open_in_ceph
+from ....storage.images.neighbors import Neighbors
+from ....storage.images.snapshots import list_snapshots
+from ....storage.images.source import FORMATS, open_source
+from ....storage.open import open_store
+from ....storage.request import DiskRequest
+from ....storage.schemes import check_scheme, image_path, without_filters
+from ....storage.truncation import why_incomplete
+from ....util.errors import ErrorKind, UsageError
+from ....util.similar_names import SimilarNames
+from ...control.command_line import command_line
+from ...control.config_detection import configs_with
+from ..configs import relative_path
+from ..context import Inform
+
+DEFAULT_DIRECTORY = "disks"  # for new images, next to the config
+
+_BLOCK_BYTES = 512
+_DISK_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+
+def new_disk(
+    image: Path,
+    size_bytes: int | None,
+    config: Path,
+    size_option: str,
+    inform: Inform,
+    *,
+    format_name: str | None = None,
+    parent_folders: Sequence[Path] = (),
+    login: Login = Login(),  # noqa: B008
+    ignore_children: bool = False,
+) -> NewDisk:
+    """Inspect `image`, which can be any disk `path`, and return its entry for `config`.
+
+    `size_bytes` applies if the image does not exist; `size_option` is the option that provides it.
+    `login` is used for Ceph images. Raises StorageError if the image is unusable or in use.
+    """
+    text = str(image)
+    check_scheme(text)
+    file = image_path(text, Path())
+    if file is None:
+        return _without_file(image, size_bytes, size_option, login, inform)
+    image, filters = file, text.removesuffix(without_filters(text))
+    require_valid_name(image)
+    path = filters + relative_path(image, config)
+    if not image.exists():
+        if size_bytes is None:
+            message = f"{image}: no such file; to create it, use {size_option}"
+            raise UsageError(message).of_kind(ErrorKind.NOT_FOUND)
+        _reject_misspelled_name(image)
+        return NewDisk(path, size_bytes)
+    _reject_snapshot(image, config)
+    store = open_source(image, format_name, "disk attach --format", parent_folders)
+    store.close_blocking()
+    if not store.size_bytes or store.size_bytes % _BLOCK_BYTES:
+        raise UsageError(
+            f"{image}: not a disk image: its size of {store.size_bytes} bytes is not a positive"
+            f" multiple of {_BLOCK_BYTES}"
+        )
+    _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
+    block_size = store.capabilities.logical_block_bytes
+    image_format = FORMATS[format_name] if format_name else format_of(image)
+    if not ignore_children and (children := Neighbors().children(image, image_format)):
+        inform(logging.WARNING, parent_warning(image, children))
+    if image_format is ImageFormat.RAW:
+        found = partitioned_block_size(image)
+        if found is not None and found > block_size:
+            inform(logging.INFO, f"{image}: using {found}-byte blocks to match its partition table")
+            block_size = found
+        if (why := why_incomplete(image, block_size)) is not None:
+            inform(logging.WARNING, f"{image}: {why}")
+    return NewDisk(path, block_size=block_size)
+
+
+def _warn_of_ignored_size(image: Path, size_bytes: int, wanted: int | None, inform: Inform) -> None:
+    if wanted not in (None, size_bytes):
+        size = format_size(size_bytes)
+        inform(logging.WARNING, f"{image}: already exists, so it keeps its size of {size}")
+
+
+def _without_file(
+    image: Path, size_bytes: int | None, size_option: str, login: Login, inform: Inform
+) -> NewDisk:
+    """Return the entry for a Ceph image or a RAM disk."""
+    name = name_in_ceph(Path(without_filters(str(image))))
+    if name is not None:
+        try:
+            store = open_in_ceph(name, login)
+        except NoImage as error:
+            if size_bytes is None:
+                raise UsageError(f"{error}; to create it, use {size_option}") from error
+            return NewDisk(str(image), size_bytes)
+        store.close_blocking()
+        _warn_of_ignored_size(image, store.size_bytes, size_bytes, inform)
+        return NewDisk(str(image))
+    if size_bytes is None:
+        raise UsageError(f"{image}: a RAM disk needs a size; use {size_option}")
+    return NewDisk(str(image), size_bytes)
+
+
+def _reject_snapshot(image: Path, config: Path) -> None:
+    """Raise UsageError if `image` is a snapshot, and explain how to attach a copy instead."""
+    stem, _, name = image.stem.rpartition("@")
+    if not stem:
+        return
+    disk = image.with_name(f"{stem}{image.suffix}")
+    if not any(one.name == name for one in list_snapshots(disk)):
+        return
+    copy = image.with_name(f"{stem}-{name}{image.suffix}")
+    create = ["create", str(copy), "--parent", str(image)]
+    if format_of(image) is ImageFormat.RAW:
+        create = ["convert", str(image), str(copy)]
+    attach = ["attach", str(copy), "--config", str(config)]
+    raise UsageError(
+        f'{image}: this is snapshot "{name}" of {disk} and must not be modified; to inspect it,'
+        f" attach a copy: {command_line('disk', *create)}; {command_line('disk', *attach)}"
+    )
+
+
+def _reject_misspelled_name(image: Path) -> None:
+    """Raise UsageError if the missing `image` is probably a typo for an existing file."""
+    for similar in SimilarNames().of(image):
+        if not any(configs_with([similar])):
+            raise UsageError(f"{str(image)!r}: no such file; did you mean {str(similar)!r}?")
+
+
+def require_creatable(disk: DiskConfig, config: Path) -> None:
+    """Raise StorageError if the server would fail to create the disk's missing image file."""
+    if image_path(disk.path, Path()) is not None:
+        request = DiskRequest(
+            size_bytes=disk.size_bytes,
+            base=config.absolute().parent,
+            block_size=disk.block_size,
+            kind=ImageKind(disk.kind),
+            format=disk.image_format,
+            dry_run=True,
+        )
+        open_store(without_filters(disk.path), request).close_blocking()
+
+
+# Names
+
+
+def directories_for_new_images(config: Config, file: Path) -> list[Path]:
+    """Return `disk_folders` and the directories of the writable images, with the default first."""
+    writable = (disk for disk in config.disks.values() if not (disk.read_only or disk.is_volatile))
+    images = reversed([image_path(disk.path, Path()) for disk in writable])
+    in_use = (one.parent for one in images if one and not one.is_relative_to("/dev"))
+    directories = dict.fromkeys((*config.server.disk_folders, *in_use))
+    return [*directories] or [file.absolute().parent / DEFAULT_DIRECTORY]
+
+
+def new_image_path(
+    config: Config, file: Path, name: str, image_format: ImageFormat, directory: Path | None = None
+) -> Path:
+    """Return the image path for a brand-new disk called `name`. Raises ExpectedError.
+
+    The name must never have been used, because identities and reservations are stored by name.
+    """
+    if not _DISK_NAME.fullmatch(name):
+        raise UsageError(
+            f'"{name}" is not a valid disk name; use up to 64 letters, digits, ".", "_" and "-",'
+            " starting with a letter or digit"
+        )
+    if name in config.disks:
+        message = "already exists; choose a different name"
+        raise config_error(file, ("disks", name), message, ErrorKind.EXISTS)
+    directory = directory or directories_for_new_images(config, file)[0]
+    image = directory / f"{name}{image_format.value}"
+    require_valid_name(image)
+    if os.path.lexists(image) or any(disk.path == str(image) for disk in config.disks.values()):
+        message = f"{image}: already exists; attach it, or choose a different name"
+        raise UsageError(message).of_kind(ErrorKind.EXISTS)
+    known = KnownDisks(config.server.state_dir)
+    if name in known:
+        other = fresh_name(name, config.disks, known)
+        raise UsageError(
+            f'"{name}" was the name of another disk, which initiators may still remember; choose a'
+            f' different name, such as "{other}"'
+        )
+    return image
+
+
+def fresh_name(stem: str, taken: Collection[str], known: KnownDisks) -> str:
+    """Return `stem`, numbered if necessary, as a name that no disk has ever had."""
+    names = (f"{stem}{suffix}" for suffix in numbers())
+    return next(name for name in names if not _is_taken(name, taken) and name not in known)
+
+
+def _is_taken(name: str, taken: Collection[str]) -> bool:
+    """Ignore case, because backups name their files after the disks."""
+    return name.lower() in map(str.lower, taken)
+
+
+def unused_name(
+    image: Path, taken: Collection[str], known: KnownDisks, rename: str, inform: Inform
+) -> str:
+    """Return the image's previous disk name, or else a name that no disk has ever had.
+
+    `rename` tells the user how to choose the name `{}` instead.
+    """
+    for name in known.names_of(image):
+        if name not in taken:
+            if known.image_of(name) is None:
+                inform(
+                    logging.INFO,
+                    f'{image}: assuming that this is disk "{name}", which an older version served;'
+                    f" if it is a different disk, {rename.format('NEW')}",
+                )
+            return name
+    previous = None
+    for name in (f"{disk_name(image)}{suffix}" for suffix in numbers()):
+        if _is_taken(name, taken):
+            continue
+        if name not in known:
+            break
+        previous = previous or name
+    if previous is not None:
+        inform(
+            logging.WARNING,
+            f'{image}: using the new name "{name}", because disk "{previous}" was'
+            f" {_previous_image(previous, known)}; if this is the same disk after a move,"
+            f" conversion or restore, {rename.format(previous)}",
+        )
+    return name
+
+
+def warn_of_known_name(name: str, image: Path, known: KnownDisks, inform: Inform) -> None:
+    """Warn if initiators would mistake the image for an earlier disk with the same name."""
+    if name in known and name not in known.names_of(image):
+        inform(
+            logging.WARNING,
+            f'{image}: inherits the serial number, WWN and reservations of disk "{name}", which was'
+            f" {_previous_image(name, known)}; if this is a different disk, detach it and use"
+            " another --name",
+        )
+
+
+def _previous_image(name: str, known: KnownDisks) -> str:
+    return known.image_of(name) or "served by an older version that did not record its image"

@@ -1,0 +1,108 @@
+"""Creates the image file of a disk that is about to be added to the config."""
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from ....config.model import Config
+from ....disks.detached import announce_new_image, take_announcement
+from ....storage.base import StorageError, StorageFault
+from ....storage.create import NewImage, create_image, require_possible
+from ....storage.file.locks import Locks
+from ....storage.images.children import create_child
+from ....storage.images.snapshots import mapped_errors
+from ....storage.open import open_image
+from ....util.errors import ErrorKind, ExpectedError, UsageError
+from ....util.files import remove, remove_if_empty
+from ....util.permissions import make_private_directory
+from ..configs import find_disk
+from ..context import ActionContext
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedImage:
+    """An image file to create. With a `parent`, a size of 0 selects the parent's size."""
+
+    path: Path
+    image: NewImage
+    parent: Path | None = None
+
+    def check(self, config: Config) -> None:
+        """Raise ExpectedError if the image evidently cannot be created. Blocking."""
+        if os.path.lexists(self.path):
+            message = f"{self.path}: already exists; attach it, or choose a different name"
+            raise UsageError(message).of_kind(ErrorKind.EXISTS)
+        if self.parent is None:
+            require_possible(self.path, self.image)
+            return
+        disk = find_disk(config, str(self.parent))
+        if disk and not (config.disks[disk].read_only or config.disks[disk].discard_on_exit):
+            message = (
+                f'{self.parent}: is the image of disk "{disk}", and a write to it would make its'
+                " children unusable; detach that disk first, which keeps the file"
+            )
+            raise StorageError(StorageFault.BUSY, message)
+        directories = config.server.parent_folders
+        open_image(self.parent, read_only=True, parent_folders=directories).close_blocking()
+
+    @contextmanager
+    def created(self, context: ActionContext, config: Config) -> Iterator[None]:
+        """Create the image and its directories, and remove them if the block fails. Blocking."""
+        state_dir = config.server.state_dir
+        with ExitStack() as undo:
+            with mapped_errors(self.path):
+                for directory in reversed([one for one in self.path.parents if not one.exists()]):
+                    _make_directory(directory)
+                    undo.callback(remove_if_empty, directory)
+                    _give_to_server(directory, state_dir)
+                self._create(config)
+                undo.callback(self._remove, context)
+                _give_to_server(self.path, state_dir)
+            announce_new_image(self.path, state_dir)
+            try:
+                yield
+            except KeyboardInterrupt:  # the config was reverted, but the server may have applied it
+                with suppress(ExpectedError):
+                    context.reload(context.load())
+                raise
+            undo.pop_all()
+
+    def _create(self, config: Config) -> None:
+        if self.parent is None:
+            create_image(self.path, self.image)
+            return
+        create_child(
+            self.path,
+            self.parent,
+            block_bytes=self.image.block_bytes,
+            size_bytes=self.image.size_bytes or None,
+            parent_folders=config.server.parent_folders,
+        )
+
+    def _remove(self, context: ActionContext) -> None:
+        """Delete the image, unless the config or the server uses it after all."""
+        with suppress(ExpectedError, OSError):
+            config = context.load()
+            if find_disk(config, str(self.path)) is None:
+                with Locks() as locks:
+                    locks.lock(self.path)
+                take_announcement(self.path, config.server.state_dir)
+                remove(self.path)
+
+
+def _make_directory(directory: Path) -> None:
+    if sys.platform == "win32":  # an image has no mode there that would keep other users out
+        make_private_directory(directory, exist_ok=True)
+    else:
+        directory.mkdir(exist_ok=True)
+
+
+def _give_to_server(path: Path, state_dir: Path) -> None:
+    """Give a file that root has created to the server's user, who owns the state directory."""
+    if sys.platform != "win32" and os.getuid() == 0:
+        status = next(one for one in (state_dir, *state_dir.parents) if one.exists()).stat()
+        with suppress(PermissionError):  # a file system without owners, or NFS with root_squash
+            os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)

@@ -1,0 +1,51 @@
+"""Renames a disk in the config and in the stored state."""
+
+from typing import Annotated, Literal
+
+from ....config.edit import rename_disk
+from ....config.load import config_error
+from ....disks.renaming import renamed, require_unused_name
+from ....server.identity.lun_history import remember_luns
+from ....server.reload.change import Difference, Subject
+from ....state.store import is_in_use
+from ...control import ControlError
+from ..action import Action, Disk, FormField, Text
+from ..configs import require_disk
+from ..context import ActionContext, Outcome, change
+
+
+class Rename(Action):
+    """Rename DISK to NAME. It keeps its serial number, WWN, LUNs and reservations.
+
+    The server must be stopped first. Initiators see the same disk when it starts again.
+    """
+
+    command = "disk rename"
+    summary = "Rename a disk."
+
+    action: Literal["rename"] = "rename"
+    disk: Disk
+    name: Annotated[Text, FormField("New name")]
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            config, disk = edit.config, require_disk(edit.config, context.file, self.disk)
+            if self.name in config.disks:
+                raise config_error(context.file, ("disks", self.name), "already exists")
+            if is_in_use(config.server.state_dir):
+                raise ControlError("a disk cannot be renamed while the server runs; stop it first")
+            rename_disk(edit.document, disk, self.name)
+            edit.draft()  # validates the name before the stored state is changed
+        facts = {"disk": self.name, "old_name": disk}
+        if context.dry_run:
+            require_unused_name(config, disk, self.name)
+            details = [Difference("name", disk, self.name)]
+            return Outcome(
+                changes=(change("changed", Subject("disk", disk), details),), result=facts
+            )
+        with renamed(config, disk, self.name) as state, context.edit() as edit:
+            rename_disk(edit.document, disk, self.name)
+            config = edit.write()
+            if state is not None:
+                remember_luns(config, state)
+        return Outcome((f'Renamed disk "{disk}" to "{self.name}".',), result=facts)

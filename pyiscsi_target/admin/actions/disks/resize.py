@@ -1,0 +1,173 @@
+"""Resizes a disk and keeps the size in the config in step with it.
+
+The server expands a disk that is smaller than its configured size, but does not serve one that is
+larger. To survive a power failure between the two steps, the config is updated before a disk
+expands and after it shrinks.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Literal
+
+from ....config.edit import EnteredSize, edit_config, set_size
+from ....config.load import ConfigError, config_error
+from ....config.model import Config, DiskConfig
+from ....config.pipe import base_dir_of
+from ....config.values import format_size, parse_disk_size
+from ....server.reload.change import Difference, Subject
+from ....storage.base import StorageError
+from ....storage.create import SECTOR_BYTES, ImageFormat
+from ....storage.images.orphans import unlocked
+from ....storage.schemes import image_path, is_volatile
+from ....storage.vhdx.header import read_headers
+from ....storage.vhdx.metadata import read_metadata, read_regions
+from ...control import ControlError, OutdatedServer
+from ..action import SIZE, Action, Button, Disk, FormField, Text, requested_size
+from ..configs import require_disk
+from ..context import ActionContext, Outcome, change
+from .mappings import rescan_advice
+
+
+class Resize(Action):
+    """Change the size of DISK, an image file or a disk in the config, to SIZE.
+
+    A disk can shrink only if it holds no data beyond the new size. Differencing images that use
+    DISK as their parent become unusable. A disk in the config stays online: initiators are
+    notified of the new size, and the config is updated.
+    """
+
+    command = "disk resize"
+    summary = "Expand or shrink a disk."
+    takes_files = True
+    button = Button("writable disk", "Expand", 'Expand disk "{disk}"', "Expand")
+
+    action: Literal["grow"] = "grow"
+    disk: Disk
+    size: Annotated[Text, SIZE, FormField("New size (currently {size_bytes})", "20 GiB")]
+
+    def run(self, context: ActionContext) -> Outcome:
+        config, entered = context.load(), requested_size(self.size, context)
+        name = require_disk(config, context.file, self.disk)
+        return self.model_copy(update={"disk": name})._resize(context, config, entered)
+
+    def _resize(self, context: ActionContext, config: Config, entered: int) -> Outcome:
+        if is_volatile(config.disks[self.disk].path):
+            message = (
+                "a RAM disk cannot be resized with this command; change its size in the config"
+            )
+            raise config_error(context.file, ("disks", self.disk), message)
+        size = in_whole_blocks(entered, _block_bytes(config.disks[self.disk], context.file))
+        request = partial(
+            context.ask, config, "resize", opens=[self.disk], disk=self.disk, size_bytes=size
+        )
+        facts = {"disk": self.disk, "size_bytes": int(size)}
+        if context.dry_run:
+            checked = request(dry_run=True)
+            check_sizes_in_config(context.file, config, {self.disk: size})
+            preview = self._preview(context, checked["before_bytes"], size, checked["initiators"])
+            return preview.with_result(**facts, before_bytes=checked["before_bytes"])
+        checked = {"initiators": []}
+        with suppress(OutdatedServer):  # check first, or a bad size is reported as a config error
+            checked = request(dry_run=True)
+        with sizes_in_config(context.file, config, {self.disk: size}):
+            response = request()
+        lines = [f'Resized disk "{self.disk}" to {format_size(size)}.']
+        if checked["initiators"] and size > response["before_bytes"]:
+            lines.append(_next_steps(checked["initiators"]))
+        return Outcome(tuple(lines)).with_result(**facts, before_bytes=response["before_bytes"])
+
+    def _preview(
+        self, context: ActionContext, old_bytes: int, new_bytes: int, initiators: list[str]
+    ) -> Outcome:
+        old, new = format_size(old_bytes), format_size(new_bytes)
+        if context.web_state_dir is not None and new_bytes <= old_bytes:
+            message = f'disk "{self.disk}" is already {old}; the web UI can only expand disks'
+            raise ControlError(message)
+        if new_bytes == old_bytes:
+            return Outcome()
+        if new_bytes > old_bytes:
+            context.explain(_next_steps(initiators))
+        sessions = [f"{initiator} will be notified of the new size" for initiator in initiators]
+        row = change(
+            "changed", Subject("disk", self.disk), [Difference("size", old, new)], sessions
+        )
+        return Outcome(changes=(row,))
+
+
+def in_whole_blocks(size_bytes: int, block_bytes: int) -> int:
+    """Round a size that was typed with a unit, such as 50GB, up as the config would round it."""
+    if isinstance(size_bytes, EnteredSize) and size_bytes % block_bytes:
+        return parse_disk_size(size_bytes.text, block_bytes)
+    return size_bytes
+
+
+def sector_bytes_of(image: Path, image_format: ImageFormat) -> int:
+    """Return the logical sector size that an image records. It may be in use. Blocking."""
+    if image_format is ImageFormat.VHDX:
+        # An image that cannot be read is reported when it is opened.
+        with suppress(OSError, StorageError), unlocked(image) as file:
+            regions = read_regions(file, read_headers(file).current)
+            return read_metadata(file, regions.metadata).logical_sector_bytes
+    return SECTOR_BYTES
+
+
+def _block_bytes(disk: DiskConfig, config: Path) -> int:
+    image = image_path(disk.path, base_dir_of(config))
+    return max(disk.block_size, sector_bytes_of(image, disk.image_format) if image else 0)
+
+
+def _next_steps(initiators: list[str]) -> str:
+    return f"To use the new space, {rescan_advice(initiators)}, then extend the volume."
+
+
+def _changed_sizes(config: Config, sizes_bytes: Mapping[str, int]) -> dict[str, int]:
+    """Return the sizes that differ from a `size` in the config."""
+    disks = config.disks
+    return {
+        name: new for name, new in sizes_bytes.items() if disks[name].size_bytes not in (None, new)
+    }
+
+
+def check_sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> None:
+    """Raise ConfigError if these sizes could not be written to the config at `path`."""
+    if changed := _changed_sizes(config, sizes_bytes):
+        with edit_config(path) as edit:
+            for name, new in changed.items():
+                set_size(edit.document, name, new)
+            edit.draft()
+
+
+@contextmanager
+def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> Iterator[None]:
+    """Write the new sizes to the config at `path`, around a block that resizes the disks.
+
+    Larger sizes are written before the block and smaller ones after it. If the block fails, the
+    config is left unchanged.
+    """
+    changed = _changed_sizes(config, sizes_bytes)
+    larger = {
+        name: new for name, new in changed.items() if new > (config.disks[name].size_bytes or 0)
+    }
+    smaller = {name: new for name, new in changed.items() if name not in larger}
+    check_sizes_in_config(path, config, smaller)
+    with ExitStack() as stack:
+        if larger:
+            _write(stack, path, larger)
+        yield
+    if smaller:
+        try:
+            with ExitStack() as stack:
+                _write(stack, path, smaller)
+        except ConfigError as error:
+            sizes = ", ".join(f"disks.{name}.size to {new}" for name, new in smaller.items())
+            message = f"{error}; the disk was resized, so set {sizes}, or it will expand again"
+            raise ControlError(message) from error
+
+
+def _write(stack: ExitStack, path: Path, sizes_bytes: Mapping[str, int]) -> None:
+    edit = stack.enter_context(edit_config(path))
+    for name, new in sizes_bytes.items():
+        set_size(edit.document, name, new)
+    edit.write()

@@ -1,0 +1,209 @@
+"""Actions that create, restore and delete snapshots, with or without a running server."""
+
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, ClassVar, Literal
+
+from pydantic import BeforeValidator, Field
+
+from ....config.load import config_error
+from ....config.model import Config
+from ....config.pipe import base_dir_of
+from ....config.values import format_size
+from ....server.reload.change import Predicate, Subject
+from ....storage.base import StorageError, StorageFault
+from ....storage.create import ImageFormat
+from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
+from ....storage.schemes import image_path, is_in_ceph
+from ....util.errors import UsageError
+from ....util.times import local_datetime
+from ...control import Json, OutdatedServer
+from ..action import Action, Button, Force, FormField, Text
+from ..configs import require_disk
+from ..context import ActionContext, Outcome, change
+from .resize import check_sizes_in_config, sizes_in_config
+
+Disks = Annotated[
+    tuple[Text, ...],
+    Field(min_length=1),
+    BeforeValidator(
+        lambda value: [value] if isinstance(value, str) else value,
+        json_schema_input_type=str | list[str],
+    ),
+    Field(alias="disk", description="The name of a disk in the config, or a list of names."),
+]
+
+
+class _SnapshotAction(Action):
+    """The base of snapshot actions. Each sends the control request named by its `action`."""
+
+    takes_files = True
+    result: ClassVar[str]
+    """The result message for one disk."""
+    advice: ClassVar[str] = ""
+    """An explanation for the preview."""
+
+    action: str
+    snapshot: Annotated[Text, FormField("Snapshot", choices="snapshots")]
+    disks: Disks
+
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        images = images_with_snapshots(config, context.file, self.disks)
+        sizes_bytes = self.new_sizes(config, images)
+        facts = {"snapshot": self.snapshot, "disks": [*images]}
+        if not context.dry_run:
+            if sizes_bytes:  # wait for a busy disk before the config is locked
+                with suppress(OutdatedServer):
+                    self._ask(context, config, [*images], dry_run=True)
+            with sizes_in_config(context.file, config, sizes_bytes):
+                self._ask(context, config, [*images])
+            lines = (self.result.format(snapshot=self.snapshot, disk=disk) for disk in images)
+            return Outcome(tuple(lines), result=facts)
+        response = self._ask(context, config, [*images], dry_run=True)
+        check_sizes_in_config(context.file, config, sizes_bytes)
+        if self.advice:
+            context.explain(self.advice)
+        taken_s = {disk: self._taken_s(image) for disk, image in images.items()}
+        changes = tuple(
+            self.preview(disk, config, _format_time(taken_s[disk]), response) for disk in images
+        )
+        return Outcome(
+            changes=changes, harmful=tuple(response["harmful"]), based_on=str(taken_s), result=facts
+        )
+
+    def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
+        """Return the sizes to write to the config. Blocking. Raises StorageError."""
+        return {}
+
+    @abstractmethod
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        """Return the disk's entry for `Outcome.changes`, given the response to the dry run."""
+
+    def _subject(self, disk: str) -> Subject:
+        return Subject("snapshot", self.snapshot, Subject("disk", disk))
+
+    def _taken_s(self, image: Path) -> float | None:
+        found = (one.taken_s for one in list_snapshots(image) if one.name == self.snapshot)
+        return next(found, None)
+
+    def _ask(
+        self, context: ActionContext, config: Config, disks: list[str], **options: bool
+    ) -> Json:
+        options |= self.model_dump(include={"force"})
+        return context.ask(
+            config, self.action, opens=disks, snapshot=self.snapshot, disks=disks, **options
+        )
+
+
+class TakeSnapshot(_SnapshotAction):
+    """Create a snapshot called SNAPSHOT of each DISK, all at the same point in time.
+
+    VHD and VHDX snapshots are instant: DISK becomes a differencing image of its snapshot. Raw
+    images are copied, which takes no space on file systems that support reflinks.
+
+    Do not take a snapshot of an image that is the parent of other images (create --parent),
+    because they would become unusable.
+    """
+
+    command = "disk snapshot"
+    summary = "Create a snapshot of one or more disks."
+    button = Button("image", "Create snapshot", 'Create a snapshot of "{disk}"', "Create snapshot")
+    result = 'Created snapshot "{snapshot}" of disk "{disk}".'
+
+    action: Literal["snapshot"] = "snapshot"
+    snapshot: Annotated[Text, FormField("Snapshot name", choices="new snapshot")]
+
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        is_raw = config.disks[disk].image_format is ImageFormat.RAW
+        pause = "will be paused while the file is copied, unless its file system supports reflinks"
+        sessions = [f"{user} {pause}" for user in response["users"][disk]] if is_raw else []
+        return change("added", self._subject(disk), sessions=sessions)
+
+
+class RevertToSnapshot(_SnapshotAction):
+    """Revert each DISK to the data and size that it had when SNAPSHOT was created.
+
+    The current data is lost; the snapshot is kept. If initiators are connected, --force is
+    required: they are notified of the change, and must discard their cached data.
+    """
+
+    command = "disk restore"
+    summary = "Revert disks to a snapshot (not to a backup)."
+    button = Button("image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore")
+    result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
+    advice = "To keep the current data, create a snapshot first."
+
+    __qualname__ = "Restore"  # the released name of its schema in the API
+
+    action: Literal["restore"] = "restore"
+    force: Force = False
+
+    def new_sizes(self, config: Config, images: Mapping[str, Path]) -> Mapping[str, int]:
+        return {
+            disk: snapshot_size(image, existing_snapshot(image, self.snapshot))
+            for disk, image in images.items()
+            if config.disks[disk].size_bytes is not None
+        }
+
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        details = [
+            Predicate(f'will be reverted to snapshot "{self.snapshot}", created {taken}'),
+            "all data written since then will be lost",
+        ]
+        sizes = response.get("sizes", {}).get(disk)
+        if sizes and sizes["before_bytes"] not in (0, sizes["size_bytes"]):
+            old, new = sizes["before_bytes"], sizes["size_bytes"]
+            verb = "shrink" if new < old else "expand"
+            details.append(f"the disk will {verb} from {format_size(old)} to {format_size(new)}")
+        sessions = [f"{user} must discard its cached data" for user in response["users"][disk]]
+        return change("changed", Subject("disk", disk), details, sessions)
+
+
+class DeleteSnapshot(_SnapshotAction):
+    """Delete SNAPSHOT of each DISK. The disks and their other snapshots are not affected.
+
+    A VHD or VHDX snapshot is merged with the image that depends on it. If the command is
+    interrupted, run it again.
+    """
+
+    command = "disk delete-snapshot"
+    summary = "Delete a snapshot of one or more disks."
+    button = Button("image", "Delete snapshot", 'Delete a snapshot of "{disk}"', "Delete snapshot")
+    result = 'Deleted snapshot "{snapshot}" of disk "{disk}".'
+
+    action: Literal["delete-snapshot"] = "delete-snapshot"
+
+    def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
+        details = [f"created {taken}", "the disk and its other snapshots will not be affected"]
+        return change("removed", self._subject(disk), details)
+
+
+def _format_time(time_s: float | None) -> str:
+    """Format a time in the server's time zone."""
+    return "" if time_s is None else f"{local_datetime(time_s):%Y-%m-%d %H:%M:%S}"
+
+
+def images_with_snapshots(config: Config, path: Path, disks: Sequence[str]) -> dict[str, Path]:
+    """Return the disks' image files, next to which their snapshots are stored, by disk name.
+
+    `disks` are names or paths. Blocking. Raises ConfigError or UsageError, and StorageError if a
+    disk is a block device.
+    """
+    images = {}
+    for disk in (require_disk(config, path, one) for one in disks):
+        image = image_path(config.disks[disk].path, base_dir_of(path))
+        if image is None:
+            message = "a RAM disk does not support snapshots"
+            if is_in_ceph(config.disks[disk].path):
+                message = "use Ceph's snapshots for this disk: rbd snap create POOL/IMAGE@NAME"
+            raise config_error(path, ("disks", disk), message)
+        if image.exists() and not image.is_file():
+            message = f'disk "{disk}" does not support snapshots, because it is not an image file'
+            raise StorageError(StorageFault.INVALID, message)
+        images[disk] = image.resolve()  # snapshots are next to the link's target
+    if len(set(images.values())) < len(disks):
+        raise UsageError("the same disk is specified more than once")
+    return images

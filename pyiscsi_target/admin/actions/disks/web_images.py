@@ -1,0 +1,123 @@
+"""Restricts the web UI to the directories that the config permits for images.
+
+This prevents the admin token from being used to expose other files on the server as disks.
+"""
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from typing_extensions import TypedDict
+
+from ....config.load import disk_files
+from ....config.model import Config
+from ....storage.file_names import is_text
+from ....storage.open import may_create
+from ....storage.schemes import image_path, split
+from ....storage.text_file import IMAGE_SUFFIXES
+from ...control import ControlError
+from ..configs import relative_path
+from .detached_images import DetachedImages
+from .new_disk import DEFAULT_DIRECTORY, directories_for_new_images
+
+SHOWN_MAX = 1000
+
+
+class DirectoryInfo(TypedDict):
+    """A directory for new images."""
+
+    path: str
+    free_bytes: int | None
+    """Null if the directory is unavailable."""
+
+
+def list_directories(config: Config, file: Path) -> list[DirectoryInfo]:
+    """List the directories in which the web UI may create images, the default first. Blocking."""
+    return [
+        {"path": str(directory), "free_bytes": _free_bytes(directory, file)}
+        for directory in directories_for_new_images(config, file)
+    ]
+
+
+def _free_bytes(directory: Path, file: Path) -> int | None:
+    with suppress(OSError):
+        if may_create(directory, file.absolute().parent):
+            existing = next(one for one in (directory, *directory.parents) if one.exists())
+            return shutil.disk_usage(existing).free
+    return None
+
+
+def usable_directory(config: Config, file: Path, directory: str) -> Path:
+    """Return the permitted directory at this path, relative to the config. Raises ControlError."""
+    wanted, permitted = (file.parent / directory).resolve(), directories_for_new_images(config, file)
+    for one in permitted:
+        if one.resolve() == wanted:
+            return one
+    raise ControlError(
+        f"{directory}: the web UI can only create images in {', '.join(map(str, permitted))}; to"
+        " permit another directory, add it to disk_folders in the config"
+    )
+
+
+def usable_image(config: Config, file: Path, image: str) -> Path:
+    """Return the absolute path of an image that the web UI may attach. Raises ExpectedError.
+
+    `image` is relative to the config, except that a bare file name is next to the other images.
+    """
+    directories = _directories(config, file)
+    parent = file.parent
+    if image == os.path.basename(image):
+        candidates = sorted(directories, key=lambda one: one != parent.resolve())
+        parent = next((one for one in candidates if (one / image).exists()), candidates[0])
+    path = Path(os.path.abspath(parent / image))
+    if any(one.path == path for one in DetachedImages(config, file).by_name.values()):
+        return path
+    actual = path.resolve()
+    if actual.parent not in directories:
+        known = ", ".join(map(str, sorted(directories)))
+        raise ControlError(
+            f"{path}: the web UI can only attach images from directories that the config uses:"
+            f" {known}; for other images, run `pyiscsi-target disk attach` on the server"
+        )
+    is_image = actual.suffix.lower() in IMAGE_SUFFIXES and not split(path.name)[0]
+    if not is_image or (actual.exists() and not actual.is_file()):
+        message = "not an image file name; use a name such as data.vhdx or data.img"
+        raise ControlError(f"{path}: {message}")
+    return path
+
+
+def _directories(config: Config, file: Path) -> list[Path]:
+    """Return the directories to attach images from. Without images, the config's is one of them."""
+    images = [image_path(disk.path, file.parent) for disk in config.disks.values()]
+    files = [image.resolve() for image in images if image is not None]
+    in_use = [image.parent for image in files if not image.is_relative_to("/dev")]
+    for_new = directories_for_new_images(config, file)
+    if (file.parent / DEFAULT_DIRECTORY).is_dir():
+        for_new.append(file.parent / DEFAULT_DIRECTORY)
+    return [*dict.fromkeys(one.resolve() for one in (*(in_use or [file.parent]), *for_new))]
+
+
+def free_images(config: Config, file: Path) -> list[str]:
+    """List the unused images that can be attached, relative to the config. Blocking."""
+    return sorted(
+        relative_path(image, file) for image in islice(_unused_images(config, file), SHOWN_MAX)
+    )
+
+
+def _unused_images(config: Config, file: Path) -> Iterator[Path]:
+    used = disk_files(file)
+    for directory in _directories(config, file):
+        with suppress(OSError), os.scandir(directory) as entries:
+            for entry in entries:
+                path = Path(entry.path)
+                if (
+                    path.suffix.lower() in IMAGE_SUFFIXES
+                    and "@" not in path.stem
+                    and os.path.realpath(path) not in used
+                    and is_text(entry.name)  # TOML cannot represent other names
+                    and entry.is_file()
+                ):
+                    yield path

@@ -1,0 +1,80 @@
+"""Selects the targets and disks that the `list` commands show."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
+from ...server.access.acl_index import RuleIndex
+from ...util.errors import ErrorKind, UsageError
+from ..control.names import expand_initiator
+from .configs import require_disk, require_target
+from .inventory import DiskInfo, named_initiators
+
+
+@dataclass(frozen=True, slots=True)
+class ListFilter:
+    """What the user has asked for. None matches everything. All methods raise ExpectedError."""
+
+    target: str | None = None
+    disk: str | None = None
+    initiator: str | None = None
+
+    def targets(self, config: Config, file: Path) -> set[str]:
+        """Return the targets that have the disk and allow the initiator."""
+        return {name for name, _ in self._visible(config, file, self._disk(config, file))}
+
+    def disks(self, config: Config, file: Path) -> set[str]:
+        """Return the disks that are mapped to the target and that the initiator sees."""
+        disk = self._disk(config, file)
+        disks = set(config.disks)
+        if self.target is not None or self.initiator is not None:
+            disks = {one for _, its in self._visible(config, file, None) for one in its}
+        return disks if disk is None else disks & {disk}
+
+    def _disk(self, config: Config, file: Path) -> str | None:
+        return None if self.disk is None else require_disk(config, file, self.disk)
+
+    def _visible(
+        self, config: Config, file: Path, disk: str | None
+    ) -> list[tuple[str, frozenset[str]]]:
+        """Return the matching targets, each with its disks as the initiator sees them."""
+        names = (
+            [*config.targets]
+            if self.target is None
+            else [require_target(config, file, self.target)]
+        )
+        wanted = self._rule(config)
+        found = ((name, _disks_of(config.targets[name], wanted)) for name in names)
+        return [(name, its) for name, its in found if its is not None and disk in (None, *its)]
+
+    def _rule(self, config: Config) -> InitiatorRule | None:
+        if self.initiator is None:
+            return None
+        try:
+            entry = expand_initiator(self.initiator, named_initiators(config.targets.values()))
+        except ValueError as error:
+            raise UsageError(f"{self.initiator!r} {error}") from None
+        return InitiatorRule.model_validate(entry)
+
+
+def _disks_of(target: TargetConfig, wanted: InitiatorRule | None) -> frozenset[str] | None:
+    """Return the disks that an initiator sees on the target, or None if it is not allowed."""
+    if wanted is None:
+        return target.disks
+    is_one_address = wanted.address is not None and wanted.address.num_addresses == 1
+    address = wanted.address.network_address if wanted.address and is_one_address else None
+    name = wanted.name if wanted.name and not is_pattern(wanted.name) else ""
+    same = (one for one in target.initiators if str(wanted) in (str(one), one.name))
+    rule = RuleIndex(target.initiators).first(name, address) or next(same, None)
+    if rule is None:
+        return None
+    return frozenset((target.luns if rule.luns is None else rule.luns).values())
+
+
+def with_snapshot(disks: list[DiskInfo], snapshot_id: str) -> list[DiskInfo]:
+    """Return the disk that has this snapshot, without its other snapshots. Raises UsageError."""
+    wanted = snapshot_id.strip().strip("{}").lower()
+    for disk in disks:
+        if found := [one for one in disk["snapshots"] if one["id"] == wanted]:
+            return [{**disk, "snapshots": found}]
+    raise UsageError(f"no snapshot has the ID {snapshot_id!r}").of_kind(ErrorKind.NOT_FOUND)

@@ -1,0 +1,218 @@
+"""Actions that control which initiators may connect."""
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Annotated, Literal, Self
+
+from pydantic import BeforeValidator, Field
+
+from ....config.edit import ConfigEdit, add_initiator, remove_initiator
+from ....config.iscsi_names import check_form, copied_names, normalise
+from ....config.load import config_error
+from ....config.model import Config, InitiatorRule, is_pattern
+from ....server.access.acl import ConfiguredTargets
+from ....server.access.acl_index import RuleIndex
+from ....util.errors import ErrorKind, UsageError
+from ...control import ControlError, ask
+from ...control.names import WINDOWS_AUTHORITY, expand_initiator, split_initiators
+from ..action import INITIATOR, Action, Button, FormField, Target, Text
+from ..configs import full_initiator_name, listed, require_target
+from ..context import ActionContext, Outcome, change
+from ..disks.reservations import read_reservations
+from ..inventory import denied_logins, named_initiators
+
+
+class Allow(Action):
+    """Allow each INITIATOR to connect to a target.
+
+    INITIATOR is an iSCSI name or its short form, the DNS name of a Windows node, a pattern, an IP
+    address, a network, or an initiator ID of Microsoft's iSCSI Target Server such as IQN:NAME.
+    """
+
+    command = "allow"
+    summary = "Allow initiators to connect to a target."
+    button = Button("target", "Add initiator", "Allow initiators on {target}", "Allow")
+
+    action: Literal["allow"] = "allow"
+    initiators: Annotated[
+        tuple[Text, ...],
+        Field(min_length=1),
+        BeforeValidator(
+            lambda value: [value] if isinstance(value, str) else value,
+            json_schema_input_type=str | list[str],
+        ),
+        FormField("IQN, DNS name or IP address", "node1.lab.example", choices="initiators"),
+    ]
+    target: Target = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.target)
+            entries = initiator_entries(self.initiators, edit.config, context)
+            return _allow(context, edit, target, entries)
+
+
+class AllowExactName(Action):
+    """Allow INITIATOR, whose login was denied, to connect to a target.
+
+    INITIATOR must be an iSCSI name. Initiators choose their own names, so one that calls itself
+    `*` or `10.0.0.0/8` must not open the target to others.
+    """
+
+    command = "allow"
+    summary = "Allow an initiator by its exact iSCSI name."
+    button = Button("refused initiator", "Allow", "Allow {initiator}", "Allow")
+
+    action: Literal["admit"] = "admit"
+    initiator: Annotated[Text, FormField("Initiator name")]
+    target: Target = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.target)
+            try:
+                names = [check_form(name) for name in copied_names(self.initiator)]
+                if not names:
+                    raise ValueError("is not an iSCSI name")
+            except ValueError as error:
+                key = ("targets", target, "initiators")
+                raise config_error(context.file, key, f"{self.initiator!r} {error}") from None
+            return _allow(context, edit, target, names)
+
+    def for_web_ui(self, context: ActionContext) -> Self:
+        """Reject a list, because an initiator that calls itself `a,b` would let two others in."""
+        if len(copied_names(self.initiator)) > 1:
+            raise UsageError(f"{self.initiator!r} contains several names; allow one at a time")
+        return self
+
+
+def initiator_entries(texts: Sequence[str], config: Config, context: ActionContext) -> list[str]:
+    """Expand what a user typed into `initiators` entries. Raises UsageError."""
+    known = named_initiators(config.targets.values())
+    for login in denied_logins(config):
+        with suppress(ValueError):  # a denied initiator can have any name, even a pattern
+            known.add(check_form(login["initiator"]))
+    entries = []
+    for text in texts:
+        try:
+            words = split_initiators(text)
+        except ValueError as error:
+            raise UsageError(f"{text!r} {error}") from None
+        for word in words:
+            try:
+                entry = expand_initiator(word, known)
+            except ValueError as error:
+                raise UsageError(f"{word!r} {error}") from None
+            host = word.lower().removeprefix("dnsname:")
+            if entry == f"{WINDOWS_AUTHORITY}:{host}" and entry not in known:
+                _warn_if_unqualified(host, context)
+            entries.append(entry)
+    return list(dict.fromkeys(entries))
+
+
+def _warn_if_unqualified(host: str, context: ActionContext) -> None:
+    if "." not in host:
+        context.inform(
+            logging.WARNING,
+            f'Assuming that "{host}" is a Windows computer in a workgroup. For a domain member, use'
+            " its fully qualified DNS name. For other systems, use the IQN.",
+        )
+
+
+def _allow(context: ActionContext, edit: ConfigEdit, target: str, entries: list[str]) -> Outcome:
+    """Add the entries that the target's rules do not already cover."""
+    rules = edit.config.targets[target].initiators
+    index, present = RuleIndex(rules), set(map(str, rules))
+    new = {str(InitiatorRule.model_validate(entry)): None for entry in entries}
+    for entry in new:
+        name = InitiatorRule.model_validate(entry).name
+        is_covered = name is not None and not is_pattern(name) and index.first(name, None)
+        if entry not in present and not is_covered:
+            add_initiator(edit.document, target, entry)
+    outcome = context.apply(edit, f"Allowed {', '.join(new)} on target {target}.")
+    return outcome.with_result(target=target, initiators=[*new])
+
+
+class Deny(Action):
+    """Remove INITIATOR from the initiators that are allowed on a target.
+
+    INITIATOR is an entry shown by `target list`: a full or short name, a pattern, an address or a
+    network. Initiators that lose access are asked to log out. Their reservations remain; the
+    command lists the affected disks and shows how to release them.
+    """
+
+    command = "deny"
+    summary = "Revoke an initiator's access to a target."
+    button = Button("allowed initiator", "Remove", "Remove {initiator} from {target}", "Remove")
+
+    action: Literal["deny"] = "deny"
+    initiator: Annotated[Text, INITIATOR]
+    target: Target = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        with context.edit() as edit:
+            target = require_target(edit.config, context.file, self.target)
+            entry = self.initiator
+            if not remove_initiator(edit.document, target, entry):
+                names = named_initiators([edit.config.targets[target]])
+                entry = full_initiator_name(entry, names, edit.config)
+                if not remove_initiator(edit.document, target, entry):
+                    rules = listed([str(rule) for rule in edit.config.targets[target].initiators])
+                    message = f"has no entry {self.initiator!r}; its entries are: {rules}"
+                    key = ("targets", target, "initiators")
+                    raise config_error(context.file, key, message, ErrorKind.NOT_FOUND)
+            outcome = context.apply(edit, f"Removed {entry} from target {target}.")
+        if outcome.config is not None:
+            _warn_if_still_allowed(context, outcome.config, target, normalise(entry))
+            warn_of_reservations(context, outcome.config)
+        return outcome.with_result(target=target, initiator=entry)
+
+
+def _warn_if_still_allowed(context: ActionContext, config: Config, target: str, name: str) -> None:
+    rule = RuleIndex(config.targets[target].initiators).first(name, None)
+    if rule is not None:
+        context.inform(logging.WARNING, f"The entry {str(rule)!r} still allows {name}.")
+
+
+def warn_of_reservations(context: ActionContext, config: Config) -> None:
+    """Warn about disks that are reserved by initiators that `config` no longer allows."""
+    from ...monitoring.disk_problems import held_by_denied  # imports most of the server
+
+    targets = ConfiguredTargets(config)
+    mapped = {disk for target in config.targets.values() for disk in target.disks}
+    for disk in (one for one in read_reservations(config)[0] if one["disk"] in mapped):
+        holders = {one["initiator"] for one in disk["registrations"] if one["holder"]}
+        problem = held_by_denied(holders, disk["disk"], targets, str(context.file))
+        if problem is not None:
+            context.inform(logging.WARNING, f"{problem.text} {problem.remedy}")
+            context.inform(logging.WARNING, f"  {problem.command}")
+
+
+class DismissDeniedLogin(Action):
+    """Remove the denied logins of INITIATOR from the list, and clear their alert.
+
+    The initiator is still denied access, and is listed again if it makes another attempt.
+    """
+
+    command = "initiator dismiss"
+    summary = "Dismiss an initiator's denied logins."
+    button = Button("denied login", "Dismiss", "Dismiss the denied login of {initiator}", "Dismiss")
+
+    action: Literal["dismiss"] = "dismiss"
+    initiator: Annotated[Text, INITIATOR]
+
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        names = {login["initiator"] for login in denied_logins(config)}
+        name = full_initiator_name(self.initiator, names, config)
+        response = ask(
+            config.server.state_dir, "dismiss_denied_login", initiator=name, dry_run=context.dry_run
+        )
+        if not response["dismissed"]:
+            raise ControlError(f"there is no denied login for {self.initiator!r}")
+        facts = {"initiator": name}
+        if context.dry_run:
+            context.explain("It will be listed again if it makes another attempt.")
+            return Outcome(changes=(change("removed", f"denied login of {name}"),), result=facts)
+        return Outcome((f"Dismissed the denied login of {name}.",), result=facts)

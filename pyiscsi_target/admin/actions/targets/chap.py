@@ -1,0 +1,240 @@
+"""Sets, rotates and removes a target's CHAP secret."""
+
+import logging
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from itertools import count
+from typing import Annotated, Literal
+
+from pydantic import Field, SecretStr
+
+from ....config.create import name_in, new_secret_file, random_secret
+from ....config.edit import add_chap, keep_last_chap, new_content, remove_chap
+from ....config.load import config_error, load_config
+from ....config.model import ChapConfig, Config
+from ....config.values import MAX_WINDOWS_SECRET_BYTES, MIN_SECRET_BYTES, likely_typo
+from ....server.access.acl import ConfiguredTargets
+from ....server.reload.change import Difference, Subject
+from ....util.errors import UsageError
+from ....util.os_errors import reason
+from ..action import Action, Button, Flags, FormField, FromStdin, Target, Text
+from ..configs import listed, require_target
+from ..context import ActionContext, Outcome, Password, change
+from ..inventory import address_of, current_status
+from ..secret_files import authentication_tables
+
+MAX_SECRET_BYTES = 255
+
+
+class SetChapSecret(Action):
+    """Set a target's CHAP secret. It is generated randomly unless you use --stdin.
+
+    Open sessions are not affected, but initiators keep the old secret (open-iscsi until it logs
+    out) and cannot reconnect with it after an interruption. To rotate a secret without downtime:
+
+    1. Use --keep-old to add a second secret with its own user name.
+
+    2. On each initiator in turn, enter the new credentials and log in again.
+
+    3. When `status` no longer shows the old user name, use --drop-old.
+    """
+
+    command = "target secret"
+    summary = "Set, rotate or remove a target's CHAP secret."
+    button = Button("target", "CHAP secret", "Change the CHAP secret of {target}", "Apply")
+
+    action: Literal["password"] = "password"
+    target: Target = None
+    old: Annotated[
+        Literal["replaced", "kept", "dropped", "removed"],
+        Field(
+            description="What happens to the existing secrets: `replaced` by the new one, `kept`"
+            " in addition to it, `dropped` except for the newest, or `removed` to turn CHAP off."
+        ),
+        Flags(
+            {
+                "kept": ("--keep-old", "Add a secret, and keep the existing ones valid."),
+                "dropped": ("--drop-old", "Invalidate all secrets except the newest."),
+                "removed": ("--remove", "Turn CHAP off, and delete generated secret files."),
+            }
+        ),
+        FormField("Existing secret", choices="passwords"),
+    ] = "replaced"
+    user: Annotated[
+        Text | None,
+        Field(description="CHAP user name.  [default: the current name, or `initiator`]"),
+        FormField("CHAP user name (optional)"),
+    ] = None
+    secret: Annotated[
+        SecretStr | None,
+        Field(description="The new secret, of at least 12 bytes. By default it is random."),
+        FromStdin(
+            "--stdin",
+            "New CHAP secret",
+            "Read the secret from standard input, or prompt for it on a terminal. Windows accepts"
+            " 12 to 16 characters.",
+        ),
+        FormField("Secret (leave empty to generate one)", choices="secret"),
+    ] = None
+
+    def run(self, context: ActionContext) -> Outcome:
+        config = context.load()
+        target = require_target(config, context.file, self.target)
+        if self.old in ("replaced", "kept"):
+            outcome = self._set_secret(context, config, target)
+        elif self.secret is not None or self.user is not None:
+            raise UsageError("a new secret or user cannot be combined with --drop-old or --remove")
+        elif self.old == "dropped":
+            outcome = _drop_old(context, config, target)
+        else:
+            outcome = _turn_off(context, target)
+        new = outcome.password
+        return outcome.with_result(
+            target=target,
+            chap_users=[chap.user for chap in (outcome.config or config).targets[target].chap],
+            user=new and new.user,
+            secret_file=new and str(new.file.absolute()),
+        )
+
+    def _set_secret(self, context: ActionContext, config: Config, target: str) -> Outcome:
+        chaps, key = config.targets[target].chap, ("targets", target, "chap")
+        users, replaces = [chap.user for chap in chaps], self.old == "replaced"
+        if replaces and len(chaps) > 1:
+            message = f"has {len(chaps)} secrets; use --keep-old to add one, or --drop-old first"
+            raise config_error(context.file, key, message)
+        if not replaces and self.user in users:
+            message = f'already has the user "{self.user}"; the new secret needs a different one'
+            raise config_error(context.file, key, message)
+        secret = random_secret()
+        if self.secret is not None:
+            secret = check_secret(self.secret.get_secret_value(), context)
+            _reject_mutual_secret(secret, config)
+        if not chaps:
+            context.explain(
+                "This target does not use CHAP yet. Initiators will need this secret to log in,"
+                " unless they have their own."
+            )
+        if replaces or not chaps:
+            warn_of_lockout(context, config, target, ())
+        if replaces and chaps and self.user in (None, users[0]):
+            return _overwrite_secret(context, target, chaps[0], secret)
+        user = self.user or _unused_user(users)
+        new_file = new_secret_file(context.file, secret, dry_run=context.dry_run)
+        with new_file as file, context.edit() as edit:
+            add_chap(edit.document, target, user, name_in(context.file, file))
+            result = _describe_secret(target, Password(user, file))
+            if replaces:
+                keep_last_chap(edit.document, target)
+            elif users:
+                result += f" Also valid: {', '.join(users)}."
+            outcome = context.apply(edit, result)
+        if context.dry_run:
+            return outcome
+        return replace(outcome, password=Password(user, file))
+
+
+def check_secret(secret: str, context: ActionContext) -> str:
+    """Validate a secret that the user chose. No message may quote it. Raises UsageError."""
+    if not secret.isprintable():
+        raise UsageError("the CHAP secret must be a single line of printable characters")
+    length = len(secret.encode())
+    if not MIN_SECRET_BYTES <= length <= MAX_SECRET_BYTES:
+        raise UsageError(
+            f"the CHAP secret must be {MIN_SECRET_BYTES} to {MAX_SECRET_BYTES} bytes long (at most"
+            f" {MAX_WINDOWS_SECRET_BYTES} for Windows)"
+        )
+    if length > MAX_WINDOWS_SECRET_BYTES:
+        limit = MAX_WINDOWS_SECRET_BYTES
+        context.inform(
+            logging.WARNING, f"Windows does not accept secrets longer than {limit} bytes."
+        )
+    if (warning := likely_typo(secret, "secret")) is not None:
+        context.inform(logging.WARNING, f"The CHAP secret {warning}.")
+    return secret
+
+
+def _reject_mutual_secret(secret: str, config: Config) -> None:
+    for table in authentication_tables(config):
+        if table.mutual_chap is not None and table.mutual_chap.secret.reveal() == secret.encode():
+            raise UsageError("the CHAP secret must differ from the mutual CHAP secret")
+
+
+def _describe_secret(target: str, password: Password) -> str:
+    return f'Set the CHAP secret of user "{password.user}" on {target}. It is in {password.file}.'
+
+
+def _overwrite_secret(
+    context: ActionContext, target: str, chap: ChapConfig, secret: str
+) -> Outcome:
+    """Write the new secret to the existing secret file."""
+    file = chap.secret.path
+    try:
+        with new_content(file, secret.encode(), dry_run=context.dry_run):
+            errors = context.reload(load_config(context.file))
+        if context.dry_run:
+            changes = (change("changed", Subject("target", target), [Difference("chap")]),)
+            return Outcome(changes=changes, based_on=str(file.stat().st_mtime_ns))
+    except OSError as error:
+        message = f"{file}: cannot be changed: {reason(error)}"
+        raise config_error(context.file, ("targets", target, "chap"), message) from error
+    password = Password(chap.user, file)
+    return Outcome((_describe_secret(target, password),), tuple(errors or ()), password)
+
+
+def _drop_old(context: ActionContext, config: Config, target: str) -> Outcome:
+    chaps = config.targets[target].chap
+    if len(chaps) < 2:
+        message = f"has {'only one' if chaps else 'no'} secret, so there is nothing to drop"
+        raise config_error(context.file, ("targets", target, "chap"), message)
+    user = chaps[-1].user
+    warn_of_lockout(context, config, target, {user})
+    with context.edit() as edit:
+        keep_last_chap(edit.document, target)
+        return context.apply(edit, f'Target {target} now accepts only the CHAP user "{user}".')
+
+
+def _turn_off(context: ActionContext, target: str) -> Outcome:
+    """Remove the target's CHAP settings. Initiators that have their own keep them."""
+    with context.edit() as edit:
+        if not edit.config.targets[target].chap:
+            raise config_error(context.file, ("targets", target, "chap"), "CHAP is already off")
+        remove_chap(edit.document, target)
+        warn_of_missing_chap(context)
+        return context.apply(edit, f"Turned off CHAP on target {target}.", delete_secrets=True)
+
+
+def warn_of_missing_chap(context: ActionContext) -> None:
+    """Warn of the consequences of turning CHAP off."""
+    context.inform(
+        logging.WARNING,
+        "Without CHAP, anyone who can reach the server can claim the name of an allowed"
+        " initiator. Turn CHAP off on the initiators too, or their next login will fail.",
+    )
+
+
+def warn_of_lockout(
+    context: ActionContext, config: Config, target: str, valid_users: Collection[str]
+) -> None:
+    """Warn about connected initiators whose credentials will stop working."""
+    targets, status = ConfiguredTargets(config), current_status(config)
+    initiators = {
+        one["initiator"]
+        for one in (status["sessions"] if status else ())
+        if one["target"] == target
+        and one["parameters"].get("chap_user") not in valid_users
+        # Other initiators have their own secret.
+        and targets.authentication(target, one["initiator"], address_of(one)) is targets.get(target)
+    }
+    if initiators:
+        context.inform(
+            logging.WARNING,
+            "Open sessions are not affected, but these initiators will need the new secret to log"
+            f" in again, even after a brief interruption: {listed(sorted(initiators))}",
+        )
+
+
+def _unused_user(users: Sequence[str]) -> str:
+    """Return a new user name, so that `status` shows who still uses the old secret."""
+    if not users:
+        return "initiator"
+    return next(name for number in count(2) if (name := f"{users[0]}-{number}") not in users)

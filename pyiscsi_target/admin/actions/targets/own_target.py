@@ -1,0 +1,114 @@
+"""Works out from a config how a client on the server can log in to one of its targets."""
+
+import itertools
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from ....client import Credentials, Portal, TargetUrl
+from ....config.iscsi_names import check_name
+from ....config.load import load_config
+from ....config.model import TargetConfig, is_pattern
+from ....config.values import parse_endpoint
+from ....server.access.acl import ConfiguredTargets, credentials
+from ....server.local_addresses import address
+from ....util.errors import UsageError
+from ...control.command_line import command_line
+from ..configs import require_target
+from ..inventory import current_status
+
+_LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+
+
+@dataclass(frozen=True, slots=True)
+class TargetAccess:
+    """A URL, and initiator names that may log in to it with the same credentials."""
+
+    url: TargetUrl
+    names: tuple[str, ...]
+    credentials: Credentials | None
+
+    def names_for(self, node_count: int) -> tuple[str, ...]:
+        """Return a name for each node. Nodes that share a name are told apart by their ISIDs."""
+        return tuple(itertools.islice(itertools.cycle(self.names), node_count))
+
+
+def find_access(
+    file: Path, wanted: str | None, names: Sequence[str], *, may_rename: bool
+) -> TargetAccess:
+    """Find a portal of the running server at which the `wanted` target allows `names`.
+
+    With `may_rename`, fall back to names that the target allows. The result can then have fewer
+    names than were asked for. Raises ExpectedError.
+    """
+    config = load_config(file)
+    target = require_target(config, file, wanted)
+    if not config.targets[target].enabled:
+        command = command_line("target", "enable", str(file), target)
+        raise UsageError(f"target {target} is disabled; to enable it, run: {command}")
+    status = current_status(config)
+    if status is None:
+        command = command_line("serve", str(file))
+        raise UsageError(f"the server is not running; to start it, run: {command}")
+    targets, portals = ConfiguredTargets(config), list(_local_portals(status["server"]["portals"]))
+    choices = [names, *(_allowed_names(config.targets[target], len(names)) if may_rename else ())]
+    for choice in choices:
+        for portal in portals:
+            # A local connection comes from the address that it connects to.
+            group = _largest_group(targets, target, choice, portal.host)
+            if group and (may_rename or len(group) == len(set(names))):
+                required = targets.authentication(target, group[0], portal.host)
+                assert required is not None
+                newest = next(reversed(credentials(required)), None)
+                return TargetAccess(TargetUrl(portal, target), group, newest)
+    if not may_rename:
+        raise UsageError(
+            f"target {target} does not allow all of {', '.join(names)} with the same CHAP secret"
+            " and LUNs"
+        )
+    command = command_line("allow", str(file), portals[0].host, "--target", target)
+    raise UsageError(
+        f"target {target} does not allow logins from the server itself; run this command on an"
+        f" initiator with the target's URL, or allow the server with: {command}"
+    )
+
+
+def _local_portals(endpoints: Sequence[str]) -> Iterator[Portal]:
+    for endpoint in map(parse_endpoint, endpoints):
+        if endpoint.host in _LOOPBACK:
+            yield Portal(_LOOPBACK[endpoint.host], endpoint.port)
+            yield Portal(address(endpoint.host), endpoint.port)
+        else:
+            yield Portal(endpoint.host, endpoint.port)
+
+
+def _allowed_names(target: TargetConfig, count: int) -> Iterator[list[str]]:
+    """Yield lists of names to try: invented ones that match a pattern, then the real nodes'."""
+    names = [rule.name for rule in target.initiators if rule.name is not None]
+    for pattern in filter(is_pattern, names):
+        numbers = range(1, count + 1)
+        with suppress(ValueError):  # the pattern covers more than the end of the name
+            yield [check_name(_instance_of(pattern, number)) for number in numbers]
+    yield [name for name in names if not is_pattern(name)]
+
+
+def _instance_of(pattern: str, number: int) -> str:
+    first_choices = re.sub(r"\[([^!\]])[^\]]*\]", r"\1", pattern)
+    return first_choices.replace("*", f"validate-{number}").replace("?", str(number))
+
+
+def _largest_group(
+    targets: ConfiguredTargets, target: str, names: Sequence[str], host: str
+) -> tuple[str, ...]:
+    """Return the most `names` that are allowed with the same CHAP settings and LUN map."""
+    groups: dict[object, list[str]] = defaultdict(list)
+    for name in dict.fromkeys(names):
+        if (luns := targets.luns_for(target, name, host)) is not None:
+            required = targets.authentication(target, name, host)
+            assert required is not None
+            secrets = tuple((one.name, one.secret) for one in credentials(required))
+            groups[secrets, frozenset(luns.items())].append(name)
+    return max(map(tuple, groups.values()), key=len, default=())

@@ -1,0 +1,103 @@
+"""Finds config files, and tells them apart from disk images.
+
+Initiators control the content of disks, so content alone never makes a file a config: a file with
+an image suffix, or one that has been served before, is always a disk.
+"""
+
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ...config.load import ConfigError, disk_files, load_config, read_content
+from ...config.model import Config
+from ...config.pipe import is_pipe
+from ...disks.images import DOCUMENT, KnownDisks
+from ...state.store import StateError
+from ...storage.schemes import image_path
+from ...storage.text_file import is_text_file
+from ...util.user_text import TextFileError, decode_text
+
+SUFFIX = ".toml"
+CONFIG_SUFFIXES = (SUFFIX, ".conf", ".cfg", ".config")
+# The tables of a config, including misspellings such as [disk.data] and [Targets."iqn..."].
+_TABLES = "|".join(f"{name.removesuffix('s')}s?" for name in Config.model_fields)
+_TABLE_HEADER = re.compile(rf"^[ \t]*\[\[? *({_TABLES})\s*[\].]", re.IGNORECASE | re.MULTILINE)
+
+
+def is_config(path: Path) -> bool:
+    """Return whether `path` is a config file, valid or not. Blocking."""
+    if path.suffix.lower() == SUFFIX or is_pipe(path):
+        return True
+    return is_text_file(path) and not _is_served(path)
+
+
+def _is_served(path: Path) -> bool:
+    """Return whether a config or state directory next to or above `path` lists it as a disk."""
+    file = os.path.realpath(path)
+    for directory in path.absolute().parents:
+        for config in _configs_in(directory):
+            with suppress(ConfigError):
+                if not config.samefile(path) and file in disk_files(config):
+                    return True
+        for document in directory.glob(f"*/{DOCUMENT}.json"):
+            with suppress(StateError):
+                if any(KnownDisks(document.parent).names_of(path)):
+                    return True
+    return False
+
+
+def server_configs(directory: Path) -> list[Path]:
+    """Return the files in `directory` that may be server configs, valid or not. Blocking.
+
+    A file that is in doubt counts, so that a typo in one config never makes another the only one.
+    """
+    try:
+        paths = sorted(directory.iterdir())
+    except OSError:
+        return []
+    found: dict[str, Path] = {}
+    for path in paths:
+        is_hidden = path.name.startswith(".")  # such as an editor's lock file
+        if path.suffix.lower() in CONFIG_SUFFIXES and not is_hidden and _may_be_config(path):
+            found.setdefault(os.path.realpath(path), path)
+    return list(found.values())
+
+
+def _may_be_config(path: Path) -> bool:
+    is_toml = path.suffix.lower() == SUFFIX
+    if os.path.exists(path) and not os.path.isfile(path):
+        return False
+    text = ""
+    try:
+        text = decode_text(read_content(path))
+        keys = tomllib.loads(text).keys()
+    except (OSError, TextFileError, ValueError, RecursionError):
+        return is_toml or (bool(_TABLE_HEADER.search(text)) and is_config(path))
+    has_table = any(re.fullmatch(_TABLES, key, re.IGNORECASE) for key in keys)
+    return (has_table and is_config(path)) or (is_toml and not keys)
+
+
+def configs_with(images: Sequence[Path]) -> Iterator[tuple[Path, Config]]:
+    """Yield the configs in the first image's directory that use any of the images."""
+    wanted = {image.resolve() for image in images}
+    for path in _configs_in(images[0].parent):
+        try:
+            config = load_config(path)
+        except ConfigError:  # it probably belongs to another program
+            continue
+        if wanted & set(disks_by_file(config)):
+            yield path, config
+
+
+def _configs_in(directory: Path) -> list[Path]:
+    found = (path for suffix in CONFIG_SUFFIXES for path in directory.glob(f"*{suffix}"))
+    return sorted(path for path in found if path.is_file())
+
+
+def disks_by_file(config: Config) -> dict[Path | None, str]:
+    """Map resolved image paths to disk names. Disks without a file have the key None."""
+    files = ((image_path(disk.path, Path()), name) for name, disk in config.disks.items())
+    return {file and file.resolve(): name for file, name in files}

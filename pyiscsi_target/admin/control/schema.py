@@ -1,0 +1,349 @@
+"""The types of the JSON that `status --json` prints.
+
+The reference manual and the OpenAPI document are generated from these docstrings. A field needs one
+only if its name is not self-explanatory.
+"""
+
+from typing import (
+    Annotated,
+    NotRequired,  # pydantic needs this one before Python 3.12
+)
+
+from pydantic import ConfigDict, Field, with_config
+from typing_extensions import TypedDict
+
+from ... import log
+
+_described = with_config(ConfigDict(use_attribute_docstrings=True))
+_open = with_config(ConfigDict(use_attribute_docstrings=True, extra="allow"))
+
+Event = dict[str, log.Field]
+
+
+@_described
+class ServerReport(TypedDict):
+    """The server process."""
+
+    name: str
+    """the server's hostname"""
+    version: str
+    pid: int
+    started: str
+    config: str | None
+    """the config file that commands and the web UI edit; null if there is none"""
+    web: str | None
+    """the URL of the web UI"""
+    portals: list[str]
+    """the addresses on which the server listens"""
+
+
+@_described
+class LunReport(TypedDict):
+    """A LUN and its disk."""
+
+    lun: int
+    disk: str
+
+
+@_described
+class TargetReport(TypedDict):
+    """An iSCSI target."""
+
+    name: str
+    enabled: bool
+    luns: list[LunReport]
+
+
+@_described
+class RegistrationReport(TypedDict):
+    """The registration of an initiator port at a target port."""
+
+    initiator: str
+    initiator_port: str
+    """the initiator name and ISID"""
+    target_port: int
+    key: str
+    holder: bool
+    """whether this registrant holds the reservation"""
+    connected: bool | None
+
+
+@_described
+class ReservationReport(TypedDict):
+    """The reservation and registrations of a disk, as printed by `reservations --json`."""
+
+    disk: str
+    lost: bool
+    """the stored state is unreadable, so the disk is blocked until an operator clears it"""
+    generation: int
+    """the number of registration changes (PRgeneration)"""
+    aptpl: bool
+    """whether the registrations survive a reboot of the server"""
+    type: str | None
+    """the type of the persistent reservation; null if there is none"""
+    reserved_by: str | None
+    """the initiator port that holds a SCSI-2 reservation (RESERVE)"""
+    registrations: list[RegistrationReport]
+
+
+class Activity(TypedDict):
+    """The I/O statistics of a disk or session. Uses `Field`, as docstrings are not inherited."""
+
+    total: Annotated[
+        dict[str, float],
+        Field(
+            description="counters since the server or session started. `waited_s` is the total"
+            " duration of the commands that did not complete immediately, for example because they"
+            " waited for the disk. `received_bytes` and `sent_bytes` count network traffic with"
+            " headers, and are available on Linux only"
+        ),
+    ]
+    per_second: Annotated[
+        dict[str, float],
+        Field(description="the same counters as rates, over the last two to four seconds"),
+    ]
+    latency_s: Annotated[
+        float | None,
+        Field(description="the average command latency in that period; null if it was idle"),
+    ]
+
+
+@_described
+class DiskReport(Activity):
+    """A configured disk."""
+
+    name: str
+    path: str
+    read_only: bool
+    size_bytes: int
+    problem: str | None
+    """why the disk is unusable or its data is at risk; null if it is healthy"""
+    ready: bool
+    """whether initiators can use it"""
+    restoring: bool
+    """whether a backup is being restored to it, during which it is not ready"""
+    max_iops: int | None
+    max_throughput: int | None
+    """in bytes per second"""
+    allocated_bytes: int | None
+    """the space that it occupies on the server, updated every ten seconds"""
+    available_bytes: int | None
+    """the free space on its file system, or the remainder of its `space_limit`"""
+    reservations: ReservationReport
+    left_registrations: list[str]
+    """stale registrations: initiator ports whose initiator has reconnected with a different ISID
+    and is now unable to write"""
+
+
+@_described
+class SessionReport(Activity):
+    """A session of an initiator on a target."""
+
+    initiator: str
+    initiator_port: str
+    """the initiator name and ISID"""
+    target: str
+    known_luns: list[LunReport]
+    """the LUNs that this session has or had; they are not reused for other disks while it lasts"""
+    started: str
+    address: str
+    """the initiator's address and port"""
+    portal: str
+    """the portal to which it is connected"""
+    parameters: dict[str, str | int | bool | None]
+    """the negotiated parameters (RFC 7143 section 13); lengths are in bytes"""
+    in_flight: int
+    """the number of outstanding commands"""
+
+
+@_described
+class StepReport(TypedDict):
+    """One step of a failover."""
+
+    time: str
+    step: str
+    """`last_write`, `disconnected`, `released`, `preempted`, `reserved` or `first_write`"""
+    initiator: str
+
+
+_Ends = TypedDict("_Ends", {"from": str, "to": str | None})  # `from` is a Python keyword
+
+
+@_described
+class FailoverReport(_Ends):
+    """A failover of a disk between initiators. `to` is null until the new owner is known."""
+
+    disk: str
+    steps: list[StepReport]
+    gap_s: float | None
+    """the time from the last write of the old initiator to the first one of the new initiator; null
+    if the new one has not written yet"""
+
+
+@_open
+class FaultReport(TypedDict):
+    """An injected fault, with the options that it was created with."""
+
+    fault: int
+    """its number"""
+    commands: int
+    """the number of commands that it has affected"""
+
+
+class DemoNode(TypedDict):
+    """A node of the demo."""
+
+    name: str
+    initiator: str
+    state: str
+    has_power: bool
+    registered: bool
+    last_record: int | None
+
+
+class DemoEvent(TypedDict):
+    """An action of a demo node. `text` continues a sentence that starts with the node's name."""
+
+    at_s: float
+    node: str
+    type: str
+    text: str
+
+
+class DemoAction(TypedDict):
+    """A button of the demo."""
+
+    action: str
+    label: str
+    enabled: bool
+
+
+@_described
+class DemoReport(TypedDict):
+    """The state of `pyiscsi-target demo failover --web`."""
+
+    seed: int
+    """the random seed that selects the failures"""
+    nodes: list[DemoNode]
+    owner: str | None
+    """the node that has reserved the disk"""
+    story: list[DemoEvent]
+    actions: list[DemoAction]
+    outcome: list[str] | None
+    """the result as lines of text; null until the demo has finished"""
+
+
+@_described
+class ProblemReport(TypedDict):
+    """An alert and its remedy."""
+
+    kind: str
+    """such as `disk_full`; the metric `pyiscsi_problems` counts each kind"""
+    disk: str | None
+    initiator: str | None
+    initiator_port: str | None
+    """the initiator port of a stale registration"""
+    address: str | None
+    """the initiator's address"""
+    target: str | None
+    """the target of a denied login"""
+    needs_password: bool
+    """whether the login was denied because it offered no CHAP secret"""
+    text: str
+    """what is wrong, in sentences"""
+    remedy: str
+    """what to do, in sentences"""
+    command: str | None
+    """a shell command that applies the remedy"""
+
+
+@_described
+class GatewayReport(TypedDict):
+    """One gateway of a high-availability pair."""
+
+    name: str
+    state: str
+    """`active`, `standby` or `silent`"""
+    portals: list[str]
+
+
+@_described
+class RestartReport(TypedDict):
+    """The effects of stopping or rebooting the server."""
+
+    lines: list[str]
+    """which initiators are affected and what will not survive, in sentences"""
+    harmful: list[str]
+    """data in use that would be lost; empty if it is safe to stop"""
+
+
+@_described
+class ProgressReport(TypedDict):
+    """The current step of a long operation."""
+
+    step: str
+    """what it is doing, such as `verifying`"""
+    done_bytes: int
+    total_bytes: int
+    """0 if it is not known"""
+
+
+class BackupJobReport(TypedDict):
+    """A [backup job](backup.md#scheduling-backups)."""
+
+    name: str
+    destination: str
+    time: str
+    """the time of day, in the server's time zone"""
+    day: str | None
+    """the day of a weekly job"""
+    format: str | None
+    keep: int | None
+    verify: str
+    running: bool
+    progress: ProgressReport | None
+    """null unless the job is running and has begun its first step"""
+    next_run: str | None
+    """null while the job is running, and on a standby gateway"""
+    last_run: str | None
+    """when the last finished run began"""
+    last_verified: str | None
+    error: str | None
+    """why the last run failed"""
+    output: list[str]
+    """the warnings and results of the last run"""
+
+
+class StatusReport(TypedDict):
+    """The state of the server."""
+
+    time: str
+    """when the report was generated"""
+    server: ServerReport
+    problems: list[ProblemReport]
+    """all current alerts; empty if the server is healthy"""
+    summary: list[ProblemReport]
+    """the same alerts merged by cause, for display; `disk` is null in an entry that covers several
+    disks"""
+    if_stopped: RestartReport
+    gateways: list[GatewayReport]
+    """both gateways, if this server is part of a [pair](high-availability.md)"""
+    targets: list[TargetReport]
+    disks: list[DiskReport]
+    sessions: list[SessionReport]
+    aliases: dict[str, str]
+    """initiator aliases by initiator name; Linux sends its host name"""
+    short_names: dict[str, str]
+    """the shortest unique form of each initiator's and target's name"""
+    missing: list[str]
+    """initiators that are named in the config or registered on a disk, but not connected"""
+    failovers: list[FailoverReport]
+    """the last 20 of all disks, newest last"""
+    backup_jobs: list[BackupJobReport]
+    faults: list[FaultReport]
+    allows_faults: bool
+    """whether the web UI may inject faults"""
+    demo: NotRequired[DemoReport]
+    """only in a demo"""
+    events: list[Event]
+    """the most recent log events, oldest first"""

@@ -1,0 +1,167 @@
+"""Ready-to-paste commands that connect an initiator to a target."""
+
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass
+from ipaddress import ip_address
+
+from ...config.model import ChapConfig, TargetConfig, is_pattern
+from ...config.values import Endpoint
+from ...iscsi.constants import ISCSI_PORT
+from ...server.local_addresses import address, in_container
+from ...server.running_config import RunningConfig
+from ..control import ControlError, Json
+from ..control.requests import ConnectRequest
+
+_WILDCARDS = ("0.0.0.0", "::")
+_UNKNOWN = "ADDRESS"
+_QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
+
+_DNS_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
+_PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
+# PowerShell takes other words for parameters, numbers or expressions.
+_POWERSHELL_WORD = re.compile(r"[A-Za-z][A-Za-z0-9._:-]*")
+
+
+@dataclass(frozen=True, slots=True)
+class _System:
+    """The commands for one operating system."""
+
+    name: str
+    title: str
+    commands: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Instructions:
+    systems: list[_System]
+    notes: list[str]
+
+    def lines(self) -> Iterator[str]:
+        for system in self.systems:
+            yield f"# {system.title}"
+            yield from system.commands
+        yield from (f"# {note}" for note in self.notes)
+
+
+def connect_lines(
+    name: str, target: TargetConfig, portals: Sequence[Endpoint], *, has_two_gateways: bool = False
+) -> Iterator[str]:
+    """Yield the commands for Windows, Linux and QEMU, with titles and notes as comments."""
+    return _instructions(name, target, portals, has_two_gateways).lines()
+
+
+async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Json:
+    """Return the connection commands for a `target`, as `lines`, and as `systems` and `notes`."""
+    config, name = running.config, request.target
+    if name not in config.targets:
+        known = ", ".join(config.targets) or "none"
+        raise ControlError(f'target "{name}" does not exist; available targets: {known}')
+    bound = [portal.endpoint for portal in running.portals]
+    portals = config.server.advertise or bound or config.server.portals
+    target, host = config.targets[name], _usable_host(request.host or "")
+    instructions = _instructions(name, target, portals, bool(config.gateways), host)
+    return {"lines": [*instructions.lines()], **asdict(instructions)}
+
+
+def _usable_host(host: str) -> str | None:
+    """Return the host of a URL if it is safe in a command and other machines can use it."""
+    try:
+        found = ip_address(host.removeprefix("[").removesuffix("]").partition("%")[0])
+    except ValueError:
+        is_local = f".{host}".lower().removesuffix(".").endswith(".localhost")
+        return host if _DNS_NAME.fullmatch(host) and not is_local else None
+    return None if found.is_loopback or found.is_unspecified else str(found)
+
+
+def _instructions(
+    name: str,
+    target: TargetConfig,
+    portals: Sequence[Endpoint],
+    has_two_gateways: bool,
+    outer_host: str | None = None,
+) -> _Instructions:
+    """`outer_host` is an address of the machine that runs the container, if that is known."""
+    portal = min(portals, key=lambda portal: ":" in portal.host)  # prefer IPv4
+    is_guess = portal.host in _WILDCARDS and in_container()
+    if portal.host in _WILDCARDS:
+        portal = Endpoint(outer_host or _UNKNOWN if is_guess else address(portal.host), portal.port)
+    is_short = portal.port == ISCSI_PORT and ":" not in portal.host
+    location = portal.host if is_short else str(portal)
+    # If only individual initiators have CHAP secrets, the commands are for the first of them.
+    rule = None if target.chap else next((one for one in target.initiators if one.chap), None)
+    chap = next(reversed((rule or target).chap), None)  # the newest secret
+
+    notes = []
+    if chap:
+        notes.append(f"SECRET is in {chap.secret.path}" + (f", for {rule}" if rule else ""))
+    if is_guess and outer_host:
+        notes.append(
+            f"{outer_host} is the address that your browser connected to; replace it if the nodes"
+            " reach the machine that runs this container at another one"
+        )
+    elif is_guess:
+        notes.append(f"{_UNKNOWN} is the address of the machine that runs this container")
+    allows_qemu = any(
+        one.address or is_pattern(one.name or "") or one.name == _QEMU for one in target.initiators
+    )
+    windows = _windows(name, portal, chap, has_two_gateways)
+    linux = _linux(name, location, chap, has_two_gateways)
+    qemu = _qemu(f"{location}/{name}/{min(target.luns, default=0)}", chap)
+    qemu_title = "QEMU" if allows_qemu else f"QEMU, after you allow its initiator name: {_QEMU}"
+    systems = [
+        _System("Windows", "Windows PowerShell, as administrator", [*windows]),
+        _System("Linux", "Linux, as root, with open-iscsi", [*linux]),
+        _System("QEMU", qemu_title, [qemu]),
+    ]
+    return _Instructions(systems, notes)
+
+
+def _windows(
+    name: str, portal: Endpoint, chap: ChapConfig | None, has_two_gateways: bool
+) -> Iterator[str]:
+    yield "Set-Service MSiSCSI -StartupType Automatic; Start-Service MSiSCSI"
+    port = "" if portal.port == ISCSI_PORT else f" -TargetPortalPortNumber {portal.port}"
+    yield f"New-IscsiTargetPortal -TargetPortalAddress {portal.host}{port}"
+    login = (
+        f" -AuthenticationType ONEWAYCHAP -ChapUsername {_powershell(chap.user)} -ChapSecret SECRET"
+        if chap
+        else ""
+    )
+    yield f"Connect-IscsiTarget -NodeAddress {_powershell(name)} -IsPersistent $true{login}"
+    if has_two_gateways:
+        yield "Set-MPIOSetting -NewPDORemovePeriod 60  # only with MPIO; then restart Windows"
+
+
+def _linux(
+    name: str, location: str, chap: ChapConfig | None, has_two_gateways: bool
+) -> Iterator[str]:
+    yield f"iscsiadm -m discovery -t sendtargets -p {shlex.quote(location)}"
+    node = f"iscsiadm -m node -T {shlex.quote(name)}"
+    if not has_two_gateways:  # otherwise, log in to both
+        node += f" -p {shlex.quote(location)}"
+    if chap:
+        for key, value in (("authmethod", "CHAP"), ("username", chap.user), ("password", "SECRET")):
+            yield f"{node} -o update -n node.session.auth.{key} -v {shlex.quote(value)}"
+    yield f"{node} --login"
+    if has_two_gateways:
+        yield "# Then set no_path_retry to 12 in the defaults section of /etc/multipath.conf"
+
+
+def _qemu(url: str, chap: ChapConfig | None) -> str:
+    """Return a qemu-img command. libiscsi does not percent-decode the user name in a URL."""
+    variables = ""
+    if chap is not None and _PLAIN.fullmatch(chap.user):
+        url = f"{chap.user}%SECRET@{url}"
+    elif chap is not None:
+        user = shlex.quote(chap.user)
+        variables = f"LIBISCSI_CHAP_USERNAME={user} LIBISCSI_CHAP_PASSWORD=SECRET "
+    return f"{variables}qemu-img info {shlex.quote(f'iscsi://{url}')}"
+
+
+def _powershell(text: str) -> str:
+    """Quote a word for PowerShell, which also treats curly quotes as quotes."""
+    if _POWERSHELL_WORD.fullmatch(text):
+        return text
+    return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", text) + "'"

@@ -1,0 +1,200 @@
+"""Runs disk requests on the running server or, if there is none, in the command's own process.
+
+Offline, the command opens the disks and calls the same handler as the server would, so that each
+operation is implemented once. It holds the lock on the state directory, so no server can start
+in the meantime.
+"""
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from functools import partial
+from pathlib import Path
+from socket import socket, socketpair
+from tempfile import TemporaryDirectory
+from threading import Thread
+from typing import Any
+
+from ...backup.offline_lock import is_offline_backup, is_server_waiting
+from ...config.model import Config
+from ...config.pipe import base_dir_of
+from ...disks.disk import ServedDisk
+from ...disks.served import ServedDisks
+from ...disks.state_router import StateRouter, state_to_change
+from ...state.store import is_in_use
+from ...storage.base import StorageError, StorageFault
+from ...storage.schemes import image_path
+from ...util.errors import ExpectedError
+from ...util.threads import run_in_thread
+from ..control import ControlError, Incoming, Json, NotRunning, answer_in, ask_for_change, asking
+from ..control.channel import connect
+from ..control.dispatcher import Dispatcher
+from ..control.messages import encode
+from ..control.streams import Client
+from .disks import disk_requests
+
+START_TIMEOUT_S = 60.0  # for a server that is starting or stopping
+MAX_WAIT_S = 5.0
+"""How long to wait for a busy disk while the config file is locked, or on behalf of the web UI."""
+
+
+def wait_for_server(state_dir: Path) -> bool:
+    """Wait while a server is starting or stopping, and return whether one is running."""
+    end_s = time.monotonic() + START_TIMEOUT_S
+    while is_server_waiting(state_dir) or is_in_use(state_dir):
+        with suppress(OSError), connect(state_dir, 1.0):
+            return True
+        if time.monotonic() > end_s:
+            return True  # the request reports what is wrong
+        if is_offline_backup(state_dir) and not is_server_waiting(state_dir):
+            raise ControlError("another backup is running; try again when it has finished")
+        time.sleep(0.1)
+    return False
+
+
+def change_disks(
+    config: Config,
+    path: Path,
+    request: str,
+    *,
+    opens: Sequence[str] = (),
+    needs_server: bool = False,
+    **arguments: object,
+) -> Json:
+    """Send a request to the server of the config at `path`, or handle it here if none is running.
+
+    `opens` lists the disks whose data the request needs; if it is empty, the request applies to the
+    stored state of all disks. Raises ExpectedError, including NotRunning if it `needs_server`.
+    """
+
+    async def handle() -> Json:
+        async with _handled(config, path, request, opens, arguments) as response:
+            return answer_in(encode(response))
+
+    if needs_server:  # the web UI cannot cancel a request
+        arguments["max_wait_s"] = MAX_WAIT_S
+    try:
+        return ask_for_change(config.server.state_dir, request, **arguments)
+    except NotRunning:
+        if needs_server:
+            raise
+        return asyncio.run(handle())
+
+
+@contextmanager
+def ask_for_data(
+    config: Config,
+    path: Path,
+    request: str,
+    *,
+    opens: Sequence[str],
+    needs_server: bool = False,
+    **arguments: object,
+) -> Iterator[tuple[Json, Incoming]]:
+    """Like `change_disks`, for a response that is followed by data. Read it inside the block."""
+    if needs_server and arguments.get("dry_run"):
+        arguments["max_wait_s"] = MAX_WAIT_S
+    with ExitStack() as stack:
+        try:
+            found = asking(config.server.state_dir, request, **arguments)
+            response, incoming = stack.enter_context(found)
+        except NotRunning:
+            if needs_server:
+                raise
+            sends = partial(_send, _handled(config, path, request, opens, arguments))
+            incoming = Incoming(stack.enter_context(_local_server(sends)))
+            response = answer_in(incoming.line())
+        yield response, incoming
+
+
+@contextmanager
+def _local_server(sends: Callable[[socket], Coroutine[Any, Any, None]]) -> Iterator[socket]:
+    """Return a socket connected to a thread that stands in for the server."""
+    ours, theirs = socketpair()
+    thread = Thread(target=lambda: asyncio.run(sends(theirs)), name="disks without a server")
+    thread.start()
+    try:
+        with ours:
+            yield ours
+    finally:
+        thread.join()
+
+
+async def _send(handled: AbstractAsyncContextManager[Json], connection: socket) -> None:
+    client = Client(*await asyncio.open_connection(sock=connection))
+    try:
+        async with handled as response:
+            await client.respond(response)
+            await client.close()
+    except ExpectedError as error:
+        await client.respond({"error": str(error)})
+    finally:
+        await client.close()
+
+
+@asynccontextmanager
+async def _handled(
+    config: Config, path: Path, request: str, opens: Sequence[str], arguments: Json
+) -> AsyncIterator[Json]:
+    """Handle a request and yield its response. The disks stay open until the block ends."""
+    named = {name: disk for name, disk in config.disks.items() if not opens or name in opens}
+    files = {image_path(disk.path, base_dir_of(path)): disk for disk in config.disks.values()}
+    others = {file: disk.image_format for file, disk in files.items() if file is not None}
+    config = config.model_copy(update={"disks": named})
+    async with _opened(config, path) as disks:
+        for name in opens:
+            await _open(disks.by_name[name], may_be_missing=request in ("restore", "backup"))
+        handlers = disk_requests(disks, merge_limit_bytes=None, others=others)
+        line = encode({"request": request, **arguments})
+        async with Dispatcher(handlers, disks.locks).dispatch(line) as response:
+            yield response
+
+
+@asynccontextmanager
+async def _opened(config: Config, path: Path) -> AsyncIterator[ServedDisks]:
+    """Set up the disks as a server does, without opening their files."""
+    disks = ServedDisks(base_dir_of(path))
+    with _state(config) as state:
+        disks.use_state(state)
+        identities = disks.identities(config)
+        try:
+            for name in config.disks:
+                disks.add(disks.make(name, config, identities[name]))
+            yield disks
+        finally:
+            await disks.close()
+
+
+async def _open(disk: ServedDisk, *, may_be_missing: bool) -> None:
+    """Open a disk without creating it. On failure, mark it as not ready, as a server would."""
+    try:
+        await run_in_thread(partial(_require_file, disk))
+        await disk.open()
+    except StorageError as error:
+        if error.fault is StorageFault.MISSING and not may_be_missing:
+            raise
+        disk.mark_not_ready(error)
+
+
+def _require_file(disk: ServedDisk) -> None:
+    if disk.path is not None and not os.path.lexists(disk.path):
+        raise StorageError(StorageFault.MISSING, f"{disk.path}: no such file")
+
+
+@contextmanager
+def _state(config: Config) -> Iterator[StateRouter]:
+    """Open the disks' state. If they have never been served, use a temporary directory."""
+    directory = config.server.state_dir
+    with (
+        TemporaryDirectory(prefix="pyiscsi-target-") as temporary,
+        state_to_change(config, directory if directory.is_dir() else Path(temporary)) as state,
+    ):
+        yield state

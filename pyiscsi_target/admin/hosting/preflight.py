@@ -1,0 +1,174 @@
+"""Checks whether this machine could serve a config now, without changing anything.
+
+It runs the same code as server startup, so that the two agree, but it saves no state and opens each
+disk only briefly. Ports and disks that the config's own running server holds are not conflicts, so
+that server is queried first.
+"""
+
+import os
+from collections.abc import Generator, Iterator, Mapping, Set
+from contextlib import ExitStack
+from pathlib import Path
+
+from ...config.gateways import NO_GATEWAY, own_gateway
+from ...config.messages import Message
+from ...config.model import Config, ServerConfig
+from ...config.values import Endpoint, parse_endpoint
+from ...disks.disk import ServedDisk
+from ...disks.file_checks import SimilarFile, has_no_images, require_configured_size
+from ...disks.served import ServedDisks
+from ...disks.state_router import StateRouter, state_to_read
+from ...server.identity.port_numbers import number_ports, portal_tags
+from ...server.limits.descriptors import descriptor_shortage
+from ...server.portal import PortalError, Portals, bind
+from ...server.reload.deferred_targets import without_pool
+from ...state.owned_object import OwnedByOther
+from ...state.pools import NoPool
+from ...state.store import DryRunStore, StateError, is_in_use, require_state_dir
+from ...storage.base import StorageError, StorageFault
+from ...util.errors import ExpectedError
+from ..control import ControlError, Json, NotRunning, ask
+from .web_process import Https
+
+_STATE_DIR = ("server", "state_dir")
+
+
+def host_problems(config: Config, base_dir: Path) -> Iterator[Message]:
+    """Yield the reasons why the server could not start or a disk would not be ready. Blocking.
+
+    `base_dir` is the directory of the config file.
+    """
+    state = DryRunStore(config.server.state_dir)
+    running: Json = {"server": {"portals": []}, "disks": []}
+    state_problem = None
+    try:
+        is_first_start = has_no_images(config, base_dir)
+        require_state_dir(state.directory, base_dir, is_first_start=is_first_start)
+        state.require_writable()
+        running = ask(state.directory, "status")
+    except NotRunning:
+        pass
+    except (ControlError, StateError) as error:
+        state_problem = str(error)
+        yield _STATE_DIR, state_problem
+        if is_in_use(state.directory):  # its own disks and ports cannot be told from conflicts
+            return
+    if config.gateways and own_gateway(config.gateways) is None:
+        yield ("gateways",), NO_GATEWAY
+        return
+    yield from _portals(config.server, [*map(parse_endpoint, running["server"]["portals"])])
+    yield from _certificate(config.server)
+    with ExitStack() as closing:
+        opened = ServedDisks(base_dir)
+        try:
+            config = yield from _without_missing_pools(config)
+            stored_state = closing.enter_context(state_to_read(config))
+            disks = _make(opened, config, stored_state)
+            if not running["disks"]:  # otherwise the running server owns them, under its own limits
+                stored_state.require_free()
+                if why := descriptor_shortage(sum(disk.path is not None for disk in disks)):
+                    yield ("disks",), why
+        except OwnedByOther as error:
+            if not config.gateways:  # in a gateway pair, the other one may own the disks
+                yield ("server", "ceph_object"), str(error)
+            return
+        except StateError as error:
+            if state_problem is None:
+                yield _STATE_DIR, str(error)
+            return
+        yield from _disks(opened, disks, running)
+
+
+def _without_missing_pools(config: Config) -> Generator[Message, None, Config]:
+    """Report the unreachable Ceph disks, and return the config without them."""
+    while True:
+        try:
+            with state_to_read(config):
+                return config
+        except NoPool as error:
+            smaller = without_pool(error.pool, config)
+            for name in sorted(config.disks.keys() - smaller.disks.keys()):
+                yield ("disks", name, "path"), str(error)
+            config = smaller
+
+
+def _disks(opened: ServedDisks, disks: list[ServedDisk], running: Json) -> Iterator[Message]:
+    served = {disk["name"]: disk for disk in running["disks"]}
+    own_files = frozenset(os.path.realpath(disk.path) for disk in disks if disk.path is not None)
+    with opened.together():
+        for disk in disks:
+            if problem := _problem(disk, served, own_files):
+                yield ("disks", disk.name), problem
+
+
+def _portals(server: ServerConfig, own: list[Endpoint]) -> Iterator[Message]:
+    """Try to bind each portal. For a port of the running server (`own`), test only the address."""
+    ports = {endpoint.port for endpoint in own}
+    tried = [Endpoint(one.host, 0) if one.port in ports else one for one in server.portals]
+    portals = Portals()
+    try:
+        wrong = portals.prepare(tried)
+    except PortalError as error:
+        wrong = {**error.refused}
+    finally:
+        portals.discard()
+    for index, endpoint in enumerate(tried):
+        if endpoint in wrong:
+            yield ("server", "portals", index), f"{server.portals[index]}: {wrong[endpoint]}"
+    if server.web is not None and "web" in server.model_fields_set and not own:
+        try:
+            bind(server.web).close()
+        except OSError as error:
+            yield ("server", "web"), f"{server.web}: {error.strerror or error}"
+
+
+def _certificate(server: ServerConfig) -> Iterator[Message]:
+    """Try to load the user's certificate. A self-signed one is generated at startup."""
+    https = Https.of(server)
+    if https is not None and https.certificate_file is not None:
+        try:
+            https.certificate(server.state_dir).load()
+        except ExpectedError as error:
+            yield ("server", "web_certificate"), str(error)
+
+
+def _make(disks: ServedDisks, config: Config, state: StateRouter) -> list[ServedDisk]:
+    """Create the disks without opening them. Raises StateError if a server could not start."""
+    disks.use_state(state)
+    identities = disks.identities(config)
+    number_ports(list(config.targets), portal_tags(config, state), state)
+    return [disks.make(name, config, identities[name]) for name in config.disks]
+
+
+def _problem(disk: ServedDisk, served: Mapping[str, Json], own_files: Set[str]) -> str | None:
+    """Return why the disk would not work, or None.
+
+    `served` has the running server's disks by name, and `own_files` the files of all disks.
+    """
+    try:
+        _require_usable(disk, served)
+    except SimilarFile as error:
+        if os.path.realpath(error.found) not in own_files:
+            return str(error)
+    except StorageError as error:
+        return str(error)
+    if disk.unit.reservations.lost:
+        return (
+            "its reservations are lost because their files in state_dir are damaged; restore them"
+            f" from a backup, or run: pyiscsi-target reservations CONFIG --clear-lost {disk.name}"
+        )
+    if disk.name in served and served[disk.name]["problem"]:
+        return f"the running server reports: {served[disk.name]['problem']}"
+    return None
+
+
+def _require_usable(disk: ServedDisk, served: Mapping[str, Json]) -> None:
+    """Raise StorageError if the disk cannot be opened, unless the running server has it open."""
+    try:
+        disk.backend.require_usable()
+    except StorageError as error:
+        files = {os.path.realpath(one["path"]): one for one in served.values()}
+        own = files.get(os.path.realpath(disk.path or disk.config.path))
+        if error.fault is not StorageFault.BUSY or own is None:
+            raise
+        require_configured_size(disk.name, disk.config, own["size_bytes"])

@@ -1,0 +1,5 @@
+"""Scheduled jobs, and the client's side of backups.
+
+The scheduler runs in the server, and starts one child process at a time. The backup client and the
+backup report run in that child, in commands and in the web process.
+"""

@@ -1,0 +1,150 @@
+"""The command's side of backups: reads a point in time, and sends a disk that is restored."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+
+from ...backup.offline_lock import offline_backup
+from ...backup.point_in_time import DiskLost, Piece, PointInTime, PointInTimeDisk, PointInTimeLost
+from ...config.model import Config
+from ...storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
+from ...storage.schemes import is_volatile
+from ..control import ControlError, Incoming, Json, NotRunning, require_support
+from ..handlers.offline import ask_for_data, wait_for_server
+from ..handlers.restore import PIECE
+
+
+class ServerStarting(PointInTimeLost):
+    """An offline backup stopped so that a server can start. It can be repeated through that."""
+
+
+@contextmanager
+def point_in_time_of(
+    config: Config,
+    path: Path,
+    names: Sequence[str] = (),
+    *,
+    needs_server: bool = False,
+    **options: object,
+) -> Iterator[PointInTime]:
+    """Take a point in time of these disks of the config at `path`, or of all that are served.
+
+    Without a running server, the disks are opened here, unless the caller `needs_server`. `options`
+    are those of the `backup` request. Raises ExpectedError.
+    """
+    state_dir = config.server.state_dir
+    persistent = [name for name, disk in config.disks.items() if not is_volatile(disk.path)]
+    opens = [name for name in dict.fromkeys(names or persistent) if name in config.disks]
+    is_offline = not wait_for_server(state_dir)
+    with suppress(NotRunning):
+        require_support(state_dir, "forget_changes")  # older servers send another format
+    options |= {"disks": [*names], "yields": is_offline, "bitmaps": True}
+    try:
+        with (
+            offline_backup(state_dir) if is_offline else nullcontext(),
+            ask_for_data(
+                config, path, "backup", opens=opens, needs_server=needs_server, **options
+            ) as (answer, incoming),
+        ):
+            stream = _Stream(answer, incoming, accepts_unreadable="backup" in options)
+            yield PointInTime(
+                answer["time_s"],
+                stream.disks,
+                answer["not_ready"],
+                answer["state"],
+                answer["config_text"],
+                dict(answer["reserves"]),
+                stream.read,
+                stream.tracked,
+            )
+    except PointInTimeLost as error:
+        if is_offline and wait_for_server(state_dir):
+            message = "a server has started meanwhile; try again"
+            raise ServerStarting(message) from error
+        raise
+
+
+class _Stream:
+    """What follows the response to a `backup` request; see `handlers.backup`."""
+
+    def __init__(self, answer: Json, incoming: Incoming, *, accepts_unreadable: bool) -> None:
+        self.disks = [PointInTimeDisk(**disk) for disk in answer["disks"]]
+        self.tracked: dict[str, DirtyBitmap] = {}
+        self._page_counts: dict[str, int] = answer.get("bitmaps", {})
+        self._incoming = incoming
+        self._accepts_unreadable = accepts_unreadable
+
+    def read(self) -> Iterator[tuple[PointInTimeDisk, Iterator[Piece]]]:
+        for disk in self.disks:
+            self.tracked.clear()
+            if (count := self._page_counts.get(disk.name)) is not None:
+                with _as_lost():
+                    self.tracked[disk.name] = DirtyBitmap.unpacked(count, self._receive)
+            pieces = self._pieces()
+            if not disk.only_changes:
+                pieces = covering(pieces, disk.size_bytes, None)
+            elif count is not None:  # older servers send no bitmap
+                pieces = covering(pieces, disk.size_bytes, self.tracked[disk.name])
+            yield disk, pieces
+            with suppress(DiskLost):
+                for _ in pieces:  # skip what the caller did not read
+                    pass
+
+    def _receive(self, length_bytes: int) -> bytes:
+        data = memoryview(bytearray(length_bytes))
+        self._incoming.fill(data)
+        return bytes(data)
+
+    def _pieces(self) -> Iterator[Piece]:
+        buffer = memoryview(bytearray(BLOCK_BYTES))
+        with _as_lost():
+            while True:
+                offset, length, mask, unreadable, size = PIECE.unpack(self._receive(PIECE.size))
+                if not length:
+                    break
+                self._incoming.fill(buffer[:size])
+                if unreadable and not self._accepts_unreadable:
+                    raise PointInTimeLost(f"the disk cannot be read near byte {offset}")
+                yield Piece(offset, length, buffer[:size] or None, mask, unreadable)
+            status = json.loads(self._incoming.line())
+        if status["ended"]:
+            raise PointInTimeLost(status["ended"])
+        if not status.get("complete", not status["lost"]):  # older servers report only failures
+            raise DiskLost(status["lost"])
+
+
+@contextmanager
+def _as_lost() -> Iterator[None]:
+    try:
+        yield
+    except ControlError as error:
+        raise PointInTimeLost(str(error)) from error
+    except OSError as error:
+        raise PointInTimeLost("the server exited before all data was copied") from error
+
+
+def covering(
+    pieces: Iterator[Piece], size_bytes: int, changes: DirtyBitmap | None
+) -> Iterator[Piece]:
+    """Yield the pieces, and raise PointInTimeLost unless they are exactly the disk's `changes`.
+
+    Without `changes`, they must be the whole disk.
+    """
+    end, following = -(-size_bytes // BLOCK_BYTES), 0
+    dirty = iter(()) if changes is None else changes.blocks()
+    for piece in pieces:
+        stop = -(-(piece.offset_bytes + piece.length_bytes) // BLOCK_BYTES)
+        blocks = range(piece.offset_bytes // BLOCK_BYTES, stop)
+        if changes is None:
+            fits = (blocks.start, piece.mask) == (following, ALL_CHUNKS)
+        else:
+            fits = all((one, piece.mask) == (next(dirty, end), changes.mask(one)) for one in blocks)
+        if not fits:
+            break
+        following = stop
+        yield piece
+    else:
+        if (following if changes is None else next(dirty, end)) >= end:
+            return
+    raise PointInTimeLost(f"the server left out data after byte {following * BLOCK_BYTES}")

@@ -1,0 +1,119 @@
+"""Checks that the server can write to a job's destination, and names the remedy if it cannot."""
+
+import asyncio
+import os
+import sys
+from functools import partial
+from pathlib import Path
+
+from ...backup.destination import backups_in, is_backup, missing_mount, mount_point
+from ...backup.manifest import BackupFormat
+from ...backup.output_file import FileSystem
+from ...backup.writing import remembered_format
+from ...config.model import Config
+from ...storage.base import StorageError
+from ...util.os_errors import VOLUME
+from ...util.permissions import is_on_share
+from ...util.shell import quote
+from ...util.threads import run_in_thread
+from ..control import Json
+from ..control.command_line import command_line
+
+CHECK_TIMEOUT_S = 30.0  # a drive may have to spin up
+
+
+def default_format(destination: Path) -> BackupFormat:
+    """Return the format of a job that specifies none. Blocking. Raises StorageError."""
+    if not FileSystem.probe(destination).has_reflinks:
+        return "vhdx"
+    return remembered_format(backups_in(destination) if destination.is_dir() else [])
+
+
+def missing_backup_folder(config: Config, destination: Path) -> Path | None:
+    """Return `backup_folder` if it must be created before a destination inside it can be."""
+    folder = config.server.backup_folder
+    if folder is None or os.path.lexists(folder) or missing_mount(folder):
+        return None
+    return folder if os.path.realpath(folder) == os.path.realpath(destination.parent) else None
+
+
+async def check_in_thread(config: Config, file: str, destination: Path) -> Json:
+    """Like `check_destination`, for the server, which must not wait for a hung file system."""
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            return await run_in_thread(partial(check_destination, config, file, destination))
+    except TimeoutError:
+        return _unusable(f"{destination} is not responding; check its drive or network share")
+
+
+def check_destination(config: Config, file: str, destination: Path) -> Json:
+    """Try a destination as the current process, without creating it. Blocking.
+
+    Returns the `problem` with its remedy, or else the default `format`, the number of existing
+    `backups`, and a `warning`.
+    """
+    if is_backup(destination):
+        return _unusable(f"{destination} is a backup itself; specify the directory above it")
+    if point := missing_mount(destination):
+        return _unusable(f"nothing is mounted at {point}, which /etc/fstab lists; mount it")
+    if _is_outside_volumes(destination):
+        return _unusable(
+            f"{destination} is not on a volume, so its backups would be deleted with the container;"
+            f" mount one: `docker run --volume DIRECTORY:{destination}`"
+        )
+    probed = missing_backup_folder(config, destination) or destination
+    try:
+        return {
+            "problem": None,
+            "format": default_format(probed),
+            "backups": len(backups_in(destination)) if os.path.isdir(destination) else 0,
+            "warning": FileSystem.probe(probed).secrets_warning,
+        }
+    except StorageError as error:
+        has_job = any(job.destination == destination for job in config.backup_jobs.values())
+        remedy = _remedy(file, destination, has_job=has_job)
+        return _unusable(f"the server cannot write to {error}; {remedy}")
+
+
+def _unusable(problem: str) -> Json:
+    return {"problem": problem, "format": None, "backups": 0, "warning": None}
+
+
+def _is_outside_volumes(destination: Path) -> bool:
+    return VOLUME in os.environ and mount_point(destination) == "/"
+
+
+def _remedy(file: str, destination: Path, *, has_job: bool) -> str:
+    """Explain how to give this process access to a directory."""
+    if any(map(os.path.isfile, (destination, *destination.parents))):
+        return "specify a directory"
+    if sys.platform == "win32":  # the error has the remedy for a service that is denied access
+        if is_on_share(destination):
+            return "check that the share is available, and that this computer's account can use it"
+        return "check that its drive is connected and writable, and that its parent exists"
+    # A service gets access only to the destinations that are already in the config.
+    add = "" if has_job else "add the job with --force, "
+    user = os.geteuid()
+    if VOLUME in os.environ:
+        return f"mount a writable volume there that belongs to user {user}"
+    if os.path.lexists(destination):  # others may use it, so do not suggest taking it over
+        grant = f"make sure that user {user} can write to {destination}"
+    else:
+        options = f"-d -m 700 -o {user} -g {os.getegid()}"
+        grant = f"create the directory with `sudo install {options} {quote(str(destination))}`"
+    if not _is_read_only(destination):
+        return grant
+    if "INVOCATION_ID" not in os.environ:  # systemd sets it for every service
+        return "mount its file system read-write"
+    return (
+        f"its systemd unit does not permit that yet: {grant}, {add}regenerate the unit with"
+        f" `{command_line('systemd', file)}`, and restart the service"
+    )
+
+
+def _is_read_only(path: Path) -> bool:
+    assert sys.platform != "win32"  # for mypy
+    try:
+        return bool(os.statvfs(mount_point(path)).f_flag & os.ST_RDONLY)
+    except OSError:
+        return False

@@ -1,0 +1,133 @@
+"""What the server remembers about each backup job, and when the job is due."""
+
+import datetime
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import get_args
+
+from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
+
+from ...config.backup_jobs import BackupJobConfig, VerifyInterval, Weekday
+from ...config.model import Config
+from ...log import iso_time
+from ...state.store import Document, StateError, StateReader
+from ..control.schema import BackupJobReport, ProgressReport
+
+DOCUMENT = "backup-jobs"
+DAY_S = 86400.0
+
+# Half a day short, so that verification does not slip to the next run if the last one began late.
+_VERIFY_AFTER_S: Mapping[VerifyInterval, float] = {"weekly": 6.5 * DAY_S, "monthly": 27.5 * DAY_S}
+
+
+class JobHistory(BaseModel):
+    """The stored state of one job."""
+
+    model_config = ConfigDict(frozen=True, allow_inf_nan=False)
+
+    destination: str
+    day: str | None
+    time: str
+    since_s: float
+    """The job is due at the first scheduled time after this."""
+    is_started: bool = False
+    """The last run has not finished: it is in progress, or the server stopped during it."""
+    last_run_s: float | None = None
+    verified_s: float | None = None
+    error: str | None = None
+    output: list[str] = []
+
+
+_HISTORIES = TypeAdapter(dict[str, JobHistory])
+
+
+def load_histories(state: StateReader) -> dict[str, JobHistory]:
+    """Return the histories by job. Blocking. A damaged document counts as empty."""
+    with suppress(StateError, ValidationError):
+        return _HISTORIES.validate_python((state.load(DOCUMENT) or {}).get("jobs", {}))
+    return {}
+
+
+def document_of(histories: Mapping[str, JobHistory]) -> Document:
+    """Return the state document that `load_histories` reads."""
+    return {"jobs": {name: one.model_dump() for name, one in histories.items()}}
+
+
+def history_for(job: BackupJobConfig, stored: JobHistory | None, now_s: float) -> JobHistory:
+    """Adapt a history to the job's current settings.
+
+    A job that is new or has a new schedule has missed nothing, so it waits for its next time. The
+    same applies if the clock was set back by so much that the job would skip a day.
+    """
+    destination = str(job.destination)
+    if stored is None or stored.destination != destination:
+        return JobHistory(destination=destination, day=job.day, time=job.time, since_s=now_s)
+    if (stored.day, stored.time) != (job.day, job.time) or stored.since_s > now_s + DAY_S:
+        return stored.model_copy(update={"day": job.day, "time": job.time, "since_s": now_s})
+    return stored
+
+
+def next_time_s(job: BackupJobConfig, after_s: float) -> float:
+    """Return the job's first scheduled time after `after_s`, in the local time zone.
+
+    A time that daylight saving repeats counts only once, and one that it skips moves forward by the
+    skipped hour (PEP 495).
+    """
+    clock, today = datetime.time.fromisoformat(job.time), datetime.date.fromtimestamp(after_s)
+    days = (today + datetime.timedelta(days) for days in range(-1, 8))
+    times_s = (
+        datetime.datetime.combine(day, clock).timestamp()
+        for day in days
+        if job.day in (None, get_args(Weekday)[day.weekday()])
+    )
+    return next(time_s for time_s in times_s if time_s > after_s)
+
+
+def is_verification_due(job: BackupJobConfig, history: JobHistory, now_s: float) -> bool:
+    """Return whether a run that starts now must also verify the destination."""
+    if job.verify not in _VERIFY_AFTER_S:
+        return job.verify == "always"
+    last_s = history.verified_s
+    return last_s is None or abs(now_s - last_s) >= _VERIFY_AFTER_S[job.verify]
+
+
+def job_report(
+    name: str,
+    job: BackupJobConfig,
+    history: JobHistory,
+    *,
+    running: bool = False,
+    progress: ProgressReport | None = None,
+    next_run_s: float | None = None,
+) -> BackupJobReport:
+    """Describe a job for `status` and `schedule list`."""
+    return {
+        "name": name,
+        "destination": str(job.destination),
+        "time": job.time,
+        "day": job.day,
+        "format": job.format,
+        "keep": job.keep,
+        "verify": job.verify,
+        "running": running,
+        "progress": progress,
+        "next_run": _iso_time(next_run_s),
+        "last_run": _iso_time(history.last_run_s),
+        "last_verified": _iso_time(history.verified_s),
+        "error": history.error,
+        "output": history.output,
+    }
+
+
+def stored_reports(config: Config) -> list[BackupJobReport]:
+    """Describe the jobs of a server that is not running. Blocking."""
+    stored, now_s = load_histories(StateReader(config.server.state_dir)), time.time()
+    return [
+        job_report(name, job, history_for(job, stored.get(name), now_s))
+        for name, job in config.backup_jobs.items()
+    ]
+
+
+def _iso_time(time_s: float | None) -> str | None:
+    return None if time_s is None else iso_time(time_s)

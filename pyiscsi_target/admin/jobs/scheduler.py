@@ -1,0 +1,298 @@
+"""Starts the server's backup jobs when they are due, and raises alerts for those that fail."""
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from ...config.backup_jobs import BackupJobConfig
+from ...config.model import Config
+from ...config.pipe import is_pipe
+from ...log import log_event
+from ...state.store import StateError, StateStore
+from ...util.printable import one_line
+from ...util.tasks import BackgroundTasks, periodically
+from ...util.threads import run_in_thread
+from ..control import ControlError, Json
+from ..control.command_line import command_line
+from ..control.schema import BackupJobReport, ProgressReport
+from ..monitoring.problem import Problem
+from .destination import check_in_thread
+from .history import (
+    DAY_S,
+    DOCUMENT,
+    JobHistory,
+    document_of,
+    history_for,
+    is_verification_due,
+    job_report,
+    load_histories,
+    next_time_s,
+)
+from .process import Run, RunResult, run_in_process
+
+SETTLE_S = 300.0  # after a start or a failover, so that hosts can boot and drives can be mounted
+CLOCK_CHECK_S = 60.0  # timers do not follow a clock that is set, or a machine that was suspended
+_SAVE_TIMEOUT_S = 2.0  # a hung state directory must not delay the shutdown
+_MAX_TEXT, _MAX_LINES = 600, 20  # of a stored result
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Running:
+    name: str
+    job: BackupJobConfig
+    began_s: float
+    task: asyncio.Task[None]
+    result: asyncio.Future[RunResult]
+    progress: deque[ProgressReport]  # only the latest report; another thread appends
+
+
+class Scheduler:
+    """Runs the jobs of the current config, one at a time. Without jobs, it sets no timer."""
+
+    def __init__(
+        self, config: Callable[[], Config], file: Path | None, is_active: Callable[[], bool]
+    ) -> None:
+        """`is_active` returns False on a standby gateway, which runs no jobs."""
+        self._config = config
+        self._file = None if file is None or is_pipe(file) else str(file.absolute())
+        self._is_active = is_active
+        self._store: StateStore | None = None  # set between `start` and `stop`
+        self._histories: dict[str, JobHistory] = {}
+        self._saved: dict[str, JobHistory] = {}
+        self._saving = asyncio.Lock()
+        self._active_since_s: float | None = None
+        self._running: _Running | None = None
+        self._wake = asyncio.Event()
+        self._tasks = BackgroundTasks()
+
+    async def start(self, store: StateStore) -> None:
+        """Load the histories, and run jobs until `stop`."""
+        self._histories = self._saved = await run_in_thread(partial(load_histories, store))
+        for name in [name for name, history in self._histories.items() if history.is_started]:
+            self._change(name, error="the server stopped before it had finished")
+        self._store = store
+        self.update()
+        self._tasks.start(periodically(self._tick, self._pause_s, wake=self._wake))
+
+    async def stop(self) -> None:
+        """Kill a running job. If it was due, it is repeated after the next start."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_SAVE_TIMEOUT_S):
+                await self._save()
+        self._store = None
+        await self._tasks.close()
+        running, self._running = self._running, None
+        if running is not None:
+            running.result.set_result(RunResult(errors=["the server is stopping"]))
+
+    def update(self) -> None:
+        """Follow a change of the config."""
+        self._refresh()
+        self._wake.set()
+
+    # Scheduling
+
+    def _refresh(self) -> None:
+        now_s, jobs = time.time(), self._config().backup_jobs
+        self._histories = {
+            name: history_for(job, self._histories.get(name), now_s) for name, job in jobs.items()
+        }
+        since_s = now_s if self._active_since_s is None else min(self._active_since_s, now_s)
+        self._active_since_s = since_s if self._is_active() else None
+        if (running := self._running) is None:
+            return
+        job = jobs.get(running.name)
+        # The run must not continue and delete backups that the new settings would keep.
+        if (
+            job is None
+            or job.destination != running.job.destination
+            or job.keep != running.job.keep
+        ):
+            running.task.cancel()
+            self._finish(RunResult(errors=["it was stopped, because the job was changed"]))
+
+    def _due_s(self) -> dict[str, float]:
+        """Return when each job runs next. A time in the past means that the job is waiting."""
+        if not self._is_active():
+            return {}
+        due_s, active_s = {}, time.time() if self._active_since_s is None else self._active_since_s
+        for name, job, history in self._jobs():
+            due_s[name] = next_time_s(job, history.since_s)
+            if due_s[name] <= active_s:  # it was missed while the server was down
+                due_s[name] = active_s + SETTLE_S
+        return due_s
+
+    def _jobs(self) -> Iterator[tuple[str, BackupJobConfig, JobHistory]]:
+        now_s = time.time()
+        for name, job in self._config().backup_jobs.items():
+            yield name, job, history_for(job, self._histories.get(name), now_s)
+
+    def _pause_s(self) -> float | None:
+        if not self._histories:
+            return None
+        due_s = () if self._running else self._due_s().values()
+        return max(0.0, min([CLOCK_CHECK_S, *(one - time.time() for one in due_s)]))
+
+    async def _tick(self) -> None:
+        self._refresh()
+        due_s = self._due_s()
+        first = min(due_s, key=due_s.__getitem__, default=None)
+        if self._running is None and first is not None and due_s[first] <= time.time():
+            self._begin(first)
+        await self._save()
+
+    async def _save(self) -> None:
+        async with self._saving:
+            histories = dict(self._histories)
+            if self._store is None or histories == self._saved:
+                return
+            try:
+                await run_in_thread(partial(self._store.save, DOCUMENT, document_of(histories)))
+            except StateError as error:  # jobs still run, and the next tick tries again
+                log_event(_log, logging.WARNING, "backup_jobs_not_saved", reason=error)
+            else:
+                self._saved = histories
+
+    # One run
+
+    def _begin(self, name: str) -> _Running:
+        job, history, now_s = self._config().backup_jobs[name], self._histories[name], time.time()
+        # An interrupted run is repeated only once, in case it is what makes the server crash.
+        self._change(
+            name, is_started=True, since_s=now_s if history.is_started else history.since_s
+        )
+        log_event(_log, logging.INFO, "backup_job_started", job=name, destination=job.destination)
+        progress: deque[ProgressReport] = deque(maxlen=1)
+        verify = is_verification_due(job, history, now_s)
+        task = self._tasks.start(self._run(job, progress.append, verify=verify))
+        result = asyncio.get_running_loop().create_future()
+        self._running = _Running(name, job, now_s, task, result, progress)
+        return self._running
+
+    async def _run(
+        self, job: BackupJobConfig, on_progress: Callable[[ProgressReport], None], *, verify: bool
+    ) -> None:
+        if self._file is None:
+            self._finish(RunResult(errors=["the server was not started from a config file"]))
+            return
+        try:
+            await self._save()
+            result = await run_in_process(
+                Run(
+                    config_file=self._file,
+                    state_dir=str(self._config().server.state_dir),
+                    destination=str(job.destination),
+                    format=job.format,
+                    keep=job.keep,
+                    verify=verify,
+                ),
+                on_progress,
+            )
+        except Exception as error:  # such as a thread that cannot be started
+            result = RunResult(errors=[f"its process could not be run: {error!r}"])
+        self._finish(result)
+
+    def _finish(self, result: RunResult) -> None:
+        running, self._running = self._running, None
+        assert running is not None
+        name, error = running.name, _shorten("; ".join(result.errors)) if result.errors else None
+        if name in self._histories:
+            self._change(
+                name,
+                since_s=max(running.began_s, self._histories[name].since_s),
+                is_started=False,
+                last_run_s=running.began_s,
+                error=error,
+                output=[*map(_shorten, result.output[-_MAX_LINES:])],
+            )
+            if result.verified:
+                self._change(name, verified_s=running.began_s)
+        if error is None:
+            summary = _shorten("; ".join(line.removesuffix(".") for line in result.output))
+            log_event(_log, logging.INFO, "backup_job_finished", job=name, result=summary)
+        else:
+            log_event(_log, logging.WARNING, "backup_job_failed", job=name, reason=error)
+        running.result.set_result(result)
+        self._wake.set()
+
+    def _change(self, name: str, **values: object) -> None:
+        self._histories = {**self._histories, name: self._histories[name].model_copy(update=values)}
+
+    # Requests
+
+    async def run_now(self, name: str, *, wait: bool, dry_run: bool) -> Json:
+        """Start a job. With `wait`, return its `RunResult`. Raises ControlError.
+
+        The job is never queued, because it could then start after its command was cancelled.
+        """
+        self._refresh()
+        if self._store is None:
+            raise ControlError("the server is starting or stopping; try again")
+        if name not in self._histories:
+            raise ControlError(f'the server has no backup job "{name}"; reload its config first')
+        if self._running is not None:
+            raise ControlError(
+                f'backup job "{self._running.name}" is running; try again when it has finished'
+            )
+        if dry_run:
+            return {}
+        result = self._begin(name).result
+        return (await asyncio.shield(result)).model_dump() if wait else {}
+
+    async def cancel(self, name: str, *, dry_run: bool) -> Json:
+        """Stop a running job, which then waits for its next time. Raises ControlError."""
+        if self._running is None or self._running.name != name:
+            raise ControlError(f'backup job "{name}" is not running')
+        began_s = self._running.began_s
+        if not dry_run:
+            self._running.task.cancel()
+            self._finish(RunResult(errors=["it was cancelled"]))
+        return {"began_s": began_s}
+
+    async def check_destination(self, folder: str) -> Json:
+        """Try whether the server can write to a directory. See `destination.check_destination`."""
+        return await check_in_thread(self._config(), self._file or "CONFIG", Path(folder))
+
+    # Status
+
+    def report(self) -> list[BackupJobReport]:
+        """Describe all jobs."""
+        running, due_s = self._running and self._running.name, self._due_s()
+        progress = self._running.progress[-1] if self._running and self._running.progress else None
+        return [
+            job_report(name, job, history, running=True, progress=progress)
+            if name == running
+            else job_report(name, job, history, next_run_s=due_s.get(name))
+            for name, job, history in self._jobs()
+        ]
+
+    def problems(self, config_file: str, of_destinations: Iterable[Problem]) -> list[Problem]:
+        """Return the alerts of the jobs and the destinations, at most one per destination."""
+        found = {one.cause: one for one in of_destinations}
+        for name, job, history in self._jobs():
+            folder, again = str(job.destination), command_line("schedule", "run", config_file, name)
+            other, running = found.pop(folder, None), self._running
+            about = f'Backup job "{name}" (to {folder})'
+            if running and running.name == name and time.time() - running.began_s > DAY_S:
+                text = f"{about} has been running for more than a day, and other jobs must wait."
+                remedy = "Check whether the destination is responding."
+                found[folder] = Problem("backup_late", text, remedy, cause=folder)
+            elif history.error is not None:
+                text = f"{about} failed: {history.error.removesuffix('.')}."
+                remedy = "Fix the cause, and run the job again:"
+                found[folder] = Problem("backup_failed", text, remedy, again, cause=folder)
+            elif other is not None and other.kind != "backup_late":  # that one guesses the schedule
+                found[folder] = replace(other, command=again)
+        return [*found.values()]
+
+
+def _shorten(text: str) -> str:
+    return one_line(text)[:_MAX_TEXT]

@@ -1,0 +1,273 @@
+"""Alerts about disks and their reservations."""
+
+import os
+import time
+from collections.abc import Collection, Iterator
+
+from ...config.values import format_size
+from ...disks.disk import ServedDisk
+from ...scsi.transport_ids import device_name
+from ...server.access.acl import ConfiguredTargets
+from ...server.running_config import RunningConfig
+from ...server.stale_registrations import left_registrations
+from ...util.shell import quote
+from ..control.command_line import command_line
+from .problem import Problem
+
+FULL_BYTES = 1 << 20  # with less free space than this, writes fail
+LOW_SPACE = 0.05  # as a fraction of the disk size; configs/alerts.yml uses the same value
+ERRORS_S = 600.0  # the alert for I/O errors clears this long after the last one
+_DELETED = " (deleted)"  # the suffix that proc(5) adds to the link of a deleted file
+
+
+class DiskProblems:
+    """Detects the alerts about disks. `config_file` appears in suggested commands."""
+
+    def __init__(self, running: RunningConfig, config_file: str) -> None:
+        self._running = running
+        self._config_file = config_file
+
+    def _command(self, command: str, *words: str) -> str:
+        return command_line(command, self._config_file, *words)
+
+    def of(self, disk: ServedDisk) -> Iterator[Problem]:
+        """Yield the alerts of one disk, the most severe first."""
+        yield from self._readiness(disk)
+        yield from self._local_writers(disk)
+        space = [*self._space(disk)]
+        yield from self._io_errors(disk, is_full=any(one.kind == "disk_full" for one in space))
+        yield from space
+        yield from self._unreserved_writers(disk)
+        yield from self._left_registrations(disk)
+        yield from self._absent_holder(disk)
+
+    def _readiness(self, disk: ServedDisk) -> Iterator[Problem]:
+        name = disk.name
+        if disk.why_not_ready is not None:
+            yield Problem(
+                "disk_not_ready",
+                f'Disk "{name}" is not ready: {disk.why_not_ready.removesuffix(".")}.',
+                "It will come online as soon as it can be opened. If you change the config, reload"
+                " it:",
+                self._command("reload"),
+                disk=name,
+                harm=disk.why_not_ready,
+                cause=_without_file_name(disk.why_not_ready, disk),
+            )
+        if disk.hangs:
+            yield Problem(
+                "disk_hangs",
+                f'Disk "{name}" is not responding.',
+                f"Its commands are waiting for {_storage_of(disk)}. Disks on other storage are not"
+                " affected.",
+                disk=name,
+                harm="it is not responding",
+            )
+        if disk.unit.reservations.lost:
+            yield Problem(
+                "reservations_lost",
+                f'The reservations of disk "{name}" are lost, so all access to it is blocked.',
+                "Shut down all of its nodes but one, then bring it online without reservations:",
+                self._command("reservations", "--clear-lost", name),
+                disk=name,
+                harm="its reservations are lost",
+            )
+        if disk.why_not_ready is None and disk.is_file_lost:
+            remedy, command = _rescue(disk, self._config_file)
+            yield Problem(
+                "disk_file_lost",
+                f'The file of disk "{name}" was moved, replaced or deleted, and initiators are'
+                " still writing to the old file.",
+                remedy,
+                command,
+                disk=name,
+                harm="its file was moved, replaced or deleted",
+            )
+
+        harm = getattr(disk.backend, "harm", None)
+        if disk.why_not_ready is None and harm is not None:
+            yield Problem(
+                "image_harmed",
+                f'Disk "{name}" is online, but cannot be reopened: {harm.removesuffix(".")}.',
+                "Fix this before the server restarts.",
+                disk=name,
+                harm=harm,
+            )
+
+    def _io_errors(self, disk: ServedDisk, *, is_full: bool) -> Iterator[Problem]:
+        """Yield an alert for failed I/O, unless another alert already explains it."""
+        if disk.unit.last_failure is None or disk.why_not_ready is not None:
+            return
+        reason, is_permanent, time_s = disk.unit.last_failure
+        remedy = f"Check the kernel log, and the health and free space of {_storage_of(disk)}."
+        if is_permanent:
+            harm = "every flush fails"
+            text = f'Every flush of disk "{disk.name}" fails, and recent writes may be lost'
+            remedy += " Then restart the server, and check the file systems on the initiators."
+        elif time.time() - time_s < ERRORS_S and not (is_full or disk.is_file_lost):
+            harm = None
+            text = f'Disk "{disk.name}" had I/O errors in the last 10 minutes'
+        else:
+            return
+        yield Problem("disk_errors", f"{text}: {reason}.", remedy, disk=disk.name, harm=harm)
+
+    def _space(self, disk: ServedDisk) -> Iterator[Problem]:
+        """Yield an alert for low free space, unless the file is fully allocated."""
+        free_bytes, used_bytes = disk.available_bytes, disk.own_bytes
+        size_bytes = disk.unit.store.size_bytes
+        if (
+            disk.why_not_ready is not None
+            or disk.unit.read_only
+            or free_bytes is None
+            or (
+                free_bytes >= max(FULL_BYTES, LOW_SPACE * size_bytes)
+                and not disk.unit.space_is_low  # initiators have been warned
+            )
+            or (used_bytes or 0) >= size_bytes
+        ):
+            return
+        limit = ", or raise its space_limit" if disk.config.space_limit else ""
+        # The remedy is the same for all images in a directory, so `summary` merges them.
+        where = f"on the file system of {disk.path.parent}" if disk.path else "in the Ceph cluster"
+        remedy = f"Free up space {where}{limit}."
+        if free_bytes < FULL_BYTES:
+            text = f'No space is left for disk "{disk.name}", so writes fail.'
+            harm = "no space is left, so writes fail"
+            yield Problem("disk_full", text, remedy, disk=disk.name, harm=harm)
+        else:
+            text = (
+                f'Disk "{disk.name}" can grow by only {format_size(free_bytes)}. Writes will fail'
+                " when the space runs out."
+            )
+            yield Problem("disk_nearly_full", text, remedy, disk=disk.name)
+
+    def _local_writers(self, disk: ServedDisk) -> Iterator[Problem]:
+        """Yield an alert if the server itself also uses the image, as with `mount -o loop`."""
+        use = disk.local_writer
+        if disk.why_not_ready is None and use is not None:
+            advice = f" Then {use.advice}." if use.advice else ""
+            yield Problem(
+                "local_writer",
+                f'Disk "{disk.name}" is also in use on the server: {use.text}.'
+                " Two writers corrupt most file systems.",
+                f"Stop the local use as root, then check the file system on the initiator.{advice}",
+                use.command or None,
+                disk=disk.name,
+                harm=f"it is also in use on the server: {use.text}",
+            )
+
+    # Nodes
+
+    def _unreserved_writers(self, disk: ServedDisk) -> Iterator[Problem]:
+        unit = disk.unit
+        hosts = unit.writing_hosts.together
+        reserved = unit.reserved_by is not None or unit.reservations.reservation is not None
+        if not hosts or reserved or unit.settings.multi_writer:
+            return
+        yield Problem(
+            "two_writers",
+            f'{" and ".join(hosts)} have written to disk "{disk.name}" without a reservation, and'
+            " are still connected. This corrupts most file systems.",
+            "Disconnect all but one. If the disk holds a cluster file system, set"
+            " multi_writer = true for it and reload the config:",
+            self._command("reload"),
+            disk=disk.name,
+            harm="several hosts write to it without a reservation",
+        )
+
+    def _left_registrations(self, disk: ServedDisk) -> Iterator[Problem]:
+        for port in left_registrations(disk.unit):
+            initiator = device_name(port)
+            yield Problem(
+                "registration_left",
+                f"{initiator} reconnected with a different ISID, and its stale registration"
+                f' prevents it from writing to disk "{disk.name}".',
+                "Remove the stale registration:",
+                self._command("reservations", "--purge", port),
+                disk=disk.name,
+                initiator=initiator,
+                port=port,
+            )
+
+    def _absent_holder(self, disk: ServedDisk) -> Iterator[Problem]:
+        """Yield an alert if the reservation holder is disconnected or no longer allowed."""
+        state = disk.unit.reservations
+        if state.reservation is None or not disk.unit.target_ports:  # it blocks no initiator
+            return
+        holders = {device_name(key[0]) for key in state.registrations if state.is_holder(key)}
+        removed = held_by_denied(holders, disk.name, self._running.targets, self._config_file)
+        present = {nexus.initiator_name for nexus in disk.unit.attentions.nexuses}
+        if removed is not None:
+            yield removed
+        elif holders and holders.isdisjoint(present) and disk.name not in self._running.offline:
+            holder = min(holders)
+            yield Problem(
+                "holder_gone",
+                f'{holder} holds the reservation on disk "{disk.name}", but is not connected.'
+                " Other nodes may be unable to write.",
+                "Start that node, or let the cluster fail over. If the node will not return, remove"
+                " its registrations from all disks:",
+                self._command("reservations", "--purge", holder),
+                disk=disk.name,
+                initiator=holder,
+            )
+
+
+def _rescue(disk: ServedDisk, config_file: str) -> tuple[str, str | None]:
+    """Return the remedy, and a command if there is one, for a moved or deleted disk file.
+
+    Linux keeps a deleted file for as long as a process has it open, so it can be copied from /proc.
+    """
+    path, descriptor = disk.path, disk.store and disk.store.locked_fd
+    try:
+        now = os.readlink(f"/proc/self/fd/{descriptor}")
+    except OSError:  # not Linux, or the disk is read-only
+        return (
+            f"Move it back to {path}, or copy the data from an initiator before the server stops.",
+            None,
+        )
+    old = quote(str(path))
+    if not now.endswith(_DELETED):
+        return "Move it back:", f"mv -n {quote(now)} {old}"
+    copy = f"cp -p /proc/{os.getpid()}/fd/{descriptor}"
+    if disk.is_replaced:
+        return (
+            f"A different file is now at {path}. Shut down the initiators of this disk, and save"
+            " its data before the server stops:",
+            f"{copy} {quote(f'{path}.rescued')}",
+        )
+    return (
+        "Do not stop the server, because it has the only copy of the data. Shut down the"
+        " initiators of this disk, then copy the file back and switch the server to the copy:",
+        f"{copy} {old} && {command_line('reload', config_file, '--force')}",
+    )
+
+
+def _storage_of(disk: ServedDisk) -> str:
+    """Describe what the disk is stored on, in the same words for all disks that share it."""
+    if disk.path is None:
+        return "the backing storage"
+    return str(disk.path) if disk.device is not None else f"the storage behind {disk.path.parent}"
+
+
+def _without_file_name(reason: str, disk: ServedDisk) -> str:
+    """Return what a reason has in common with those of other disks in the same directory."""
+    return reason if disk.path is None else reason.replace(str(disk.path), str(disk.path.parent))
+
+
+def held_by_denied(
+    holders: Collection[str], disk: str, targets: ConfiguredTargets, config_file: str
+) -> Problem | None:
+    """Return an alert if none of the reservation holders is allowed to use the disk any more."""
+    if not holders or any(targets.may_use(holder, disk) for holder in holders):
+        return None
+    holder = min(holders)
+    return Problem(
+        "holder_removed",
+        f'{holder} is no longer allowed to use disk "{disk}", but still holds its reservation.'
+        " Other nodes may be unable to write.",
+        "Remove its registrations from all disks:",
+        command_line("reservations", config_file, "--purge", holder),
+        disk=disk,
+        initiator=holder,
+    )

@@ -1,0 +1,181 @@
+"""Alerts about initiators: lost writes, duplicate names, unstable networks and denied logins."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+from ...config.iscsi_names import check_form, normalise
+from ...config.model import Config
+from ...iscsi.constants import LoginStatus
+from ...iscsi.target.login import CHAP_NOT_CONFIGURED, CHAP_REQUIRED
+from ...log import iso_time
+from ...server.access.acl import ConfiguredTargets
+from ...server.access.denied_logins import DeniedLogin
+from ...server.connection import Connection
+from ...server.running_config import RunningConfig
+from ...server.sessions import Session
+from ..control.command_line import command_line
+from .duplicate_names import DuplicateNames
+from .flapping import FlappingPaths
+from .lost_writes import LostWrites
+from .problem import Problem
+
+REFUSED_S = 3600.0  # an alert for a denied login clears this long after the last attempt
+
+_NEW_NAME = (
+    "Log them out, and give each host a unique name. On Linux, set InitiatorName= in"
+    " /etc/iscsi/initiatorname.iscsi to the output of iscsi-iname, and restart iscsid. On Windows,"
+    " use Set-InitiatorPort or the Configuration tab of iscsicpl.exe. Then allow the new names."
+)
+
+_MORE_SESSIONS = (
+    "The initiator is allowed, but the session limit has been reached. Close unused sessions, or"
+    " raise the limit in the config and reload it."
+)
+
+
+class HostProblems:
+    """Detects the alerts about initiators. `config_file` appears in suggested commands."""
+
+    def __init__(self, running: RunningConfig, config_file: str) -> None:
+        self._running = running
+        # Takes a target, an initiator and an address. Returns the session limit that it would hit.
+        self.why_full: Callable[[str, str, str], str | None] = lambda *_: None
+        self._config_file = config_file
+        self.names = DuplicateNames()
+        self.flapping = FlappingPaths()
+        self.lost_writes: LostWrites | None = None
+
+    def update(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
+        """Record the current sessions. Called every second."""
+        self.names.update((session for session, _ in sessions), now_s)
+        self.flapping.update(sessions, now_s)
+        if self.lost_writes is not None:
+            self.lost_writes.update((session for session, _ in sessions), now_s)
+
+    def find(self) -> Iterator[Problem]:
+        yield from self._lost_writes()
+        yield from self._duplicate_names()
+        yield from self._flapping_paths()
+        yield from self._refused()
+
+    def _command(self, command: str, *words: str) -> str:
+        return command_line(command, self._config_file, *words)
+
+    def _lost_writes(self) -> Iterator[Problem]:
+        for initiator in self.lost_writes or ():
+            yield Problem(
+                "writes_lost",
+                f"{initiator} may have lost recent writes, because it was connected when the server"
+                " lost power.",
+                "Unless it has been restarted since, restart it or check its file systems. Then"
+                " clear this alert:",
+                self._command("reservations", "--clear-lost", initiator),
+                initiator=initiator,
+            )
+
+    def _duplicate_names(self) -> Iterator[Problem]:
+        for initiator, addresses in self.names.current().items():
+            yield Problem(
+                "name_shared",
+                f"The hosts {' and '.join(addresses)} use the same initiator name, {initiator}."
+                " They disconnect each other, and reservations cannot fence one from the other."
+                " One may be a clone.",
+                _NEW_NAME,
+                initiator=initiator,
+            )
+
+    def _flapping_paths(self) -> Iterator[Problem]:
+        shared = self.names.current()  # these disconnect each other, and have their own alert
+        for host in self.flapping:
+            who = f"{host.initiator} at {host.address}"
+            if host.hung_at_s is not None:
+                text = (
+                    f"Packets of {host.packet_length} bytes do not reach {who}, so large reads"
+                    " hang and it reconnects repeatedly."
+                )
+                remedy = "Correct the MTU of every interface and switch until this ping succeeds:"
+            elif host.initiator not in shared:
+                text = f"{who} lost its connection {len(host.lost_at_s)} times in 10 minutes."
+                remedy = "Check the cables, switches and MTU along the path."
+                if host.ping is not None:
+                    remedy += " Test with full-size packets:"
+            else:
+                continue
+            yield Problem(
+                "host_unsteady",
+                text,
+                remedy,
+                host.ping,
+                initiator=host.initiator,
+                address=host.address,
+                cause=host.address,
+            )
+
+    def _refused(self) -> Iterator[Problem]:
+        """Yield the recently denied logins that would still be denied."""
+        since, targets = iso_time(time.time() - REFUSED_S), self._running.config.targets
+        for login in self._running.denied_logins:
+            if login.time < since:
+                continue
+            remedy, command = self._denial_remedy(login)
+            if remedy is not None:
+                yield Problem(
+                    "initiator_refused",
+                    f"Access denied for {login.initiator} at {login.address}: {login.reason}.",
+                    remedy,
+                    command,
+                    initiator=login.initiator,
+                    address=login.address,
+                    target=login.target if login.target in targets else None,
+                    needs_password=login.reason == CHAP_REQUIRED,
+                )
+
+    def _denial_remedy(self, login: DeniedLogin) -> tuple[str | None, str | None]:
+        """Return the remedy and command for a denied login, or two Nones if it is resolved."""
+        config = self._running.config
+        if login.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
+            target = normalise(login.target)
+            is_full = self.why_full(target, login.initiator, login.address) is not None
+            return _MORE_SESSIONS if is_full else None, None
+        if login.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
+            return _chap_remedy(login, self._running.targets), None
+        if login.status == LoginStatus.NOT_FOUND.name.lower():
+            if not config.targets:
+                return "This server has no targets yet. Create one first.", None
+            return (
+                f"Configure the initiator with a valid target: {', '.join(config.targets)}.",
+                None,
+            )
+        seen = self._running.targets.allowing_targets(login.initiator, login.address)
+        if login.target in seen or (seen and login.target not in config.targets):
+            return None, None
+        try:
+            name = check_form(login.initiator)
+        except ValueError as error:
+            return f"Change the initiator name on that host: it {error}.", None
+        if not config.targets:
+            return "Create a target first, then allow the initiator.", None
+        return "To allow it:", self._command("allow", name, *_target(config, login))
+
+
+def _chap_remedy(login: DeniedLogin, targets: ConfiguredTargets) -> str | None:
+    """Return the remedy for a CHAP failure, or None if a config change has resolved it."""
+    needed = targets.authentication(login.target, login.initiator, login.address)
+    chap = needed.chap[-1] if needed is not None and needed.chap else None  # the newest one
+    if login.reason == CHAP_NOT_CONFIGURED:
+        return "Turn off CHAP for this target on the initiator." if chap is None else None
+    if needed is None:
+        return "Enter the CHAP user name and secret for discovery on the initiator."
+    if chap is None:
+        return None
+    return (
+        f'On the initiator, enter the CHAP user name "{chap.user}" and the secret from'
+        f" {chap.secret.path} on the server."
+    )
+
+
+def _target(config: Config, login: DeniedLogin) -> list[str]:
+    """Return the `--target` option, which `allow` needs if there are several targets."""
+    if len(config.targets) < 2:
+        return []
+    return ["--target", login.target if login.target in config.targets else "TARGET"]

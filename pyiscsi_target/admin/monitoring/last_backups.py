@@ -1,0 +1,211 @@
+"""The results of the last backups to each destination, and the alerts that follow from them.
+
+A command reports when it begins and ends, and holds a lock file in the state directory in between.
+If the lock is released without a result, the command was killed.
+"""
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, dataclass, field, fields, replace
+from functools import partial
+from hashlib import sha256
+from itertools import pairwise
+from pathlib import Path
+from threading import Lock, Thread
+
+from ...backup.offline_lock import holding, is_locked, offline_backup
+from ...state.store import StateError, StateReader, StateStore
+from ...util.threads import run_in_thread
+from ...util.times import local_datetime
+from ..control import ControlError, Json, ask, require_support
+from ..control.command_line import command_line
+from ..control.requests import BackupReportRequest
+from ..handlers.offline import wait_for_server
+from .problem import Problem
+
+INTERRUPTED = "it was interrupted before it finished"
+
+_DOCUMENT = "backups"
+_KEPT_TIMES = 8
+_MAX_DESTINATIONS = 32
+_MAX_TEXT = 600
+_DAY_S = 86400.0
+_POLL_S = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Results:
+    """What is known about one destination."""
+
+    times_s: list[float] = field(default_factory=list)  # of the last successful backups
+    error: str | None = None  # of the last backup
+    damage: str | None = None  # found since the last backup, or by it
+    mismatch: str | None = None  # changes that the last backup found, and tracking had missed
+    running: bool = False  # a backup has begun and has not reported a result
+    mount_point: str | None = None  # of the last backup that was written
+    id: str | None = None  # see `Manifest.destination`
+
+
+def load_results(state: StateReader) -> dict[str, Results]:
+    """Return the results by destination. Blocking. A damaged document counts as none."""
+    with suppress(StateError):
+        document = state.load(_DOCUMENT) or {}
+        if "folder" in document:  # older versions knew only the last destination
+            return {document["folder"]: Results(document["times_s"], document.get("error"))}
+        names = {one.name for one in fields(Results)}
+        return {
+            folder: Results(**{key: value for key, value in known.items() if key in names})
+            for folder, known in document.get("destinations", {}).items()
+        }
+    return {}
+
+
+def running_lock(state_dir: Path, folder: str) -> Path:
+    """Return the file that a running backup to a destination keeps locked."""
+    return state_dir / f"backup-{sha256(os.fsencode(folder)).hexdigest()[:16]}.lock"
+
+
+class LastBackups:
+    """Keeps the results for a server, or for a command while no server is running."""
+
+    def __init__(self, store: StateStore, *, watches: bool = True) -> None:
+        """Load the results. Blocking."""
+        self._store = store
+        self._results = load_results(store)
+        self._lock = Lock()
+        for folder, results in self._results.items():
+            if results.running and watches:
+                self._watch(folder)
+
+    def _watch(self, folder: str) -> None:
+        """Mark the backup to a destination as interrupted as soon as its command is gone."""
+        began, lock = self._results[folder], running_lock(self._store.directory, folder)
+
+        def check() -> bool:
+            if self._results.get(folder) is began and is_locked(lock):
+                return True
+            with self._lock:
+                if self._results.get(folder) is began:
+                    interrupted = replace(began, running=False, error=INTERRUPTED)
+                    self._results = {**self._results, folder: interrupted}
+            return False
+
+        def poll() -> None:
+            while check():
+                time.sleep(_POLL_S)
+
+        if check():
+            Thread(target=poll, name="backup watch", daemon=True).start()
+
+    def update(self, change: Json, now_s: float, *, watches: bool = True) -> None:
+        """Apply what a command reports about a `folder`. Blocking. Raises StateError.
+
+        It has `began`, `forget`, the `error` of a backup (None for success), or only `damage`.
+        """
+        folder = str(change.get("folder"))
+        with self._lock:
+            results = dict(self._results)
+            known = Results()
+            for spelling in self._results:  # Windows ignores case
+                if os.path.normcase(spelling) == os.path.normcase(folder):
+                    known = results.pop(spelling)
+            keys = change.keys() & {"error", "damage", "mismatch", "mount_point", "id"}
+            texts: Json = {key: change[key] and str(change[key])[:_MAX_TEXT] for key in keys}
+            if texts.get("error") == "":  # only None is a success
+                texts["error"] = "no reason was reported"
+            known = replace(known, **texts)
+            if "error" in change:
+                times_s = [*known.times_s, now_s] if known.error is None else known.times_s
+                known = replace(known, running=False, times_s=times_s[-_KEPT_TIMES:])
+            if change.get("began"):
+                known = replace(
+                    known, running=True, error=INTERRUPTED if known.running else known.error
+                )
+            if not change.get("forget"):
+                results[folder] = known
+            self._results = dict([*results.items()][-_MAX_DESTINATIONS:])
+            document = {name: asdict(one) for name, one in self._results.items()}
+            self._store.save(_DOCUMENT, {"times_s": [], "destinations": document})
+        if known.running and watches and folder in self._results:
+            self._watch(folder)
+
+    async def answer(self, request: Json) -> Json:
+        """Handle the report of a command. See `update`."""
+        try:
+            await run_in_thread(partial(self.update, request, time.time()))
+        except StateError as failure:
+            raise ControlError(str(failure)) from failure
+        return {}
+
+    async def answer_began(self, request: BackupReportRequest) -> Json:
+        """Handle the report that a backup to a `folder` has begun."""
+        return await self.answer({"folder": request.folder, "began": True})
+
+    def problems(self, config_file: str, now_s: float) -> Iterator[Problem]:
+        """Yield the alerts, at most one for each destination."""
+        for folder, results in self._results.items():
+            again = command_line("backup", config_file, folder)
+            forget = command_line("backups", "forget", config_file, folder)
+            otherwise = f"If you no longer use this destination, run `{forget}`. Otherwise"
+            outdated = ""
+            if results.mismatch:
+                outdated = f" Earlier backups in {folder} may be outdated: {results.mismatch}."
+            if results.error:
+                text = f"The last backup to {folder} failed: {results.error.removesuffix('.')}."
+                remedy = f"{otherwise} fix the cause and back up again:"
+                yield Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+            elif results.damage:
+                text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
+                remedy = "Check the drive. The next backup will not inherit the damage:"
+                yield Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+            elif outdated:
+                remedy = (
+                    "The last backup is correct. Find out whether another program writes to the"
+                    " disk, or its drive is failing. The next backup clears this alert:"
+                )
+                yield Problem("backup_failed", outdated.lstrip(), remedy, again, cause=folder)
+            elif _is_late(results, now_s):
+                day = local_datetime(results.times_s[-1]).date()
+                text = f"The last backup to {folder} was on {day}, and the next is overdue."
+                remedy = f"{otherwise} check its schedule and back up now:"
+                yield Problem("backup_late", text, remedy, again, cause=folder)
+
+
+def _is_late(results: Results, now_s: float) -> bool:
+    """Return whether twice the longest recent pause, and at least a day, has passed."""
+    pauses_s = [later - earlier for earlier, later in pairwise(results.times_s)]
+    if len(pauses_s) < 2 or results.running:
+        return False
+    return now_s - results.times_s[-1] > max(_DAY_S, 2 * max(pauses_s))
+
+
+def report(state_dir: Path, folder: Path, **change: object) -> None:
+    """Report to the running server, or store the report for the next one. See `update`.
+
+    Raises ControlError and StateError.
+    """
+    if wait_for_server(state_dir):
+        if "error" not in change:  # an older server would record a successful backup
+            require_support(state_dir, "backup_began")
+        request = "backup_began" if change.get("began") else "backup_ended"
+        ask(state_dir, request, folder=str(folder), **change)
+    elif state_dir.is_dir():
+        with offline_backup(state_dir), closing(StateStore(state_dir)) as store:
+            backups = LastBackups(store, watches=False)
+            backups.update({"folder": str(folder), **change}, time.time(), watches=False)
+
+
+def try_report(state_dir: Path, folder: Path, **change: object) -> None:
+    """Like `report`, for a command that must continue even if the report is lost."""
+    with suppress(ControlError, StateError):
+        report(state_dir, folder, **change)
+
+
+@contextmanager
+def running_backup(state_dir: Path, folder: Path) -> Iterator[None]:
+    """Report that a backup has begun. It counts as interrupted unless a result is reported."""
+    with holding(running_lock(state_dir, str(folder))):
+        try_report(state_dir, folder, began=True)
+        yield

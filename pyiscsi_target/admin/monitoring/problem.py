@@ -1,0 +1,113 @@
+"""The alert record (`Problem`), and the table of alert kinds.
+
+A new kind needs a row in `KINDS` and a function that detects it. `status`, the web UI, the metrics
+and the notifications all show every kind, so nothing else has to change.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from ..control.schema import ProblemReport
+
+NAMES_SHOWN = 5  # disks listed in one summary entry
+TRANSIENT_S = 30.0  # delay before logging an alert that is often transient
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """How alerts of one kind are logged and summarized."""
+
+    begins: bool = False  # a dedicated log event already reports the start
+    ends: bool = False  # a dedicated log event already reports the end
+    settles_s: float = 0.0  # how long the alert must be present, or absent, before that is logged
+    spreads: bool = False  # one cause can affect many disks, which `summary` merges
+    former_names: tuple[str, ...] = ()  # also exported as metrics, because alert rules match them
+
+
+# fmt: off
+# In order of severity
+KINDS: dict[str, Kind] = {
+    "disk_not_ready":    Kind(begins=True, ends=True, spreads=True),  # and disk_back
+    "reservations_lost": Kind(begins=True, ends=True),  # and lost_reservations_cleared
+    "disk_hangs":        Kind(begins=True, ends=True, spreads=True),  # and disk_answers
+    "disk_errors":       Kind(begins=True, spreads=True),  # disk_error
+    "disk_file_lost":    Kind(begins=True),
+    "image_harmed":      Kind(begins=True),
+    "local_writer":      Kind(former_names=("used_here",)),
+    "two_writers":       Kind(begins=True),
+    "writes_lost":       Kind(),
+    "ceph_silent":       Kind(begins=True, ends=True),  # waiting_for_ceph, ceph_answers
+    "portal_missing":    Kind(begins=True, ends=True),  # and listening
+    "gateways_differ":   Kind(begins=True),  # config_differs
+    "gateway_silent":    Kind(settles_s=TRANSIENT_S),
+    "gateway_cut_off":   Kind(),
+    "disk_full":         Kind(spreads=True),
+    "disk_nearly_full":  Kind(settles_s=TRANSIENT_S, spreads=True),
+    "backup_failed":     Kind(),
+    "backup_late":       Kind(),
+    "notification_failed": Kind(begins=True),  # not_told
+    "name_shared":       Kind(),
+    "host_unsteady":     Kind(),
+    "registration_left": Kind(begins=True, spreads=True),
+    "holder_gone":       Kind(settles_s=TRANSIENT_S, spreads=True),  # the node may be rebooting
+    "holder_removed":    Kind(spreads=True),
+    "initiator_refused": Kind(begins=True, ends=True),  # login_denied or discovery_empty; login
+}
+# fmt: on
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """An alert: a condition that needs the operator's attention, and its remedy."""
+
+    kind: str
+    text: str  # complete sentences
+    remedy: str  # complete sentences
+    command: str | None = None  # a shell command that applies the remedy
+    disk: str | None = None
+    initiator: str | None = None
+    port: str | None = None  # the initiator port of a stale registration
+    harm: str | None = None  # a short phrase: why the disk is unusable or its data is at risk
+    address: str | None = None  # of the initiator
+    target: str | None = None  # of a denied login
+    needs_password: bool = False  # the login was denied because it offered no CHAP secret
+    cause: str | None = None  # separates alerts that have the same kind and remedy
+
+    def report(self) -> ProblemReport:
+        return {
+            "kind": self.kind,
+            "disk": self.disk,
+            "initiator": self.initiator,
+            "initiator_port": self.port,
+            "address": self.address,
+            "target": self.target,
+            "needs_password": self.needs_password,
+            "text": self.text,
+            "remedy": self.remedy,
+            "command": self.command,
+        }
+
+
+def summary(problems: Iterable[Problem]) -> list[Problem]:
+    """Merge alerts that have the same cause and remedy into one entry each."""
+    entries: dict[object, list[Problem]] = {}
+    for one in problems:
+        key: object = id(one)
+        if one.kind == "initiator_refused":  # discovery and logins, over any number of paths
+            key = one.kind, one.initiator
+        elif KINDS[one.kind].spreads:
+            key = one.kind, one.initiator, one.port, one.remedy, one.command, one.cause
+        entries.setdefault(key, []).append(one)
+    return [_merged(same) for same in entries.values()]
+
+
+def _merged(same: list[Problem]) -> Problem:
+    first, *others = same
+    if not others:
+        return first
+    if first.disk is None:  # denied logins: the latest one, preferably at a known target
+        return max(reversed(same), key=lambda one: one.target is not None)
+    names = [f'"{one.disk}"' for one in others]
+    if len(names) > NAMES_SHOWN:
+        names[NAMES_SHOWN:] = [f"and {len(names) - NAMES_SHOWN} more"]
+    return replace(first, disk=None, text=f"{first.text} Also affected: {', '.join(names)}.")

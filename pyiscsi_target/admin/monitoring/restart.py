@@ -1,0 +1,80 @@
+"""Describes the effects of stopping or rebooting the server, for `stop --dry-run` and `status`."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from ...storage.schemes import is_volatile
+from ..control.schema import DiskReport, GatewayReport, RestartReport
+from .problem import Problem
+
+# With these alerts, data that initiators are using would not be available after a restart.
+_LOST_BY_STOP = ("disk_file_lost", "image_harmed")
+
+
+def if_stopped(
+    hosts: Iterable[str],
+    disks: Sequence[DiskReport],
+    gateways: Sequence[GatewayReport],
+    problems: Iterable[Problem],
+) -> RestartReport:
+    """Return the effects of a stop, given the connected initiators and all current alerts."""
+    return {
+        "lines": [*_hosts(sorted(hosts), disks, gateways), *_reservations(disks), *_memory(disks)],
+        "harmful": [f"{one.text} {one.remedy}" for one in problems if one.kind in _LOST_BY_STOP],
+    }
+
+
+def _hosts(
+    hosts: Sequence[str], disks: Sequence[DiskReport], gateways: Sequence[GatewayReport]
+) -> Iterator[str]:
+    if not hosts:
+        yield "No initiators are connected."
+        return
+    reserved = {host: ", ".join(_reserved_by(host, disks)) for host in hosts}
+    named = [f"{host} (has reserved {of})" if of else host for host, of in reserved.items()]
+    many = "1 initiator is" if len(hosts) == 1 else f"{len(hosts)} initiators are"
+    yield f"{many} connected: {', '.join(named)}."
+    if any(one["state"] == "standby" for one in gateways):
+        yield "If this gateway stops, the other one will take over."
+    else:
+        yield (
+            "If the server stops, initiators will wait before they fail I/O: by default, 2 minutes"
+            " on Linux and 1 minute on Windows."
+        )
+
+
+def _reserved_by(host: str, disks: Sequence[DiskReport]) -> list[str]:
+    return [
+        f'"{disk["name"]}"'
+        for disk in disks
+        if (disk["reservations"]["reserved_by"] or "").partition(",")[0] == host
+        or any(
+            one["initiator"] == host and one["holder"]
+            for one in disk["reservations"]["registrations"]
+        )
+    ]
+
+
+def _reservations(disks: Sequence[DiskReport]) -> Iterator[str]:
+    """Describe the reservations that would not survive."""
+    old = [f'"{disk["name"]}"' for disk in disks if disk["reservations"]["reserved_by"]]
+    if old:
+        yield (
+            f"The reservations on {', '.join(old)} will be released when the server stops, because"
+            " they are not persistent (SCSI-2 RESERVE)."
+        )
+    lost = [
+        f'"{disk["name"]}"'
+        for disk in disks
+        if disk["reservations"]["registrations"] and not disk["reservations"]["aptpl"]
+    ]
+    if lost:
+        yield (
+            f"The reservations on {', '.join(lost)} will survive a restart of the service but not a"
+            " reboot, because the initiators did not set APTPL. A cluster recreates them."
+        )
+
+
+def _memory(disks: Sequence[DiskReport]) -> Iterator[str]:
+    volatile = [f'"{disk["name"]}"' for disk in disks if is_volatile(disk["path"])]
+    if volatile:
+        yield f"The data on {', '.join(volatile)} will be lost, because it is held in memory."

@@ -1,0 +1,305 @@
+"""Builds the status report of the running server, for `status`, scripts and the web UI."""
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import fields
+from pathlib import Path
+
+from ... import __version__
+from ...config.iscsi_names import PLACEHOLDERS
+from ...config.model import is_pattern
+from ...config.pipe import is_pipe
+from ...disks.disk import ServedDisk
+from ...disks.served import ServedDisks
+from ...iscsi.keys import Parameters
+from ...log import iso_time
+from ...scsi.logical_unit import MappedNexus
+from ...scsi.monitoring.failovers import KEPT, Failover
+from ...scsi.monitoring.statistics import FINE_DURATIONS_S, Durations
+from ...scsi.transport_ids import device_name
+from ...server.connection import Connection
+from ...server.connections import Connections
+from ...server.running_config import RunningConfig
+from ...server.sessions import Session
+from ...server.stale_registrations import left_registrations
+from ...util.printable import one_line
+from ..control import ControlError, Json
+from ..control.requests import HistoryRequest, LiveRequest, Request
+from ..control.schema import (
+    BackupJobReport,
+    DemoReport,
+    DiskReport,
+    FailoverReport,
+    GatewayReport,
+    LunReport,
+    SessionReport,
+    StatusReport,
+)
+from ..handlers.disks import report_of
+from ..handlers.faults import ActiveFaults
+from ..handlers.snapshots import unknown_disk
+from .problem import summary
+from .problem_log import ProblemLog
+from .problems import Problems
+from .rates import Counters, Rates, disk_counters
+from .recent_events import RecentEvents
+from .restart import if_stopped
+from .samples import SPANS, Samples
+from .short_names import short_names_in
+
+ALIASES_KEPT = 1000
+ALIAS_LENGTH = 64
+EVENTS = 20  # per report; the `events` request returns more
+_PARAMETERS = [field.name for field in fields(Parameters)]
+
+
+class ServerStatus:
+    """Reads the server's state afresh for each report, so a reload needs no update here."""
+
+    def __init__(
+        self,
+        running: RunningConfig,
+        connections: Connections,
+        disks: ServedDisks,
+        events: RecentEvents,
+        faults: ActiveFaults,
+        config_file: Path | None = None,
+    ) -> None:
+        """`config_file` appears in the commands that alerts suggest."""
+        self._running = running
+        self._connections = connections
+        self._disks = disks
+        self._events = events
+        self._faults = faults
+        self.problems = Problems(running, disks, config_file)
+        self.problems.of_initiators.why_full = connections.sessions.why_full
+        connections.on_lost = self.problems.of_initiators.flapping.closed
+        self._problem_log = ProblemLog()
+        self._aliases: dict[str, str] = {}  # including those of disconnected initiators
+        self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
+        self._last_event = 0  # the number of the last event passed to the notifier
+        self.web: str | None = None  # the URL of the web UI
+        self.allows_faults = False
+        is_file = config_file is not None and not is_pipe(config_file)
+        self._config_file = str(config_file) if is_file else None
+        self.demo: Callable[[], DemoReport] | None = None
+        self.backup_jobs: Callable[[], list[BackupJobReport]] = list
+        self._started_s = time.time()
+        self._name = socket.gethostname()
+        self._loop = asyncio.get_running_loop()
+        self.problems.of_initiators.update(
+            [], self._loop.time()
+        )  # a session may drop before `measure`
+        self.loop_lag = Durations(FINE_DURATIONS_S)
+        self.samples = Samples(disks.units, self._loop.time())
+        self._rates = Rates(self._counters, self._loop.time())
+
+    def measure(self, lag_s: float) -> None:
+        """Sample the counters and update the alerts. Called every second, `lag_s` late."""
+        now_s = self._loop.time()
+        self.loop_lag.add(lag_s)
+        self.samples.add(now_s, time.time())
+        self._rates.sample(now_s)
+        sessions = [*self._sessions()]
+        self._learn_aliases(session for session, _ in sessions)
+        self.problems.of_initiators.update(sessions, now_s)
+        begun, ended = self._problem_log.update(self.problems.find(), now_s)
+        events = self._events.later_than(self._last_event)
+        if events:
+            self._last_event = int(str(events[-1]["number"]))
+        self.problems.notifier.add(begun, ended, events)
+
+    def _learn_aliases(self, sessions: Iterable[Session]) -> None:
+        for session in sessions:
+            login_result = session.login_result
+            if login_result.initiator_name in self._unused_placeholders:
+                self._unused_placeholders -= {login_result.initiator_name}
+            if login_result.initiator_alias:
+                alias = one_line(login_result.initiator_alias)[:ALIAS_LENGTH]
+                self._aliases[login_result.initiator_name] = alias
+                if len(self._aliases) > ALIASES_KEPT:
+                    del self._aliases[next(iter(self._aliases))]
+
+    def _counters(self) -> Mapping[Hashable, Counters]:
+        counted: dict[Hashable, Counters] = {
+            name: disk_counters(unit) for name, unit in self._disks.units.items()
+        }
+        for session, connection in self._sessions():
+            counted[_key(session)] = connection.counters()
+        return counted
+
+    def _sessions(self) -> Iterable[tuple[Session, Connection]]:
+        """Yield the normal (not discovery) sessions with their connections."""
+        for session in self._connections.sessions.by_tsih.values():
+            if session.nexus is not None:
+                yield session, session.connection
+
+    # The report
+
+    async def answer(self, request: Request) -> Json:
+        return {**self.report()}
+
+    async def answer_live(self, request: LiveRequest) -> Json:
+        """Return the `status`, the `samples` since the time `after`, and the time this took."""
+        began_s = time.perf_counter()
+        samples = self.samples.later_than(request.after)
+        answer = {"status": self.report(), "samples": samples}
+        return {**answer, "busy_s": time.perf_counter() - began_s}
+
+    async def answer_history(self, request: HistoryRequest) -> Json:
+        """Return the `samples` of a `disk` over a `span`, one for each `step_s`."""
+        disk, span = request.disk, request.span
+        if disk not in self._disks.by_name:
+            raise unknown_disk(disk, self._disks.by_name)
+        if span not in SPANS:
+            raise ControlError(f"span: must be one of {', '.join(SPANS)}")
+        return self.samples.of_disk(disk, span)
+
+    def report(self) -> StatusReport:
+        """Return the complete status report."""
+        now_s = self._loop.time()
+        sessions, problems = list(self._sessions()), self.problems.find()
+        gateways = self._gateways()
+        disks = [self._disk(disk, now_s) for disk in self._disks.by_name.values()]
+        connected = {session.login_result.initiator_name for session, _ in sessions}
+        report: StatusReport = {
+            "time": iso_time(time.time()),
+            "server": {
+                "name": self._name,
+                "version": __version__,
+                "pid": os.getpid(),
+                "started": iso_time(self._started_s),
+                "config": self._config_file,
+                "web": self.web,
+                "portals": [str(portal.endpoint) for portal in self._running.portals],
+            },
+            "problems": [problem.report() for problem in problems],
+            "summary": [problem.report() for problem in summary(problems)],
+            "if_stopped": if_stopped(connected, disks, gateways, problems),
+            "gateways": gateways,
+            "targets": [
+                {
+                    "name": name,
+                    "enabled": target.enabled,
+                    "luns": [{"lun": lun, "disk": disk} for lun, disk in target.all_luns],
+                }
+                for name, target in self._running.config.targets.items()
+            ],
+            "disks": disks,
+            "sessions": [self._session(*one, now_s) for one in sessions],
+            "aliases": self._aliases,
+            "short_names": {},
+            "missing": self._missing(connected),
+            "failovers": self._failovers(),
+            "backup_jobs": self.backup_jobs(),
+            "faults": self._faults.report(),
+            "allows_faults": self.allows_faults,
+            "events": self._events.last(EVENTS),
+        }
+        report["short_names"] = short_names_in(report, self._running.config)
+        if self.demo is not None:
+            report["demo"] = self.demo()
+        return report
+
+    def _gateways(self) -> list[GatewayReport]:
+        if self.problems.gateway is None:
+            return []
+        state = self.problems.gateway.state()
+        return [
+            {"name": name, "state": of_it, "portals": [*map(str, state.portals[name])]}
+            for name, of_it in sorted(state.states.items())
+        ]
+
+    def _disk(self, disk: ServedDisk, now_s: float) -> DiskReport:
+        unit, is_restoring = disk.unit, disk.tracker.is_restoring
+        return {
+            "name": disk.name,
+            "path": str(disk.path or disk.config.path),
+            "read_only": unit.read_only,
+            "size_bytes": unit.store.size_bytes,
+            "problem": self.problems.harm(disk),
+            "ready": disk.why_not_ready is None and not (unit.reservations.lost or is_restoring),
+            "restoring": is_restoring,
+            "max_iops": disk.config.max_iops,
+            "max_throughput": disk.config.max_throughput,
+            "allocated_bytes": disk.allocated_bytes,
+            "available_bytes": disk.available_bytes,
+            "reservations": report_of(unit),
+            "left_registrations": left_registrations(unit),
+            **self._rates.describe(disk.name, disk_counters(unit), now_s),
+        }
+
+    def _session(self, session: Session, connection: Connection, now_s: float) -> SessionReport:
+        login_result, peer, nexus = session.login_result, connection.peer, session.nexus
+        return {
+            "initiator": login_result.initiator_name,
+            "initiator_port": login_result.initiator_port_name,
+            "target": str(login_result.options.name),
+            "known_luns": [] if nexus is None else _known_luns(nexus),
+            "started": iso_time(session.started_s),
+            "address": str(peer),
+            "portal": str(peer.local_endpoint),
+            "parameters": {
+                **{name: getattr(login_result.parameters, name) for name in _PARAMETERS},
+                "chap_user": login_result.chap_user,
+            },
+            "in_flight": connection.commands_in_flight,
+            **self._rates.describe(_key(session), connection.counters(), now_s),
+        }
+
+    def _failovers(self) -> list[FailoverReport]:
+        found = [
+            (one, name)
+            for name, unit in self._disks.units.items()
+            for one in unit.failovers()
+            # The initiators of a disabled target log out one by one, which looks like a failover.
+            if one.gap_s is not None or name not in self._running.offline
+        ]
+        found.sort(key=lambda one: one[0].steps[-1].time_s)
+        return [_describe(failover, name) for failover, name in found[-KEPT:]]
+
+    def _missing(self, connected: set[str]) -> list[str]:
+        if self.problems.gateway is not None and not self.problems.gateway.is_active:
+            return []  # they are connected to the other gateway
+        config, offline = self._running.config, self._running.offline
+        named = {
+            rule.name
+            for target in config.targets.values()
+            if target.enabled
+            for rule in target.initiators
+            if rule.name is not None and not is_pattern(rule.name)
+        }
+        if connected - PLACEHOLDERS or named - PLACEHOLDERS:  # the real nodes have other names
+            named -= self._unused_placeholders
+        registered = {
+            device_name(port)
+            for unit in self._disks.units.values()
+            if unit.name not in offline
+            for port, _ in unit.reservations.registrations
+        }
+        return sorted((named | registered) - connected)
+
+
+def _describe(failover: Failover, disk: str) -> FailoverReport:
+    return {
+        "disk": disk,
+        "from": failover.old,
+        "to": failover.new,
+        "steps": [
+            {"time": iso_time(step.time_s), "step": step.type, "initiator": step.initiator}
+            for step in failover.steps
+        ],
+        "gap_s": failover.gap_s,
+    }
+
+
+def _known_luns(nexus: MappedNexus) -> list[LunReport]:
+    known = {**nexus.lost_luns, **{lun: unit.name for lun, unit in nexus.luns.items()}}
+    return [{"lun": lun, "disk": disk} for lun, disk in sorted(known.items())]
+
+
+def _key(session: Session) -> Hashable:
+    return session.tsih, session.started_s

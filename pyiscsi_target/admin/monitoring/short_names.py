@@ -1,0 +1,22 @@
+"""The short names in a status report, which all front ends display."""
+
+from ...config.model import Config, is_pattern
+from ...scsi.transport_ids import device_name
+from ..control.names import short_names
+from ..control.schema import StatusReport
+
+
+def short_names_in(report: StatusReport, config: Config) -> dict[str, str]:
+    """Return the short form of each initiator and target in the report or in the config."""
+    rules = (rule.name for target in config.targets.values() for rule in target.initiators)
+    names: set[str | None] = {name for name in rules if name and not is_pattern(name)}
+    names.update(config.targets, report["missing"])
+    names.update(session["initiator"] for session in report["sessions"])
+    names.update(problem.get("initiator") for problem in report["summary"])
+    for failover in report["failovers"]:
+        names.update((failover["from"], failover["to"]))
+    for disk in report["disks"]:
+        reservations = disk["reservations"]
+        names.update(one["initiator"] for one in reservations["registrations"])
+        names.add(device_name(reservations["reserved_by"] or ""))
+    return short_names({name for name in names if name}, report["aliases"])

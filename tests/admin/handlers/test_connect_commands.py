@@ -1,0 +1,125 @@
+"""The commands that connect a host can be pasted as they are."""
+
+import shlex
+
+import pytest
+
+from pyiscsi_target.admin.control.requests import ConnectRequest
+from pyiscsi_target.admin.handlers import connect_commands as module
+from pyiscsi_target.admin.handlers.connect_commands import connect_lines
+from pyiscsi_target.config.model import ChapConfig, Config, TargetConfig
+from pyiscsi_target.config.values import Endpoint
+from pyiscsi_target.server.running_config import RunningConfig
+
+NAME = "iqn.2026-11.lab.example:x"
+
+
+@pytest.fixture(autouse=True)
+def on_a_host(monkeypatch):
+    monkeypatch.setattr(module, "in_container", lambda: False)
+    monkeypatch.setattr(module, "address", {"0.0.0.0": "10.1.2.3", "::": "fd12::5"}.get)
+
+
+@pytest.mark.parametrize(
+    ("portals", "windows", "others"),
+    [
+        ([("::", 3260), ("0.0.0.0", 3260)], "10.1.2.3", "10.1.2.3"),
+        ([("0.0.0.0", 3261)], "10.1.2.3 -TargetPortalPortNumber 3261", "10.1.2.3:3261"),
+        ([("::", 3260)], "fd12::5", "[fd12::5]:3260"),
+        ([("192.0.2.7", 3260)], "192.0.2.7", "192.0.2.7"),
+    ],
+)
+def test_commands_use_an_address_that_hosts_can_reach(portals, windows, others):
+    lines = list(connect_lines(NAME, TargetConfig(), [Endpoint(*portal) for portal in portals]))
+    assert f"New-IscsiTargetPortal -TargetPortalAddress {windows}" in lines
+    assert shlex.join(["iscsiadm", "-m", "node", "-T", NAME, "-p", others, "--login"]) in lines
+    assert shlex.join(["qemu-img", "info", f"iscsi://{others}/{NAME}/0"]) in lines
+
+
+def test_the_secret_is_not_shown(tmp_path):
+    file = tmp_path / "file"
+    file.write_text("never-shown-1")
+    chap = ChapConfig.model_validate({"user": "node", "secret_file": str(file)})
+    lines = "\n".join(
+        connect_lines(NAME, TargetConfig(chap=(chap,)), [Endpoint("192.0.2.7", 3260)])
+    )
+    assert "-ChapUsername node -ChapSecret SECRET" in lines
+    assert f"# SECRET is in {file}" in lines
+    assert "never-shown-1" not in lines
+
+
+def test_commands_include_the_chap_user_of_an_initiator_rule(tmp_path):
+    file = tmp_path / "file"
+    file.write_text("never-shown-1")
+    chap = {"user": "node", "secret_file": str(file)}
+    rules = ({"name": "iqn.2026-11.lab.example:a"}, {"name": NAME, "chap": chap})
+    target = TargetConfig.model_validate({"initiators": rules})
+    lines = [*connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])]
+    assert f"# SECRET is in {file}, for {NAME}" in lines
+    assert any("-ChapUsername node" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("initiator", "told"),
+    [("iqn.1991-05.com.microsoft:a", True), ("iqn.2008-11.org.linux-kvm", False), ("::1", False)],
+)
+def test_commands_warn_if_qemu_is_not_allowed(initiator, told):
+    target = TargetConfig.model_validate({"initiators": (initiator,)})
+    lines = connect_lines(NAME, target, [Endpoint("192.0.2.7", 3260)])
+    assert (
+        any("allow its initiator name: iqn.2008-11.org.linux-kvm" in line for line in lines) is told
+    )
+
+
+@pytest.mark.parametrize(
+    "user", ["it's me", "lab svc", "lab;user", "$(reboot)", "a\u2019b", "-x", "1kb"]
+)
+def test_names_stay_text_in_each_shell(tmp_path, user):
+    file = tmp_path / "file"
+    file.write_text("never-shown-1")
+    chap = ChapConfig.model_validate({"user": user, "secret_file": str(file)})
+    lines = list(connect_lines(NAME, TargetConfig(chap=(chap,)), [Endpoint("192.0.2.7", 3260)]))
+    doubled = user.replace("'", "''").replace("\u2019", "\u2019\u2019")
+    assert f" -ChapUsername '{doubled}' -ChapSecret" in "\n".join(lines)
+    (linux,) = (line for line in lines if "auth.username" in line)
+    assert shlex.split(linux)[-1] == user
+    (qemu,) = (line for line in lines if "qemu-img" in line)
+    assert shlex.split(qemu)[0] == f"LIBISCSI_CHAP_USERNAME={user}" or f"//{user}%SECRET@" in qemu
+
+
+def test_a_target_name_with_shell_characters_is_quoted():
+    name = f"{NAME};$(a)&b"
+    lines = list(connect_lines(name, TargetConfig(), [Endpoint("192.0.2.7", 3260)]))
+    assert f"Connect-IscsiTarget -NodeAddress '{name}' -IsPersistent $true" in lines
+    assert f"iscsiadm -m node -T '{name}' -p 192.0.2.7 --login" in lines
+    assert f"qemu-img info 'iscsi://192.0.2.7/{name}/0'" in lines
+
+
+def test_hosts_log_in_to_both_gateways_and_wait_for_a_takeover():
+    portals = [Endpoint("192.0.2.7", 3260)]
+    lines = [*connect_lines(NAME, TargetConfig(), portals, has_two_gateways=True)]
+    assert f"iscsiadm -m node -T {NAME} --login" in lines
+    assert any("-NewPDORemovePeriod 60" in line for line in lines)
+    assert any("no_path_retry" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("is_container", "host", "suggested"),
+    [
+        (True, "nas.lab.example", "nas.lab.example"),
+        (True, "192.0.2.7", "192.0.2.7"),
+        (True, "[fd12::7]", "fd12::7"),
+        (True, "localhost", "ADDRESS"),
+        (True, "127.0.0.1", "ADDRESS"),
+        (True, "x; reboot", "ADDRESS"),
+        (True, None, "ADDRESS"),
+        (False, "proxy.lab.example", "10.1.2.3"),
+    ],
+)
+async def test_container_suggests_the_address_that_the_browser_used(
+    monkeypatch, is_container, host, suggested
+):
+    monkeypatch.setattr(module, "in_container", lambda: is_container)
+    running = RunningConfig(Config(targets={NAME: TargetConfig()}), {})
+    response = await module.answer_connect(running, ConnectRequest(target=NAME, host=host))
+    assert f"New-IscsiTargetPortal -TargetPortalAddress {suggested}" in response["lines"]

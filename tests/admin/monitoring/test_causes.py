@@ -1,0 +1,105 @@
+"""Each cause raises exactly one alert."""
+
+import asyncio
+import errno
+import os
+
+import pytest
+
+from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.monitoring import disk_problems
+from pyiscsi_target.client import LoginRefused
+from pyiscsi_target.client.cdbs import write_16
+from pyiscsi_target.config.iscsi_names import PLACEHOLDERS
+from pyiscsi_target.config.values import Endpoint
+from pyiscsi_target.iscsi.target.login import NO_TARGET
+from pyiscsi_target.storage.base import StorageError, StorageFault
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, config_of, serving
+from tests.support.servers.server import TARGET
+
+SYNCHRONIZE_CACHE = bytes((0x35, *bytes(9)))
+
+
+async def request(live, name, **arguments):
+    state_dir = live.app.running.config.server.state_dir
+    return await asyncio.to_thread(ask, state_dir, name, **arguments)
+
+
+async def test_failing_flushes_are_an_alert_that_does_not_expire(tmp_path, monkeypatch):
+    monkeypatch.setattr(disk_problems, "ERRORS_S", 0)
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        live.allowed_error = "disk_"
+        peer = await live.log_in()
+        await peer.command(write_16(0, 1), data=b"x" * 512, immediate_bytes=512)
+        file = live.app._units["disk"].store.file
+        file.durability.fail_from_now_on(OSError(errno.EIO, os.strerror(errno.EIO)))
+        assert (await peer.command(SYNCHRONIZE_CACHE)).status
+        status = await request(live, "status")
+        assert [(one["kind"], one["disk"]) for one in status["problems"]] == [
+            ("disk_errors", "disk")
+        ]
+        assert status["disks"][0]["problem"] == "every flush fails"
+
+
+async def test_io_errors_are_an_alert_for_a_while(tmp_path, monkeypatch):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        unit = live.app._units["disk"]
+        live.allowed_error = "disk_error"
+        unit.storage_failure(StorageError(StorageFault.MEDIUM, "bad sector"), writing=False)
+        (problem,) = (await request(live, "status"))["problems"]
+        assert "bad sector" in problem["text"]
+        monkeypatch.setattr(disk_problems, "ERRORS_S", 0)
+        assert (await request(live, "status"))["problems"] == []
+
+
+async def test_each_missing_portal_is_notified(tmp_path):
+    async with serving(config_of(tmp_path, server={"on_problem": ["true"]}), tmp_path) as live:
+        for port in (1, 2):
+            live.app._portals.missing[Endpoint("127.0.0.1", port)] = "no link"
+            live.app.status.measure(0)
+        queued = live.app.status.problems.notifier._begun
+        assert [one.cause for one in queued] == ["127.0.0.1:1", "127.0.0.1:2"]
+
+
+async def test_disks_in_one_missing_directory_are_one_entry(tmp_path):
+    disks = {name: {"path": f"share/{name}.img"} for name in "abc"}
+    (tmp_path / "state").mkdir()
+    (tmp_path / "junk.vhdx").write_bytes(b"\1" * MIB)
+    disks["junk"] = {"path": "junk.vhdx"}
+    async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+        live.allowed_error = "disk_not_ready"
+        status = await request(live, "status")
+    assert len(status["problems"]) == 4
+    assert [one["disk"] for one in status["summary"]] == [None, "junk"]
+
+
+async def test_denied_initiator_is_one_entry_and_stays_dismissed(tmp_path):
+    async def denied(source):
+        with pytest.raises(LoginRefused):
+            await live.log_in(source=source)
+
+    config = config_of(tmp_path, targets={TARGET: {"initiators": []}})
+    async with serving(config, tmp_path) as live:
+        await denied("127.0.0.1")
+        await denied("127.0.0.2")
+        live.app.running.denied_logins.add(INITIATOR, "127.0.0.1", NO_TARGET, "an empty discovery")
+        (entry,) = (await request(live, "status"))["summary"]
+        assert entry["target"] == TARGET
+        for dry_run in (True, False):
+            answer = await request(
+                live, "dismiss_denied_login", initiator=INITIATOR, dry_run=dry_run
+            )
+            assert answer == {"dismissed": 3}
+        await denied("127.0.0.1")
+        assert (await request(live, "status"))["problems"] == []
+        await denied("127.0.0.3")
+        assert len((await request(live, "status"))["problems"]) == 1
+
+
+async def test_placeholder_nodes_are_not_missing_next_to_real_ones(tmp_path):
+    targets = {TARGET: {"initiators": [*PLACEHOLDERS, INITIATOR]}}
+    async with serving(config_of(tmp_path, targets=targets), tmp_path) as live:
+        assert (await request(live, "status"))["missing"] == [INITIATOR]
+        await live.log_in()
+        assert (await request(live, "status"))["missing"] == []

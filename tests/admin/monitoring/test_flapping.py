@@ -1,0 +1,165 @@
+"""Detection of hosts that keep reconnecting, and of paths that drop large packets."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from pyiscsi_target.admin.monitoring.flapping import WINDOW_S, FlappingPaths
+from pyiscsi_target.client import cdbs
+from pyiscsi_target.server.transport.tcp_info import TcpState
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
+from tests.support.system.network import enter, ip, needs_root, network_namespace
+
+
+class Host:
+    """A host whose session is sampled every second."""
+
+    def __init__(self, address="192.0.2.2", local_address="192.0.2.1"):
+        self.hosts = FlappingPaths()
+        self.now_s = 0.0
+        self._session: Any = SimpleNamespace(
+            tsih=1,
+            started_s=0.0,
+            address=address,
+            login_result=SimpleNamespace(initiator_name=INITIATOR),
+        )
+        peer = SimpleNamespace(local_address=local_address)
+        self._connection: Any = SimpleNamespace(peer=peer, tcp_state=lambda: self._state)
+
+    def update(self, *, timeouts=0, overtaken=0, sent=0, received=0):
+        self._state = TcpState(timeouts, 9000, 2 * bool(timeouts), overtaken, sent, received)
+        self.now_s += 1
+        self.hosts.update([(self._session, self._connection)], self.now_s)
+
+    def lose(self, reason):
+        self.hosts.closed(self._session, self._connection, reason)
+        self._session.tsih += 1
+
+    def problems(self):
+        return [host.ping for host in self.hosts]
+
+
+def test_host_that_sends_but_receives_no_data_raises_an_alert():
+    host = Host("fe80::2", "fe80::1%eth1")
+    for timeouts in range(5):
+        host.update(timeouts=timeouts, received=100)
+    assert not host.problems(), "it may have lost its power"
+    host.update(timeouts=5, received=148)
+    assert not host.problems(), "it was frozen, and TCP has not tried again since"
+    host.update(timeouts=6, received=148)
+    assert host.problems() == ["ping -M do -s 8952 fe80::2%eth1"]
+    host.update(sent=5000, received=200)  # its next login
+    assert host.problems()
+    host.update(sent=2 << 20, received=300)
+    assert not host.problems(), "it gets its data now"
+
+
+def test_host_that_receives_only_the_last_packet_raises_an_alert():
+    """That packet is smaller than the others."""
+    host = Host()
+    for timeouts in (1, 2, 3):
+        assert not host.problems()
+        host.update(timeouts=timeouts, overtaken=1, received=100)
+    assert host.problems()
+
+
+@pytest.mark.parametrize(
+    "reason", ["no answer to a ping", "connection lost: No route to host", "reinstated"]
+)
+def test_host_that_repeatedly_loses_its_connection_raises_an_alert(reason):
+    host = Host()
+    for _ in range(3):
+        assert not host.problems()
+        for _ in range(6):
+            host.update(received=100)
+        host.lose(reason)
+    assert host.problems() == ["ping -M do -s 8972 192.0.2.2"]
+    host.now_s += WINDOW_S
+    host.update()
+    assert not host.problems()
+
+
+@pytest.mark.parametrize("reason", ["closed by the initiator", "dropped on purpose", "reinstated"])
+def test_closed_connections_raise_no_alert(reason):
+    """Many programs close their connection without a logout."""
+    host = Host()
+    for number in range(20):
+        host.update(received=number)
+        host.lose(reason)
+    assert not host.problems()
+
+
+@pytest.mark.slow
+async def test_repeated_ping_timeouts_raise_an_alert(tmp_path):
+    """A timeout that is caused by fault injection does not count."""
+    pings = {"ping_interval_s": 0.1, "ping_timeout_s": 0.1}
+    async with serving(config_of(tmp_path, server=pings), tmp_path) as live:
+        for is_cut in (True, False, False, False):
+            assert not live.app.status.problems.find()
+            peer = await live.log_in()
+            plug_in = live.app.connections.freeze(INITIATOR) if is_cut else lambda: None
+            await live.until(lambda: not live.app.connections.sessions.by_tsih)
+            plug_in()
+            await peer.wait_closed()
+        (problem,) = live.app.status.problems.find()
+        assert (problem.kind, problem.initiator) == ("host_unsteady", INITIATOR)
+        assert "3 times" in problem.text
+
+
+# With a real network
+
+
+@pytest.fixture
+def narrow(request):
+    """A bridge that drops large packets, between the network namespaces of a server and a host."""
+    mtu, bridge_mtu, version = request.param
+    addresses = ("192.0.2.1/24", "192.0.2.2/24")
+    if version == 6:
+        addresses = ("2001:db8::1/64 nodad", "2001:db8::2/64 nodad")
+    with network_namespace() as server, network_namespace() as host:
+        enter(server)
+        ip("link add bridge type bridge")
+        ip("link add port type veth peer name cable")
+        ip(f"link set cable netns /proc/{os.getpid()}/fd/{host}")
+        ip(f"link set port master bridge mtu {bridge_mtu} up")
+        ip(f"link set bridge mtu {mtu} gso_max_segs 1 up")
+        ip(f"address add {addresses[0]} dev bridge")
+        enter(host)
+        ip(f"link set cable mtu {mtu} up")
+        ip(f"address add {addresses[1]} dev cable")
+        enter(server)
+        yield server, host
+
+
+@pytest.mark.slow
+@needs_root
+@pytest.mark.parametrize(
+    ("narrow", "portal", "command"),
+    [
+        ((4000, 1500, 4), "192.0.2.1:3260", "ping -M do -s 3972 192.0.2.2"),
+        ((1500, 1400, 6), "[2001:db8::1]:3260", "ping -M do -s 1452 2001:db8::2"),
+    ],
+    indirect=["narrow"],
+)
+async def test_mtu_mismatch_raises_an_alert_with_a_ping_command(tmp_path, narrow, portal, command):
+    server, host = narrow
+    async with serving(config_of(tmp_path, server={"portals": [portal]}), tmp_path) as live:
+        enter(host)
+        peer = await live.log_in()
+        enter(server)
+        assert not live.app.status.problems.find()
+        await peer.send(peer.scsi(cdbs.read_16(0, 128), read_bytes=65536)[1])
+        problem = await _problem(live, peer)
+        assert (problem.kind, problem.command) == ("host_unsteady", command)
+
+
+async def _problem(live, peer):
+    """Wait for an alert while the host keeps sending."""
+    while not (found := live.app.status.problems.find()):
+        await peer.send(peer.nop_out()[1])
+        await asyncio.sleep(0.1)  # the kernel retransmits the lost packets
+    return found[0]

@@ -1,0 +1,77 @@
+"""Alerts for backups that failed or did not run."""
+
+import pytest
+
+from pyiscsi_target.admin.monitoring.last_backups import LastBackups
+from pyiscsi_target.state.store import StateStore
+
+DAY_S = 86400
+
+
+@pytest.fixture
+def store(tmp_path):
+    store = StateStore(tmp_path)
+    yield store
+    store.close()
+
+
+def kinds(store, now_s):
+    """Return the kinds of alerts that a newly started server would report."""
+    return [one.kind for one in LastBackups(store).problems("lab.toml", now_s)]
+
+
+def note(backups, folder, error, now_s):
+    backups.update({"folder": folder, "error": error}, now_s)
+
+
+def test_a_success_elsewhere_does_not_hide_a_failure(store):
+    backups = LastBackups(store)
+    note(backups, "/srv/my backups", "no space left.", 0)
+    note(backups, "/srv/other", None, 1)
+    (problem,) = backups.problems("lab.toml", 1)
+    assert problem.text == "The last backup to /srv/my backups failed: no space left."
+    assert problem.command == "pyiscsi-target backup lab.toml '/srv/my backups'"
+    note(backups, "/srv/my backups", None, 2)
+    assert not kinds(store, 3)
+
+
+def test_backup_killed_while_no_server_ran_raises_an_alert(store):
+    LastBackups(store).update({"folder": "/srv", "began": True}, 0, watches=False)
+    assert kinds(store, 1) == ["backup_failed"]
+    LastBackups(store).update({"folder": "/srv", "forget": True}, 2)
+    assert not kinds(store, 3)
+
+
+def test_failure_stored_by_an_older_version_raises_an_alert(store):
+    store.save("backups", {"folder": "/srv", "error": "no space left", "times_s": [1]})
+    assert kinds(store, 2) == ["backup_failed"]
+
+
+def test_overdue_backup_raises_an_alert(store):
+    """The limit follows from the usual intervals, of which the weekend is the longest."""
+    backups = LastBackups(store)
+    for day in (0, 1, 4):
+        assert not kinds(store, 1000 * DAY_S)  # one or two backups are not a schedule
+        note(backups, "/srv/backups", None, day * DAY_S)
+    assert not kinds(store, 10 * DAY_S)
+    assert kinds(store, 10 * DAY_S + 1) == ["backup_late"]
+
+
+def test_burst_of_manual_backups_is_not_taken_for_a_schedule(store):
+    backups = LastBackups(store)
+    for second in range(20):
+        note(backups, "/srv/backups", None, second)
+    assert not kinds(store, DAY_S)
+
+
+def test_a_failure_without_text_raises_an_alert(store):
+    note(LastBackups(store), "/srv/backups", "", 0)
+    assert kinds(store, 1) == ["backup_failed"]
+
+
+def test_success_clears_the_failure_of_another_spelling_on_windows(store, monkeypatch):
+    monkeypatch.setattr("os.path.normcase", str.lower)
+    backups = LastBackups(store)
+    note(backups, r"E:\Backups", "no space left.", 0)
+    note(backups, r"e:\backups", None, 1)
+    assert not kinds(store, 2)

@@ -1,0 +1,106 @@
+"""The alert for hosts that may have lost writes when the server lost power."""
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+
+import pytest
+from click.testing import CliRunner
+
+from pyiscsi_target.admin.monitoring import lost_writes
+from pyiscsi_target.admin.monitoring.lost_writes import DOCUMENT, REPORTED_S
+from pyiscsi_target.cli import main
+from pyiscsi_target.state.store import StateReader, StateStore
+from tests.admin.monitoring.test_problems import problems, run
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import MIB, Live, config_of, serving
+
+Start = Callable[..., AbstractAsyncContextManager[Live]]
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Run a server with the given boot ID. With `killed`, simulate an unclean shutdown."""
+
+    @asynccontextmanager
+    async def started(boot_id, *, killed=False, **disk):
+        monkeypatch.setattr(lost_writes, "read_boot_id", lambda: boot_id)
+        disks = {"disk": {"path": "disk.img", "size": MIB, **disk}}
+        state = tmp_path / "state"
+        async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+            yield live
+            stored = StateReader(state).load(DOCUMENT)
+        if killed and stored is not None:
+            with closing(StateStore(state)) as store:
+                store.save(DOCUMENT, stored)
+
+    return started
+
+
+async def connect(live):
+    """Log in, and wait until the server has recorded the host, if it records hosts."""
+    await live.log_in()
+    live.app.status.measure(0)
+    wanted = live.app._lost_writes._document
+    store = StateReader(live.app.running.config.server.state_dir)
+    await live.until(lambda: not wanted["hosts"] or store.load(DOCUMENT) == wanted)
+
+
+async def test_host_that_reconnects_after_a_power_failure_raises_an_alert(start):
+    """The alert remains until the operator clears it."""
+    async with start("first", killed=True) as live:
+        await connect(live)
+    async with start("second") as live:
+        live.app.status.measure(0)
+        assert await problems(live) == []
+        await connect(live)
+        (problem,) = await problems(live)
+        assert (problem["kind"], problem["initiator"]) == ("writes_lost", INITIATOR)
+        assert [event["kind"] for event in live.events("problem")] == ["writes_lost"]
+    async with start("third") as live:  # after a clean shutdown
+        await connect(live)
+        (problem,) = await problems(live)
+        assert "Cleared the lost-writes alert" in await run(problem)
+        assert await problems(live) == []
+        live.app.status.measure(0)
+
+
+@pytest.mark.parametrize("name", [INITIATOR.upper(), INITIATOR.partition(":")[2].title()])
+async def test_the_alert_is_cleared_by_any_form_of_the_name(start, tmp_path, name):
+    async with start("first", killed=True) as live:
+        await connect(live)
+    async with start("second") as live:
+        await connect(live)
+        words = ["reservations", str(tmp_path / "config.toml"), "--clear-lost", name, "--json"]
+        result = await asyncio.to_thread(CliRunner().invoke, main, words)
+        assert json.loads(result.stdout) == {"cleared": INITIATOR}
+        assert await problems(live) == []
+
+
+async def test_alert_expires_after_a_day(start, monkeypatch):
+    async with start("first", killed=True) as live:
+        await connect(live)
+    async with start("second") as live:
+        await connect(live)
+        assert await problems(live)
+        tomorrow = time.time() + REPORTED_S
+        monkeypatch.setattr(lost_writes.time, "time", lambda: tomorrow)
+        live.app.status.measure(0)
+        assert await problems(live) == []
+
+
+@pytest.mark.parametrize(
+    ("killed", "boot_id", "write_cache"),
+    [(False, "second", True), (True, "first", True), (True, "second", False)],
+    ids=["clean shutdown", "killed server", "no write cache"],
+)
+async def test_no_alert_is_raised_if_no_write_can_have_been_lost(
+    start, killed, boot_id, write_cache
+):
+    async with start("first", killed=killed, write_cache=write_cache) as live:
+        await connect(live)
+    async with start(boot_id, write_cache=write_cache) as live:
+        await connect(live)
+        assert await problems(live) == []

@@ -1,0 +1,148 @@
+"""Notifications through the `on_problem` program."""
+
+import asyncio
+import email
+import json
+import os
+import socket
+import sys
+from email.policy import default
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from pyiscsi_target.admin.control.requests import NotifyRequest
+from pyiscsi_target.admin.monitoring import notifier
+from pyiscsi_target.admin.monitoring.notifier import Notifier
+from pyiscsi_target.admin.monitoring.problem import Problem
+from pyiscsi_target.cli import main
+from pyiscsi_target.cli.report.secrets import Cleaner
+from pyiscsi_target.server.reload.change import Difference, compare
+from pyiscsi_target.util.printable import one_line
+from tests.support.servers.live import config_of, serving
+
+# Saves its input, and prints a word
+PROGRAM = """
+import os, pathlib, sys
+folder = pathlib.Path(sys.argv[1])
+(folder / "json").write_text(os.environ["PROBLEM_JSON"])
+(folder / "mail").write_bytes(sys.stdin.buffer.read())
+print("sent")
+"""
+HOST = "iqn.2026-11.lab.example:$(touch harm)"
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch):
+    monkeypatch.setattr(notifier, "COLLECT_S", 0)
+
+
+def gone(disk):
+    return Problem("holder_gone", f"{HOST} holds {disk}.\nIt is gone ü.", "Start it.", disk=disk)
+
+
+async def test_alerts_with_the_same_cause_are_merged_into_one_entry(tmp_path):
+    """Shell syntax in an initiator name is not interpreted."""
+    program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
+    failover: Any = {"event": "failover", "from": "a", "to": "b", "disk": "data"}
+    full = Problem("disk_full", "No space.", "Free some.", disk="data")
+    async with serving(config_of(tmp_path, server={"on_problem": program}), tmp_path) as live:
+        sender = live.app.status.problems.notifier
+        sender.add([gone("one"), gone("two")], [full], [failover])
+        await live.until(lambda: (tmp_path / "mail").exists() and not sender._processes)
+    mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
+    text = mail.get_content().strip().replace("\r", "")
+    assert mail["Subject"].endswith('b has taken over disk "data" from a.')
+    assert text.split("\n\n") == [
+        'b has taken over disk "data" from a.',
+        f'{HOST} holds one.\\nIt is gone ü. Also affected: "two". Start it.',
+        "Resolved: No space.",
+    ]
+    assert json.loads((tmp_path / "json").read_text())["text"].endswith(text)
+
+
+async def test_notify_sends_a_test_notification(tmp_path):
+    program = [sys.executable, "-c", PROGRAM, str(tmp_path)]
+    config = config_of(tmp_path, server={"on_problem": program})
+    async with serving(config, tmp_path):
+        words = ["notify", str(tmp_path / "config.toml")]
+        done = await asyncio.to_thread(CliRunner().invoke, main, words)
+    assert done.stdout == f"Sent a test notification through {sys.executable}: sent\n", done.output
+    assert b"This is a test." in (tmp_path / "mail").read_bytes()
+    other = config.server.model_copy(update={"on_problem": ()})
+    assert compare(config.server, other) == (Difference("on_problem"),)  # a URL may be a secret
+    assert str(tmp_path) not in str(Cleaner(tmp_path / "config.toml").config())
+
+
+@pytest.mark.parametrize("host", ["bücher", "存储.example", "a\udcff", "(none)", "a b..c", ""])
+async def test_the_program_runs_whatever_the_host_name_is(tmp_path, monkeypatch, host):
+    monkeypatch.setattr(socket, "gethostname", lambda: host)
+    program = [sys.executable, "-Sc", PROGRAM, str(tmp_path)]
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    assert answer == {"status": 0, "output": "sent"}
+    mail: Any = email.message_from_bytes((tmp_path / "mail").read_bytes(), policy=default)
+    assert mail["Subject"].startswith(f"{one_line(host)}:")
+    assert mail["From"].addresses[0].username == "pyiscsi-target"
+    assert not mail["From"].defects
+    assert not mail["Message-ID"].defects
+
+
+async def test_an_unexpected_exception_is_a_failed_delivery(tmp_path, monkeypatch):
+    monkeypatch.setattr(notifier, "_mail", lambda entries: 1 / 0)
+    async with serving(config_of(tmp_path, server={"on_problem": ["true"]}), tmp_path) as live:
+        problems = live.app.status.problems
+        problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+        await live.until(lambda: bool(problems.find()))
+        (problem,) = problems.find()
+    assert problem.kind == "notification_failed"
+    assert "ZeroDivisionError" in problem.text
+
+
+async def test_a_program_that_hangs_is_killed(monkeypatch):
+    """Its children are killed too."""
+    monkeypatch.setattr(notifier, "TIMEOUT_S", 0.2)
+    program = ["sh", "-c", "sleep 1000 & sleep 1000"]
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    assert answer["status"]
+    assert "took longer" in answer["output"]
+
+
+async def test_a_missing_program_is_reported():
+    program = ["/missing/program"]
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    assert answer["status"]
+    assert "No such file" in answer["output"]
+
+
+async def test_a_background_child_is_not_a_timeout(tmp_path, monkeypatch):
+    """The child outlives the program, and may still write to the inherited pipe."""
+    monkeypatch.setattr(notifier, "TIMEOUT_S", 20)
+    gate, done = tmp_path / "gate", tmp_path / "done"
+    os.mkfifo(gate)
+    os.mkfifo(done)
+    program = ["sh", "-c", f"(cat {gate}; echo late; echo alive > {done}) & echo queued"]
+    answer = await Notifier(lambda: program).answer_test(NotifyRequest(program=program))
+    assert answer == {"status": 0, "output": "queued"}
+    await asyncio.to_thread(gate.write_text, "")
+    assert await asyncio.to_thread(done.read_text) == "alive\n"
+
+
+async def test_a_failed_notification_is_an_alert_and_is_retried(tmp_path, monkeypatch):
+    """The program is next to the config, not in the working directory."""
+    monkeypatch.setattr(notifier, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(notifier, "RETRY_MAX_S", 0.05)
+    script, mail = tmp_path / "notify", tmp_path / "mail"
+    script.write_text(f"#!/bin/sh\ntest -e {tmp_path}/up && cat >> {mail}\n")
+    script.chmod(0o755)
+    config = config_of(tmp_path, server={"on_problem": ["./notify"]})
+    async with serving(config, tmp_path) as live:
+        problems = live.app.status.problems
+        problems.notifier.add([Problem("disk_full", "No space.", "Free some.")], [], [])
+        await live.until(lambda: len(live.events("not_told")) > 1)
+        assert [one.kind for one in problems.find()] == ["notification_failed"]
+        (tmp_path / "up").touch()
+        await live.until(lambda: not problems.find())
+    body = mail.read_text().partition("\n\n")[2]
+    assert body.startswith("Delayed since ")
+    assert body.count("No space.") == 1
