@@ -68,24 +68,34 @@ def _is_external(item):
     return bool(fixtures) or is_marked or item.nodeid.startswith("tests/kernel/")
 
 
+def _has_marker(item, name, case):
+    """Return True if a marker applies to this case of a test, given its `after` argument."""
+    mark = item.get_closest_marker(name)
+    if mark is not None and case <= mark.kwargs.get("after", 0):
+        item.own_markers.remove(mark)
+    return item.get_closest_marker(name) is not None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Apply `slow(after=N)`, and leave the external tests to `make test-all`.
+    """Assign each test to its tier.
 
     Long tests are moved to the front, so that no worker waits for them at the end.
     """
-    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
     cases = Counter()
     for item in items:
-        if (mark := item.get_closest_marker("slow")) is not None:
-            test = item.nodeid.partition("[")[0]
-            cases[test] += 1
-            if cases[test] <= mark.kwargs.get("after", 0):
-                item.own_markers.remove(mark)
+        test = item.nodeid.partition("[")[0]
+        cases[test] += 1
+        is_marked = any(map(item.get_closest_marker, ("slow", "exhaustive")))
+        has_fast_cases = "after" in getattr(item.get_closest_marker("slow"), "kwargs", ())
+        is_slow = _has_marker(item, "slow", cases[test]) if has_fast_cases else is_marked
+        _has_marker(item, "exhaustive", cases[test])
         if _is_external(item):
             item.add_marker("external")
-            if item.get_closest_marker("hosts") is None:
-                item.add_marker("slow")
+            is_slow = is_slow or item.get_closest_marker("hosts") is None
+        if is_slow:
+            item.add_marker("slow")
+    items.sort(key=lambda item: item.get_closest_marker("slow") is None)
 
 
 # Skipped tests
