@@ -22,6 +22,7 @@ from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBi
 from ..storage.file.allocation import PUNCH, allocate_mode, make_sparse
 from ..storage.file.engine import FileIo
 from ..storage.file.new_file import share_blocks
+from ..storage.space import SpacePlan
 from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from ..storage.vhdx.disk import VhdxDisk
 from ..storage.vhdx.format import BAT_ENTRY_BYTES, BITMAP_BYTES, MIB, BlockState
@@ -76,7 +77,7 @@ def write_image(
     pieces: Iterable[Piece],
     base: Image | None,
     file_system: FileSystem,
-    reserve_bytes: int,
+    space: SpacePlan,
     progress: Callable[[int], None],
 ) -> Written:
     """Write a durable image in the format that its name implies.
@@ -87,8 +88,8 @@ def write_image(
     written = Written()
     old = Records(iter(()) if base is None else read_records(base.path, disk.size_bytes))
     with (
-        OutputFile(path, reserve_bytes) as file,
-        OutputFile(checksum_file(path), reserve_bytes) as sums,
+        OutputFile(path, space) as file,
+        OutputFile(checksum_file(path), space) as sums,
     ):
         writer = (
             _VhdxWriter(file, disk, base, is_sparse=file_system.allows_sparse_vhdx)

@@ -22,6 +22,7 @@ from ..storage.file.durability import sync_directory
 from ..storage.file.new_file import share_blocks
 from ..storage.images.merge import merge_into_parent
 from ..storage.open import open_image
+from ..storage.space import SpacePlan
 from ..storage.vhdx.disk import VhdxDisk
 from ..util.files import LONG_RETRY_S, discard, remove, replace
 from .checksums import DIGEST_BYTES, NO_DATA, Records, digest_of, read_records
@@ -104,7 +105,7 @@ async def _changed_records(child: Image, parent: Image) -> AsyncGenerator[tuple[
         yield record
 
 
-def unshare(image: Path, reserve_bytes: int) -> None:
+def unshare(image: Path, space: SpacePlan) -> None:
     """Replace a file that has other names, as after `cp -al`, with a copy that may be changed.
 
     Raises StorageError and OSError.
@@ -115,7 +116,7 @@ def unshare(image: Path, reserve_bytes: int) -> None:
     temporary = image.with_suffix(".copy")
     remove(temporary, missing_ok=True)
     try:
-        with open(image, "rb", buffering=0) as source, OutputFile(temporary, reserve_bytes) as copy:
+        with open(image, "rb", buffering=0) as source, OutputFile(temporary, space) as copy:
             if not share_blocks(source.fileno(), copy.fd):
                 for start, end in data_runs(source.fileno(), 0, status.st_size):
                     for offset in range(start, end, BLOCK_BYTES):
@@ -136,7 +137,7 @@ def unshare(image: Path, reserve_bytes: int) -> None:
         discard(temporary)
 
 
-def merge(parent: Path, child: Image, reserve_bytes: int) -> None:
+def merge(parent: Path, child: Image, space: SpacePlan) -> None:
     """Merge a verified child into its unshared parent. Raises StorageError and OSError.
 
     The result has the child's name, and often its size. It gets a later modification time than any
@@ -144,7 +145,7 @@ def merge(parent: Path, child: Image, reserve_bytes: int) -> None:
     """
     parent.chmod(0o600)
     asyncio.run(_merge(parent, child))
-    fill_ntfs_holes(parent, reserve_bytes)
+    fill_ntfs_holes(parent, space)
     seal(parent, max(time.time(), child.path.stat().st_mtime + _TIME_STEP_S))
     replace(parent, child.path, LONG_RETRY_S)
     sync_directory(child.path.parent)

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import shutil
 import sys
 import tempfile
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -14,7 +13,6 @@ from typing import Self
 
 from crc32c import crc32c
 
-from ..config.values import format_size
 from ..storage.base import Buffer, StorageError, StorageFault
 from ..storage.create import ImageFormat, format_of
 from ..storage.file.allocation import make_sparse, set_length
@@ -23,11 +21,11 @@ from ..storage.file.engine.calls import best_calls
 from ..storage.file.errors import open_error
 from ..storage.file.file_system import is_remote
 from ..storage.file.new_file import share_blocks
+from ..storage.space import Reserves, SpacePlan
 from ..util.files import open_file
 from .manifest import private
 
 _WINDOW_BYTES, _WINDOW_WRITES = 128 << 20, 4096  # are read back together
-_WRITES_PER_SPACE_CHECK, _SMALL_BYTES = 8, 64 << 10  # larger writes are always checked
 _PROBE_BYTES = 4 << 20
 _NTFS_SPARSE = 0x200  # FILE_ATTRIBUTE_SPARSE_FILE
 _FILL_BYTES = 1 << 20
@@ -38,14 +36,13 @@ class OutputFile:
     """A new file whose writes are synced and read back from the medium, in a second thread.
 
     This also keeps a backup from filling the page cache that hosts depend on. No range may be
-    written twice. Writing fails before less than `reserve_bytes` are free. Raises StorageError and
-    OSError.
+    written twice. Raises StorageError and OSError.
     """
 
-    def __init__(self, path: Path, reserve_bytes: int) -> None:
+    def __init__(self, path: Path, space: SpacePlan) -> None:
         self.path = path
         self.written_bytes = 0
-        self._reserve_bytes = reserve_bytes
+        self._space = space
         self._file = FileIO(path, "x+", opener=private)
         self.fd = self._file.fileno()
         self._checker = ThreadPoolExecutor(1, "read back")
@@ -61,9 +58,7 @@ class OutputFile:
         self._file.close()
 
     def write(self, offset_bytes: int, data: Buffer) -> None:
-        is_due = len(data) > _SMALL_BYTES or len(self._ranges) % _WRITES_PER_SPACE_CHECK == 0
-        if self._reserve_bytes and is_due:
-            require_space(self.path.parent, self._reserve_bytes, len(data))
+        self._space.take(len(data))
         self._file.seek(offset_bytes)
         _write_all(self._file, data)
         self._ranges.append((offset_bytes, len(data)))
@@ -84,7 +79,7 @@ class OutputFile:
         assert self._check is not None
         self._check.result()
         sync_file(self.fd, whole=True)
-        fill_ntfs_holes(self.path, self._reserve_bytes)
+        fill_ntfs_holes(self.path, self._space)
 
     def _start_check(self) -> None:
         if self._check is not None:
@@ -147,7 +142,7 @@ def drop_cache(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def fill_ntfs_holes(path: Path, reserve_bytes: int = 0) -> None:
+def fill_ntfs_holes(path: Path, space: SpacePlan | None = None) -> None:
     """Fill the holes of a VHD or VHDX file that NTFS has marked as sparse, without changing it.
 
     Windows refuses to mount sparse images. ntfs-3g marks a file as sparse for as long as it has a
@@ -157,7 +152,8 @@ def fill_ntfs_holes(path: Path, reserve_bytes: int = 0) -> None:
         return
     with FileIO(path, "r+") as file:
         status = os.fstat(file.fileno())
-        require_space(path.parent, reserve_bytes, max(status.st_size - status.st_blocks * 512, 0))
+        space = space or SpacePlan(path, "the image")
+        space.require(status.st_size - status.st_blocks * 512, is_data=False)
         # Backwards, because after a merge only the new end of the file has holes.
         for offset in reversed(range(0, status.st_size, _FILL_BYTES)):
             if not (_ntfs_attributes(path) or 0) & _NTFS_SPARSE:
@@ -190,16 +186,10 @@ def unreliable(path: Path) -> StorageError:
     return StorageError(StorageFault.MEDIUM, message)
 
 
-def require_space(directory: Path, reserve_bytes: int, more_bytes: int = 0) -> None:
-    """Raise StorageError unless `more_bytes` fit and leave the reserve. Raises OSError."""
-    free_bytes = shutil.disk_usage(directory).free
-    if free_bytes < reserve_bytes + more_bytes:
-        reserved = f", and {format_size(reserve_bytes)} must stay free for the server's disks"
-        raise StorageError(
-            StorageFault.OUT_OF_SPACE,
-            f"not enough space for the backup: {format_size(free_bytes)} is free"
-            f"{reserved * bool(reserve_bytes)}; free some space or use another destination",
-        )
+def backup_space(destination: Path, reserves: Reserves) -> SpacePlan:
+    """Return the space plan for writing backups to a directory."""
+    advice = "free some space or use another destination"
+    return SpacePlan(destination, "the backup", reserves, advice)
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,7 +236,8 @@ class FileSystem:
     def fits_raw(self, size_bytes: int, reserve_bytes: int) -> bool:
         """Return whether a raw image of this size is possible. Raises OSError."""
         if not self.has_holes:
-            fits = size_bytes + reserve_bytes <= shutil.disk_usage(self.directory).free
+            space = SpacePlan(self.directory, "a raw image", {self.device: reserve_bytes})
+            fits = size_bytes <= space.spare_bytes()
             # Some network file systems have holes but do not report them, so try those.
             if fits or reserve_bytes or not self.is_remote:
                 return fits

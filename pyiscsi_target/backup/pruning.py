@@ -16,6 +16,7 @@ from ..storage.file.allocation import space_used
 from ..storage.file.durability import sync_directory
 from ..storage.file.locks import open_locked
 from ..storage.schemes import image_path
+from ..storage.space import Reserves, SpacePlan
 from ..util.errors import ExpectedError
 from ..util.files import LONG_RETRY_S, FileInUse, remove, remove_tree, rename, require_closed
 from .chains import depends_on, other_directories
@@ -30,7 +31,6 @@ from .destination import (
 )
 from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_verification
 from .merging import has_intact_changes, merge, unshare
-from .output_file import require_space
 from .verification import Inform, Progress, verify_images
 from .writing import seeds_in
 
@@ -122,13 +122,13 @@ class Pruner:
         backups: list[Backup],
         configured: Mapping[Path, str],
         inform: Inform,
-        reserve_bytes: int = 0,
+        reserves: Reserves,
     ) -> None:
         self._backups = backups
         self._images = {one.path: one for backup in backups for one in backup.images.values()}
         self._configured = configured
         self._inform = inform
-        self.reserve_bytes = reserve_bytes
+        self.reserves = reserves
         self._verified: dict[Path, Path | None] = {}  # images with intact changes, and from what
 
     def add(self, backup: Backup) -> None:
@@ -219,17 +219,18 @@ class Pruner:
         """Remove a backup. Raises StillNeeded, StorageError and OSError."""
         merges = self.plan(path)
         self.verify(merges, progress)
+        space = SpacePlan(path, "merging it into the next backup", self.reserves)
         if merges:
             for parent in merges:
-                unshare(parent, self.reserve_bytes)
+                unshare(parent, space)
             growth = max(space_used(child.path, child.path.stat()) for child in merges.values())
-            require_space(path, self.reserve_bytes, growth)
+            space.require(growth)
             write_private(path / REMOVING, b"")
             sync_directory(path)
             self._forget(path)
             for name in MANIFESTS:  # older versions do not know the marker
                 remove(path / name, missing_ok=True)
-            self._merge(merges)
+            self._merge(merges, space)
         # A partly deleted backup must not look like one.
         rename(path, path.parent / REMOVED, LONG_RETRY_S)
         self._forget(path)
@@ -242,10 +243,10 @@ class Pruner:
             for image in backup.images.values():
                 del self._images[image.path]
 
-    def _merge(self, merges: Merges) -> None:
+    def _merge(self, merges: Merges, space: SpacePlan) -> None:
         try:
             for parent, child in merges.items():
-                merge(parent, child, self.reserve_bytes)
+                merge(parent, child, space)
                 self._verified[child.path] = self._verified.pop(parent, None)
                 child.backup.verification.merged_ns[child.disk] = child.mtime_ns() or 0
         finally:

@@ -39,7 +39,7 @@ from .manifest import (
     write_manifest,
     write_private,
 )
-from .output_file import FileSystem
+from .output_file import FileSystem, backup_space
 from .point_in_time import DiskLost, PointInTime, PointInTimeDisk
 from .portable import persistent_disks, portable_config, portable_state
 from .verification import Progress
@@ -182,20 +182,19 @@ def write_backup(
     _require_usable_names([disk.name for disk in served.disks])
     missing, disks = {**served.not_ready, **skipped}, {}
     total_bytes, done_bytes = sum(disk.size_bytes for disk in served.disks), 0
+    space = backup_space(job.destination, served.reserves)
     with new_backup(job.destination, served.time_s) as (directory, final):
         files = _write_small_files(directory, job, served)
         for disk, pieces in served.read():
             path = directory / DISKS / f"{disk.name}{ImageFormat[job.format.upper()].value}"
-            base, reserve_bytes = job.base_for(disk), served.reserves.get(job.file_system.device, 0)
+            base = job.base_for(disk)
             assert base is not None or not disk.only_changes
 
             def advance(position: int, before: int = done_bytes) -> None:
                 progress(before + position, total_bytes)
 
             try:
-                written = write_image(
-                    path, disk, pieces, base, job.file_system, reserve_bytes, advance
-                )
+                written = write_image(path, disk, pieces, base, job.file_system, space, advance)
             except DiskLost as error:
                 missing[disk.name] = str(error)
                 remove(path)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from ..iscsi.constants import ISCSI_PORT
 from ..util.os_errors import reason
+from ..util.sizes import format_size as format_size
 from ..util.user_text import TextFileError, nonblank_lines, read_text
 
 _ROUND_BYTES = 4096  # a multiple of every supported block size
@@ -120,14 +121,6 @@ def decimal_size_note(text: str) -> str | None:
 
 def _has_unit(value: object) -> bool:
     return isinstance(value, str) and not value.strip().isdecimal()
-
-
-def format_size(size_bytes: int) -> str:
-    """Format a size for display: '10 GiB', '1.5 GiB', '513 B'."""
-    for letter, factor in reversed(_BINARY.items()):
-        if size_bytes >= factor:
-            return f"{size_bytes / factor:.1f}".removesuffix(".0") + f" {letter}iB"
-    return f"{size_bytes} B"
 
 
 _IN_BITS = ("Mb/s", "Gb/s")  # case-sensitive, as in networking

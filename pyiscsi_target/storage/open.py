@@ -7,7 +7,6 @@ format. The content never does, because initiators control it.
 import errno
 import logging
 import os
-import shutil
 import stat
 import sys
 import tempfile
@@ -39,6 +38,7 @@ from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
 from .schemes import check_scheme, invalid, split
+from .space import SpacePlan, existing_directory
 from .unavailable import AbsentStore
 from .vhd.open import open_vhd
 from .vhdx.disk import VhdxDisk, open_vhdx
@@ -288,7 +288,8 @@ def _create(image: Path, request: DiskRequest) -> None:
     _require_whole_blocks(name, request.size_bytes, request)
     require_creatable(image, request.base)
     if request.kind is ImageKind.FIXED:
-        _require_space(image, request.size_bytes)
+        advice = "free some space, or remove kind to let the file grow when needed"
+        SpacePlan(image, "a fixed image", advice=advice).require(request.size_bytes, is_data=False)
     image_format = _format(image, request)
     # Only a VHDX records its sector size; raw images have any, a VHD has sectors of 512 bytes.
     new = NewImage(image_format, request.kind, request.size_bytes, sector_bytes=request.block_size)
@@ -327,17 +328,12 @@ def may_create(directory: Path, base: Path) -> bool:
 
 def require_writable(directory: Path) -> None:
     """Raise OSError unless files can be created in the directory, which may be missing."""
-    os.close(_unlinked_file(_existing(directory)))
-
-
-def _existing(directory: Path) -> Path:
-    """Return the directory, or its nearest ancestor that exists."""
-    return next(filter(os.path.exists, (directory, *directory.parents)), directory)
+    os.close(_unlinked_file(existing_directory(directory)))
 
 
 def _require_length(image: Path, size_bytes: int) -> None:
     """Raise StorageError if the file system cannot hold a file this large (ext4: 16 TiB)."""
-    with _closed_on_error(_unlinked_file(_existing(image.parent))) as fd:
+    with _closed_on_error(_unlinked_file(existing_directory(image.parent))) as fd:
         try:
             set_length(fd, size_bytes)
         except OSError as error:
@@ -349,16 +345,6 @@ def _require_length(image: Path, size_bytes: int) -> None:
             )
             raise StorageError(StorageFault.INVALID, message) from error
     os.close(fd)
-
-
-def _require_space(image: Path, size_bytes: int) -> None:
-    free_bytes = shutil.disk_usage(_existing(image.parent)).free
-    if free_bytes < size_bytes:
-        message = (
-            f"{image}: a fixed image of {size_bytes} bytes does not fit into the {free_bytes} bytes"
-            " that are free; free some space, or remove kind to let the file grow when needed"
-        )
-        raise StorageError(StorageFault.OUT_OF_SPACE, message)
 
 
 def _require_whole_blocks(name: str, size_bytes: int, request: DiskRequest) -> None:

@@ -6,29 +6,27 @@ backup has not read yet, in slots that are reused, so it needs no holes and stay
 
 import asyncio
 import os
-import shutil
 import tempfile
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
 
 from ..util.threads import run_in_thread
 from .base import Buffer, StorageError, StorageFault
 from .dirty_bitmap import CHUNK_BYTES
 from .file.engine import FileIo
 from .file.errors import open_error
+from .space import SpacePlan
 
 STEP_SLOTS = 1024  # the file grows by this much between two checks of the free space
 FIRST_SLOT = 2  # lower numbers are left to the caller, as markers
 
 
 class ScratchFile:
-    """Stores chunks until they are read back. `reserve_bytes` of the file system stay free."""
+    """Stores chunks until they are read back, in the directory of the space plan."""
 
-    def __init__(self, directory: Path, reserve_bytes: int) -> None:
-        self._directory = directory
-        self._reserve_bytes = reserve_bytes
+    def __init__(self, space: SpacePlan) -> None:
+        self._directory, self._space = space.path, space
         self._growing = asyncio.Lock()
         self._file: FileIo | None = None  # created for the first chunk
         self._closed = False
@@ -91,18 +89,8 @@ class ScratchFile:
 
     def require_space(self, more_bytes: int = 0) -> None:
         """Raise StorageError if the file exists and the reserve is no longer free. Blocking."""
-        if self._file is None:
-            return
-        try:
-            free_bytes = shutil.disk_usage(self._directory).free
-        except OSError as error:
-            raise open_error(error, str(self._directory)) from error
-        if free_bytes < self._reserve_bytes + more_bytes:
-            raise StorageError(
-                StorageFault.OUT_OF_SPACE,
-                f"{self._directory}: not enough space for the data that hosts overwrite during the"
-                " backup; free some space and try again",
-            )
+        if self._file is not None:
+            self._space.check(more_bytes, is_total=False)
 
     async def close(self) -> None:
         """Delete the file. May wait for calls that hang."""

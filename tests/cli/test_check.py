@@ -146,7 +146,7 @@ def test_all_problems_are_reported_and_none_is_repaired(tmp_path):
         "disks.foreign": "qemu-img convert",
         "disks.child": "parent",
         "disks.used": "in use by another process",
-        "disks.fixed": "does not fit",
+        "disks.fixed": "not enough space for a fixed image",
         "disks.orphan": "parent.vhdx: No such file",
     }
     assert found.keys() == expected.keys()

@@ -12,6 +12,7 @@ from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
 from pyiscsi_target.storage.dirty_bitmap import CHUNK_BYTES, DirtyBitmap, block_masks, runs
 from pyiscsi_target.storage.filters import ErrorStore, Operation
 from pyiscsi_target.storage.scratch_file import ScratchFile
+from pyiscsi_target.storage.space import SpacePlan
 from pyiscsi_target.storage.tracking_store import TrackingStore
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.store import MemoryStore
@@ -21,7 +22,7 @@ SIZE = 5 * MIB + 20 * KIB  # ends within a block
 
 @pytest.fixture
 async def old(tmp_path):
-    scratch = ScratchFile(tmp_path, 0)
+    scratch = ScratchFile(SpacePlan(tmp_path, "a backup"))
     yield scratch
     await scratch.close()
 
@@ -200,7 +201,8 @@ async def test_slow_save_fails_the_backup_instead_of_delaying_writes(old, monkey
 
 
 async def test_without_space_the_backup_fails_and_not_the_write(tmp_path):
-    inner, scratch = filled(), ScratchFile(tmp_path, 1 << 60)
+    space = SpacePlan(tmp_path, "a backup", {tmp_path.stat().st_dev: 1 << 60})
+    inner, scratch = filled(), ScratchFile(space)
     store = copied(inner, scratch)
     await store.write(0, (bytes(512),))
     assert inner.requests("write") == [(0, 512)]

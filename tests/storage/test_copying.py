@@ -16,6 +16,7 @@ from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest
 from pyiscsi_target.storage.scratch_file import ScratchFile
+from pyiscsi_target.storage.space import SpacePlan
 from pyiscsi_target.storage.tracking_store import TrackingStore
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.store_copies import copy
@@ -188,7 +189,7 @@ def test_backup_keeps_the_data_that_a_copy_overwrites(tmp_path):
         ):
             await one.write(0, [DATA[:MIB]])
             await two.write(0, [DATA[MIB : 4 * MIB]])
-            backed_up, scratch = TrackingStore(two), ScratchFile(tmp_path, 0)
+            backed_up, scratch = TrackingStore(two), ScratchFile(SpacePlan(tmp_path, "a backup"))
             backed_up.copy = CopyBeforeWrite(two, scratch, None)
             assert not await copy(one, 0, backed_up, 5 * KIB, 2 * MIB)
             old = bytearray(SIZE)

@@ -6,9 +6,7 @@ is left out, and the others are still copied.
 
 import asyncio
 import json
-import os
 import re
-import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass
@@ -21,19 +19,19 @@ from ...backup.offline_lock import is_server_waiting
 from ...backup.point_in_time import PointInTimeDisk
 from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
-from ...disks.free_space import warning_bytes
 from ...disks.images import DOCUMENT
 from ...disks.reservations import document_name, is_per_disk
+from ...disks.reserves import measure_reserves
 from ...disks.served import ServedDisks
 from ...state.store import DamagedState, Document, StateError, StateStore
 from ...storage.base import Buffer
 from ...storage.copy_before_write import CopyBeforeWrite, Piece
 from ...storage.dirty_bitmap import DirtyBitmap
-from ...storage.file.allocation import space_used
 from ...storage.overlay import OverlayStore
 from ...storage.raw import RawStore
 from ...storage.schemes import is_volatile
 from ...storage.scratch_file import ScratchFile
+from ...storage.space import SpacePlan
 from ...storage.vhd.fixed import FixedVhd
 from ...storage.vhdx.disk import VhdxDisk
 from ...util.threads import run_in_thread
@@ -49,7 +47,6 @@ SLOW_DISK_S = 10.0  # for a slow disk to finish its commands, while only slow di
 STATE_TIMEOUT_S = 3.0  # for the state directory, while all disks wait
 READ_TIMEOUT_S = 60.0  # for one batch of pieces
 WATCH_S = 0.25  # between checks of the free space, and for a waiting server
-RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
 
 _DOCUMENT = re.compile(r"([a-z0-9][a-z0-9-]*)\.json(\.1)?")
 
@@ -98,7 +95,7 @@ class BackupRequests:
             raise ControlError("another backup is running; try again when it has finished")
         any_disk = next(iter(self._disks.by_name.values()))
         state, units = any_disk.backend.records.store, self._disks.units
-        reserves, allocated = await _reserves([*self._disks.by_name.values()], state.directory)
+        reserves, allocated = await measure_reserves(self._disks)
 
         def response(ready: Mapping[ServedDisk, bool], documents: Mapping[str, Document]) -> Json:
             return {
@@ -115,7 +112,8 @@ class BackupRequests:
             return response({one: False for one in disks if one.unit.store.is_ready}, identities)
         before = {name: unit.reservations for name, unit in units.items()}
         documents = await run_in_thread(partial(_documents, state, [*units]))
-        scratch = await run_in_thread(partial(_scratch_file, state.directory, reserves))
+        space = SpacePlan(state.directory, "the data that hosts overwrite meanwhile", reserves)
+        scratch = ScratchFile(await run_in_thread(space.temporary))
         async with _quiesced([disk for disk in disks if disk.unit.store.is_ready]) as quiet:
             stale = {name for name in documents if not is_per_disk(name)}
             stale |= {
@@ -247,62 +245,6 @@ async def _quiesced(disks: Sequence[ServedDisk]) -> AsyncIterator[list[ServedDis
         yield [disk for disk in wanted if disk in holds]
     finally:
         await release(holds)
-
-
-# Free space
-
-
-async def _reserves(
-    disks: Sequence[ServedDisk], state_dir: Path
-) -> tuple[dict[int, int], set[ServedDisk]]:
-    """Return the bytes that must stay free, by `st_dev`, and the disks that are fully allocated.
-
-    A backup leaves each thin disk as much room as its free-space warning asks for, but no more than
-    a quarter of the file system in total. A file system that hangs is left out.
-    """
-    totals: dict[int, int] = {}
-    wanted: dict[int, int] = {}
-    allocated: set[ServedDisk] = set()
-
-    def measure(directory: Path, some: Sequence[ServedDisk]) -> None:
-        with suppress(OSError):
-            if not some:
-                totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
-        for disk in some:
-            with suppress(OSError):
-                if disk.path is None or not disk.path.is_file():
-                    continue
-                status, size_bytes = os.stat(disk.path), disk.unit.store.size_bytes
-                totals[status.st_dev] = shutil.disk_usage(disk.path.resolve().parent).total
-                growth = max(0, size_bytes - space_used(disk.path, status))
-                room = min(growth, warning_bytes(disk.config, size_bytes))
-                wanted[status.st_dev] = wanted.get(status.st_dev, 0) + room
-                if not growth:
-                    allocated.add(disk)
-
-    by_directory: dict[Path, list[ServedDisk]] = {}
-    for disk in disks:
-        if disk.path is not None:
-            by_directory.setdefault(disk.path.parent, []).append(disk)
-    groups: list[tuple[Path, list[ServedDisk]]] = [(state_dir, []), *by_directory.items()]
-    tasks = [asyncio.create_task(run_in_thread(partial(measure, *group))) for group in groups]
-    for task in (await asyncio.wait(tasks, timeout=STATE_TIMEOUT_S))[1]:
-        task.cancel()
-    reserves = {
-        device: max(min(RESERVE_BYTES, total // 10), min(wanted.get(device, 0), total // 4))
-        for device, total in dict(totals).items()
-    }
-    return reserves, allocated
-
-
-def _scratch_file(state_dir: Path, reserves: Mapping[int, int]) -> ScratchFile:
-    """Return the scratch file of a backup. Blocking.
-
-    Its space is returned when the backup ends, so it may take half of what is free even if that is
-    less than the reserve.
-    """
-    free_bytes = shutil.disk_usage(state_dir).free
-    return ScratchFile(state_dir, min(reserves.get(state_dir.stat().st_dev, 0), free_bytes // 2))
 
 
 # The state

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import re
+import stat
 import sys
 from contextlib import suppress
 from functools import cache
@@ -83,6 +84,22 @@ def is_copy_on_write(fd: int) -> bool:
     Images anchor nothing there, because a write must also overwrite their metadata.
     """
     return file_system_type(fd) in (BTRFS, BCACHEFS)
+
+
+def may_compress(directory: Path) -> bool:
+    """Return whether data in the directory may take less space than its length."""
+    if sys.platform == "win32":
+        with suppress(OSError):
+            return bool(directory.stat().st_file_attributes & stat.FILE_ATTRIBUTE_COMPRESSED)
+        return False
+    try:
+        fd = os.open(directory, os.O_RDONLY)
+    except OSError:
+        return False
+    try:
+        return file_system_type(fd) in (BTRFS, BCACHEFS, F2FS, ZFS, *_REMOTE)
+    finally:
+        os.close(fd)
 
 
 def reports_holes_reliably(fd: int) -> bool:

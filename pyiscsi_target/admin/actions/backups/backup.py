@@ -22,7 +22,7 @@ from ....backup.destination import (
     mount_point,
     require_unused,
 )
-from ....backup.output_file import FileSystem, require_space
+from ....backup.output_file import FileSystem, backup_space
 from ....backup.point_in_time import PointInTime
 from ....backup.pruning import (
     Pruner,
@@ -202,13 +202,12 @@ class BackUp(Action):
             if is_volatile(disk.path):
                 raise UsageError(f'disk "{disk.name}" is in memory and cannot be backed up')
         job.require_same_server(served)
-        reserve_bytes = served.reserves.get(file_system.device, 0)
         configured = configured_files(config, base_dir_of(context.file))
-        pruner = Pruner(earlier, configured, context.inform, reserve_bytes)
+        pruner = Pruner(earlier, configured, context.inform, served.reserves)
         try:
             plan = _Plan(job, served, job.too_large_disks(served), pruner)
             require_some_disk(plan.disks, {**served.not_ready, **plan.too_large})
-            require_space(folder if folder.is_dir() else folder.parent, reserve_bytes, 1)
+            backup_space(folder, served.reserves).require(1)
             small_files(job, served)
         except OSError as error:
             raise open_error(error, str(error.filename or folder)) from error

@@ -53,7 +53,7 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
 
     def prepare() -> tuple[Pruner, list[Path]]:
         others = [other for other in interrupted_removals(destination) if other != path]
-        return Pruner(backups_in(destination), configured, context.inform), others
+        return Pruner(backups_in(destination), configured, context.inform, {}), others
 
     if context.dry_run:
         require_unused(destination)
@@ -69,7 +69,7 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
     with changing(destination):
         pruner, interrupted = prepare()
         with suppress(ExpectedError), point_in_time_of(config, context.file, dry_run=True) as now:
-            pruner.reserve_bytes = now.reserves.get(destination.stat().st_dev, 0)
+            pruner.reserves = now.reserves
         lines = remove_backups(context, pruner, interrupted, errors)
         for error in errors:
             context.inform(logging.WARNING, error)

@@ -1,0 +1,61 @@
+"""How much space maintenance must leave free for the served disks; see `storage.space`."""
+
+import asyncio
+import os
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from ..storage.file.allocation import space_used
+from ..storage.space import Reserves
+from ..util.threads import run_in_thread
+from .disk import ServedDisk
+from .free_space import warning_bytes
+from .served import ServedDisks
+
+RESERVE_BYTES = 1 << 30  # stay free next to the state and the disks, but at most a tenth
+_TIMEOUT_S = 3.0
+
+
+async def measure_reserves(disks: ServedDisks) -> tuple[Reserves, set[ServedDisk]]:
+    """Return the bytes that must stay free, and the disks that are fully allocated.
+
+    Each thin disk is left as much room as its free-space warning asks for, but all together no more
+    than a quarter of the file system. A file system that hangs is left out.
+    """
+    totals: dict[int, int] = {}
+    wanted: dict[int, int] = {}
+    allocated: set[ServedDisk] = set()
+
+    def measure(directory: Path, some: Sequence[ServedDisk]) -> None:
+        with suppress(OSError):
+            if not some:
+                totals[directory.stat().st_dev] = shutil.disk_usage(directory).total
+        for disk in some:
+            with suppress(OSError):
+                if disk.path is None or not disk.path.is_file():
+                    continue
+                status, size_bytes = os.stat(disk.path), disk.unit.store.size_bytes
+                totals[status.st_dev] = shutil.disk_usage(disk.path.resolve().parent).total
+                growth = max(0, size_bytes - space_used(disk.path, status))
+                room = min(growth, warning_bytes(disk.config, size_bytes))
+                wanted[status.st_dev] = wanted.get(status.st_dev, 0) + room
+                if not growth:
+                    allocated.add(disk)
+
+    by_directory: dict[Path, list[ServedDisk]] = {}
+    for disk in disks.by_name.values():
+        if disk.path is not None:
+            by_directory.setdefault(disk.path.parent, []).append(disk)
+    state_dirs = {disk.backend.records.store.directory for disk in disks.by_name.values()}
+    groups = [*((directory, ()) for directory in state_dirs), *by_directory.items()]
+    tasks = [asyncio.create_task(run_in_thread(partial(measure, *group))) for group in groups]
+    for task in (await asyncio.wait(tasks, timeout=_TIMEOUT_S))[1] if tasks else ():
+        task.cancel()
+    reserves = {
+        device: max(min(RESERVE_BYTES, total // 10), min(wanted.get(device, 0), total // 4))
+        for device, total in dict(totals).items()
+    }
+    return reserves, allocated

@@ -1,0 +1,112 @@
+"""The space plan: what an operation that writes in bulk needs, and what must stay free.
+
+An operation calls `require` with its estimate before it changes anything, in a dry run too. While
+it runs, it calls `take` before each write, because hosts are writing as well. If either raises
+OUT_OF_SPACE, the operation backs out, and the reserve is still there for the hosts.
+"""
+
+import os
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from ..util.sizes import format_size
+from ..util.threads import run_in_thread
+from .base import StorageError, StorageFault
+from .file.errors import open_error
+from .file.file_system import may_compress
+
+Reserves = Mapping[int, int]
+"""The bytes that must stay free for the server's disks, by the `st_dev` of their file system."""
+
+_UNCHECKED_BYTES = 8 << 20  # at most between two checks, which are slow on a network file system
+_MIN_WRITE_BYTES = 64 << 10  # a smaller write may still allocate this much
+
+
+@dataclass(slots=True)
+class SpacePlan:
+    """Guards the free space of one file system for one operation. Methods raise StorageError."""
+
+    path: Path  # a file or directory that will be written; it need not exist yet
+    purpose: str  # completes "not enough space for"
+    reserves: Reserves = field(default_factory=dict)
+    advice: str = "free some space and try again"
+    _credit_bytes: int = field(default=0, init=False)  # may be taken before the next check
+
+    def temporary(self) -> "SpacePlan":
+        """Return the plan of an operation that gives its space back, such as a merge. Blocking.
+
+        It may take half of what is free now, even if that is less than the reserve. Otherwise
+        nothing could be deleted from a drive that is almost full.
+        """
+        with self._errors():
+            directory = existing_directory(self.path)
+            device, free_bytes = directory.stat().st_dev, shutil.disk_usage(directory).free
+        return replace(self, reserves={device: min(self.reserves.get(device, 0), free_bytes // 2)})
+
+    def spare_bytes(self) -> int:
+        """Return how much can be written now. It is negative below the reserve. Blocking."""
+        free_bytes, reserve_bytes = self._measure()
+        return free_bytes - reserve_bytes
+
+    def require(self, need_bytes: int, *, is_data: bool = True) -> None:
+        """Raise OUT_OF_SPACE if an operation that needs this much is certain to fail. Blocking.
+
+        Data may need much less on a file system that compresses it, so only `take` can decide
+        there. Preallocated space is not data.
+        """
+        if need_bytes > 0 and is_data and may_compress(existing_directory(self.path)):
+            need_bytes = 1
+        if need_bytes > 0:
+            self.check(need_bytes)
+
+    def take(self, length_bytes: int) -> None:
+        """Raise OUT_OF_SPACE unless a write that allocates this much fits. May block."""
+        if not self._spend(length_bytes):
+            self.check(length_bytes, is_total=False)
+
+    async def take_async(self, length_bytes: int) -> None:
+        """Like `take`, for an event loop."""
+        if not self._spend(length_bytes):
+            await run_in_thread(lambda: self.check(length_bytes, is_total=False))
+
+    def check(self, need_bytes: int = 0, *, is_total: bool = True) -> None:
+        """Raise OUT_OF_SPACE unless this much is free now, besides the reserve. Blocking."""
+        free_bytes, reserve_bytes = self._measure()
+        left_bytes = free_bytes - reserve_bytes - need_bytes
+        self._credit_bytes = min(left_bytes // 4, _UNCHECKED_BYTES)
+        if left_bytes < 0:
+            facts = f"{format_size(free_bytes)} is free"
+            if is_total and need_bytes > 1:
+                facts = f"it needs {format_size(need_bytes)}, but {facts}"
+            if reserve_bytes:
+                facts += f", and {format_size(reserve_bytes)} must stay free for the server's disks"
+            message = f"{self.path}: not enough space for {self.purpose}: {facts}; {self.advice}"
+            raise StorageError(StorageFault.OUT_OF_SPACE, message)
+
+    def _spend(self, length_bytes: int) -> bool:
+        self._credit_bytes -= max(length_bytes, _MIN_WRITE_BYTES)
+        return self._credit_bytes >= 0
+
+    def _measure(self) -> tuple[int, int]:
+        with self._errors():
+            directory = existing_directory(self.path)
+            reserve_bytes = self.reserves.get(directory.stat().st_dev, 0)
+            usage = shutil.disk_usage(directory)
+        # Some FUSE and WebDAV file systems report a size of 0. Only a write can tell there.
+        return usage.free if usage.total else 1 << 62, reserve_bytes
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise open_error(error, str(self.path)) from error
+
+
+def existing_directory(path: Path) -> Path:
+    """Return the nearest directory that exists, starting at `path` and following links."""
+    path = Path(os.path.realpath(path))
+    return next(filter(os.path.isdir, (path, *path.parents)), path)
