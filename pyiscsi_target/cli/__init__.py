@@ -18,7 +18,7 @@ from .. import __version__
 from ..storage.file_names import why_unusable
 from ..util.errors import ExpectedError, UsageError
 from .container import unlock_new_volume
-from .group import Group, add_related
+from .group import Group, add_related, ignore_case_of_choices, overridden_options
 from .output import inform, prepare_output
 
 # The command NAME is the function NAME in the module NAME. `--help` lists the commands in this
@@ -82,7 +82,11 @@ class _Main(Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name, listed, rest = super().resolve_command(ctx, args)
-        return name, listed and load(str(listed.name)), rest
+        command = listed and load(str(listed.name))
+        if command is not None and not ctx.resilient_parsing:
+            for option in overridden_options(command, rest):
+                inform(WARNING, f"warning: {option} takes one value, so only the last one is used")
+        return name, command, rest
 
     def invoke(self, ctx: click.Context) -> object:
         from ..admin.control.client import on_delay  # --help does not need it
@@ -109,6 +113,7 @@ def load(name: str) -> click.Command:
     """Import a command."""
     command: click.Command = getattr(import_module(f".{name}", __name__), name)
     add_related(command, name)
+    ignore_case_of_choices(command)
     return command
 
 

@@ -73,6 +73,38 @@ def add_related(command: click.Command, name: str) -> None:
             command.epilog = "\n".join(("\b", "Related commands:", *rows))
 
 
+def ignore_case_of_choices(command: click.Command) -> None:
+    """Make the choices of `command` and of its subcommands accept any letter case."""
+    for param in command.params:
+        if isinstance(param.type, click.Choice):
+            param.type.case_sensitive = False
+    for subcommand in getattr(command, "commands", {}).values():
+        ignore_case_of_choices(subcommand)
+
+
+def overridden_options(command: click.Command, args: list[str]) -> list[str]:
+    """Return the options that take one value but have several in `args`. click uses the last."""
+    if isinstance(command, click.Group) and args and args[0] in command.commands:
+        return overridden_options(command.commands[args[0]], args[1:])
+    options = [one for one in command.params if isinstance(one, click.Option)]
+    probe = click.Command(
+        None,
+        params=[
+            click.Option([f"o{index}", *one.opts, *one.secondary_opts], is_flag=True)
+            if one.is_flag or one.count
+            else click.Option([f"o{index}", *one.opts], multiple=True, nargs=one.nargs)
+            for index, one in enumerate(options)
+        ],
+    )
+    context = click.Context(probe, resilient_parsing=True, ignore_unknown_options=True)
+    given = probe.make_parser(context).parse_args([*args])[0]
+    return [
+        max(one.opts, key=len)
+        for index, one in enumerate(options)
+        if not (one.multiple or one.is_flag or one.count) and len({*given.get(f"o{index}", ())}) > 1
+    ]
+
+
 class Group(click.Group):
     """A group that suggests the right command when it is given an unknown one.
 
