@@ -66,7 +66,7 @@ def _serve_web_ui(listening: socket.socket, settings: dict[str, Any]) -> None:
         allows_faults=settings["allows_faults"],
         open_metrics=opens_metrics,
         admin_token=settings.get("admin_token"),
-        context=config and ActionContext(Path(config), state_dir),
+        context=config and ActionContext(Path(config), state_dir, from_web_ui=True),
         passwords=config and PasswordStore(directory),
     )
     if (https := settings.get("https")) is None:

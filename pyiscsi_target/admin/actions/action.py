@@ -140,6 +140,8 @@ class Button:
     """The title of the dialog. It may refer to fields, as in `Detach disk "{disk}"`."""
     verb: str
     """The label of the confirmation button."""
+    destructive: bool = False
+    """Whether it removes data or access, so that the confirmation button has a warning color."""
 
 
 class Action(BaseModel, ABC):

@@ -14,6 +14,7 @@ from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan
 from ...util.errors import ErrorKind
 from ..control import ControlError, Json, NotRunning, ask_for_change
+from ..control.messages import without_override
 from ..handlers.offline import MAX_WAIT_S, change_disks
 from ..hosting.grants import Grant, awaits_grants, for_change, granted
 from .secret_files import release_unused
@@ -53,6 +54,11 @@ class Outcome:
     result: Json = field(default_factory=dict, compare=False)
     """Facts for scripts, such as the LUN of a new disk. `--json` prints them."""
 
+    @property
+    def reasons(self) -> list[str]:
+        """`harmful` without the options that override it, for a dialog that has a check box."""
+        return [without_override(text) for text in self.harmful]
+
     def with_result(self, **facts: object) -> "Outcome":
         """Return a copy with these facts added to `result`."""
         return replace(self, result={**self.result, **facts})
@@ -81,13 +87,24 @@ class ActionContext:
 
     file: Path
     web_state_dir: Path | None = None
-    """For requests from the web UI, the `state_dir` of its server, which must be running."""
+    """The `state_dir` of a server that must be running, or None to work without one."""
     parent_folders: tuple[Path, ...] = ()
     """Additional directories that may contain parent images."""
     dry_run: bool = False
     inform: Inform = lambda level, text: None
     """Receives warnings and, in a dry run, explanations."""
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
+    from_web_ui: bool = False
+    """Whether the user fills in a form, cannot wait for long, and has restricted rights."""
+
+    @property
+    def needs_server(self) -> bool:
+        """Whether the action must fail, rather than work offline, if no server is running."""
+        return self.web_state_dir is not None
+
+    def wording(self, *, cli: str, web: str) -> str:
+        """Return the part of a message that refers to an option, or to the field of a form."""
+        return web if self.from_web_ui else cli
 
     def load(self) -> Config:
         """Load the config. Raises ExpectedError."""
@@ -141,7 +158,7 @@ class ActionContext:
     def grants_for(self, saved: Config, new: Config) -> list[Grant]:
         """Return the access that the Windows service needs for `new`. See `for_change`."""
         warn = partial(self.inform, logging.WARNING)
-        return for_change(self.file, saved, new, warn, may_grant=self.web_state_dir is None)
+        return for_change(self.file, saved, new, warn, may_grant=not self.from_web_ui)
 
     def reload(self, config: Config, *, force: bool = False) -> list[str] | None:
         """Reload the running server and return its errors, or None if no server is running.
@@ -171,7 +188,7 @@ class ActionContext:
                 edit.config, force=force, dry_run=True, candidate=str(draft.absolute())
             )
         except NotRunning:
-            if self.web_state_dir is not None:
+            if self.needs_server:
                 raise
         if response is None or awaits_grants(response, grants):
             unused = dict.fromkeys(edit.config.disks, DiskUse(None))
@@ -196,9 +213,8 @@ class ActionContext:
         self, config: Config, request: str, *, opens: Sequence[str] = (), **arguments: object
     ) -> Json:
         """Send a disk request to the server, or handle it in this process. See `change_disks`."""
-        needs_server = self.web_state_dir is not None
         return change_disks(
-            config, self.file, request, opens=opens, needs_server=needs_server, **arguments
+            config, self.file, request, opens=opens, needs_server=self.needs_server, **arguments
         )
 
 

@@ -9,6 +9,8 @@ Json = dict[str, Any]
 
 OR_FORCE = ", or use --force"
 """Ends each reason why a request needs `force`. The web UI shows a check box instead."""
+THEN_CONNECTED = ", then use --connected"
+"""Ends the reason why a restore needs `connected`."""
 
 
 class ControlError(ExpectedError):
@@ -23,6 +25,11 @@ class NotRunning(ControlError):
 
 class OutdatedServer(ControlError):
     """The running server is too old for a request. The request was not sent."""
+
+
+def without_override(reason: str) -> str:
+    """Return a reason without the final hint at the option that overrides it."""
+    return reason.removesuffix(OR_FORCE).removesuffix(THEN_CONNECTED)
 
 
 def encode(message: Json) -> bytes:

@@ -22,6 +22,7 @@ from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
+from ..control.messages import THEN_CONNECTED
 from ..control.requests import RestoreDiskRequest
 from ..control.streams import StreamingResponse
 from .snapshots import initiators_of, reserved_by, unknown_disk
@@ -96,7 +97,7 @@ def _why_not_restorable(disk: ServedDisk, request: RestoreDiskRequest) -> str | 
         return None
     owners = [host for host in hosts if host in reserved_by(disk.unit)]
     who = f"{owners[0]}, which has reserved it" if owners else " and ".join(hosts)
-    return f'disk "{disk.name}" is in use by {who}; take it offline there, then use --connected'
+    return f'disk "{disk.name}" is in use by {who}; take it offline there{THEN_CONNECTED}'
 
 
 async def _take_offline(disk: ServedDisk, size_bytes: int) -> BackingStore:

@@ -1,7 +1,6 @@
 """The routes for actions. `access` lets only administrators reach them."""
 
 import asyncio
-import re
 from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any
@@ -13,7 +12,8 @@ from typing_extensions import TypedDict
 from ...admin.actions.all import AnyAction
 from ...admin.actions.backups.backup import BackUp
 from ...admin.actions.backups.backups import VerifyBackups
-from ...admin.control import OR_FORCE, Json
+from ...admin.control import Json
+from ...admin.control.messages import without_override
 from ...config.values import read_secret
 from ...util.errors import ExpectedError
 from ..access import ACTIONS
@@ -22,8 +22,6 @@ from .choices import Choices, choices_of
 from .operations import Operation, OperationReport, Operations, UnknownOperation
 from .previews import Outdated, Previews, read_in_thread
 
-_OPTION = re.compile(r"(?<!\S)--(?=(name|size|format|target|lun)\b)")  # labelled alike in forms
-_HINT = re.compile(f"({OR_FORCE}|, then use --connected)$")  # the dialog has a check box instead
 _STATUSES = {Outdated: HTTPStatus.CONFLICT, UnknownOperation: HTTPStatus.NOT_FOUND}
 _NOT_AWAITED = (BackUp, VerifyBackups)  # clients have always received an immediate response
 
@@ -85,7 +83,7 @@ def action_routes(previews: Previews) -> APIRouter:
             "id": number,
             "changes": [*preview.outcome.changes],
             "warnings": [*preview.warnings],
-            "harmful": [_HINT.sub("", text) for text in preview.outcome.harmful],
+            "harmful": preview.outcome.reasons,
             "command": preview.action.command_line(previews.context.file),
         }
 
@@ -170,18 +168,11 @@ def _operation_routes(operations: Operations) -> APIRouter:
 
 
 async def refused_action(request: Request, error: Any) -> Response:
-    """Respond with the error message that the equivalent command would print.
+    """Respond with an action's error message.
 
-    `form_detail` is the same message for a form, which has fields instead of options.
+    `form_detail` omits the hint at --force, because the dialog has a check box instead.
     """
     assert isinstance(error, ExpectedError)
     status = _STATUSES.get(type(error), HTTPStatus.BAD_REQUEST)
     detail = "\n".join(error.lines)
-    return JSONResponse({"detail": detail, "form_detail": _for_form(detail)}, status)
-
-
-def _for_form(message: str) -> str:
-    """Name fields instead of options, unless the message contains a command to paste."""
-    if "pyiscsi-target " in message:
-        return message
-    return _OPTION.sub("", _HINT.sub("", message))
+    return JSONResponse({"detail": detail, "form_detail": without_override(detail)}, status)

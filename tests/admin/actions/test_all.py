@@ -131,7 +131,7 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"action": "attach", "image": "disks/odd.img"}, "not a disk image: its size of 5 bytes"),
     ({"action": "attach", "image": "disks/damaged.vhdx"}, "damaged.vhdx"),
     ({"action": "attach", "image": "disks/vhdx.raw"}, "use disk attach --format vhdx"),
-    ({"action": "attach", "image": "disks/free.img", "name": "data"}, "use a different --name"),
+    ({"action": "attach", "image": "disks/free.img", "name": "data"}, "use a different "),
     ({"action": "attach", "image": "disks/free.img", "name": "a b"}, "is not a valid name"),
     ({"action": "attach", "image": "disks/free.img", "lun": 0}, 'is in use by disk "data"'),
     ({"action": "detach", "disk": "dota"}, "disks.dota: no such disk; the config has: data"),

@@ -32,7 +32,8 @@ class WebApi:
 
     def restart(self) -> None:
         """Simulate a restart of the web process."""
-        feed, context = Feed(self.state_dir), ActionContext(self.config, self.state_dir)
+        feed = Feed(self.state_dir)
+        context = ActionContext(self.config, self.state_dir, from_web_ui=True)
         directory = secrets_directory(self.state_dir)
         directory.mkdir(mode=0o700, exist_ok=True)
         self.passwords = PasswordStore(directory)

@@ -176,7 +176,7 @@ class DeleteBackup(Action):
 
     command = "backups delete"
     summary = "Delete one backup."
-    button = Button("backup", "Delete", "Delete backup {folder}", "Delete")
+    button = Button("backup", "Delete", "Delete backup {folder}", "Delete", destructive=True)
     cancellable = True  # until the merge begins
 
     action: Literal["delete-backup"] = "delete-backup"
@@ -208,7 +208,9 @@ class RestoreDisk(Action):
 
     command = "backups restore"
     summary = "Overwrite one disk with its backup."
-    button = Button("backup", "Restore", 'Restore disk "{disk}" from a backup', "Restore")
+    button = Button(
+        "backup", "Restore", 'Restore disk "{disk}" from a backup', "Restore", destructive=True
+    )
     cancellable = True
 
     action: Literal["restore-disk"] = "restore-disk"
@@ -260,7 +262,7 @@ class RestoreDisk(Action):
         file = image_path(config.disks[self.disk].path, base_dir_of(context.file))
         if file is None or os.path.lexists(file) or file.is_relative_to("/dev"):
             file = None  # the disk is overwritten in place
-        if context.dry_run and context.web_state_dir is not None:
+        if context.dry_run and context.from_web_ui:
             return self._preview_unread(context, config, images[0], seed, file)
         self._check_identity(images[0], seed)  # fail before reading for hours
         response = self._check(context, config, images[0], file)
@@ -424,7 +426,6 @@ class RestoreDisk(Action):
             with suppress(StateError):  # no server would start with this directory either
                 require_state_dir(state_dir, base_dir_of(context.file))
                 StateStore(state_dir).close()
-        is_web = context.web_state_dir is not None
         with context.progress("restoring") as progress, ExitStack() as stack:
             # This block locks the config, so it ends before the transfer.
             with sizes_in_config(context.file, config, {self.disk: size_bytes}):
@@ -435,7 +436,7 @@ class RestoreDisk(Action):
                         context.file,
                         "restore_disk",
                         opens=[self.disk],
-                        needs_server=is_web,
+                        needs_server=context.needs_server,
                         **request,
                     )
                 )

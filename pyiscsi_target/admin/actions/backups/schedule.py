@@ -274,7 +274,7 @@ class RunJob(Action):
             request(dry_run=True)
             details = [f"will keep {_kept(job)}"]
             return Outcome(changes=(change("added", f"a backup in {job.destination}", details),))
-        if context.web_state_dir is not None:  # the status shows its progress
+        if context.from_web_ui:  # the status shows its progress
             request()
             return Outcome(
                 (f'Started backup job "{self.name}". An alert will appear if it fails.',)
@@ -299,7 +299,11 @@ class CancelJob(Action):
     command = "schedule cancel"
     summary = "Stop a running backup job."
     button = Button(
-        "running backup job", "Cancel run", 'Cancel backup job "{name}"', "Stop the job"
+        "running backup job",
+        "Cancel run",
+        'Cancel backup job "{name}"',
+        "Stop the job",
+        destructive=True,
     )
 
     action: Literal["cancel-backup-job"] = "cancel-backup-job"
@@ -321,7 +325,9 @@ class RemoveJob(Action):
 
     command = "schedule remove"
     summary = "Remove a backup job."
-    button = Button("backup job", "Remove", 'Remove backup job "{name}"', "Remove")
+    button = Button(
+        "backup job", "Remove", 'Remove backup job "{name}"', "Remove", destructive=True
+    )
 
     action: Literal["remove-backup-job"] = "remove-backup-job"
     name: Text

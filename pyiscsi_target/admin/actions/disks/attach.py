@@ -175,7 +175,10 @@ class Attach(Action):
             elif target is None or self._describes_new_disk():
                 message = "is already in the config"
                 if target is not None:
-                    message += "; options such as --name, --size and --format are for new disks"
+                    message += context.wording(
+                        cli="; options such as --name, --size and --format are for new disks",
+                        web="; a name, size or format can be given only for a new disk",
+                    )
                 raise config_error(context.file, ("disks", disk), message, ErrorKind.EXISTS)
             lun = None if target is None else map_disk(context, edit, target, disk, self.lun)
             result = f'Attached disk "{disk}" {describe_mapping(target, lun)}.'
@@ -193,10 +196,12 @@ class Attach(Action):
         """Add an image that is not in the config yet, and return the name of its disk."""
         image, name, config = Path(self.disk), self.name, edit.config
         if name in config.disks:
-            message = "already exists; use a different --name"
+            message = "already exists; use a different " + context.wording(cli="--name", web="name")
             raise config_error(context.file, ("disks", name), message, ErrorKind.EXISTS)
         known = KnownDisks(config.server.state_dir)
-        rename = "detach it and attach it again with --name {}"
+        rename = "detach it and attach it again " + context.wording(
+            cli="with --name {}", web="as {}"
+        )
         if self.create:
             name = name or fresh_name(disk_name(image), config.disks, known)
         name = name or unused_name(image, config.disks, known, rename, context.inform)

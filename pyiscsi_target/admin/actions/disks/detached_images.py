@@ -27,9 +27,9 @@ from ....storage.schemes import image_path
 from ....util.errors import UsageError
 from ....util.files import remove
 from ....util.os_errors import reason
-from ...control.config_detection import server_configs
 from ...control import ControlError
 from ...control.applied_config import running_config
+from ...control.config_detection import server_configs
 from ..action import Action, Button, FormField, Text
 from ..configs import listed
 from ..context import ActionContext, Outcome, change
@@ -146,7 +146,9 @@ class DeleteImage(Action):
 
     command = "disk delete-image"
     summary = "Delete the image file of a detached disk."
-    button = Button("deletable image", "Delete", 'Delete the image of disk "{name}"', "Delete")
+    button = Button(
+        "deletable image", "Delete", 'Delete the image of disk "{name}"', "Delete", destructive=True
+    )
 
     action: Literal["delete-image"] = "delete-image"
     name: Text
@@ -158,7 +160,7 @@ class DeleteImage(Action):
 
     def run(self, context: ActionContext) -> Outcome:
         if self.confirm != self.name:
-            how = "" if context.web_state_dir else " with --confirm"
+            how = context.wording(cli=" with --confirm", web="")
             raise UsageError(f'nothing was deleted; to confirm, repeat the name "{self.name}"{how}')
         with context.edit() as edit:  # so that no other action attaches the image meanwhile
             path = self._deletable(edit.config, context.file)

@@ -126,7 +126,7 @@ class Detach(Action):
 
     command = "disk detach"
     summary = "Remove a disk from the config and keep its image."
-    button = Button("disk", "Detach", 'Detach disk "{disk}"', "Detach")
+    button = Button("disk", "Detach", 'Detach disk "{disk}"', "Detach", destructive=True)
 
     action: Literal["detach"] = "detach"
     disk: Disk

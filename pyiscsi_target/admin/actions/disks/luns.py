@@ -33,10 +33,10 @@ def free_lun(
         for lun in (*previous, *range(_MAX_AUTOMATIC_LUN + 1)):
             if lun not in others:
                 return lun
-        message = f"no LUN up to {_MAX_AUTOMATIC_LUN} is free; use --lun or a different --target"
+        message = f"no LUN up to {_MAX_AUTOMATIC_LUN} is free; specify one, or another target"
         raise config_error(path, key, message)
     if wanted in taken:
-        message = f'is in use by disk "{taken[wanted]}"; choose a different --lun'
+        message = f'is in use by disk "{taken[wanted]}"; choose a different LUN'
         raise config_error(path, (*key, str(wanted)), message, ErrorKind.EXISTS)
     before = known_luns(target, StateReader(config.server.state_dir)).get(wanted, [])
     if before and disk not in before:

@@ -14,11 +14,11 @@ from ....config.load import config_error
 from ....config.model import Config
 from ....util.errors import ErrorKind, UsageError
 from ...control import OR_FORCE, ControlError
-from ..inventory import current_status, disk_users
 from ...control.names import operating_system, rescan_command
 from ..action import Action, Button, Disk, Force, FormField, Target
 from ..configs import listed, require_disk, require_target
 from ..context import ActionContext, Outcome
+from ..inventory import current_status, disk_users
 from .luns import free_lun
 
 Lun = Annotated[
@@ -113,7 +113,7 @@ class UnmapDisk(Action):
 
     command = "disk unmap"
     summary = "Remove a disk from a target and keep it in the config."
-    button = Button("lun", "Unmap", 'Unmap disk "{disk}" from {target}', "Unmap")
+    button = Button("lun", "Unmap", 'Unmap disk "{disk}" from {target}', "Unmap", destructive=True)
 
     action: Literal["unmap"] = "unmap"
     disk: Disk

@@ -8,15 +8,15 @@ from ....config.model import Config
 from ....disks.reservations import KnownReservations, read_boot_id
 from ....disks.state_router import state_to_read
 from ....server.reload.change import Subject
-from ...control.command_line import command_line
 from ...control import ControlError, Json, NotRunning, ask
-from ...handlers.disks import report
-from ..inventory import current_status
+from ...control.command_line import command_line
 from ...control.names import initiator_name
 from ...control.schema import ReservationReport
+from ...handlers.disks import report
 from ..action import Action, Button, FormField, Text
 from ..configs import full_initiator_name
 from ..context import ActionContext, Outcome, change
+from ..inventory import current_status
 
 
 def read_reservations(config: Config) -> tuple[list[ReservationReport], bool]:
@@ -42,6 +42,7 @@ class PurgeRegistrations(Action):
         "Remove registrations",
         "Remove the registrations of {initiator} from all disks",
         "Remove registrations",
+        destructive=True,
     )
 
     action: Literal["free"] = "free"

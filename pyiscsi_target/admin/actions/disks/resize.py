@@ -82,7 +82,7 @@ class Resize(Action):
         self, context: ActionContext, old_bytes: int, new_bytes: int, initiators: list[str]
     ) -> Outcome:
         old, new = format_size(old_bytes), format_size(new_bytes)
-        if context.web_state_dir is not None and new_bytes <= old_bytes:
+        if context.from_web_ui and new_bytes <= old_bytes:
             message = f'disk "{self.disk}" is already {old}; the web UI can only expand disks'
             raise ControlError(message)
         if new_bytes == old_bytes:

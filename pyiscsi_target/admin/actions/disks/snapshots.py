@@ -132,7 +132,9 @@ class RevertToSnapshot(_SnapshotAction):
 
     command = "disk restore"
     summary = "Revert disks to a snapshot (not to a backup)."
-    button = Button("image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore")
+    button = Button(
+        "image", "Restore", 'Restore disk "{disk}" from a snapshot', "Restore", destructive=True
+    )
     result = 'Restored disk "{disk}" from snapshot "{snapshot}".'
     advice = "To keep the current data, create a snapshot first."
 
@@ -171,7 +173,13 @@ class DeleteSnapshot(_SnapshotAction):
 
     command = "disk delete-snapshot"
     summary = "Delete a snapshot of one or more disks."
-    button = Button("image", "Delete snapshot", 'Delete a snapshot of "{disk}"', "Delete snapshot")
+    button = Button(
+        "image",
+        "Delete snapshot",
+        'Delete a snapshot of "{disk}"',
+        "Delete snapshot",
+        destructive=True,
+    )
     result = 'Deleted snapshot "{snapshot}" of disk "{disk}".'
 
     action: Literal["delete-snapshot"] = "delete-snapshot"

@@ -144,7 +144,13 @@ class Deny(Action):
 
     command = "deny"
     summary = "Revoke an initiator's access to a target."
-    button = Button("allowed initiator", "Remove", "Remove {initiator} from {target}", "Remove")
+    button = Button(
+        "allowed initiator",
+        "Remove",
+        "Remove {initiator} from {target}",
+        "Remove",
+        destructive=True,
+    )
 
     action: Literal["deny"] = "deny"
     initiator: Annotated[Text, INITIATOR]

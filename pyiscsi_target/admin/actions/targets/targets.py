@@ -95,7 +95,9 @@ class DisableTarget(Action):
 
     command = "target disable"
     summary = "Take a target offline and keep its settings."
-    button = Button("enabled target", "Disable", "Disable target {name}", "Disable")
+    button = Button(
+        "enabled target", "Disable", "Disable target {name}", "Disable", destructive=True
+    )
 
     action: Literal["disable-target"] = "disable-target"
     name: Text
@@ -146,7 +148,7 @@ class RemoveTarget(Action):
 
     command = "target remove"
     summary = "Remove a target."
-    button = Button("target name", "Remove", "Remove target {name}", "Remove")
+    button = Button("target name", "Remove", "Remove target {name}", "Remove", destructive=True)
 
     action: Literal["remove-target"] = "remove-target"
     name: Text

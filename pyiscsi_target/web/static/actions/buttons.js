@@ -8,9 +8,6 @@ import { send } from "../feed.js";
 import { openDialog } from "./dialog.js";
 import { PLACEMENTS } from "./placements.js";
 
-const DESTRUCTIVE = new Set(["detach", "unmap", "remove-target", "disable-target", "restore", "delete-snapshot", "deny", "free",
-  "delete-image", "restore-disk", "delete-backup", "cancel-backup-job", "remove-backup-job"]);
-
 let config = null; // the config file; null in the demo, or if the config came from a pipe
 let forms = null;
 
@@ -58,6 +55,6 @@ export function continueInDialog(form, values) {
 }
 
 function button(form, about, subject, isMain) {
-  const onclick = () => openDialog({ ...form, isDestructive: DESTRUCTIVE.has(form.action) }, { ...subject, ...about }, about);
+  const onclick = () => openDialog(form, { ...subject, ...about }, about);
   return h("button", { key: `${form.action} ${form.label}`, type: "button", class: isMain && "main", onclick }, form.label);
 }

@@ -251,7 +251,7 @@ const STEPS = {
       (harmful.length > 0 || isForced) && h("label.check", { key: "force" },
         h("input", { type: "checkbox", onchange: force, disabled: isBusy }), "Continue anyway"),
       buttons(
-        h("button", { class: form.isDestructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
+        h("button", { class: form.destructive ? "main danger" : "main", onclick, disabled: isBusy || !id }, form.verb),
         fields.length > 0 && h("button", { onclick: () => backToForm(null), disabled: isBusy }, "Back"),
         cancel()),
     ];
