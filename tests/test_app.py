@@ -13,9 +13,8 @@ from functools import partial
 
 import pytest
 
-from pyiscsi_target import app as app_module
 from pyiscsi_target.admin.control import ask
-from pyiscsi_target.app import Application, StartError
+from pyiscsi_target.app import Application, StartError, application, stop_request
 from pyiscsi_target.client import (
     AsyncEvent,
     Credentials,
@@ -155,7 +154,7 @@ async def test_identities_survive_a_restart(tmp_path):
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_signals_stop_the_server(tmp_path, number, monkeypatch):
-    monkeypatch.setattr(app_module, "_has_terminal", lambda: True)
+    monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` ignores it
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.app.handle_signals()
@@ -167,7 +166,7 @@ async def test_signals_stop_the_server(tmp_path, number, monkeypatch):
 
 
 async def test_sighup_reloads_the_config_without_a_terminal(tmp_path, monkeypatch):
-    monkeypatch.setattr(app_module, "_has_terminal", lambda: False)
+    monkeypatch.setattr(stop_request, "_has_terminal", lambda: False)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # `nohup` ignores it
     async with serving(config_of(tmp_path), tmp_path) as live:
         live.app.handle_signals()
@@ -190,7 +189,7 @@ async def test_many_sighups_do_not_block_other_requests(tmp_path):
 
 
 async def test_sighup_stays_ignored_under_nohup(tmp_path, monkeypatch):
-    monkeypatch.setattr(app_module, "_has_terminal", lambda: True)  # SIGHUP would stop the server
+    monkeypatch.setattr(stop_request, "_has_terminal", lambda: True)  # SIGHUP would stop the server
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         async with serving(config_of(tmp_path), tmp_path) as live:
@@ -428,7 +427,7 @@ async def test_drain_closes_sessions_that_do_not_log_out(tmp_path):
 
 
 async def test_drain_does_not_wait_for_a_command_that_never_ends(tmp_path, monkeypatch):
-    monkeypatch.setattr(app_module, "LOGOUT_GRACE_S", 0.1)
+    monkeypatch.setattr(application, "LOGOUT_GRACE_S", 0.1)
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 0.1}), tmp_path) as live:
         peer = await live.log_in()
         store = live.hold()

@@ -3,8 +3,8 @@
 import asyncio
 import signal
 
-from pyiscsi_target import app as app_module
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.app import stop_request
 from pyiscsi_target.iscsi.constants import AsyncEvent
 from pyiscsi_target.storage.base import StorageError, StorageFault
 from pyiscsi_target.storage.filters import FilterStore
@@ -13,7 +13,7 @@ from tests.support.servers.live import MIB, config_of, serving
 
 
 async def test_second_signal_ends_the_wait_for_initiators(tmp_path, monkeypatch):
-    monkeypatch.setattr(app_module, "REPEAT_S", 0)
+    monkeypatch.setattr(stop_request, "REPEAT_S", 0)
     async with serving(config_of(tmp_path, server={"drain_timeout_s": 600}), tmp_path) as live:
         live.app.handle_signals()
         peer = await live.log_in()

@@ -1,4 +1,4 @@
-"""What the server remembers about each backup job, and when the job is due."""
+"""When each backup job ran, and when it is due. `monitoring.last_backups` has the results."""
 
 import datetime
 import time
@@ -13,6 +13,7 @@ from ...config.model import Config
 from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
 from ..control.schema import BackupJobReport, ProgressReport
+from ..monitoring.last_backups import load_job_errors
 
 DOCUMENT = "backup-jobs"
 DAY_S = 86400.0
@@ -35,7 +36,6 @@ class JobHistory(BaseModel):
     """The last run has not finished: it is in progress, or the server stopped during it."""
     last_run_s: float | None = None
     verified_s: float | None = None
-    error: str | None = None
     output: list[str] = []
 
 
@@ -96,12 +96,13 @@ def job_report(
     name: str,
     job: BackupJobConfig,
     history: JobHistory,
+    errors: Mapping[str, str],
     *,
     running: bool = False,
     progress: ProgressReport | None = None,
     next_run_s: float | None = None,
 ) -> BackupJobReport:
-    """Describe a job for `status` and `schedule list`."""
+    """Describe a job for `status` and `schedule list`. `errors` is keyed by destination."""
     return {
         "name": name,
         "destination": str(job.destination),
@@ -115,16 +116,17 @@ def job_report(
         "next_run": _iso_time(next_run_s),
         "last_run": _iso_time(history.last_run_s),
         "last_verified": _iso_time(history.verified_s),
-        "error": history.error,
+        "error": errors.get(history.destination),
         "output": history.output,
     }
 
 
 def stored_reports(config: Config) -> list[BackupJobReport]:
     """Describe the jobs of a server that is not running. Blocking."""
-    stored, now_s = load_histories(StateReader(config.server.state_dir)), time.time()
+    state = StateReader(config.server.state_dir)
+    stored, errors, now_s = load_histories(state), load_job_errors(state), time.time()
     return [
-        job_report(name, job, history_for(job, stored.get(name), now_s))
+        job_report(name, job, history_for(job, stored.get(name), now_s), errors)
         for name, job in config.backup_jobs.items()
     ]
 

@@ -1,4 +1,4 @@
-"""Starts the server's backup jobs when they are due, and raises alerts for those that fail."""
+"""Starts the server's backup jobs when they are due, and reports their results."""
 
 import asyncio
 import logging
@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -19,12 +19,11 @@ from ...util.printable import one_line
 from ...util.tasks import BackgroundTasks, periodically
 from ...util.threads import run_in_thread
 from ..control import ControlError, Json
-from ..control.command_line import command_line
 from ..control.schema import BackupJobReport, ProgressReport
+from ..monitoring.last_backups import Job, LastBackups
 from ..monitoring.problem import Problem
 from .destination import check_in_thread
 from .history import (
-    DAY_S,
     DOCUMENT,
     JobHistory,
     document_of,
@@ -57,6 +56,8 @@ class _Running:
 class Scheduler:
     """Runs the jobs of the current config, one at a time. Without jobs, it sets no timer."""
 
+    _results: LastBackups  # from `start` on
+
     def __init__(
         self, config: Callable[[], Config], file: Path | None, is_active: Callable[[], bool]
     ) -> None:
@@ -67,17 +68,19 @@ class Scheduler:
         self._store: StateStore | None = None  # set between `start` and `stop`
         self._histories: dict[str, JobHistory] = {}
         self._saved: dict[str, JobHistory] = {}
+        self._saved_errors: dict[str, str] = {}
         self._saving = asyncio.Lock()
         self._active_since_s: float | None = None
         self._running: _Running | None = None
         self._wake = asyncio.Event()
         self._tasks = BackgroundTasks()
 
-    async def start(self, store: StateStore) -> None:
+    async def start(self, store: StateStore, results: LastBackups) -> None:
         """Load the histories, and run jobs until `stop`."""
+        self._results, self._saved_errors = results, results.job_errors
         self._histories = self._saved = await run_in_thread(partial(load_histories, store))
         for name in [name for name, history in self._histories.items() if history.is_started]:
-            self._change(name, error="the server stopped before it had finished")
+            self._set_error(name, "the server stopped before it had finished")
         self._store = store
         self.update()
         self._tasks.start(periodically(self._tick, self._pause_s, wake=self._wake))
@@ -102,9 +105,14 @@ class Scheduler:
 
     def _refresh(self) -> None:
         now_s, jobs = time.time(), self._config().backup_jobs
+        before = self._destinations()
         self._histories = {
             name: history_for(job, self._histories.get(name), now_s) for name, job in jobs.items()
         }
+        if self._store is not None:  # a job's error does not pass to another job
+            kept = {folder for _, folder in before & self._destinations()}
+            errors = self._results.job_errors.items()
+            self._results.job_errors = {folder: error for folder, error in errors if folder in kept}
         since_s = now_s if self._active_since_s is None else min(self._active_since_s, now_s)
         self._active_since_s = since_s if self._is_active() else None
         if (running := self._running) is None:
@@ -118,6 +126,9 @@ class Scheduler:
         ):
             running.task.cancel()
             self._finish(RunResult(errors=["it was stopped, because the job was changed"]))
+
+    def _destinations(self) -> set[tuple[str, str]]:
+        return {(name, history.destination) for name, history in self._histories.items()}
 
     def _due_s(self) -> dict[str, float]:
         """Return when each job runs next. A time in the past means that the job is waiting."""
@@ -151,15 +162,17 @@ class Scheduler:
 
     async def _save(self) -> None:
         async with self._saving:
-            histories = dict(self._histories)
-            if self._store is None or histories == self._saved:
+            histories, errors = dict(self._histories), self._results.job_errors
+            if self._store is None or (histories, errors) == (self._saved, self._saved_errors):
                 return
+            store = self._store
             try:
-                await run_in_thread(partial(self._store.save, DOCUMENT, document_of(histories)))
+                await run_in_thread(self._results.save)  # first, so that a crash hides no failure
+                await run_in_thread(partial(store.save, DOCUMENT, document_of(histories)))
             except StateError as error:  # jobs still run, and the next tick tries again
                 log_event(_log, logging.WARNING, "backup_jobs_not_saved", reason=error)
             else:
-                self._saved = histories
+                self._saved, self._saved_errors = histories, errors
 
     # One run
 
@@ -210,9 +223,9 @@ class Scheduler:
                 since_s=max(running.began_s, self._histories[name].since_s),
                 is_started=False,
                 last_run_s=running.began_s,
-                error=error,
                 output=[*map(_shorten, result.output[-_MAX_LINES:])],
             )
+            self._set_error(name, error)
             if result.verified:
                 self._change(name, verified_s=running.began_s)
         if error is None:
@@ -225,6 +238,12 @@ class Scheduler:
 
     def _change(self, name: str, **values: object) -> None:
         self._histories = {**self._histories, name: self._histories[name].model_copy(update=values)}
+
+    def _set_error(self, name: str, error: str | None) -> None:
+        errors = {**self._results.job_errors, self._histories[name].destination: error}
+        self._results.job_errors = {
+            folder: one for folder, one in errors.items() if one is not None
+        }
 
     # Requests
 
@@ -267,31 +286,24 @@ class Scheduler:
         """Describe all jobs."""
         running, due_s = self._running and self._running.name, self._due_s()
         progress = self._running.progress[-1] if self._running and self._running.progress else None
+        errors = self._results.job_errors
         return [
-            job_report(name, job, history, running=True, progress=progress)
+            job_report(name, job, history, errors, running=True, progress=progress)
             if name == running
-            else job_report(name, job, history, next_run_s=due_s.get(name))
+            else job_report(name, job, history, errors, next_run_s=due_s.get(name))
             for name, job, history in self._jobs()
         ]
 
-    def problems(self, config_file: str, of_destinations: Iterable[Problem]) -> list[Problem]:
-        """Return the alerts of the jobs and the destinations, at most one per destination."""
-        found = {one.cause: one for one in of_destinations}
-        for name, job, history in self._jobs():
-            folder, again = str(job.destination), command_line("schedule", "run", config_file, name)
-            other, running = found.pop(folder, None), self._running
-            about = f'Backup job "{name}" (to {folder})'
-            if running and running.name == name and time.time() - running.began_s > DAY_S:
-                text = f"{about} has been running for more than a day, and other jobs must wait."
-                remedy = "Check whether the destination is responding."
-                found[folder] = Problem("backup_late", text, remedy, cause=folder)
-            elif history.error is not None:
-                text = f"{about} failed: {history.error.removesuffix('.')}."
-                remedy = "Fix the cause, and run the job again:"
-                found[folder] = Problem("backup_failed", text, remedy, again, cause=folder)
-            elif other is not None and other.kind != "backup_late":  # that one guesses the schedule
-                found[folder] = replace(other, command=again)
-        return [*found.values()]
+    def problems(self, config_file: str) -> Iterable[Problem]:
+        """Return the alerts about backups. A standby gateway makes no backups, so it has none."""
+        if not self._is_active():
+            return ()
+        began_s = {self._running.name: self._running.began_s} if self._running else {}
+        jobs = {
+            str(job.destination): Job(name, began_s.get(name))
+            for name, job in self._config().backup_jobs.items()
+        }
+        return self._results.problems(config_file, time.time(), jobs)
 
 
 def _shorten(text: str) -> str:

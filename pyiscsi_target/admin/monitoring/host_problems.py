@@ -1,7 +1,7 @@
 """Alerts about initiators: lost writes, duplicate names, unstable networks and denied logins."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from ...config.iscsi_names import check_form, normalise
 from ...config.model import Config
@@ -11,6 +11,7 @@ from ...log import iso_time
 from ...server.access.acl import ConfiguredTargets
 from ...server.access.denied_logins import DeniedLogin
 from ...server.connection import Connection
+from ...server.connections import Connections
 from ...server.running_config import RunningConfig
 from ...server.sessions import Session
 from ..control.command_line import command_line
@@ -36,21 +37,26 @@ _MORE_SESSIONS = (
 class HostProblems:
     """Detects the alerts about initiators. `config_file` appears in suggested commands."""
 
-    def __init__(self, running: RunningConfig, config_file: str) -> None:
+    def __init__(
+        self,
+        running: RunningConfig,
+        connections: Connections,
+        lost_writes: LostWrites,
+        config_file: str,
+    ) -> None:
         self._running = running
-        # Takes a target, an initiator and an address. Returns the session limit that it would hit.
-        self.why_full: Callable[[str, str, str], str | None] = lambda *_: None
+        self._sessions = connections.sessions
         self._config_file = config_file
         self.names = DuplicateNames()
         self.flapping = FlappingPaths()
-        self.lost_writes: LostWrites | None = None
+        connections.on_lost = self.flapping.closed
+        self.lost_writes = lost_writes
 
     def update(self, sessions: Sequence[tuple[Session, Connection]], now_s: float) -> None:
         """Record the current sessions. Called every second."""
         self.names.update((session for session, _ in sessions), now_s)
         self.flapping.update(sessions, now_s)
-        if self.lost_writes is not None:
-            self.lost_writes.update((session for session, _ in sessions), now_s)
+        self.lost_writes.update((session for session, _ in sessions), now_s)
 
     def find(self) -> Iterator[Problem]:
         yield from self._lost_writes()
@@ -62,7 +68,7 @@ class HostProblems:
         return command_line(command, self._config_file, *words)
 
     def _lost_writes(self) -> Iterator[Problem]:
-        for initiator in self.lost_writes or ():
+        for initiator in self.lost_writes:
             yield Problem(
                 "writes_lost",
                 f"{initiator} may have lost recent writes, because it was connected when the server"
@@ -135,7 +141,7 @@ class HostProblems:
         config = self._running.config
         if login.status == LoginStatus.OUT_OF_RESOURCES.name.lower():
             target = normalise(login.target)
-            is_full = self.why_full(target, login.initiator, login.address) is not None
+            is_full = self._sessions.why_full(target, login.initiator, login.address) is not None
             return _MORE_SESSIONS if is_full else None, None
         if login.status == LoginStatus.AUTHENTICATION_FAILURE.name.lower():
             return _chap_remedy(login, self._running.targets), None

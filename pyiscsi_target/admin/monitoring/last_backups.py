@@ -1,12 +1,13 @@
 """The results of the last backups to each destination, and the alerts that follow from them.
 
 A command reports when it begins and ends, and holds a lock file in the state directory in between.
-If the lock is released without a result, the command was killed.
+If the lock is released without a result, the command was killed. The scheduler reports the error of
+a job here too, because a job can also fail before its backup has begun or after it has ended.
 """
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields, replace
 from functools import partial
@@ -62,6 +63,25 @@ def load_results(state: StateReader) -> dict[str, Results]:
     return {}
 
 
+def load_job_errors(state: StateReader) -> dict[str, str]:
+    """Return why the last run of a job failed, by its destination. Blocking."""
+    with suppress(StateError):
+        if "job_errors" in (document := state.load(_DOCUMENT) or {}):
+            return dict(document["job_errors"])
+    with suppress(StateError, KeyError):  # older versions stored them with the jobs' schedules
+        jobs = (state.load("backup-jobs") or {}).get("jobs", {}).values()
+        return {job["destination"]: job["error"] for job in jobs if job.get("error") is not None}
+    return {}
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """The job that backs up to a destination."""
+
+    name: str
+    began_s: float | None  # of the run in progress
+
+
 def running_lock(state_dir: Path, folder: str) -> Path:
     """Return the file that a running backup to a destination keeps locked."""
     return state_dir / f"backup-{sha256(os.fsencode(folder)).hexdigest()[:16]}.lock"
@@ -74,6 +94,8 @@ class LastBackups:
         """Load the results. Blocking."""
         self._store = store
         self._results = load_results(store)
+        self.job_errors = load_job_errors(store)
+        """By destination. Other threads read it, so replace it instead of changing it."""
         self._lock = Lock()
         for folder, results in self._results.items():
             if results.running and watches:
@@ -126,10 +148,19 @@ class LastBackups:
             if not change.get("forget"):
                 results[folder] = known
             self._results = dict([*results.items()][-_MAX_DESTINATIONS:])
-            document = {name: asdict(one) for name, one in self._results.items()}
-            self._store.save(_DOCUMENT, {"times_s": [], "destinations": document})
+            self._save()
         if known.running and watches and folder in self._results:
             self._watch(folder)
+
+    def save(self) -> None:
+        """Store a change of `job_errors`. Blocking. Raises StateError."""
+        with self._lock:
+            self._save()
+
+    def _save(self) -> None:
+        results = {name: asdict(one) for name, one in self._results.items()}
+        document = {"times_s": [], "destinations": results, "job_errors": self.job_errors}
+        self._store.save(_DOCUMENT, document)
 
     async def answer(self, request: Json) -> Json:
         """Handle the report of a command. See `update`."""
@@ -143,34 +174,68 @@ class LastBackups:
         """Handle the report that a backup to a `folder` has begun."""
         return await self.answer({"folder": request.folder, "began": True})
 
-    def problems(self, config_file: str, now_s: float) -> Iterator[Problem]:
-        """Yield the alerts, at most one for each destination."""
-        for folder, results in self._results.items():
-            again = command_line("backup", config_file, folder)
-            forget = command_line("backups", "forget", config_file, folder)
-            otherwise = f"If you no longer use this destination, run `{forget}`. Otherwise"
-            outdated = ""
-            if results.mismatch:
-                outdated = f" Earlier backups in {folder} may be outdated: {results.mismatch}."
-            if results.error:
-                text = f"The last backup to {folder} failed: {results.error.removesuffix('.')}."
-                remedy = f"{otherwise} fix the cause and back up again:"
-                yield Problem("backup_failed", text + outdated, remedy, again, cause=folder)
-            elif results.damage:
-                text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
-                remedy = "Check the drive. The next backup will not inherit the damage:"
-                yield Problem("backup_failed", text + outdated, remedy, again, cause=folder)
-            elif outdated:
-                remedy = (
-                    "The last backup is correct. Find out whether another program writes to the"
-                    " disk, or its drive is failing. The next backup clears this alert:"
-                )
-                yield Problem("backup_failed", outdated.lstrip(), remedy, again, cause=folder)
-            elif _is_late(results, now_s):
-                day = local_datetime(results.times_s[-1]).date()
-                text = f"The last backup to {folder} was on {day}, and the next is overdue."
-                remedy = f"{otherwise} check its schedule and back up now:"
-                yield Problem("backup_late", text, remedy, again, cause=folder)
+    def problems(
+        self, config_file: str, now_s: float, jobs: Mapping[str, Job] | None = None
+    ) -> Iterator[Problem]:
+        """Yield the alerts, at most one for each destination. `jobs` is keyed by destination."""
+        results, jobs = self._results, jobs or {}
+        for folder in {**results, **jobs}:
+            known, job = results.get(folder, Results()), jobs.get(folder)
+            of_job = job and _job_problem(
+                config_file, folder, job, self.job_errors.get(folder), now_s
+            )
+            if problem := of_job or _problem(config_file, folder, known, job, now_s):
+                yield problem
+
+
+def _job_problem(
+    config_file: str, folder: str, job: Job, error: str | None, now_s: float
+) -> Problem | None:
+    about = f'Backup job "{job.name}" (to {folder})'
+    if job.began_s is not None and now_s - job.began_s > _DAY_S:
+        text = f"{about} has been running for more than a day, and other jobs must wait."
+        remedy = "Check whether the destination is responding."
+        return Problem("backup_late", text, remedy, cause=folder)
+    if error is None:
+        return None
+    text = f"{about} failed: {error.removesuffix('.')}."
+    again = command_line("schedule", "run", config_file, job.name)
+    return Problem(
+        "backup_failed", text, "Fix the cause, and run the job again:", again, cause=folder
+    )
+
+
+def _problem(
+    config_file: str, folder: str, results: Results, job: Job | None, now_s: float
+) -> Problem | None:
+    again = command_line("backup", config_file, folder)
+    if job is not None:
+        again = command_line("schedule", "run", config_file, job.name)
+    forget = command_line("backups", "forget", config_file, folder)
+    otherwise = f"If you no longer use this destination, run `{forget}`. Otherwise"
+    outdated = ""
+    if results.mismatch:
+        outdated = f" Earlier backups in {folder} may be outdated: {results.mismatch}."
+    if results.error:
+        text = f"The last backup to {folder} failed: {results.error.removesuffix('.')}."
+        remedy = f"{otherwise} fix the cause and back up again:"
+        return Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+    if results.damage:
+        text = f"Backups in {folder} are damaged: {results.damage.removesuffix('.')}."
+        remedy = "Check the drive. The next backup will not inherit the damage:"
+        return Problem("backup_failed", text + outdated, remedy, again, cause=folder)
+    if outdated:
+        remedy = (
+            "The last backup is correct. Find out whether another program writes to the"
+            " disk, or its drive is failing. The next backup clears this alert:"
+        )
+        return Problem("backup_failed", outdated.lstrip(), remedy, again, cause=folder)
+    if job is None and _is_late(results, now_s):  # which only guesses the schedule
+        day = local_datetime(results.times_s[-1]).date()
+        text = f"The last backup to {folder} was on {day}, and the next is overdue."
+        remedy = f"{otherwise} check its schedule and back up now:"
+        return Problem("backup_late", text, remedy, again, cause=folder)
+    return None
 
 
 def _is_late(results: Results, now_s: float) -> bool:

@@ -1,7 +1,7 @@
 """The alert record (`Problem`), and the table of alert kinds.
 
-A new kind needs a row in `KINDS` and a function that detects it. `status`, the web UI, the metrics
-and the notifications all show every kind, so nothing else has to change.
+A new kind needs a row in `KINDS`, and a function that detects it, which is passed to
+`Problems.add`. `status`, the web UI, the metrics and the notifications all show every kind.
 """
 
 from collections.abc import Iterable

@@ -16,6 +16,7 @@ from ...disks.disk import ServedDisk
 from ...disks.served import ServedDisks
 from ...iscsi.keys import Parameters
 from ...log import iso_time
+from ...pair.gateway import Gateway
 from ...scsi.logical_unit import MappedNexus
 from ...scsi.monitoring.failovers import KEPT, Failover
 from ...scsi.monitoring.statistics import FINE_DURATIONS_S, Durations
@@ -41,6 +42,7 @@ from ..control.schema import (
 from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
+from .host_problems import HostProblems
 from .problem import summary
 from .problem_log import ProblemLog
 from .problems import Problems
@@ -66,17 +68,22 @@ class ServerStatus:
         disks: ServedDisks,
         events: RecentEvents,
         faults: ActiveFaults,
-        config_file: Path | None = None,
+        *,
+        problems: Problems,
+        initiators: HostProblems,
+        gateway: Gateway | None,
+        backup_jobs: Callable[[], list[BackupJobReport]],
+        config_file: Path | None,
     ) -> None:
-        """`config_file` appears in the commands that alerts suggest."""
         self._running = running
         self._connections = connections
         self._disks = disks
         self._events = events
         self._faults = faults
-        self.problems = Problems(running, disks, config_file)
-        self.problems.of_initiators.why_full = connections.sessions.why_full
-        connections.on_lost = self.problems.of_initiators.flapping.closed
+        self.problems = problems
+        self._initiators = initiators
+        self._gateway = gateway
+        self._backup_jobs = backup_jobs
         self._problem_log = ProblemLog()
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
@@ -86,13 +93,10 @@ class ServerStatus:
         is_file = config_file is not None and not is_pipe(config_file)
         self._config_file = str(config_file) if is_file else None
         self.demo: Callable[[], DemoReport] | None = None
-        self.backup_jobs: Callable[[], list[BackupJobReport]] = list
         self._started_s = time.time()
         self._name = socket.gethostname()
         self._loop = asyncio.get_running_loop()
-        self.problems.of_initiators.update(
-            [], self._loop.time()
-        )  # a session may drop before `measure`
+        initiators.update([], self._loop.time())  # a session may drop before `measure`
         self.loop_lag = Durations(FINE_DURATIONS_S)
         self.samples = Samples(disks.units, self._loop.time())
         self._rates = Rates(self._counters, self._loop.time())
@@ -105,7 +109,7 @@ class ServerStatus:
         self._rates.sample(now_s)
         sessions = [*self._sessions()]
         self._learn_aliases(session for session, _ in sessions)
-        self.problems.of_initiators.update(sessions, now_s)
+        self._initiators.update(sessions, now_s)
         begun, ended = self._problem_log.update(self.problems.find(), now_s)
         events = self._events.later_than(self._last_event)
         if events:
@@ -194,7 +198,7 @@ class ServerStatus:
             "short_names": {},
             "missing": self._missing(connected),
             "failovers": self._failovers(),
-            "backup_jobs": self.backup_jobs(),
+            "backup_jobs": self._backup_jobs(),
             "faults": self._faults.report(),
             "allows_faults": self.allows_faults,
             "events": self._events.last(EVENTS),
@@ -205,9 +209,9 @@ class ServerStatus:
         return report
 
     def _gateways(self) -> list[GatewayReport]:
-        if self.problems.gateway is None:
+        if self._gateway is None:
             return []
-        state = self.problems.gateway.state()
+        state = self._gateway.state()
         return [
             {"name": name, "state": of_it, "portals": [*map(str, state.portals[name])]}
             for name, of_it in sorted(state.states.items())
@@ -262,7 +266,7 @@ class ServerStatus:
         return [_describe(failover, name) for failover, name in found[-KEPT:]]
 
     def _missing(self, connected: set[str]) -> list[str]:
-        if self.problems.gateway is not None and not self.problems.gateway.is_active:
+        if self._gateway is not None and not self._gateway.is_active:
             return []  # they are connected to the other gateway
         config, offline = self._running.config, self._running.offline
         named = {

@@ -4,7 +4,6 @@ import asyncio
 import os
 import time
 from contextlib import closing
-from dataclasses import replace
 from datetime import datetime
 from types import SimpleNamespace
 
@@ -14,7 +13,7 @@ from pyiscsi_target.admin.control import ControlError
 from pyiscsi_target.admin.jobs import scheduler
 from pyiscsi_target.admin.jobs.history import DOCUMENT
 from pyiscsi_target.admin.jobs.process import RunResult
-from pyiscsi_target.admin.monitoring.problem import Problem
+from pyiscsi_target.admin.monitoring.last_backups import LastBackups
 from pyiscsi_target.config.model import Config
 from pyiscsi_target.state.store import StateError, StateStore
 
@@ -91,7 +90,8 @@ class Server:
             self.configure(**jobs)
         file = self.directory / "config.toml"
         self.scheduler = scheduler.Scheduler(lambda: self.config, file, lambda: self.is_active)
-        await self.scheduler.start(self.store)
+        self.backups = LastBackups(self.store, watches=False)
+        await self.scheduler.start(self.store, self.backups)
         await self.run_until(when)
 
     async def run_until(self, when):
@@ -109,8 +109,12 @@ class Server:
             self._wake.clear()
             await self._tick()
 
-    def alerts(self, *of_destinations):
-        return self.scheduler.problems("config.toml", of_destinations)
+    def alerts(self):
+        return [*self.scheduler.problems("config.toml")]
+
+    def report(self, name, **change):
+        """Report a result for a destination, as the `backup` command does."""
+        self.backups.update({"folder": str(self.directory / name), **change}, self.now_s)
 
 
 @pytest.fixture
@@ -254,11 +258,14 @@ async def test_failure_raises_one_alert_that_survives_a_restart_until_a_run_succ
     await server.start("01-01 12:00", a={})
     await server.run_until("01-02 12:00")
     await server.start("01-02 13:00")
-    same = Problem("backup_failed", "", "", cause=str(server.directory / "a"))
-    other = Problem("backup_failed", "", "", cause="/elsewhere")
-    unrelated, alert = server.alerts(same, other)
-    assert unrelated == other
-    assert (alert.kind, alert.command) == (same.kind, "pyiscsi-target schedule run config.toml a")
+    server.report("elsewhere", error="it is offline")
+    server.report("a", error="the drive is full")
+    unrelated, alert = server.alerts()
+    assert "it is offline" in unrelated.text
+    assert alert.command == "pyiscsi-target schedule run config.toml a"
+    server.report("elsewhere", forget=True)
+    server.report("a", error=None)  # a backup by hand does not show that the job works
+    assert server.alerts() == [alert]
     assert "the drive is full" in alert.text
     server.errors = []
     await server.run_until("01-03 12:00")
@@ -268,16 +275,30 @@ async def test_failure_raises_one_alert_that_survives_a_restart_until_a_run_succ
 
 async def test_alert_of_a_destination_suggests_its_job(server):
     await server.start("01-01 12:00", a={})
-    damage = Problem("backup_failed", "Damaged.", "Check it:", cause=str(server.directory / "a"))
-    expected = replace(damage, command="pyiscsi-target schedule run config.toml a")
-    assert server.alerts(damage) == [expected]
+    server.report("a", damage="a checksum differs")
+    (alert,) = server.alerts()
+    assert "a checksum differs" in alert.text
+    assert alert.command == "pyiscsi-target schedule run config.toml a"
+
+
+async def test_failure_stored_with_the_schedule_by_an_older_version_is_kept(server):
+    job = {"destination": str(server.directory / "a"), "day": None, "time": "03:00"}
+    server.store.save(DOCUMENT, {"jobs": {"a": {**job, "since_s": 2e9, "error": "it is full"}}})
+    await server.start("01-01 12:00", a={})
+    assert "error" not in server.store.load(DOCUMENT)["jobs"]["a"]
+    await server.start("01-01 13:00")
+    assert server.scheduler.report()[0]["error"] == "it is full"
+    server.configure(b={"destination": job["destination"]})
+    assert not server.alerts()
 
 
 async def test_job_is_late_only_if_it_hangs(server):
     await server.start("01-01 12:00", a={})
+    for _ in range(3):  # without a job, these would make the next backup overdue after a day
+        server.report("a", error=None)
     server.may_finish.clear()
     await server.run_until("01-03 02:00")
-    assert not server.alerts(Problem("backup_late", "", "", cause=str(server.directory / "a")))
+    assert not server.alerts()
     await server.run_until("01-03 04:00")
     assert [alert.kind for alert in server.alerts()] == ["backup_late"]
 

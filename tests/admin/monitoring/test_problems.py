@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.admin.control.requests import ConnectRequest
 from pyiscsi_target.admin.monitoring.disk_problems import FULL_BYTES
+from pyiscsi_target.admin.monitoring.network_problems import of_gateways
 from pyiscsi_target.admin.monitoring.problem import KINDS, TRANSIENT_S, Problem
 from pyiscsi_target.admin.monitoring.problem_log import ProblemLog
 from pyiscsi_target.cli import main
@@ -358,15 +359,13 @@ async def test_suggested_command_recovers_a_deleted_image(live, tmp_path):
         ("server.web", False, "in server.web.", None),
     ],
 )
-async def test_gateways_with_different_configs_raise_an_alert(live, key, is_harmful, harm, silent):
+def test_gateways_with_different_configs_raise_an_alert(key, is_harmful, harm, silent):
     states = {"a": "standby", "b": "silent"}
     state = PairState(states, {}, differs=Difference(key, is_harmful=is_harmful))
     gateway: Any = SimpleNamespace(
         state=lambda: state, other="b", why_waiting=None, is_active=False
     )
-    live.app.status.problems.gateway = gateway
-    differ, gone = live.app.status.problems.find()
-    live.app.status.problems.gateway = None
+    differ, gone = of_gateways(gateway, "config.toml")
     assert (differ.kind, gone.kind) == ("gateways_differ", "gateway_silent")
     assert harm in differ.text
     assert (gone.command is not None) == (silent is not None)

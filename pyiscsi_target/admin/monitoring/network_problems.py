@@ -1,0 +1,70 @@
+"""Alerts about the server's network: its portals, Ceph, and the other gateway."""
+
+from collections.abc import Iterator
+
+from ...pair.gateway import Gateway
+from ...server.portal import Portals
+from ..control.command_line import command_line
+from .problem import Problem
+
+
+def of_ceph(reason: str | None) -> Iterator[Problem]:
+    """Yield an alert if there is a `reason` why the server is waiting for Ceph."""
+    if reason is not None:
+        yield Problem(
+            "ceph_silent",
+            f"Ceph disks are unavailable: {reason.removesuffix('.')}.",
+            "Logins to their targets are on hold, and the server keeps retrying.",
+        )
+
+
+def of_portals(portals: Portals) -> Iterator[Problem]:
+    """Yield an alert for each portal that is not listening."""
+    for portal, reason in portals.missing.items():
+        if portal.host != "::":
+            yield Problem(
+                "portal_missing",
+                f"Portal {portal} is unavailable: {reason}.",
+                "The server will listen on it as soon as it can. Check the cable and the"
+                " network settings, or correct portals in the config.",
+                cause=str(portal),
+            )
+
+
+def of_gateways(gateway: Gateway | None, config_file: str) -> Iterator[Problem]:
+    """Yield the alerts of a gateway pair."""
+    if gateway is None:
+        return
+    state, other = gateway.state(), gateway.other
+    if state.differs is not None and state.differs.key:
+        if state.differs.is_harmful:
+            harm = " The standby will not take over."
+        elif state.differs.key.endswith("secret_file"):
+            harm = " After a failover, initiators will be unable to log in."
+        else:
+            harm = ""
+        yield Problem(
+            "gateways_differ",
+            f"The configs of the two gateways differ in {state.differs.key}.{harm}",
+            "Copy the correct file to both gateways, then reload both:",
+            command_line("reload", config_file),
+        )
+    if state.states[other] == "silent":
+        is_refusing = state.differs is not None and state.differs.is_harmful
+        yield Problem(
+            "gateway_silent",
+            f'Gateway "{other}" is not responding.',
+            "Start it, or check its log. If it has failed permanently and the local config is"
+            " correct, move the disks to this gateway:"
+            if is_refusing
+            else "Start it, or check its log. Failover is not possible without it.",
+            command_line("move", config_file, "--force") if is_refusing else None,
+        )
+    if state.cut_off:
+        yield Problem(
+            "gateway_cut_off",
+            f'These initiators cannot reach the active gateway "{other}":'
+            f" {', '.join(state.cut_off)}.",
+            "Check the network between them. To move the disks to this gateway, run:",
+            command_line("move", config_file),
+        )

@@ -1,0 +1,415 @@
+"""Creates the parts of the server, and starts and stops them in order."""
+
+import asyncio
+import gc
+import logging
+from collections.abc import Sequence
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from .. import __version__
+from ..admin.control import ControlError, Json
+from ..admin.control.dispatcher import Dispatcher, Handler
+from ..admin.control.requests import (
+    ConnectionsRequest,
+    InitiatorChangeRequest,
+    ReloadRequest,
+    Request,
+)
+from ..admin.control.schema import ReservationReport
+from ..admin.control.server import ControlServer
+from ..admin.handlers.connect_commands import answer_connect
+from ..admin.handlers.disks import operator_requests, report_of
+from ..admin.handlers.faults import ActiveFaults
+from ..admin.handlers.reload import answer_reload
+from ..admin.jobs.scheduler import Scheduler
+from ..admin.monitoring import network_problems
+from ..admin.monitoring.host_problems import HostProblems
+from ..admin.monitoring.last_backups import LastBackups
+from ..admin.monitoring.lost_writes import LostWrites
+from ..admin.monitoring.metrics import Sources, answer_metrics, sample_loop_lag
+from ..admin.monitoring.overview import Overview, overview_of
+from ..admin.monitoring.problems import Problems
+from ..admin.monitoring.recent_events import RecentEvents
+from ..admin.monitoring.server_status import ServerStatus
+from ..backup.offline_lock import preempting_offline_backup
+from ..config.iscsi_names import normalise
+from ..config.load import ConfigError, load_config
+from ..config.model import Config
+from ..disks.operation_locks import EVERYTHING
+from ..disks.served import ServedDisks
+from ..disks.state_router import StateRouter
+from ..disks.watch import DiskWatch
+from ..log import log_event
+from ..server.close_reason import CloseReason
+from ..server.connections import Connections
+from ..server.identity.clone_detection import warn_of_copy
+from ..server.identity.port_numbers import portal_tags
+from ..server.portal import PortalError, Portals
+from ..server.reload.reloader import PortAndLunIds
+from ..server.running_config import RunningConfig
+from ..state.store import DamagedState, StateError
+from ..util.tasks import BackgroundTasks
+from ..util.threads import run_in_thread
+from .ownership import DiskOwnership
+from .stop_request import StopRequest
+
+LOGOUT_GRACE_S = 1.0  # for initiators to read the notice that their connection is closing
+ANSWER_S = 0.2  # for a control response to be delivered before the server restarts
+
+_DAMAGED_HINT = (
+    "; restore its files from a backup. If you delete them instead, the disks may get new WWNs"
+)
+
+_log = logging.getLogger(__name__)
+
+
+class StartError(Exception):
+    """The server cannot start. The message gives the reason."""
+
+
+class StoppedWhileStarting(StartError):
+    """`stop` was called before the server had opened its ports."""
+
+
+class Application:
+    """A server from `start` to `drain`. One event loop owns all of its state."""
+
+    connections: Connections  # from `start` on
+    status: ServerStatus  # from `start` on
+    _backups: LastBackups  # from `start` on
+    _lost_writes: LostWrites  # from `start` on
+
+    def __init__(self, config: Config, base_dir: Path, file: Path | None = None) -> None:
+        """Missing directories are created only inside `base_dir`.
+
+        `file` is the config file that a reload reads. Without it, reloading is not available.
+
+        `handlers` maps control requests to their handlers, and callers may add to it. They may
+        also add sources to `alerts`.
+        """
+        self._stop = StopRequest(lambda: len(self.connections.open))
+        self._background = BackgroundTasks()
+        self._disks = ServedDisks(base_dir)
+        self._units = self._disks.units
+        self.running = RunningConfig(config, self._units)
+        self._portals = Portals()
+        self._ownership = DiskOwnership(
+            self.running,
+            self._disks,
+            self._portals,
+            lambda: self.connections,
+            self._stop,
+            self._background,
+            base_dir,
+        )
+        self._events = RecentEvents()
+        self.alerts = Problems(self.running, self._disks, file)
+        self.faults = ActiveFaults(self._units, lambda name: self.connections.freeze(name))
+        self._file = file
+        self._reload_pending = False  # a reload requested by a signal is pending
+        self._schedule = Scheduler(lambda: self.running.config, file, self._ownership.is_active)
+        self.handlers = self._handlers()
+        dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
+        self._control = ControlServer(config.server.state_dir, dispatcher)
+
+    def _handlers(self) -> dict[str, Handler]:
+        """Return the control requests' handlers. The lambdas refer to what `start` creates."""
+        handlers: dict[str, Handler] = {
+            **operator_requests(self._disks, self.running.denied_logins),
+            **self.faults.handlers(),
+            "backup_ended": lambda request: self._backups.answer(
+                request.model_dump(exclude_unset=True)
+            ),
+            "backup_began": lambda request: self._backups.answer_began(request),
+            "run_backup_job": lambda request: self._schedule.run_now(
+                request.name, wait=request.wait, dry_run=request.dry_run
+            ),
+            "cancel_backup_job": lambda request: self._schedule.cancel(
+                request.name, dry_run=request.dry_run
+            ),
+            "check_destination": lambda request: self._schedule.check_destination(request.folder),
+            "connect": partial(answer_connect, self.running),
+            "corrupt": self._corrupt,
+            "dismiss_denied_login": self._dismiss_denied_login,
+            "drop": self._drop,
+            "move": self._ownership.answer_move,
+            "stop": self._answer_stop,
+            "events": self._events.answer,
+            "metrics": lambda request: answer_metrics(self._metric_sources, request),
+            "history": lambda request: self.status.answer_history(request),
+            "live": lambda request: self.status.answer_live(request),
+            "status": lambda request: self.status.answer(request),
+            "test_message": lambda request: self.alerts.notifier.answer_test(request),
+            "writes_checked": lambda request: self._lost_writes.answer_checked(request),
+        }
+        if self._file is not None:
+            handlers["reload"] = partial(self._reload, self._file)
+            handlers["running_config"] = self._running_config
+        return handlers
+
+    async def _running_config(self, request: Request) -> Json:
+        """Return the text of the config that is being served, which the file may no longer have."""
+        return {"text": self.running.config.source.text}
+
+    # Start
+
+    async def start(self, *, require_disks: bool = False) -> None:
+        """Open the disks and accept connections. Raises StartError, with everything closed.
+
+        With `require_disks`, a disk that is not ready is an error. The ports are opened last, so
+        that no initiator or health check reaches a server that then fails to start.
+
+        A gateway starts as the standby, and redirects initiators until it takes over the disks.
+        """
+        self._events.start()
+        try:
+            self._ownership.join_pair()
+            async with self._disks.locks.hold(EVERYTHING, "starting"):
+                config = self.running.config
+                async with preempting_offline_backup(config.server.state_dir):
+                    state = self._ownership.open_state()
+                why_deferred = None
+                if self._ownership.failover is None:
+                    why_deferred = await self._ownership.open_disks(state)
+                await self._portals.wait_for_tentative(config.server.portals)
+                self._backups = await run_in_thread(partial(LastBackups, state.local))
+                self._lost_writes = await run_in_thread(
+                    partial(LostWrites, state.local, self._disks)
+                )
+                # Do not await from here on: once the port is open, a login must succeed.
+                self._begin_serving(state, require_disks=require_disks)
+        except (StartError, StateError, PortalError) as error:
+            self._portals.close()
+            await self._ownership.close()
+            self._events.stop()
+            if isinstance(error, StartError):
+                raise
+            hint = _DAMAGED_HINT if isinstance(error, DamagedState) else ""
+            raise StartError(f"{error}{hint}") from error
+        self._start_monitoring()
+        await self._schedule.start(state.local, self._backups)
+        await self._start_control()
+        self._background.start(self.connections.watch())
+        self._background.start(self._portals.watch())
+        self._background.start(warn_of_copy(state.local, self.running.config))
+        self._background.start(DiskWatch(self._disks).run())
+        self._ownership.start(config, why_deferred)
+        self.connections.warn_of_few_descriptors()
+        log_event(
+            _log,
+            logging.INFO,
+            "ready",
+            version=__version__,
+            targets=len(self.running.config.targets),
+            disks=len(self._units),
+            disks_not_ready=len(self.disks_not_ready()),
+        )
+
+    def _start_monitoring(self) -> None:
+        """Set up the status, the alerts and the metrics."""
+        failover = self._ownership.failover
+        gateway = None if failover is None else failover.gateway
+        initiators = HostProblems(
+            self.running, self.connections, self._lost_writes, self.alerts.config_file
+        )
+        self.alerts.add(
+            lambda _: network_problems.of_ceph(self._ownership.why_waiting()),
+            lambda _: network_problems.of_portals(self._portals),
+            partial(network_problems.of_gateways, gateway),
+            lambda _: initiators.find(),
+            self._schedule.problems,
+        )
+        self.status = ServerStatus(
+            self.running,
+            self.connections,
+            self._disks,
+            self._events,
+            self.faults,
+            problems=self.alerts,
+            initiators=initiators,
+            gateway=gateway,
+            backup_jobs=self._schedule.report,
+            config_file=self._file,
+        )
+        self._metric_sources = Sources(
+            self.running,
+            self.connections,
+            self._disks,
+            self.faults,
+            self.alerts,
+            self.status.loop_lag,
+        )
+        self._background.start(sample_loop_lag(self.status.measure))
+        self._background.start(self.alerts.notifier.run())
+        self._background.start(self._lost_writes.run())
+
+    def _begin_serving(self, state: StateRouter, *, require_disks: bool) -> None:
+        """Make the last checks, then listen. Raises StartError, StateError and PortalError."""
+        if self._stop.requested.is_set() and not self._stop.must_restart:
+            raise StoppedWhileStarting("the server was stopped while it was starting")
+        if require_disks and (missing := self.disks_not_ready()):
+            raise StartError("; ".join(f'disk "{name}": {why}' for name, why in missing.items()))
+        if self._ownership.failover is not None:
+            self._listen(portal_tags(self.running.config, state))
+            return
+        ids = PortAndLunIds.of(self.running.config, state)
+        self._listen(ids.tags)
+        self._ownership.serve(ids)
+
+    def _listen(self, tags: Sequence[int]) -> None:
+        endpoints = self.running.config.server.portals
+        self._portals.prepare(endpoints)
+        self.connections = Connections(self.running)
+        self.running.portals = self._portals.change(endpoints, tags, self.connections.accept)
+
+    async def _start_control(self) -> None:
+        try:
+            await self._control.start()
+        except OSError as error:  # serve the disks anyway
+            log_event(
+                _log,
+                logging.WARNING,
+                "no_control_socket",
+                reason=error.strerror or error,
+                hint="commands such as status and reload will not work",
+            )
+
+    def disks_not_ready(self) -> dict[str, str]:
+        """Return the disks that are not ready, with the reasons."""
+        reasons = {name: disk.why_not_ready for name, disk in self._disks.by_name.items()}
+        return {name: reason for name, reason in reasons.items() if reason is not None}
+
+    def overview(self) -> Overview:
+        """Return a summary of the served targets, for display."""
+        return overview_of(
+            self.running.config,
+            self._disks.sizes_bytes(),
+            [portal.endpoint for portal in self.running.portals],
+            not_ready=self.disks_not_ready(),
+        )
+
+    def reservations(self) -> list[ReservationReport]:
+        """Return the registrations and reservation of each disk, as plain values."""
+        return [report_of(unit) for unit in self._units.values()]
+
+    async def _dismiss_denied_login(self, request: InitiatorChangeRequest) -> Json:
+        """Clear the denied logins of an `initiator`, and with them its alert."""
+        dismissed = self.running.denied_logins.dismiss(request.initiator, dry_run=request.dry_run)
+        return {"dismissed": dismissed}
+
+    async def _drop(self, request: ConnectionsRequest) -> Json:
+        """Close the connections of an `initiator`, or of all."""
+        return {"dropped": self.connections.drop(_initiator_of(request))}
+
+    async def _corrupt(self, request: ConnectionsRequest) -> Json:
+        """Send wrong digests to an `initiator`, or to all."""
+        return {"corrupted": self.connections.corrupt(_initiator_of(request))}
+
+    async def _answer_stop(self, request: Request) -> Json:
+        """Stop as on SIGTERM. The response is sent before the server exits."""
+        self.stop()
+        return {"stopping": True}
+
+    async def _reload(self, file: Path, request: ReloadRequest) -> Json:
+        """Read the config file again and serve it."""
+        self._reload_pending = False
+        if self._ownership.state is None:
+            raise ControlError("the server is stopping")
+        if not self._ownership.is_active():
+            return await self._reload_standby(file, dry_run=request.dry_run)
+        answer = await answer_reload(request, file, self._ownership.reloader())
+        self._schedule.update()
+        await self._ownership.config_changed()
+        if gc.get_freeze_count():  # as at startup, exempt long-lived objects from collection
+            gc.freeze()
+        return answer
+
+    async def _reload_standby(self, file: Path, *, dry_run: bool) -> Json:
+        """Validate the config and restart, which interrupts nothing on a standby."""
+        answer: Json = {"applied": not dry_run, "changes": [], "harmful": [], "errors": []}
+        try:
+            await run_in_thread(partial(load_config, file))
+        except ConfigError as error:
+            return {**answer, "applied": False, "problems": [asdict(one) for one in error.problems]}
+        if not dry_run:
+            asyncio.get_running_loop().call_later(ANSWER_S, self._stop.restart)
+        return {**answer, "problems": []}
+
+    # Run
+
+    async def run_until_stopped(self) -> bool:
+        """Wait for `stop`. Returns True if the server must restart, as after a takeover."""
+        await self._stop.requested.wait()
+        return self._stop.must_restart
+
+    def handle_signals(self) -> None:
+        """Stop or reload on signals. Call this only if the server owns the process."""
+        self._stop.handle_signals(None if self._file is None else self._on_reload_signal)
+
+    def _on_reload_signal(self) -> None:
+        """Request a reload, coalescing the signals that arrive while one is pending."""
+        if not self._reload_pending:
+            self._reload_pending = True
+            self._control.run("reload")
+
+    def stop(self) -> None:
+        """Make `run_until_stopped` return. A second call skips the wait for initiators."""
+        self._stop.request()
+
+    # Drain
+
+    async def drain(self) -> None:
+        """Ask initiators to log out, wait for them up to the limit, flush and close the disks.
+
+        Control requests, such as a long merge, may outlast the limit. They are awaited after the
+        disks have been closed.
+        """
+        timeout_s = self.running.config.server.drain_timeout_s
+        log_event(
+            _log,
+            logging.INFO,
+            "draining",
+            connections=len(self.connections.open),
+            timeout_s=timeout_s,
+            hint="send the signal again to stop without waiting for initiators",
+        )
+        self._portals.close()
+        await self._schedule.stop()
+        self._control.close()
+        self.faults.clear()  # stalled and throttled commands would delay the shutdown
+        self.running.lift_rate_limits()
+        if self._ownership.failover is None:
+            self.connections.request_logout(timeout_s)
+            await self._wait_for_users(timeout_s)
+        else:  # initiators reconnect to the other gateway; a logout request would cost Linux 15 s
+            self._ownership.disconnect_initiators("the server stops")
+        self.connections.close(CloseReason.SHUTDOWN)
+        await self.connections.wait_until_ended(LOGOUT_GRACE_S)
+        await self._background.close()
+        await self._disks.close()
+        await self._lost_writes.end()
+        if self._control.busy:
+            log_event(_log, logging.WARNING, "waiting_for_control_request")
+            await self._control.finished()
+        await self._ownership.close()  # the request may have opened one again
+        log_event(_log, logging.INFO, "stopped")
+        self._events.stop()
+
+    async def _wait_for_users(self, timeout_s: float) -> None:
+        """Wait for sessions and control requests to end, up to `timeout_s` or a second signal."""
+
+        async def finished() -> None:
+            await self.connections.wait_until_closed()
+            await self._control.finished()
+
+        waits = [asyncio.create_task(finished()), asyncio.create_task(self._stop.skip_wait.wait())]
+        await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        for wait in waits:
+            wait.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
+
+
+def _initiator_of(request: ConnectionsRequest) -> str | None:
+    return normalise(request.initiator) if request.initiator else None

@@ -1,0 +1,66 @@
+"""Requests to stop or restart the server, and the signals that make them."""
+
+import asyncio
+import logging
+import os
+import signal
+from collections.abc import Callable
+
+from ..log import log_event
+
+REPEAT_S = 0.5  # `timeout` and closing terminals signal twice; within this time, count it once
+
+_HANGUP: signal.Signals | None = getattr(signal, "SIGHUP", None)  # not on Windows
+_BREAK: signal.Signals | None = getattr(signal, "SIGBREAK", None)  # only on Windows: Ctrl-Break
+_STOP_SIGNALS = tuple(filter(None, (signal.SIGTERM, signal.SIGINT, _HANGUP, _BREAK)))
+
+_log = logging.getLogger(__name__)
+
+
+class StopRequest:
+    """Whether the server must stop, and how."""
+
+    def __init__(self, count_connections: Callable[[], int]) -> None:
+        self._count_connections = count_connections
+        self._requested_at_s = 0.0
+        self.requested = asyncio.Event()
+        self.skip_wait = asyncio.Event()  # set by a second request: do not wait for initiators
+        self.must_restart = False  # set when another server has taken over the Ceph disks
+
+    def request(self) -> None:
+        """Stop the server. A second call skips the wait for initiators."""
+        now_s = asyncio.get_running_loop().time()
+        if not self.requested.is_set():
+            self._requested_at_s = now_s
+            self.requested.set()
+        elif now_s - self._requested_at_s >= REPEAT_S and not self.skip_wait.is_set():
+            log_event(
+                _log, logging.WARNING, "drain_cut_short", connections=self._count_connections()
+            )
+            self.skip_wait.set()
+
+    def restart(self) -> None:
+        """Stop the server, and start it again."""
+        self.must_restart = True
+        self.requested.set()
+
+    def handle_signals(self, reload: Callable[[], None] | None) -> None:
+        """Stop on SIGTERM and Ctrl-C. On SIGHUP reload, or stop if there is a terminal."""
+        loop = asyncio.get_running_loop()
+        for number in _STOP_SIGNALS:
+            if number == _HANGUP and signal.getsignal(number) == signal.SIG_IGN:
+                continue  # set by `nohup`
+            reloads = number == _HANGUP and not _has_terminal()
+            try:
+                loop.add_signal_handler(number, reload if reload and reloads else self.request)
+            except NotImplementedError:  # Windows: runs when the loop wakes up, within a second
+                signal.signal(number, lambda *_: loop.call_soon_threadsafe(self.request))
+
+
+def _has_terminal() -> bool:
+    """Return whether the process has a controlling terminal, which sends SIGHUP when closed."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True
