@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..state.state_file import give_to_owner_of
-from ..storage.create import ImageFormat
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import try_lock
 from ..storage.file_names import why_invalid
+from ..storage.formats import ImageFormat
 from ..util.errors import ExpectedError, UsageError
 from ..util.files import LONG_RETRY_S, remove_tree, rename
 from ..util.os_errors import reason

@@ -17,7 +17,7 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, Field, ValidationError
 
 from ..state.state_file import give_to_owner_of
-from ..storage.create import format_of
+from ..storage.formats import format_of
 from ..util.errors import ExpectedError
 from ..util.files import discard, replace
 from ..util.os_errors import reason

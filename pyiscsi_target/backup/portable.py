@@ -17,7 +17,7 @@ from ..config.toml_layout import dump_toml, parse_toml
 from ..disks.records import DiskRecord
 from ..disks.restore_marker import RECORD_KEY
 from ..state.store import Document
-from ..storage.create import ImageFormat
+from ..storage.formats import ImageFormat
 from ..storage.schemes import is_volatile, without_filters
 from .manifest import DISKS, SECRETS, STATE
 from .point_in_time import PointInTimeDisk

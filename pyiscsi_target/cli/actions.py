@@ -24,8 +24,9 @@ from ..admin.actions.action import (
 )
 from ..admin.actions.all import ACTIONS
 from ..admin.actions.context import ActionContext, Outcome
+from ..admin.actions.disk_inventory import list_disks
 from ..admin.actions.disks.image_files import ImageFiles
-from ..admin.actions.inventory import current_status, list_disks, list_targets
+from ..admin.actions.inventory import current_status, list_targets
 from ..admin.control import ControlError, Json
 from ..admin.control.validation import describe_error
 from ..config.load import load_config

@@ -18,7 +18,7 @@ from ..config.values import format_size
 from ..disks.file_checks import unstable_device_paths
 from ..server.identity.clone_detection import REMEDY, this_machine, why_copied
 from ..state.store import DryRunStore
-from ..storage.create import ImageFormat
+from ..storage.formats import ImageFormat
 from ..storage.schemes import image_path
 from ..storage.truncation import why_incomplete
 from .config_file import config_argument

@@ -30,7 +30,6 @@ from ..admin.control.config_detection import (
 from ..config.iscsi_names import PREFIXES
 from ..config.load import ConfigError, load_config
 from ..storage.base import StorageError
-from ..storage.images.snapshots import list_snapshots
 from ..storage.text_file import IMAGE_SUFFIXES
 from ..util.errors import ExpectedError
 from ..util.files import open_file
@@ -163,6 +162,8 @@ def _default_disks() -> Collection[str]:
 
 
 def _has_snapshots(file: str) -> bool:
+    from ..storage.images.snapshots import list_snapshots  # imports the image formats
+
     try:
         suffixes = {one.path.suffix for one in list_snapshots(Path(file))}
     except (StorageError, ValueError):  # ValueError: "." has no file name

@@ -18,6 +18,7 @@ from .config_file import config_argument
 from .options import INITIATOR_NAME
 from .output import echo, echo_json, json_option, print_table
 from .results import add_result, json_result
+from .status import describe_fault
 
 _for_option = click.option(
     "--for",
@@ -116,7 +117,7 @@ def list_faults(config: Path, as_json: bool) -> None:
     if as_json:
         echo_json(faults)
     elif faults:
-        rows = [(str(one["fault"]), describe(one), str(one["commands"])) for one in faults]
+        rows = [(str(one["fault"]), describe_fault(one), str(one["commands"])) for one in faults]
         print_table(("Fault", "Options", "Commands affected"), rows)
     else:
         echo("There are no injected faults.")
@@ -158,12 +159,3 @@ def corrupt(config: Path, initiator: str | None) -> None:
     answer = _ask(config, "corrupt", initiator=_full_name(config, initiator))
     add_result(corrupted=answer["corrupted"])
     echo(f"Connections that will receive a bad data digest: {answer['corrupted']}")
-
-
-def describe(fault: Json) -> str:
-    """Format a fault's options as they were specified."""
-    options = {key: value for key, value in fault.items() if key not in ("fault", "commands")}
-    return " ".join(
-        f"{'for' if key == 'duration' else key}{'' if value is True else f'={value}'}"
-        for key, value in options.items()
-    )

@@ -1,4 +1,4 @@
-"""`target list`, `disk list` and `initiator list`.
+"""`target list` and `initiator list`, and what they share with `disk list`.
 
 They show what the server is running, or what the config file contains if it is stopped.
 """
@@ -10,19 +10,16 @@ from pathlib import Path
 
 import click
 
-from ..admin.actions.disks.detached_images import DetachedImageInfo, DetachedImages
 from ..admin.actions.inventory import (
     AccessRuleInfo,
-    DiskInfo,
     InitiatorInfo,
     TargetInfo,
     current_status,
-    list_disks,
     list_initiators,
     list_portals,
     list_targets,
 )
-from ..admin.actions.list_filters import ListFilter, with_snapshot
+from ..admin.actions.list_filters import ListFilter
 from ..admin.control import Json
 from ..admin.control.applied_config import PendingEditsCheck, running_config
 from ..admin.control.command_line import command_line
@@ -30,7 +27,6 @@ from ..admin.control.names import short_names
 from ..admin.control.schema import StatusReport
 from ..config.load import load_config
 from ..config.model import Config
-from ..config.values import format_size
 from . import completion
 from .config_file import config_argument
 from .options import INITIATOR_NAME
@@ -39,8 +35,8 @@ from .results import errors_as_json
 
 Row = Sequence[str | Sequence[str]]
 
-_NO_MATCH = "Nothing matches."
-_FILTERS = {
+NO_MATCH = "Nothing matches."
+FILTERS = {
     "target": click.option(
         "--target", shell_complete=completion.targets, help="Only this target, or its disks."
     ),
@@ -58,7 +54,7 @@ _FILTERS = {
 }
 
 
-def _list_command(summary: str, *filters: str) -> Callable[[Callable[..., None]], click.Command]:
+def list_command(summary: str, *filters: str) -> Callable[[Callable[..., None]], click.Command]:
     """Build a `list` command from a function that takes the config, --json and the `filters`."""
 
     def decorate(show: Callable[..., None]) -> click.Command:
@@ -66,7 +62,7 @@ def _list_command(summary: str, *filters: str) -> Callable[[Callable[..., None]]
             with errors_as_json(as_json, config):
                 show(config, as_json, **wanted)
 
-        options = [_FILTERS[name] for name in filters]
+        options = [FILTERS[name] for name in filters]
         decorated: Callable[..., None] = command
         for add in reversed([config_argument, *options, json_option]):
             decorated = add(decorated)
@@ -75,7 +71,7 @@ def _list_command(summary: str, *filters: str) -> Callable[[Callable[..., None]]
     return decorate
 
 
-def _served(file: Path, as_json: bool) -> tuple[Config, StatusReport | None, Json]:
+def served_config(file: Path, as_json: bool) -> tuple[Config, StatusReport | None, Json]:
     """Return what the server is running, or else the file's config, and the common JSON keys.
 
     Warns if the file has edits that the server has not applied.
@@ -94,7 +90,7 @@ def _served(file: Path, as_json: bool) -> tuple[Config, StatusReport | None, Jso
     return running_config(file, state_dir, loaded), status, {**common, "pending": pending}
 
 
-def _print(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running: bool) -> None:
+def print_list(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running: bool) -> None:
     if rows:
         print_table(titles, rows)
     else:
@@ -103,12 +99,10 @@ def _print(titles: Sequence[str], rows: Sequence[Row], if_empty: str, *, running
         echo("The server is not running.")
 
 
-@_list_command(
-    "List targets with their LUNs and allowed initiators.", "target", "disk", "initiator"
-)
+@list_command("List targets with their LUNs and allowed initiators.", "target", "disk", "initiator")
 def target_list(file: Path, as_json: bool, **wanted: str | None) -> None:
     """List the targets in CONFIG with their LUNs, allowed initiators and CHAP users."""
-    config, status, common = _served(file, as_json)
+    config, status, common = served_config(file, as_json)
     names = ListFilter(**wanted).targets(config, file)
     targets = [one for one in list_targets(config, status) if one["name"] in names]
     if as_json:
@@ -116,8 +110,8 @@ def target_list(file: Path, as_json: bool, **wanted: str | None) -> None:
         return
     titles = ("Target", "State", "LUNs", "Allowed initiators", "CHAP")
     hint = f"No targets. To create one, run: {command_line('target', 'add', str(file), 'NAME')}"
-    hint = _NO_MATCH if config.targets else hint
-    _print(titles, list(map(_target_row, targets)), hint, running=status is not None)
+    hint = NO_MATCH if config.targets else hint
+    print_list(titles, list(map(_target_row, targets)), hint, running=status is not None)
 
 
 def _target_row(target: TargetInfo) -> Row:
@@ -145,69 +139,13 @@ def _describe_rule(rule: AccessRuleInfo) -> str:
     return f"{rule['rule']} ({'; '.join(notes)})" if notes else rule["rule"]
 
 
-@_list_command("List disks with their sizes, LUNs and serial numbers.", *_FILTERS)
-def disk_list(file: Path, as_json: bool, snapshot: str | None, **wanted: str | None) -> None:
-    """List the disks in CONFIG with their sizes, LUNs, serial numbers and WWNs.
-
-    Used includes the disk's snapshots. A disk gets its serial number and WWN when it is first
-    served. The images of detached disks are listed below the disks.
-    """
-    config, status, common = _served(file, as_json)
-    names = ListFilter(**wanted).disks(config, file)
-    chosen = {name: disk for name, disk in config.disks.items() if name in names}
-    disks = list_disks(config.model_copy(update={"disks": chosen}), file, status)
-    if snapshot is not None:
-        disks = with_snapshot(disks, snapshot)
-    is_filtered = any((snapshot, *wanted.values()))
-    detached = [] if is_filtered else DetachedImages(config, file).report()
-    if as_json:
-        echo_json({**common, "disks": disks, "detached": detached})
-        return
-    targets = short_names(config.targets)
-    titles = ("Disk", "Size", "Used", "Format", "LUNs", "Snapshots", "Serial", "WWN", "Path")
-    command = command_line("disk", "add", "NAME", "SIZE", "--config", str(file))
-    rows = [_disk_row(disk, targets) for disk in disks]
-    hint = _NO_MATCH if config.disks else f"No disks. To create one, run: {command}"
-    _print(titles, rows, hint, running=status is not None)
-    if detached:
-        echo("")
-        print_table(("Detached disk", "Used", "Path", "Deletable"), [*map(_detached_row, detached)])
-    for disk in disks:
-        if disk["problem"] is not None:
-            echo(f'Disk "{disk["name"]}": {disk["problem"]}', err=True)
-
-
-def _disk_row(disk: DiskInfo, targets: dict[str, str]) -> Row:
-    kind = (disk["format"], disk["provisioning"], "read-only" if disk["read_only"] else None)
-    return (
-        disk["name"],
-        _size(disk["size_bytes"]),
-        _size(disk["allocated_bytes"]),
-        ", ".join(filter(None, kind)),
-        [f"{one['lun']} on {targets[one['target']]}" for one in disk["luns"]] or "none",
-        str(len(disk["snapshots"])) if disk["supports_snapshots"] else "-",
-        disk["serial"] or "-",
-        disk["wwn"] or "-",
-        disk["path"],
-    )
-
-
-def _detached_row(image: DetachedImageInfo) -> Row:
-    deletable = "yes" if image["why_kept"] is None else f"no: {image['why_kept']}"
-    return image["name"], _size(image["allocated_bytes"]), image["path"], deletable
-
-
-def _size(size_bytes: int | None) -> str:
-    return "-" if size_bytes is None else format_size(size_bytes)
-
-
-@_list_command("List allowed, connected and denied initiators.")
+@list_command("List allowed, connected and denied initiators.")
 def initiator_list(file: Path, as_json: bool) -> None:
     """List the initiators that CONFIG allows by name, and those that are connected or were denied.
 
     Other commands accept the short names. `target list` also shows patterns and networks.
     """
-    config, status, common = _served(file, as_json)
+    config, status, common = served_config(file, as_json)
     initiators = list_initiators(config, status)
     if as_json:
         echo_json({**common, "initiators": initiators})
@@ -216,7 +154,7 @@ def initiator_list(file: Path, as_json: bool) -> None:
     titles = ("Initiator", "Short name", "State", "Addresses", "Targets")
     rows = [_initiator_row(initiator, targets) for initiator in initiators]
     hint = f"No initiators. To allow one, run: {command_line('allow', str(file), 'INITIATOR')}"
-    _print(titles, rows, hint, running=status is not None)
+    print_list(titles, rows, hint, running=status is not None)
 
 
 def _initiator_row(initiator: InitiatorInfo, targets: dict[str, str]) -> Row:

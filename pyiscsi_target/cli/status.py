@@ -15,7 +15,6 @@ from ..config.load import load_config
 from ..config.values import format_size
 from ..log import Field, KeyValueFormatter
 from .config_file import config_argument
-from .fault import describe
 from .output import echo_json, json_option, local_time, plain, print_table
 
 WATCH_INTERVAL_S = 2.0
@@ -91,7 +90,7 @@ def print_status(report: Json, console: Console) -> None:
     for failover in {one["disk"]: one for one in report["failovers"]}.values():
         line(_failover(failover, names))
     for fault in report["faults"]:
-        line(f"Injected fault {fault['fault']}: {describe(fault)}")
+        line(f"Injected fault {fault['fault']}: {describe_fault(fault)}")
     for event in report["events"][-_EVENTS:]:
         console.print(plain(_event(event, names)), no_wrap=True, overflow="ellipsis")
 
@@ -239,3 +238,12 @@ def _event(event: Json, names: Mapping[str, str]) -> str:
     about.pop("summary", None)  # repeats the other fields, for the web UI
     time_of_day = local_time(event["time"], "%H:%M:%S")
     return f"{time_of_day} {event['event']} {KeyValueFormatter().spell(about)}"
+
+
+def describe_fault(fault: Json) -> str:
+    """Format a fault's options as they were specified."""
+    options = {key: value for key, value in fault.items() if key not in ("fault", "commands")}
+    return " ".join(
+        f"{'for' if key == 'duration' else key}{'' if value is True else f'={value}'}"
+        for key, value in options.items()
+    )

@@ -5,8 +5,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from ..storage.create import ImageFormat
-from ..storage.vhd.format import DYNAMIC_MAX_BYTES
+from ..storage.formats import VHD_DYNAMIC_MAX_BYTES, ImageFormat
 from ..util import shell
 from . import iscsi_names
 from .acl_advice import advise_acl
@@ -149,10 +148,10 @@ def _luns(path: KeyPath, target: TargetConfig) -> Iterator[Message]:
 
 def _large_vhds(config: Config) -> Iterator[Message]:
     for name, disk in config.disks.items():
-        if disk.image_format is ImageFormat.VHD and (disk.size_bytes or 0) > DYNAMIC_MAX_BYTES:
+        if disk.image_format is ImageFormat.VHD and (disk.size_bytes or 0) > VHD_DYNAMIC_MAX_BYTES:
             yield (
                 ("disks", name, "size"),
-                f"exceeds the VHD limit of Hyper-V and QEMU ({DYNAMIC_MAX_BYTES >> 30} GiB);"
+                f"exceeds the VHD limit of Hyper-V and QEMU ({VHD_DYNAMIC_MAX_BYTES >> 30} GiB);"
                 " use a .vhdx image",
             )
 

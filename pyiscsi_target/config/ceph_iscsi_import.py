@@ -23,18 +23,10 @@ from .ceph_iscsi import (
     Target,
     naa_of,
 )
-from .create import (
-    DEFAULT_PORTALS,
-    SERVER,
-    name_in,
-    numbers,
-    secret_file,
-    state_dir_for,
-    toml,
-    write_config,
-)
+from .create import SERVER, name_in, numbers, secret_file, state_dir_for, toml, write_config
 from .edit import disk_name
 from .load import config_error
+from .model import DEFAULT_PORTALS
 
 # The INQUIRY data of tcmu-runner (`tcmu_emulate_std_inquiry`).
 _TCMU_RUNNER_DISK = {"vendor": "LIO-ORG", "product": "TCMU device", "revision": "0002"}

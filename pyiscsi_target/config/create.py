@@ -21,10 +21,8 @@ from .edit import add_disk, set_web
 from .fields import WEB_PORT
 from .iscsi_names import PLACEHOLDERS
 from .load import ConfigError, config_error, load_config
-from .model import ServerConfig
+from .model import DEFAULT_PORTALS
 from .values import MAX_WINDOWS_SECRET_BYTES
-
-DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
 
 _MODE = 0o644  # secrets are in separate files
 _BACKUP_FOLDER = "backups"

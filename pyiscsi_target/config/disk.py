@@ -17,8 +17,8 @@ from ..scsi.identifiers import (
     VENDOR_LENGTH,
 )
 from ..storage import schemes
-from ..storage.blocks.chain import folders_of
-from ..storage.create import ImageFormat, format_of
+from ..storage.directories import folders_of
+from ..storage.formats import ImageFormat, format_of
 from .fields import (
     ConfigPath,
     DiskPath,

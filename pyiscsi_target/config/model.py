@@ -447,6 +447,9 @@ class Source:
     text: str = field(default="", compare=False, repr=False)
 
 
+DEFAULT_PORTALS = tuple(map(str, ServerConfig.model_fields["portals"].default))
+
+
 class Config(Section):
     """A complete config file."""
 

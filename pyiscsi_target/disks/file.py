@@ -16,11 +16,11 @@ from ..config.model import Config, DiskConfig
 from ..log import log_event
 from ..state.store import StateError
 from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
-from ..storage.create import ImageFormat
 from ..storage.devices.writers import recent_writers
 from ..storage.file.allocation import room_to_grow, space_used
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
+from ..storage.formats import ImageFormat
 from ..storage.images.children import create_child, descends_from
 from ..storage.images.snapshot_marks import mark, needs_mark
 from ..storage.images.snapshots import drop_unfinished, list_snapshots, unfinished_links

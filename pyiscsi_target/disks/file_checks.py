@@ -17,7 +17,6 @@ from ..config.model import Config, DiskConfig
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.block_sizes import partitioned_block_size
 from ..storage.blocks.content import require_no_data
-from ..storage.create import ImageFormat, format_of
 from ..storage.devices.device import device_at
 from ..storage.devices.identity import (
     DeviceIdentity,
@@ -29,6 +28,7 @@ from ..storage.devices.identity import (
 )
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
+from ..storage.formats import ImageFormat, format_of
 from ..storage.images.orphans import listed
 from ..storage.probe import require_format
 from ..storage.schemes import image_path

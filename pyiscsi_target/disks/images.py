@@ -18,10 +18,10 @@ from typing import Any
 
 from ..config.edit import disk_name
 from ..state.store import StateReader
-from ..storage.create import format_of
 from ..storage.devices.device import device_at
 from ..storage.devices.identity import DeviceIdentity, identity_of
 from ..storage.file.file_mark import file_mark
+from ..storage.formats import format_of
 from ..storage.schemes import image_path, resolve_path
 from ..util.files import open_file
 

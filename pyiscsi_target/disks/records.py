@@ -13,8 +13,8 @@ from typing import Any
 from ..config.model import DiskConfig
 from ..state.store import StateError, StateStore
 from ..storage.base import StorageError, StorageFault
-from ..storage.create import ImageFormat
 from ..storage.devices.identity import DeviceIdentity
+from ..storage.formats import ImageFormat
 from ..storage.images.neighbors import Neighbors
 from ..util.similar_names import SimilarNames
 from .images import DOCUMENT, Image, assign_images, device_of

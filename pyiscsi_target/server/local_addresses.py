@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface, ip_network
 from pathlib import Path
 
-import ifaddr
-
 _REMOTE_ADDRESSES = {  # for each wildcard, a destination that only the default route matches
     "0.0.0.0": (socket.AF_INET, "192.0.2.1"),
     "::": (socket.AF_INET6, "2001:db8::1"),
@@ -45,6 +43,8 @@ def address(wildcard: str) -> str:
 
 
 def _interfaces() -> Iterator[IPv4Interface | IPv6Interface]:
+    import ifaddr  # every command imports this module, and few need this
+
     for adapter in ifaddr.get_adapters():
         for found in adapter.ips:
             host = found.ip if isinstance(found.ip, str) else found.ip[0]

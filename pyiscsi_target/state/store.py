@@ -20,9 +20,9 @@ from pathlib import Path
 from threading import RLock
 
 from ..log import log_event
+from ..storage.directories import may_create, require_writable
 from ..storage.file.durability import sync_directory
 from ..storage.file.os_lock import try_lock
-from ..storage.open import may_create, require_writable
 from ..util.files import discard, remove
 from ..util.os_errors import reason
 from ..util.permissions import make_private_directory

@@ -2,7 +2,6 @@
 
 import os
 from dataclasses import dataclass
-from enum import Enum
 from pathlib import Path
 
 from ..util.files import open_file
@@ -13,6 +12,8 @@ from .file.allocation import make_sparse, overwrite_in_place
 from .file.engine import FileIo
 from .file.errors import open_error
 from .file.new_file import new_file
+from .formats import ImageFormat as ImageFormat
+from .formats import format_of as format_of
 from .vhd.create import ParentOfNew, new_dynamic, new_fixed
 from .vhd.disk import VhdDisk
 from .vhd.fixed import FixedVhd
@@ -21,26 +22,6 @@ from .vhdx.create import NewDisk, ParentLink, create_vhdx
 from .vhdx.disk import VhdxDisk
 
 SECTOR_BYTES = 512
-
-
-class ImageFormat(Enum):
-    """The format of an image file. The value is the usual suffix."""
-
-    RAW = ".img"
-    VHD = ".vhd"
-    VHDX = ".vhdx"
-
-
-_BY_SUFFIX = {
-    **{image_format.value: image_format for image_format in ImageFormat},
-    ".avhd": ImageFormat.VHD,  # Hyper-V's checkpoints
-    ".avhdx": ImageFormat.VHDX,
-}
-
-
-def format_of(path: Path) -> ImageFormat:
-    """Return the format indicated by the file extension, regardless of the content."""
-    return _BY_SUFFIX.get(path.suffix.lower(), ImageFormat.RAW)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from pathlib import Path
 from ..util import shell
 from ..util.files import open_file
 from .base import StorageError, StorageFault
-from .create import ImageFormat
 from .file.errors import open_error
+from .formats import ImageFormat
 from .text_file import is_text_file
 
 _HEAD_BYTES = 68 << 10

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from .base import ImageKind
 from .blocks.chain import ParentFolders
-from .create import ImageFormat
 from .file.locks import Locks
+from .formats import ImageFormat
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,8 @@ from pyiscsi_target.backup.output_file import FileSystem
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.disks.identities import seeds_of
 from pyiscsi_target.state.store import StateReader, StateStore
-from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, create_image
+from pyiscsi_target.storage.create import ImageKind, NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhd.fixed import FixedVhd
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pyiscsi_target.admin.actions.inventory import list_disks
+from pyiscsi_target.admin.actions.disk_inventory import list_disks
 from pyiscsi_target.client import Initiator, LoginRefused, Portal, Session
 from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.servers.live import MIB, config_of, serving

@@ -14,7 +14,8 @@ from pyiscsi_target.scsi.sense import SenseKey
 from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Result
 from pyiscsi_target.storage.base import ImageKind, StorageError
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from tests.support.protocol.extended_copy import copy_list, extended_copy, named, segment

@@ -8,7 +8,7 @@ from pyiscsi_target.disks.images import KnownDisks, describe_image, mark_image
 from pyiscsi_target.disks.records import DiskRecord, DiskRecords, last_served
 from pyiscsi_target.scsi.identifiers import DEFAULT_VENDOR
 from pyiscsi_target.state.store import StateError, StateStore
-from pyiscsi_target.storage.create import ImageFormat
+from pyiscsi_target.storage.formats import ImageFormat
 
 
 @pytest.fixture

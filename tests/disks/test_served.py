@@ -25,9 +25,10 @@ from pyiscsi_target.storage.base import (
     StorageError,
     StorageFault,
 )
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.locks import replace_file
 from pyiscsi_target.storage.filters import FilterStore
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
 from tests.support.frontends.disk_commands import done, refused

@@ -11,7 +11,8 @@ from pyiscsi_target.admin.actions.backups.backup import BackUp
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.backup.restore.server import RestoreOptions, restore
 from pyiscsi_target.client import Portal, Session
-from pyiscsi_target.storage.create import ImageFormat, ImageKind, NewImage, create_image
+from pyiscsi_target.storage.create import ImageKind, NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from tests.support.servers.server import TARGET, Setup, serving

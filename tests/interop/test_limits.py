@@ -3,7 +3,8 @@
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from tests.support.servers import server as test_server
 from tests.support.servers.server import Setup
 from tests.support.storage.images import MIB

@@ -13,7 +13,8 @@ from pyiscsi_target.scsi.settings import DiskSettings
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.storage import open as opening
 from pyiscsi_target.storage.base import BackingStore, Capabilities, ImageKind
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest
 from tests.support.storage.images import MIB

@@ -20,7 +20,8 @@ from pyiscsi_target.storage.base import (
     append,
 )
 from pyiscsi_target.storage.blocks.content import data_chunks
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.inspect import mapped_shares
 from pyiscsi_target.storage.images.snapshots import take_snapshot

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat, format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 

@@ -33,8 +33,9 @@ from pyiscsi_target.storage.base import (
     StorageError,
     StorageFault,
 )
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.engine import FileIo
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot

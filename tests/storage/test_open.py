@@ -7,8 +7,9 @@ import pytest
 
 from pyiscsi_target.storage import open as module
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.filters import DelayStore, ErrorStore
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.inspect import describe_chain
 from pyiscsi_target.storage.open import open_image, open_store

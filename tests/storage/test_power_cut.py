@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
 from pyiscsi_target.storage.images.snapshots import (
     restore_snapshot,

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.probe import require_format
 from tests.support.system.process import run_tool
 

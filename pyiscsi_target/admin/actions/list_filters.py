@@ -5,10 +5,10 @@ from pathlib import Path
 
 from ...config.model import Config, InitiatorRule, TargetConfig, is_pattern
 from ...server.access.acl_index import RuleIndex
-from ...util.errors import ErrorKind, UsageError
+from ...util.errors import UsageError
 from ..control.names import expand_initiator
 from .configs import require_disk, require_target
-from .inventory import DiskInfo, named_initiators
+from .inventory import named_initiators
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +69,3 @@ def _disks_of(target: TargetConfig, wanted: InitiatorRule | None) -> frozenset[s
     if rule is None:
         return None
     return frozenset((target.luns if rule.luns is None else rule.luns).values())
-
-
-def with_snapshot(disks: list[DiskInfo], snapshot_id: str) -> list[DiskInfo]:
-    """Return the disk that has this snapshot, without its other snapshots. Raises UsageError."""
-    wanted = snapshot_id.strip().strip("{}").lower()
-    for disk in disks:
-        if found := [one for one in disk["snapshots"] if one["id"] == wanted]:
-            return [{**disk, "snapshots": found}]
-    raise UsageError(f"no snapshot has the ID {snapshot_id!r}").of_kind(ErrorKind.NOT_FOUND)

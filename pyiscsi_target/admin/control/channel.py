@@ -21,7 +21,6 @@ from functools import partial
 from pathlib import Path
 
 from ...config.values import Endpoint
-from ...server.portal import bind
 from ...util.files import open_private, remove
 from ...util.permissions import make_private_directory
 from .private_folder import SOCKET_NAME, choose_folder, private_folder_of
@@ -90,6 +89,8 @@ def _unix_socket(folder: Path) -> tuple[socket.socket, Tokens]:
 
 def _loopback_socket(directory: Path) -> tuple[socket.socket, Tokens]:
     client, server = (secrets.token_hex(TOKEN_LENGTH // 2) for _ in range(2))
+    from ...server.portal import bind  # clients do not need it
+
     listening = bind(Endpoint("127.0.0.1", 0))
     try:
         folder = directory / FOLDER_NAME

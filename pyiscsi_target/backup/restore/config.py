@@ -15,7 +15,7 @@ from ...config.values import Endpoint
 from ...disks.images import DOCUMENT
 from ...disks.records import DiskRecord
 from ...state.state_file import decode, encode
-from ...storage.create import ImageFormat
+from ...storage.formats import ImageFormat
 from ...util.files import remove, remove_tree
 from ..destination import (
     Backup,

@@ -9,8 +9,9 @@ from crc32c import crc32c
 
 from ...storage.blocks.buffers import all_zero
 from ...storage.blocks.content import read_into
-from ...storage.create import ImageFormat, NewImage, create_image
+from ...storage.create import NewImage, create_image
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, runs
+from ...storage.formats import ImageFormat
 from ...storage.open import open_image
 from ..destination import (
     Image,

@@ -11,10 +11,10 @@ import click
 from ...admin.actions.disks.attach import Attach
 from ..actions import add_commands, command_of
 from ..group import Group
-from ..lists import disk_list
 from ..output import echo
 from .identity import new_identity
 from .images import check, compact, convert, create, info, merge, repair
+from .listing import disk_list
 from .snapshots import snapshots
 
 _SECTIONS = {

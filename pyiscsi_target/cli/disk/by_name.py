@@ -13,7 +13,7 @@ from ...config.load import config_error, load_config
 from ...config.pipe import base_dir_of
 from ...storage.base import BackingStore, StorageError, StorageFault
 from ...storage.ceph.image import Login
-from ...storage.create import format_of
+from ...storage.formats import format_of
 from ...storage.images.source import open_source
 from ...storage.schemes import image_path, is_in_ceph, without_filters
 from .. import completion

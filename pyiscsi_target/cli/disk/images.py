@@ -8,17 +8,19 @@ from pathlib import Path
 import click
 
 from ...admin.actions.configs import disk_path
+from ...admin.actions.disk_inventory import list_disks
 from ...admin.actions.disks.resize import in_whole_blocks, sector_bytes_of
-from ...admin.actions.inventory import current_status, list_disks
+from ...admin.actions.inventory import current_status
 from ...config.load import load_config
 from ...config.values import format_size
 from ...storage.base import BackingStore, Finding, ImageKind, Remedy, StorageError, StorageFault
 from ...storage.ceph.disk import CephDisk
 from ...storage.ceph.image import Login
 from ...storage.ceph.image_name import ImageName
-from ...storage.create import SECTOR_BYTES, ImageFormat, NewImage, create_image, fill_new, format_of
+from ...storage.create import SECTOR_BYTES, NewImage, create_image, fill_new
 from ...storage.file.locks import Locks
 from ...storage.file.new_file import new_file_async
+from ...storage.formats import FORMATS, VHD_DYNAMIC_MAX_BYTES, ImageFormat, format_of
 from ...storage.images.check import check_image, repair_image
 from ...storage.images.children import create_child
 from ...storage.images.compact import compact_image
@@ -28,13 +30,11 @@ from ...storage.images.inspect import ImageDescription, describe_chain, mapped_s
 from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
 from ...storage.images.snapshots import mapped_errors
-from ...storage.images.source import FORMATS
 from ...storage.open import open_image
 from ...storage.schemes import is_in_ceph
 from ...storage.truncation import why_incomplete
 from ...storage.vhd.check import FOOTER_MISSING
 from ...storage.vhd.disk import VhdDisk
-from ...storage.vhd.format import DYNAMIC_MAX_BYTES
 from ...util.files import remove, require_closed
 from .. import completion
 from ..config_file import image_config_argument
@@ -137,8 +137,8 @@ def create(
         size = in_whole_blocks(size, sector_size or SECTOR_BYTES)
         image = NewImage(image_format, kind, size, block_size, sector_size)
         create_image(path, image, overwrite=force)
-        if image_format is ImageFormat.VHD and size > DYNAMIC_MAX_BYTES:
-            most = DYNAMIC_MAX_BYTES >> 30
+        if image_format is ImageFormat.VHD and size > VHD_DYNAMIC_MAX_BYTES:
+            most = VHD_DYNAMIC_MAX_BYTES >> 30
             limit = f"Hyper-V and QEMU cannot open a VHD larger than {most} GiB"
             echo(f"{path}: {limit}; use a .vhdx file", err=True)
     add_result(path=path, format=image_format.name.lower(), kind=kind.value)

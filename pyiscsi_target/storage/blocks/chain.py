@@ -15,6 +15,7 @@ from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from ...util import shell
 from ..base import StorageError, StorageFault
+from ..directories import folders_of
 
 MAX_DEPTH = 64  # files in a chain
 
@@ -125,11 +126,6 @@ def how_to_accept(name: str) -> str:
     """Return the advice for a parent that has changed."""
     command = shell.join(["pyiscsi-target", "disk", "repair", "--accept-parent", name])
     return f"if you know that it has the right data, run: {command}"
-
-
-def folders_of(path: Path) -> tuple[Path, Path]:
-    """Return the image's directory, and that of its link target."""
-    return path.absolute().parent, path.resolve().parent
 
 
 def paths_between(child: Path, parent: Path) -> ParentPaths:

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from ..base import BackingStore, Finding, Remedy, StorageError, StorageFault
 from ..blocks.chain import ParentFolders
-from ..create import ImageFormat, format_of
 from ..file.locks import Locks
+from ..formats import ImageFormat, format_of
 from ..open import open_image
 from ..probe import require_format
 from ..raw import RawStore

@@ -5,10 +5,12 @@ from pathlib import Path
 
 from ...log import log_event
 from ..base import ImageKind, StorageError
-from ..blocks.chain import ParentFolders, folders_of
-from ..create import NewImage, fill_new, format_of
+from ..blocks.chain import ParentFolders
+from ..create import NewImage, fill_new
+from ..directories import folders_of
 from ..file.locks import Locks
 from ..file.new_file import new_file
+from ..formats import format_of
 from ..open import open_image
 from .inspect import describe_chain
 

@@ -8,7 +8,8 @@ from ..base import BackingStore, ImageKind
 from ..ceph.disk import CephDisk
 from ..ceph.image import Login, create_image, open_unused, remove_image
 from ..ceph.image_name import ImageName
-from ..create import SECTOR_BYTES, ImageFormat
+from ..create import SECTOR_BYTES
+from ..formats import ImageFormat
 from ..schemes import check_scheme, is_in_ceph, split
 from .inspect import ImageDescription
 

@@ -5,8 +5,9 @@ from pathlib import Path
 from uuid import UUID
 
 from ..base import BackingStore, ImageKind, Provisioning
-from ..create import SECTOR_BYTES, ImageFormat
+from ..create import SECTOR_BYTES
 from ..file.allocation import space_used
+from ..formats import ImageFormat
 from ..raw import RawStore
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd

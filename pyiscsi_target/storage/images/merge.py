@@ -16,8 +16,8 @@ from ..blocks.chain import ParentFolders
 from ..blocks.content import CHUNK_BYTES, read_into
 from ..blocks.image import BlockImage
 from ..blocks.layout import Source
-from ..create import format_of
 from ..file.locks import Locks
+from ..formats import format_of
 from ..open import open_image
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd

@@ -6,7 +6,7 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, TypeVar
 
-from ..create import ImageFormat
+from ..formats import ImageFormat
 from .orphans import FileId, children_by_parent, identity
 
 _T = TypeVar("_T")

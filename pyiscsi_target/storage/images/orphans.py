@@ -16,9 +16,9 @@ from ...util.files import open_file
 from ..base import StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain, ParentPaths
 from ..blocks.image_file import ImageFile
-from ..create import ImageFormat, format_of
 from ..file.engine import FileIo
 from ..file.new_file import is_replacement
+from ..formats import ImageFormat, format_of
 from ..vhd.format import DiskType
 from ..vhd.layout import read_origin
 from ..vhd.open import fits_parent

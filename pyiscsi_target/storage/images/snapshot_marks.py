@@ -21,8 +21,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from ..create import ImageFormat, format_of
 from ..file.modes import WRITABLE, keeps_modes
+from ..formats import ImageFormat, format_of
 from .orphans import parents_of
 
 _ATTRIBUTE = "user.pyiscsi-target.snapshot"

@@ -27,7 +27,6 @@ from ...util.errors import ErrorKind
 from ...util.files import REPLACES_OPEN_FILES, RETRY_S, discard, remove
 from ..base import BackingStore, StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain
-from ..create import ImageFormat, format_of
 from ..file import new_file
 from ..file.allocation import space_used
 from ..file.durability import sync_directory
@@ -35,6 +34,7 @@ from ..file.errors import open_error
 from ..file.locks import Locks, replace_file
 from ..file.modes import WRITABLE
 from ..file.new_file import NO_LINKS, copy_file, replacement_for
+from ..formats import ImageFormat, format_of
 from ..open import open_image
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd

@@ -5,13 +5,12 @@ from pathlib import Path
 
 from ..base import BackingStore
 from ..ceph.image import Login
-from ..create import ImageFormat, format_of
 from ..file.new_file import require_valid_name
+from ..formats import FORMATS as FORMATS
+from ..formats import format_of
 from ..open import open_image
 from ..probe import require_format
 from .in_ceph import name_in_ceph, open_in_ceph
-
-FORMATS = {image_format.name.lower(): image_format for image_format in ImageFormat}
 
 
 def open_source(

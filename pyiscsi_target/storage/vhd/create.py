@@ -5,9 +5,9 @@ from uuid import uuid4
 
 from ..base import StorageError, StorageFault
 from ..blocks.chain import ParentPaths
+from ..formats import VHD_DYNAMIC_MAX_BYTES
 from .format import (
     DEFAULT_BLOCK_BYTES,
-    DYNAMIC_MAX_BYTES,
     FIXED_MAX_BYTES,
     FOOTER_BYTES,
     HEADER_BYTES,
@@ -65,7 +65,7 @@ def new_dynamic(
     (INVALID).
     """
     disk_type = DiskType.DIFFERENCING if parent else DiskType.DYNAMIC
-    footer = _new_footer(disk_type, size_bytes, DYNAMIC_MAX_BYTES).pack()
+    footer = _new_footer(disk_type, size_bytes, VHD_DYNAMIC_MAX_BYTES).pack()
     entries = -(-size_bytes // block_bytes)
     _require_blocks(block_bytes, entries)
     table = b"\xff" * _whole_sectors(entries * 4)

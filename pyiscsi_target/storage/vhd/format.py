@@ -26,7 +26,6 @@ NO_OFFSET = 0xFFFFFFFFFFFFFFFF
 VERSION_1_0 = 0x00010000
 DEFAULT_BLOCK_BYTES = 2 << 20
 ALIGNMENT_BYTES = 4096  # of new blocks' data, so that disk pages line up with page cache pages
-DYNAMIC_MAX_BYTES = 2040 << 30  # the most that Hyper-V and QEMU accept
 DYNAMIC_READ_MAX_BYTES = 2 << 40  # the most that a block allocation table can address
 FIXED_MAX_BYTES = 16 << 40
 EPOCH = datetime(2000, 1, 1, tzinfo=UTC)

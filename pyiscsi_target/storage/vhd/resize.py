@@ -8,8 +8,9 @@ footers receive the new size.
 from ..base import StorageError, StorageFault
 from ..blocks.content import require_no_data
 from ..blocks.image import BlockImage
+from ..formats import VHD_DYNAMIC_MAX_BYTES
 from .allocation import Allocator
-from .format import DYNAMIC_MAX_BYTES, size_problem
+from .format import size_problem
 from .layout import MAX_BLOCKS
 from .tables import Tables
 
@@ -18,7 +19,7 @@ _MASK_BATCH_BYTES = 1 << 30  # of parent data to mask; a batch shares its flushe
 
 def require_size(name: str, size_bytes: int, block_bytes: int) -> None:
     """Raise StorageError (INVALID) if the size is invalid for a disk with this block size."""
-    problem = size_problem(size_bytes, DYNAMIC_MAX_BYTES)
+    problem = size_problem(size_bytes, VHD_DYNAMIC_MAX_BYTES)
     blocks = -(-size_bytes // block_bytes)
     if not problem and blocks > MAX_BLOCKS:
         problem = f"a VHD can have at most {MAX_BLOCKS} blocks, not {blocks}"

@@ -15,7 +15,8 @@ from pyiscsi_target.iscsi.constants import AsyncEvent
 from pyiscsi_target.server import connections
 from pyiscsi_target.server.reload import reloader
 from pyiscsi_target.storage.base import ImageKind
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from pyiscsi_target.storage.images.children import create_child
 from tests.support.protocol.peer import INITIATOR
 from tests.support.servers.live import MIB, PATIENCE_S, config_of, serving

@@ -5,9 +5,10 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.devices import writers
 from pyiscsi_target.storage.devices.writers import local_writers, recent_writers
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_store
 from pyiscsi_target.storage.request import DiskRequest

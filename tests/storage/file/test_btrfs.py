@@ -6,8 +6,9 @@ import subprocess
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.new_file import copy_file
+from pyiscsi_target.storage.formats import ImageFormat, format_of
 from pyiscsi_target.storage.open import open_image
 from tests.support.system.small_file_system import fill_up, small_file_system
 

@@ -7,8 +7,9 @@ import threading
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Provisioning
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.new_file import copy_file
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB
 from tests.support.storage.submitted import submit_read, submit_write

@@ -6,8 +6,9 @@ import os
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.new_file import replacement_for
+from pyiscsi_target.storage.formats import ImageFormat, format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.compact import compact_image
 from pyiscsi_target.storage.images.merge import merge_image

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Remedy, StorageError, StorageFault
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images import merge, snapshot_deletion
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.images.children import create_child

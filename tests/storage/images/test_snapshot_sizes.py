@@ -6,7 +6,8 @@ import pytest
 
 from pyiscsi_target.storage import open as opening
 from pyiscsi_target.storage.base import ImageKind
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.snapshots import (
     list_snapshots,
     restore_snapshot,

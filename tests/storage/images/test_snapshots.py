@@ -10,9 +10,10 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
 from pyiscsi_target.storage.blocks import chain
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file import new_file
 from pyiscsi_target.storage.file.os_lock import lock_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images import snapshots
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot

@@ -7,8 +7,9 @@ import pytest
 
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.blocks.chain import ParentPaths
+from pyiscsi_target.storage.formats import VHD_DYNAMIC_MAX_BYTES
 from pyiscsi_target.storage.vhd.create import ParentOfNew, new_dynamic, new_fixed
-from pyiscsi_target.storage.vhd.format import DYNAMIC_MAX_BYTES, DiskType, Footer
+from pyiscsi_target.storage.vhd.format import DiskType, Footer
 from pyiscsi_target.storage.vhd.layout import read_layout
 from tests.support.storage.vhd_files import put
 from tests.support.system.process import run_tool
@@ -22,7 +23,7 @@ MIB = 1 << 20
         (new_fixed(512), 512),
         (new_fixed(1 << 40), 1 << 40),
         (new_dynamic(5 * MIB + 512, 512 << 10), 5 * MIB + 512),
-        (new_dynamic(DYNAMIC_MAX_BYTES), DYNAMIC_MAX_BYTES),
+        (new_dynamic(VHD_DYNAMIC_MAX_BYTES), VHD_DYNAMIC_MAX_BYTES),
     ],
 )
 def test_qemu_sees_the_size(tmp_path, new, size_bytes):
@@ -51,7 +52,7 @@ def test_new_child_records_its_parent(tmp_path):
     [
         (0, 2 * MIB),
         (513, 2 * MIB),
-        (DYNAMIC_MAX_BYTES + 512, 2 * MIB),
+        (VHD_DYNAMIC_MAX_BYTES + 512, 2 * MIB),
         (MIB, 3 * MIB),
         (MIB, 256 << 10),
         (MIB, 512 * MIB),

@@ -14,8 +14,8 @@ from typing_extensions import TypedDict
 
 from ....config.load import disk_files
 from ....config.model import Config
+from ....storage.directories import may_create
 from ....storage.file_names import is_text
-from ....storage.open import may_create
 from ....storage.schemes import image_path, split
 from ....storage.text_file import IMAGE_SUFFIXES
 from ...control import ControlError
@@ -52,7 +52,10 @@ def _free_bytes(directory: Path, file: Path) -> int | None:
 
 def usable_directory(config: Config, file: Path, directory: str) -> Path:
     """Return the permitted directory at this path, relative to the config. Raises ControlError."""
-    wanted, permitted = (file.parent / directory).resolve(), directories_for_new_images(config, file)
+    wanted, permitted = (
+        (file.parent / directory).resolve(),
+        directories_for_new_images(config, file),
+    )
     for one in permitted:
         if one.resolve() == wanted:
             return one

@@ -4,7 +4,8 @@ import pytest
 
 from pyiscsi_target.admin.control import ControlError
 from pyiscsi_target.storage.base import ImageKind, StorageError
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.snapshots import list_snapshots
 from tests.support.storage.snapshots import change_snapshots
 

@@ -6,7 +6,8 @@ import shutil
 import pytest
 
 from pyiscsi_target.storage.base import ImageKind, StorageError, StorageFault
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.open import open_image
 
 MIB = 1 << 20

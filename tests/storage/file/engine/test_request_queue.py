@@ -11,7 +11,7 @@ import threading
 import pytest
 
 from pyiscsi_target.storage.base import FlushFailed, ImageKind, StorageError, StorageFault
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file import file_system
 from pyiscsi_target.storage.file.engine import (
     FileIo,
@@ -24,6 +24,7 @@ from pyiscsi_target.storage.file.engine import (
     request_queue,
 )
 from pyiscsi_target.storage.file.engine.buffered_reads import BufferedReads
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.util.event_loop import PollingEventLoop

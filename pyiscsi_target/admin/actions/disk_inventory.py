@@ -1,0 +1,253 @@
+"""Lists a config's disks, and the complete inventory, for `disk list` and the web UI.
+
+This is separate from `inventory`, because it needs the image formats, which are slow to import.
+Images are read without locks, so they may be in use.
+"""
+
+import os
+from collections import defaultdict
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from uuid import UUID, uuid5
+
+from typing_extensions import TypedDict
+
+from ...config.model import Config, DiskConfig
+from ...config.pipe import base_dir_of
+from ...disks.identities import identities_of, seeds_of
+from ...log import iso_time
+from ...scsi.identifiers import Identity
+from ...state.store import DryRunStore
+from ...storage.base import StorageError
+from ...storage.file.allocation import space_used
+from ...storage.formats import ImageFormat
+from ...storage.images.orphans import parent_of, unlocked
+from ...storage.images.snapshots import list_snapshots
+from ...storage.schemes import image_path, split, without_filters
+from ...storage.vhd.format import DiskType
+from ...storage.vhd.layout import read_origin
+from ...storage.vhdx.header import read_headers
+from ...storage.vhdx.metadata import read_metadata, read_regions
+from ...util.errors import ErrorKind, UsageError
+from ...util.os_errors import reason
+from ..control.names import (
+    display_name,
+)
+from ..control.schema import DiskReport, StatusReport
+from .inventory import (
+    InitiatorInfo,
+    TargetInfo,
+    disk_users,
+    list_initiators,
+    list_targets,
+)
+
+_SNAPSHOT_IDS = UUID("7b1f0d5e-3c52-4b0a-9a57-6f1c2d8e4a90")
+
+
+class MappingInfo(TypedDict):
+    """A LUN at which a disk is mapped."""
+
+    target: str
+    target_display_name: str
+    lun: int
+
+
+class SnapshotInfo(TypedDict):
+    """A snapshot of a disk."""
+
+    id: str
+    """A GUID that no other snapshot has, even an earlier one with the same name."""
+    name: str
+    taken: str
+    file_bytes: int
+    complete: bool
+    """False if its deletion was interrupted."""
+
+
+class DiskInfo(TypedDict):
+    """A disk. Values that are unknown, such as before it is first served, are null."""
+
+    name: str
+    path: str
+    description: str | None
+    format: str
+    """`vhdx`, `vhd`, `raw`, `device`, `rbd` or `ram`."""
+    provisioning: str | None
+    """`fixed`, `dynamic` or `differencing`."""
+    parent: str | None
+    """The image that the disk is based on, apart from its own snapshots."""
+    size_bytes: int | None
+    allocated_bytes: int | None
+    """The space that the image and its snapshots use."""
+    block_size: int
+    read_only: bool
+    serial: str | None
+    wwn: str | None
+    """The NAA identifier in hexadecimal."""
+    luns: list[MappingInfo]
+    connected: bool
+    """Whether a session has access to it."""
+    supports_snapshots: bool
+    snapshots: list[SnapshotInfo]
+    """Oldest first."""
+    problem: str | None
+
+
+class Inventory(TypedDict):
+    """Everything that a config serves."""
+
+    running: bool
+    targets: list[TargetInfo]
+    disks: list[DiskInfo]
+    initiators: list[InitiatorInfo]
+
+
+def read_inventory(config: Config, file: Path, status: StatusReport | None) -> Inventory:
+    """List the contents of the config at `file`. Blocking. Raises ExpectedError."""
+    return {
+        "running": status is not None,
+        "targets": list_targets(config, status),
+        "disks": list_disks(config, file, status),
+        "initiators": list_initiators(config, status),
+    }
+
+
+def list_disks(config: Config, file: Path, status: StatusReport | None) -> list[DiskInfo]:
+    """List the disks in config order. Blocking. Raises StateError."""
+    mappings: dict[str, list[MappingInfo]] = defaultdict(list)
+    for name, target in config.targets.items():
+        for lun, disk in target.all_luns:
+            shown = display_name(name, target.alias)
+            mappings[disk].append({"target": name, "target_display_name": shown, "lun": lun})
+    served = {disk["name"]: disk for disk in status["disks"]} if status else {}
+    identities, snapshot_files = _identities(config), cache(_snapshot_files)
+    users = disk_users(config, status["sessions"]) if status else {}
+    disks = []
+    for name, disk_config in config.disks.items():
+        info = _configured_disk(name, disk_config, identities.get(name), mappings[name])
+        image = image_path(disk_config.path, base_dir_of(file))
+        if image is None:
+            info["format"] = split(without_filters(disk_config.path))[0]
+        elif os.path.realpath(image).startswith("/dev/") and not os.path.isfile(image):
+            info["format"] = "device"
+        else:
+            image = Path(os.path.realpath(image))  # snapshots are next to the link's target
+            candidates = snapshot_files(image.parent).get(image.stem, [])
+            _add_image(info, disk_config, image, candidates, is_new=name not in identities)
+        if name in served:
+            _add_status(info, served[name])
+        info["connected"] = name in users
+        disks.append(info)
+    return disks
+
+
+def with_snapshot(disks: list[DiskInfo], snapshot_id: str) -> list[DiskInfo]:
+    """Return the disk that has this snapshot, without its other snapshots. Raises UsageError."""
+    wanted = snapshot_id.strip().strip("{}").lower()
+    for disk in disks:
+        if found := [one for one in disk["snapshots"] if one["id"] == wanted]:
+            return [{**disk, "snapshots": found}]
+    raise UsageError(f"no snapshot has the ID {snapshot_id!r}").of_kind(ErrorKind.NOT_FOUND)
+
+
+def _identities(config: Config) -> dict[str, Identity]:
+    """Return the identities of the disks that have been served, without generating any."""
+    state = DryRunStore(config.server.state_dir)
+    known = seeds_of(state)
+    return identities_of({name: one for name, one in config.disks.items() if name in known}, state)
+
+
+def _configured_disk(
+    name: str, disk: DiskConfig, identity: Identity | None, luns: list[MappingInfo]
+) -> DiskInfo:
+    return {
+        "name": name,
+        "path": disk.path,
+        "description": disk.description,
+        "format": disk.image_format.name.lower(),
+        "provisioning": None,
+        "parent": None if disk.differencing_of is None else str(disk.differencing_of),
+        "size_bytes": disk.size_bytes,
+        "allocated_bytes": None,
+        "block_size": disk.block_size,
+        "read_only": disk.read_only,
+        "serial": disk.serial if identity is None else identity.serial,
+        "wwn": identity.naa.hex().upper() if identity is not None and identity.naa else None,
+        "luns": luns,
+        "connected": False,
+        "supports_snapshots": False,
+        "snapshots": [],
+        "problem": None,
+    }
+
+
+def _snapshot_files(directory: Path) -> dict[str, list[Path]]:
+    """Group a directory's possible snapshot files by the stem of their image."""
+    files: dict[str, list[Path]] = defaultdict(list)
+    with suppress(OSError):
+        for name in os.listdir(directory):
+            if "@" in name:
+                files[name.rpartition("@")[0]].append(directory / name)
+    return files
+
+
+def _add_image(
+    info: DiskInfo, disk: DiskConfig, image: Path, candidates: list[Path], *, is_new: bool
+) -> None:
+    """Fill in what the image file and its snapshots show."""
+    info["supports_snapshots"] = True
+    try:
+        snapshots = list_snapshots(image, entries=candidates)
+        info["snapshots"] = [
+            {
+                "id": str(uuid5(_SNAPSHOT_IDS, f"{info['name']}@{one.name} {one.taken_s:.3f}")),
+                "name": one.name,
+                "taken": iso_time(one.taken_s),
+                "file_bytes": one.file_bytes,
+                "complete": one.is_intact,
+            }
+            for one in snapshots
+        ]
+        stat = image.stat()
+        allocated_bytes = space_used(image, stat)
+        snapshot_bytes = sum(one["file_bytes"] for one in info["snapshots"])
+        info["allocated_bytes"] = allocated_bytes + snapshot_bytes
+        if disk.image_format is ImageFormat.RAW:
+            info["size_bytes"] = stat.st_size
+            info["provisioning"] = "fixed" if allocated_bytes >= stat.st_size else "dynamic"
+        else:
+            info["size_bytes"], info["provisioning"] = _read_header(image, disk.image_format)
+        if info["provisioning"] == "differencing" and info["parent"] is None:
+            parent = parent_of(snapshots[0].path if snapshots else image, disk.image_format)
+            info["parent"] = None if parent is None else os.path.abspath(parent)
+    except FileNotFoundError:
+        if is_new and (disk.size_bytes or disk.differencing_of):  # the server will create it
+            info["provisioning"] = "differencing" if disk.differencing_of else disk.kind
+        else:
+            info["problem"] = f"{image}: no such file"
+    except OSError as error:
+        info["problem"] = f"{image}: {reason(error)}"
+    except StorageError as error:
+        info["problem"] = str(error)
+
+
+def _read_header(image: Path, image_format: ImageFormat) -> tuple[int, str]:
+    """Return the virtual size and the provisioning of a VHD or VHDX image."""
+    with unlocked(image) as file:
+        if image_format is ImageFormat.VHD:
+            footer = read_origin(file.read_blocking, file.size_bytes, file.name).footer
+            return footer.current_size, DiskType(footer.disk_type).name.lower()
+        header = read_headers(file).current
+        metadata = read_metadata(file, read_regions(file, header).metadata)
+    kind = "fixed" if metadata.leave_block_allocated else "dynamic"
+    return metadata.disk_bytes, "differencing" if metadata.has_parent else kind
+
+
+def _add_status(info: DiskInfo, report: DiskReport) -> None:
+    """Override what the files show with what the running server reports."""
+    info["problem"] = report["problem"]
+    info["size_bytes"] = report["size_bytes"] or info["size_bytes"]
+    if report.get("allocated_bytes") is not None:
+        info["allocated_bytes"] = report["allocated_bytes"]

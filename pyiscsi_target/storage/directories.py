@@ -1,0 +1,27 @@
+"""The directories of images and state: where they are, and whether they can be created."""
+
+import os
+import tempfile
+from pathlib import Path
+
+
+def folders_of(path: Path) -> tuple[Path, Path]:
+    """Return the image's directory, and that of its link target."""
+    return path.absolute().parent, path.resolve().parent
+
+
+def may_create(directory: Path, base: Path) -> bool:
+    """Return whether the directory exists, or is below `base` and so is created on demand."""
+    return directory.is_dir() or Path(os.path.realpath(directory)).is_relative_to(
+        os.path.realpath(base)
+    )
+
+
+def require_writable(directory: Path) -> None:
+    """Raise OSError unless files can be created in the directory, which may be missing."""
+    tempfile.TemporaryFile(prefix="pyiscsi-target-", dir=nearest_existing(directory)).close()
+
+
+def nearest_existing(directory: Path) -> Path:
+    """Return the directory, or its nearest ancestor that exists."""
+    return next(filter(os.path.exists, (directory, *directory.parents)), directory)
