@@ -13,8 +13,10 @@ default_role = "code"  # docstrings and help texts use `code`
 smartquotes = False  # they would mangle --options
 
 root_doc = "docs/index"
-include_patterns = ["*.md", "docs/*", "bench/*.md", "examples/*/*.md", "tests/README.md"]
-exclude_patterns = [".*", "docs/_build"]
+include_patterns = ["*.md", "docs/**", "bench/*.md", "examples/*/*.md", "tests/README.md"]
+# Released programs print these paths. The files only point to pages that have moved.
+pointers = ["docs/metrics.md", "docs/two-gateways.md"]
+exclude_patterns = [".*", "docs/_build", *pointers]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton"]
 myst_heading_anchors = 4  # pages link to headings

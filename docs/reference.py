@@ -77,7 +77,13 @@ def keys(section: type[BaseModel]) -> None:
     for name, field in section.model_fields.items():
         kind = _type(hints[name])
         default = "required" if field.is_required() else _default(field.default, kind)
-        print(f"- `{field.alias or name}` ({kind}, {default}): {field.description}")
+        description = _from_reference(field.description or "")
+        print(f"- `{field.alias or name}` ({kind}, {default}): {description}")
+
+
+def _from_reference(description: str) -> str:
+    """Adapt links to docs/reference. In the code, they are relative to docs."""
+    return re.sub(r"\]\((?=[\w/-]+\.md)", "](../", description)
 
 
 def _type(hint: Any) -> str:
@@ -182,7 +188,7 @@ def status() -> None:
 
 def _describe(table: Any, tables: Any, place: str, described: dict[str, str]) -> None:
     """Print an object's keys, then its nested objects. Skip descriptions already in `described`."""
-    print(f"\n{f'`{place}`: ' if place else ''}{table['description']}\n")
+    print(f"\n{f'`{place}`: ' if place else ''}{_from_reference(table['description'])}\n")
     plain, inner = [], {}
     for name, value in table["properties"].items():
         reference = value.get("items", value).get("$ref")
@@ -195,7 +201,7 @@ def _describe(table: Any, tables: Any, place: str, described: dict[str, str]) ->
     for name, value in table["properties"].items():
         if f"`{name}`" not in plain:
             described[name] = value["description"]
-            print(f"- `{name}`: {' '.join(value['description'].split())}")
+            print(f"- `{name}`: {_from_reference(' '.join(value['description'].split()))}")
     for name, found in inner.items():
         _describe(found, tables, name, described)
 

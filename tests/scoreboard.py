@@ -1,4 +1,4 @@
-"""`python -m tests.scoreboard`: validate three targets, and write docs/validator.md.
+"""`python -m tests.scoreboard`: validate three targets, and write docs/reference/validator.md.
 
 It needs Debian with the packages tgt and qemu-system-x86, and downloads a kernel for the guest.
 """
@@ -18,7 +18,7 @@ from tests.support.servers.tgtd import tgtd
 from tests.support.storage.images import MIB
 from tests.support.system.process import run_tool
 
-PAGE = ROOT / "docs" / "validator.md"
+PAGE = ROOT / "docs" / "reference" / "validator.md"
 MARK = "<!-- What follows is written by: python -m tests.scoreboard -->\n"
 VERDICT_LABELS = {"pass": "pass", "fail": "**FAIL**", "warn": "warn", "skip": "skip"}
 SIZE_BYTES = 64 * MIB
@@ -75,7 +75,7 @@ def reasons(name, report):
 
 
 def main():
-    """Regenerate the results in docs/validator.md."""
+    """Regenerate the results in docs/reference/validator.md."""
     with tempfile.TemporaryDirectory() as directory:
         found = reports(Path(directory))
     head, mark, _ = PAGE.read_text(encoding="utf-8").partition(MARK)

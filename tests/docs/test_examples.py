@@ -21,15 +21,16 @@ from tests.support.system.process import Child, run_tool
 
 BLOCK = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TEXTS = {
-    path.name: path.read_text(encoding="utf-8")
-    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"))
+    path.relative_to(ROOT).as_posix().removeprefix("docs/"): path.read_text(encoding="utf-8")
+    for pattern in ("*.md", "docs/*.md", "docs/reference/*.md", "docs/development/*.md")
+    for path in sorted(ROOT.glob(pattern))
 }
 PAGES = {name: BLOCK.findall(text) for name, text in TEXTS.items()}
 OTHER_LANGUAGES = {"nginx", "dockerfile", "powershell", "python", "text", "toml", "yaml"}
 OTHER_LANGUAGES |= {"{eval-rst}", "{toctree}"}
 ELSEWHERE = re.compile("# On (a|the|each) ")
 FILE_NAME = re.compile(r"# ([\w-]+\.toml)\b")
-EXAMPLE_CONFIG_LINK = "[the example config](configuration.md#example)"
+EXAMPLE_CONFIG_LINK = re.compile(r"\[the\s+example\s+config\]\((\.\./)?configuration\.md#example\)")
 EXAMPLE_CONFIG = next(text for language, text in PAGES["configuration.md"] if language == "toml")
 SERVE = re.compile(r"^(make serve|\S*pyiscsi-target serve .*[^&\n])$", re.MULTILINE)
 TIMEOUT_S = 300  # per block: each command starts a process, on a busy machine
@@ -114,7 +115,7 @@ WITH_COMMANDS.sort(key=lambda name: name != "troubleshooting.md")  # a short pag
 @pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize("page", WITH_COMMANDS)
 def test_commands_of_each_page_succeed(reader, page):
-    if EXAMPLE_CONFIG_LINK in " ".join(TEXTS[page].split()):
+    if EXAMPLE_CONFIG_LINK.search(TEXTS[page]):
         reader.write("config.toml", EXAMPLE_CONFIG)
     for language, text in PAGES[page]:
         if language == "toml" and (name := FILE_NAME.match(text)):

@@ -3,13 +3,33 @@
 import re
 from functools import cache
 
+import pytest
+
 from tests.support.servers.server import ROOT
 
-PAGES = [
+DOCS = ROOT / "docs"
+MANUAL = [
     page
-    for pattern in ("*.md", "docs/*.md", "bench/*.md", "examples/*/*.md", "tests/*.md")
+    for pattern in ("*.md", "reference/*.md", "development/*.md")
+    for page in sorted(DOCS.glob(pattern))
+]
+PAGES = MANUAL + [
+    page
+    for pattern in ("*.md", "bench/*.md", "examples/*/*.md", "tests/*.md")
     for page in sorted(ROOT.glob(pattern))
 ]
+# What released programs print in messages, help texts and the OpenAPI document, each with a term
+# that its reader is looking for. Never remove an entry: leave a pointer if the text moves.
+RELEASED_LINKS = {
+    "backup.md#scheduling-backups": "schedule add",
+    "configuration.md": "reference/configuration.md",
+    "high-availability.md": "[gateways.",
+    "metrics.md": "reference/metrics.md",
+    "migration.md": "uppercase",
+    "two-gateways.md": "high-availability.md#two-ceph-gateways",
+    "web.md": "Prometheus",
+}
+POINTER = "This page has moved"
 SOURCES = [
     file
     for pattern in (
@@ -23,9 +43,9 @@ SOURCES = [
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`[^`]+`")
 LINK = re.compile(r"\]\((?!https?:)([^)\s]+)\)")
-MENTION = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
+MENTION = re.compile(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)")
 # The descriptions of config keys and JSON keys are Markdown, and appear in the manual.
-DESCRIPTION_LINK = re.compile(r"\(([\w-]+\.md(?:#[\w-]+)?)\)")
+DESCRIPTION_LINK = re.compile(r"\((?!docs/)([\w/-]+\.md(?:#[\w-]+)?)\)")
 
 
 def read(path):
@@ -64,12 +84,19 @@ def test_pages_mentioned_in_messages_and_comments_exist():
     code = [file for file in SOURCES if file.suffix == ".py"]
     links += [(file, link) for file in code for link in DESCRIPTION_LINK.findall(read(file))]
     assert links
-    index = ROOT / "docs" / "index.md"
+    index = DOCS / "index.md"
     assert [f"{file.name}: {link}" for file, link in links if not resolves(link, index)] == []
 
 
+@pytest.mark.parametrize(("link", "term"), RELEASED_LINKS.items())
+def test_links_that_releases_print_lead_to_their_topic(link, term):
+    assert resolves(link, DOCS / "index.md")
+    assert term in read(DOCS / link.partition("#")[0])
+
+
 def test_the_readme_and_the_index_list_every_page():
-    pages = {page.stem for page in ROOT.glob("docs/*.md")} - {"index"}
+    listed = (page for page in MANUAL if page.stem != "index" and POINTER not in read(page))
+    pages = {page.relative_to(DOCS).with_suffix("").as_posix() for page in listed}
     table = read(ROOT / "README.md").partition("## Documentation")[2]
-    assert pages == set(re.findall(r"\(docs/([\w-]+)\.md\)", table))
-    assert pages <= set(read(ROOT / "docs" / "index.md").splitlines())
+    assert pages == set(re.findall(r"\(docs/([\w/-]+)\.md\)", table))
+    assert pages <= set(read(DOCS / "index.md").splitlines())

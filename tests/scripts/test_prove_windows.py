@@ -159,9 +159,9 @@ class Proof:
 def test_all_powershell_parses(tmp_path):
     """This covers the scripts and the code blocks in the manual."""
     files = [*ROOT.glob("scripts/**/*.ps1"), *ROOT.glob("tests/scripts/*.ps*1")]
-    for page in ROOT.glob("docs/*.md"):
+    for page in (*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")):
         for number, block in enumerate(BLOCKS.findall(page.read_text(encoding="utf-8"))):
-            files.append(tmp_path / f"{page.name}-{number}.ps1")
+            files.append(tmp_path / f"{page.parent.name}-{page.name}-{number}.ps1")
             files[-1].write_text(block, encoding="utf-8")
     script = """
         $parser = [Management.Automation.Language.Parser]

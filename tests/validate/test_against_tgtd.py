@@ -1,4 +1,4 @@
-"""Validate tgtd, and compare the verdicts with docs/validator.md."""
+"""Validate tgtd, and compare the verdicts with docs/reference/validator.md."""
 
 import os
 import re
@@ -18,7 +18,7 @@ ROW = re.compile(r"^\|[^|]+\| `(?P<id>[\w-]+)` +\|[^|]+\|\W+(?P<tgtd>\w+)\W+\|[^
 
 def documented():
     """Read the verdict on tgtd of each check from the documentation."""
-    page = (ROOT / "docs" / "validator.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "validator.md").read_text(encoding="utf-8")
     return {row["id"]: row["tgtd"].lower() for row in ROW.finditer(page)}
 
 

@@ -1,4 +1,4 @@
-"""The report as JSON. Its keys are documented in docs/validator.md."""
+"""The report as JSON. Its keys are documented in docs/reference/validator.md."""
 
 import json
 from dataclasses import asdict

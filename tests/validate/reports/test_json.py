@@ -12,7 +12,7 @@ from pyiscsi_target.validate import Report
 from pyiscsi_target.validate.reports.json import SCHEMA, as_json
 from tests.support.frontends.reports import report
 
-DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "validator.md"
+DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "reference" / "validator.md"
 
 
 @pytest.fixture
