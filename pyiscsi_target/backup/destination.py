@@ -11,9 +11,11 @@ from calendar import timegm
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 
-from ..state.state_file import give_to_owner_of
+from ..disks.images import DOCUMENT
+from ..state.state_file import StateError, decode, give_to_owner_of
 from ..storage.file.durability import sync_directory
 from ..storage.file.errors import open_error
 from ..storage.file.os_lock import try_lock
@@ -29,6 +31,7 @@ from .checksums import checksum_file
 from .manifest import (
     DISKS,
     MANIFESTS,
+    STATE,
     Check,
     DiskEntry,
     Manifest,
@@ -36,9 +39,11 @@ from .manifest import (
     Verification,
     private,
     read_manifest,
+    read_small,
     read_verification,
 )
 from .offline_lock import is_locked
+from .point_in_time import seeds_in
 
 UNFINISHED, REMOVED = ".unfinished", ".removed"
 REMOVING = ".removing"  # in a backup whose images are being merged into later ones
@@ -82,6 +87,16 @@ class Backup:
         disks = {} if self.manifest is None else self.manifest.disks
         return {name: Image(self, name, entry) for name, entry in disks.items()}
 
+    @cached_property
+    def seeds(self) -> dict[str, str]:
+        """The values from which each disk's serial number and WWN are derived, if known."""
+        manifest, name = self.manifest, f"{STATE}/{DOCUMENT}.json"
+        with suppress(OSError, StateError):
+            if manifest is not None and name in manifest.files:
+                return seeds_in(decode(manifest.content_of(name), name).document)
+            return seeds_in(decode(read_small(self.path / name), name).document)
+        return {}
+
     def why_denied(self) -> str | None:
         """Return the error if this process may not read the backup, which is not damage."""
         if self.manifest is None:
@@ -109,6 +124,11 @@ class Image:
     def manifest(self) -> Manifest:
         assert self.backup.manifest is not None
         return self.backup.manifest
+
+    @property
+    def seed(self) -> str | None:
+        """The identity of its disk, if that is known."""
+        return self.backup.seeds.get(self.disk)
 
     @property
     def check(self) -> Check | None:

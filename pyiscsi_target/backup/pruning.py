@@ -1,4 +1,4 @@
-"""Decides which backups `--keep` removes, and removes them without harming the others.
+"""Removes backups without harming the others. `retention` decides which ones expire.
 
 A VHDX image that a later backup depends on is not deleted, but merged (see `merging`). The backup
 is first marked as being removed, so that the next command finishes an interrupted removal.
@@ -32,7 +32,6 @@ from .destination import (
 from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_verification
 from .merging import has_intact_changes, merge, unshare
 from .verification import Inform, Progress, verify_images
-from .writing import seeds_in
 
 Merges = dict[Path, Image]
 """The images of a backup that must be merged, with their children."""
@@ -64,35 +63,6 @@ def changing(destination: Path) -> Iterator[None]:
             with suppress(OSError):  # some file systems have no links
                 if any(destination.glob(f"*/{DISKS}/*.vhdx")):
                     (destination / REMOVED).symlink_to(LOCK)
-
-
-def expired(
-    backups: Sequence[Backup], keep: int, coming: Collection[str] | None = None
-) -> list[Backup]:
-    """Return the backups to remove, newest first like `backups`.
-
-    The newest `keep` stay, and so does each backup with one of the last `keep` good images of any
-    disk. If a disk has fewer good images, damaged ones make up the number. Backups that cannot be
-    read stay too. `coming` names the disks of a backup that is about to be added.
-    """
-    readable = [backup for backup in backups if backup.manifest is not None]
-    kept = set(readable[: keep - (coming is not None)])
-    for disk, images in _by_current_name(readable).items():
-        ranked = sorted(images, key=lambda image: not image.is_good)
-        kept.update(image.backup for image in ranked[: keep - (disk in (coming or ()))])
-    return [backup for backup in readable if backup not in kept]
-
-
-def _by_current_name(backups: Sequence[Backup]) -> dict[str, list[Image]]:
-    """Return the images of each disk, newest first, including those from before a rename."""
-    names: dict[str, str] = {}  # by identity
-    found: dict[str, list[Image]] = {}
-    for backup in backups:
-        seeds = seeds_in(backup)
-        for name, image in backup.images.items():
-            current = names.setdefault(seeds[name], name) if name in seeds else name
-            found.setdefault(current, []).append(image)
-    return found
 
 
 def interrupted_removals(destination: Path) -> list[Path]:

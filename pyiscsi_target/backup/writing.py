@@ -94,14 +94,18 @@ class Job:
             return [newest]
         return [image for image in images if image.entry.family == newest.entry.family]
 
-    def choose_bases(self) -> None:
-        """Build on the newest image of each disk, unless it is damaged or its chain is full."""
+    def choose_bases(self, seeds: Mapping[str, str]) -> None:
+        """Build on the newest image of each disk, unless it is damaged or its chain is full.
+
+        `seeds` are the identities of the disks, because that image may be of another disk.
+        """
         for disk, images in images_by_disk(self.earlier).items():
             newest = images[0].entry
             length = sum(image.entry.family == newest.family for image in images)
             if (
                 self.is_incremental
                 and images[0].is_good
+                and images[0].seed == seeds.get(disk)
                 and newest.family
                 and disk not in self.unverified
                 and newest.format == self.format
@@ -133,14 +137,15 @@ class Job:
     def require_same_server(self, served: PointInTime) -> None:
         """Raise StorageError if the destination has the backups of another server.
 
-        Otherwise `--keep` and `restore` would mix up the two.
+        Otherwise `restore` would mix up the two. A rebuilt server, or another container with the
+        same host name, is accepted: retention tells its disks from the earlier ones.
         """
         last = next((backup for backup in self.earlier if backup.manifest is not None), None)
         if last is None or (then := last.manifest) is None:
             return
         if (then.host, then.config) == (gethostname(), str(self.config_file.absolute())):
             return
-        if not {*seeds_in(last).values()} & {*_seeds(served.state.get(DOCUMENT)).values()}:
+        if not {*last.seeds.values()} & {*served.seeds.values()}:
             raise StorageError(
                 StorageFault.INVALID,
                 f"{self.destination}: has backups of another server (config {then.config} on"
@@ -155,21 +160,6 @@ def _verified_s(image: Image) -> float:
 def remembered_format(backups: Sequence[Backup]) -> BackupFormat:
     """Return the format of the newest backup, or raw if there is none."""
     return next((backup.manifest.format for backup in backups if backup.manifest), "raw")
-
-
-def seeds_in(backup: Backup) -> dict[str, str]:
-    """Return the values from which each disk's serial number and WWN are derived, if known."""
-    manifest, name = backup.manifest, f"{STATE}/{DOCUMENT}.json"
-    with suppress(OSError, StateError):
-        if manifest is not None and name in manifest.files:
-            return _seeds(decode(manifest.content_of(name), name).document)
-        return _seeds(decode(read_small(backup.path / name), name).document)
-    return {}
-
-
-def _seeds(identities: Document | None) -> dict[str, str]:
-    entries = (identities or {}).get("disks", {})
-    return {name: str(entry["seed"]) for name, entry in entries.items() if "seed" in entry}
 
 
 def write_backup(

@@ -8,6 +8,8 @@ from pathlib import Path
 from ...backup.offline_lock import offline_backup
 from ...backup.point_in_time import DiskLost, Piece, PointInTime, PointInTimeDisk, PointInTimeLost
 from ...config.model import Config
+from ...config.pipe import base_dir_of
+from ...state.store import StateError, StateStore, require_state_dir
 from ...storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
 from ...storage.schemes import is_volatile
 from ..control import ControlError, Incoming, Json, NotRunning, require_support
@@ -17,6 +19,14 @@ from ..handlers.restore import PIECE
 
 class ServerStarting(PointInTimeLost):
     """An offline backup stopped so that a server can start. It can be repeated through that."""
+
+
+def create_state_dir(config: Config, path: Path) -> None:
+    """Create the state directory of a config that has never been served, for the next server."""
+    if not (state_dir := config.server.state_dir).is_dir():
+        with suppress(StateError):  # no server would start with this directory either
+            require_state_dir(state_dir, base_dir_of(path))
+            StateStore(state_dir).close()
 
 
 @contextmanager

@@ -8,7 +8,6 @@ from pathlib import Path
 from ...util.errors import ExpectedError, UsageError
 from ..destination import Backup, Image, backups_in
 from ..verification import Inform, changed_files
-from ..writing import seeds_in
 
 
 @dataclass(frozen=True, eq=False)
@@ -27,7 +26,7 @@ def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Im
     """
     same, named = [], []
     for backup in backups:
-        images, seeds = backup.images, seeds_in(backup)
+        images, seeds = backup.images, backup.seeds
         if own := [one for name, one in images.items() if seed and seeds.get(name) == seed]:
             same.append(own[0])
         elif disk in images:
@@ -37,7 +36,7 @@ def copies_of(disk: str, seed: str | None, backups: Sequence[Backup]) -> list[Im
 
 def seed_of(image: Image) -> str | None:
     """Return the identity seed of the disk in an image, if it is known."""
-    return seeds_in(image.backup).get(image.disk)
+    return image.seed
 
 
 def candidates_in(source: Path, disks: Sequence[str], inform: Inform) -> list[Candidate]:
@@ -82,7 +81,7 @@ def _copies_by_backup(disk: str, backups: Sequence[Backup], source: Path) -> Map
     if newest is None:
         known = dict.fromkeys(name for backup in backups for name in backup.images)
         raise UsageError(f'{source}: contains no disk "{disk}", only: {", ".join(known)}')
-    seeds = seeds_in(newest)
+    seeds = newest.seeds
     others = {seed for name, seed in seeds.items() if name != disk} - {seeds.get(disk)}
     copies = copies_of(disk, seeds.get(disk), backups)
     return {image.backup: image for image in copies if seed_of(image) not in others}
@@ -90,14 +89,14 @@ def _copies_by_backup(disk: str, backups: Sequence[Backup], source: Path) -> Map
 
 def _names_and_seeds(backup: Backup) -> set[str]:
     images = backup.images
-    return {*images, *(seed for name, seed in seeds_in(backup).items() if name in images)}
+    return {*images, *(seed for name, seed in backup.seeds.items() if name in images)}
 
 
 def _gaps(backup: Backup, saved: set[str]) -> Iterator[str]:
     """A disk that was not selected is a gap only if it is among those `saved` in other backups."""
     assert backup.manifest is not None
     yield from (_missing(name, why) for name, why in backup.manifest.missing.items())
-    seeds = seeds_in(backup) if backup.manifest.excluded else {}
+    seeds = backup.seeds if backup.manifest.excluded else {}
     for name in backup.manifest.excluded:
         if name in saved or seeds.get(name) in saved:
             yield _missing(name, "it was not selected for this partial backup")

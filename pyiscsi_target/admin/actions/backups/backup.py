@@ -29,9 +29,9 @@ from ....backup.pruning import (
     StillNeeded,
     changing,
     configured_files,
-    expired,
     interrupted_removals,
 )
+from ....backup.retention import expired
 from ....backup.verification import describe_ranges, problems_of, recheck
 from ....backup.writing import (
     CHECK_DAYS,
@@ -50,7 +50,7 @@ from ....storage.schemes import is_volatile
 from ....util.errors import ExpectedError, UsageError
 from ...control.command_line import command_line
 from ...hosting.grants import show_backups
-from ...jobs.backup_client import ServerStarting, point_in_time_of
+from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
 from ...jobs.backup_report import known_destinations
 from ...monitoring.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
@@ -71,6 +71,12 @@ class _Plan:
     @property
     def disks(self) -> list[str]:
         return [disk.name for disk in self.served.disks if disk.name not in self.too_large]
+
+    @property
+    def seeds(self) -> dict[str, str]:
+        """The identities of `disks`."""
+        seeds = self.served.seeds
+        return {name: seeds[name] for name in self.disks if name in seeds}
 
 
 class BackUp(Action):
@@ -140,6 +146,7 @@ class BackUp(Action):
             try:
                 file_system = self._check_destination(context, config, folder)
                 stack.enter_context(changing(folder))
+                create_state_dir(config, context.file)  # or each run would invent new identities
                 stack.enter_context(running_backup(state_dir, folder))
                 return self._back_up(context, self._plan(context, config, folder, file_system))
             except InUse:
@@ -211,6 +218,14 @@ class BackUp(Action):
             small_files(job, served)
         except OSError as error:
             raise open_error(error, str(error.filename or folder)) from error
+        seeds = plan.seeds
+        for name, (newest, *_) in images_by_disk(earlier).items():
+            if name in seeds and newest.seed not in (None, seeds[name]):
+                context.inform(
+                    logging.WARNING,
+                    f'Disk "{name}" is not the disk that had this name in {newest.backup.path}: its'
+                    " WWN differs. The backups of that disk are kept too.",
+                )
         if image_format == "raw" and not file_system.has_holes:
             text = "this file system has no sparse files, so every raw image takes the full size"
             context.inform(logging.WARNING, f"{folder}: {text} of its disk; use --format vhdx")
@@ -223,7 +238,7 @@ class BackUp(Action):
         job = plan.job
         disks = ", ".join(f'"{name}"' for name in plan.disks)
         changes = [change("added", f"a {job.format} backup in {job.destination}", [disks])]
-        for old in expired(job.earlier, self.keep, plan.disks) if self.keep else ():
+        for old in expired(job.earlier, self.keep, plan.seeds.values()) if self.keep else ():
             try:
                 plan.pruner.plan(old.path, gone=interrupted_removals(job.destination))
             except StillNeeded as why:
@@ -246,7 +261,7 @@ class BackUp(Action):
         for text in damage:
             context.inform(logging.WARNING, text)
         if not self.full:
-            job.choose_bases()
+            job.choose_bases(plan.seeds)
         new = self._write(context, plan)
         assert new.manifest is not None
         show_backups(context.file, job.destination)
@@ -280,7 +295,7 @@ class BackUp(Action):
         """Verify doubtful images, and the changes that will be merged. Yields new damage."""
         job, earlier = plan.job, plan.job.earlier
         # If a disk fails tonight, fewer backups expire than planned, but never other ones.
-        old = {*expired(earlier, self.keep, plan.disks)} if self.keep else set()
+        old = {*expired(earlier, self.keep, plan.seeds.values())} if self.keep else set()
         with context.progress("verifying") as progress:
             for disk, images in images_by_disk(earlier).items():
                 try:

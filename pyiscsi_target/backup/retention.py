@@ -1,0 +1,38 @@
+"""Decides which backups `--keep` keeps.
+
+Disks are told apart by identity, because a disk can be renamed, and a new disk can get the name of
+a lost one. The backups of one disk therefore never displace those of another.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+
+from .destination import Backup, Image
+
+
+def copies_by_identity(backups: Iterable[Backup]) -> list[list[Image]]:
+    """Return the images of each disk, in the order of `backups`.
+
+    An image whose identity is unknown may be the only copy of its disk, so it counts as that.
+    """
+    found: dict[object, list[Image]] = {}
+    for backup in backups:
+        for image in backup.images.values():
+            found.setdefault(image.seed or image.path, []).append(image)
+    return [*found.values()]
+
+
+def expired(
+    backups: Sequence[Backup], keep: int, coming: Collection[str] | None = None
+) -> list[Backup]:
+    """Return the backups to remove, newest first like `backups`.
+
+    The newest `keep` stay, and so does each backup with one of the last `keep` good images of any
+    disk. If a disk has fewer good images, damaged ones make up the number. Backups that cannot be
+    read stay too. `coming` has the identity seeds in a backup that is about to be added.
+    """
+    readable = [backup for backup in backups if backup.manifest is not None]
+    kept = set(readable[: keep - (coming is not None)])
+    for images in copies_by_identity(readable):
+        ranked = sorted(images, key=lambda image: not image.is_good)
+        kept.update(image.backup for image in ranked[: keep - (images[0].seed in (coming or ()))])
+    return [backup for backup in readable if backup not in kept]

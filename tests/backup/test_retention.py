@@ -1,0 +1,54 @@
+"""`--keep` tells disks apart by identity, and `backups list` explains what it keeps."""
+
+import copy
+import shutil
+
+import pytest
+
+from pyiscsi_target.backup.destination import Backup
+from pyiscsi_target.backup.manifest import write_manifest
+from tests.support.storage.backups import content, run
+
+pytestmark = pytest.mark.slow
+
+
+def lose_volume(lab):
+    """Recreate the disks under their old names, as a container does with an empty volume."""
+    shutil.rmtree(lab.state_dir)
+    lab.state_dir.mkdir()
+    for seed, name in enumerate(lab.disks, start=7):
+        lab.disks[name] = content(seed)
+        (lab.directory / f"{name}.img").write_bytes(lab.disks[name])
+
+
+@pytest.mark.parametrize("kind", ["vhdx", pytest.param("raw", marks=pytest.mark.exhaustive)])
+def test_recreated_disks_do_not_displace_the_backups_of_the_lost_ones(lab, kind):
+    lab.back_up("--format", kind)
+    (real,) = lab.backups()
+    expected = copy.deepcopy(lab.disks)
+    lose_volume(lab)
+    assert "removed" not in lab.back_up("--keep", 1, "--dry-run")
+    assert "its WWN differs" in lab.back_up("--keep", 1)
+    assert not any(disk["incremental"] for disk in lab.listed()[0]["disks"])
+    assert "its WWN differs" not in lab.back_up("--keep", 1)
+    assert len(lab.backups()) == 2
+    assert lab.restored(source=real) == expected
+
+
+def test_a_backup_that_does_not_record_identities_is_kept(lab):
+    for _ in range(2):
+        lab.back_up()
+    for path in lab.backups():
+        manifest = Backup.load(path).manifest
+        del manifest.files["state/identities.json"]
+        write_manifest(path, manifest)
+        (path / "state" / "identities.json").unlink()
+    lab.back_up("--keep", 1)
+    assert len(lab.backups()) == 3
+
+
+def test_backups_of_a_config_that_was_never_served_expire(lab):
+    lab.state_dir.rmdir()
+    for _ in range(2):
+        lab.back_up("--keep", 1)
+    assert len(lab.backups()) == 1
