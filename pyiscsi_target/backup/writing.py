@@ -3,7 +3,6 @@
 import secrets
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from socket import gethostname
@@ -11,8 +10,7 @@ from socket import gethostname
 from ..config.load import load_config
 from ..config.model import Config
 from ..config.values import format_size
-from ..disks.images import DOCUMENT
-from ..state.state_file import Document, StateError, decode, encode
+from ..state.state_file import encode
 from ..storage.base import StorageError, StorageFault
 from ..storage.create import ImageFormat
 from ..storage.dirty_bitmap import BLOCK_BYTES, DirtyBitmap, runs
@@ -35,7 +33,6 @@ from .manifest import (
     Ranges,
     add_range,
     embedded,
-    read_small,
     write_manifest,
     write_private,
 )

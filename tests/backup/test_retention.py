@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.backup.destination import Backup
 from pyiscsi_target.backup.manifest import write_manifest
-from tests.support.storage.backups import content, run
+from tests.support.storage.backups import content
 
 pytestmark = pytest.mark.slow
 

@@ -200,7 +200,7 @@ class BackUp(Action):
         image_format = self.format or remembered_format(earlier)
         job = Job(folder, context.file, config, file_system, earlier, image_format, self.disk)
         job.check_days = self.check_every
-        needs_server = context.web_state_dir is not None
+        needs_server = context.needs_server
         with point_in_time_of(
             config, context.file, self.disk, needs_server=needs_server, dry_run=True
         ) as served:
@@ -325,7 +325,7 @@ class BackUp(Action):
                         job.config,
                         context.file,
                         self.disk,
-                        needs_server=context.web_state_dir is not None,
+                        needs_server=context.needs_server,
                         skip=[*plan.too_large],
                         destination=job.destination_id if job.is_incremental else None,
                         backup=job.id,

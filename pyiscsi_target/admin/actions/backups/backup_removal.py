@@ -59,7 +59,7 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
         require_unused(destination)
         pruner, interrupted = prepare()
         merges = pruner.plan(path, gone=interrupted)
-        if context.web_state_dir is None:  # the web UI cannot wait; the real run verifies anyway
+        if not context.from_web_ui:  # the web UI cannot wait; the real run verifies anyway
             with context.progress("verifying") as progress:
                 pruner.verify(merges, progress)
         details = [Predicate(f"will be merged into {child.path}") for child in merges.values()]

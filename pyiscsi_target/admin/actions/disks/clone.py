@@ -27,12 +27,12 @@ from ....storage.images.snapshots import existing_snapshot, list_snapshots, snap
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
 from ....util.files import discard
-from ...jobs.backup_client import point_in_time_of
 from ...control import ControlError, require_support
-from ..inventory import current_status, list_disks
+from ...jobs.backup_client import point_in_time_of
 from ..action import Action, Button, Disk, FormField, Target, Text
 from ..configs import relative_path, require_disk, require_target
 from ..context import ActionContext, Outcome
+from ..inventory import current_status, list_disks
 from .luns import free_lun
 from .mappings import Lun
 from .new_disk import new_image_path
@@ -186,7 +186,7 @@ def _copy_disk(
                     await copy.write(piece.offset_bytes, (piece.data,))
                 progress(piece.offset_bytes + piece.length_bytes, size_bytes)
 
-    needs_server = context.web_state_dir is not None
+    needs_server = context.needs_server
     with point_in_time_of(config, context.file, [source], needs_server=needs_server) as instant:
         if source in instant.not_ready:
             raise ControlError(f'disk "{source}" is unavailable: {instant.not_ready[source]}')
