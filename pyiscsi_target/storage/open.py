@@ -20,6 +20,7 @@ from ..util import shell
 from .base import BackingStore, Capabilities, ImageKind, StorageError, StorageFault
 from .blocks.chain import Chain, ParentFolders
 from .create import ImageFormat, NewImage, create_image, format_of, require_possible
+from .directories import may_create, nearest_existing, require_writable
 from .file.allocation import (
     can_anchor,
     can_punch,
@@ -38,7 +39,7 @@ from .overlay import OverlayStore
 from .raw import RawStore
 from .request import DiskRequest
 from .schemes import check_scheme, invalid, split
-from .space import SpacePlan, existing_directory
+from .space import SpacePlan
 from .unavailable import AbsentStore
 from .vhd.open import open_vhd
 from .vhdx.disk import VhdxDisk, open_vhdx
@@ -319,21 +320,9 @@ def require_creatable(image: Path, base: Path) -> None:
         raise open_error(error, str(image)) from error
 
 
-def may_create(directory: Path, base: Path) -> bool:
-    """Return whether the directory exists, or is below `base` and so is created on demand."""
-    return directory.is_dir() or Path(os.path.realpath(directory)).is_relative_to(
-        os.path.realpath(base)
-    )
-
-
-def require_writable(directory: Path) -> None:
-    """Raise OSError unless files can be created in the directory, which may be missing."""
-    os.close(_unlinked_file(existing_directory(directory)))
-
-
 def _require_length(image: Path, size_bytes: int) -> None:
     """Raise StorageError if the file system cannot hold a file this large (ext4: 16 TiB)."""
-    with _closed_on_error(_unlinked_file(existing_directory(image.parent))) as fd:
+    with _closed_on_error(_unlinked_file(nearest_existing(image.parent))) as fd:
         try:
             set_length(fd, size_bytes)
         except OSError as error:

@@ -15,6 +15,7 @@ from pathlib import Path
 from ..util.sizes import format_size
 from ..util.threads import run_in_thread
 from .base import StorageError, StorageFault
+from .directories import nearest_existing
 from .file.errors import open_error
 from .file.file_system import may_compress
 
@@ -42,7 +43,7 @@ class SpacePlan:
         nothing could be deleted from a drive that is almost full.
         """
         with self._errors():
-            directory = existing_directory(self.path)
+            directory = self._directory()
             device, free_bytes = directory.stat().st_dev, shutil.disk_usage(directory).free
         return replace(self, reserves={device: min(self.reserves.get(device, 0), free_bytes // 2)})
 
@@ -57,7 +58,7 @@ class SpacePlan:
         Data may need much less on a file system that compresses it, so only `take` can decide
         there. Preallocated space is not data.
         """
-        if need_bytes > 0 and is_data and may_compress(existing_directory(self.path)):
+        if need_bytes > 0 and is_data and may_compress(self._directory()):
             need_bytes = 1
         if need_bytes > 0:
             self.check(need_bytes)
@@ -90,9 +91,13 @@ class SpacePlan:
         self._credit_bytes -= max(length_bytes, _MIN_WRITE_BYTES)
         return self._credit_bytes >= 0
 
+    def _directory(self) -> Path:
+        real = Path(os.path.realpath(self.path))
+        return real if os.path.isdir(real) else nearest_existing(real.parent)
+
     def _measure(self) -> tuple[int, int]:
         with self._errors():
-            directory = existing_directory(self.path)
+            directory = self._directory()
             reserve_bytes = self.reserves.get(directory.stat().st_dev, 0)
             usage = shutil.disk_usage(directory)
         # Some FUSE and WebDAV file systems report a size of 0. Only a write can tell there.
@@ -104,9 +109,3 @@ class SpacePlan:
             yield
         except OSError as error:
             raise open_error(error, str(self.path)) from error
-
-
-def existing_directory(path: Path) -> Path:
-    """Return the nearest directory that exists, starting at `path` and following links."""
-    path = Path(os.path.realpath(path))
-    return next(filter(os.path.isdir, (path, *path.parents)), path)

@@ -32,7 +32,8 @@ from ...jobs.backup_client import point_in_time_of
 from ..action import Action, Button, Disk, FormField, Target, Text
 from ..configs import relative_path, require_disk, require_target
 from ..context import ActionContext, Outcome
-from ..inventory import current_status, list_disks
+from ..disk_inventory import list_disks
+from ..inventory import current_status
 from .luns import free_lun
 from .mappings import Lun
 from .new_disk import new_image_path
