@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from contextvars import copy_context
 from threading import Thread
 from typing import Any, TypeVar
 
@@ -23,7 +24,8 @@ async def run_in_thread(call: Callable[[], R], discard: Callable[[R], object] = 
     """Run a call that may hang in a dedicated daemon thread.
 
     `asyncio.to_thread` shares a small pool, which hung calls would exhaust. If the caller is
-    cancelled, the call continues and `discard` receives its result. Exceptions propagate.
+    cancelled, the call continues and `discard` receives its result. Exceptions propagate. The call
+    sees the caller's context variables.
     """
     outcome: Future[R] = Future()
 
@@ -39,7 +41,7 @@ async def run_in_thread(call: Callable[[], R], discard: Callable[[R], object] = 
         except InvalidStateError:  # cancelled
             discard(result)
 
-    thread = Thread(target=run, daemon=True)
+    thread = Thread(target=copy_context().run, args=(run,), daemon=True)
     thread.start()
     try:
         result = await asyncio.wrap_future(outcome)
