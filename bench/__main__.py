@@ -24,6 +24,7 @@ from bench.measurements import (
     null_responder,
     reload_latency,
     sessions,
+    start_up,
     web_ui,
 )
 from bench.measurements.backup import BACKUP_FIGURES
@@ -46,6 +47,7 @@ MEASUREMENTS = {
     "first-writes": image_formats.first_writes,
     "qemu-nbd": image_formats.compare_with_qemu_nbd,
     "reload-latency": reload_latency.reload_latency,
+    "start-up": start_up.start_up,
     "web-ui": web_ui.web_ui,
     "ceph": ceph.compare_with_rbd_bench,
     "fio": fio.fio_in_a_guest,

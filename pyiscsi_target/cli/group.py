@@ -1,6 +1,6 @@
 """Helps users find a command: help sections, related commands, and names from other tools."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from typing import Any
 
 import click
@@ -61,11 +61,15 @@ _RELATED = (
 )
 
 
+def _loaded(command: click.Command) -> Mapping[str, click.Command]:
+    """Return the subcommands that have been imported."""
+    return command.loaded if isinstance(command, Group) else getattr(command, "commands", {})
+
+
 def add_related(command: click.Command, name: str) -> None:
     """Add the related commands to the help of `command` and of its subcommands."""
-    if isinstance(command, click.Group):
-        for inner, subcommand in command.commands.items():
-            add_related(subcommand, f"{name} {inner}")
+    for inner, subcommand in _loaded(command).items():
+        add_related(subcommand, f"{name} {inner}")
     for related in _RELATED:
         if name in related:
             width = max(map(len, related))
@@ -78,14 +82,16 @@ def ignore_case_of_choices(command: click.Command) -> None:
     for param in command.params:
         if isinstance(param.type, click.Choice):
             param.type.case_sensitive = False
-    for subcommand in getattr(command, "commands", {}).values():
+    for subcommand in _loaded(command).values():
         ignore_case_of_choices(subcommand)
 
 
 def overridden_options(command: click.Command, args: list[str]) -> list[str]:
     """Return the options that take one value but have several in `args`. click uses the last."""
-    if isinstance(command, click.Group) and args and args[0] in command.commands:
-        return overridden_options(command.commands[args[0]], args[1:])
+    if isinstance(command, click.Group) and args:
+        subcommand = command.get_command(click.Context(command), args[0])
+        if subcommand is not None:
+            return overridden_options(subcommand, args[1:])
     options = [one for one in command.params if isinstance(one, click.Option)]
     probe = click.Command(
         None,
@@ -105,17 +111,45 @@ def overridden_options(command: click.Command, args: list[str]) -> list[str]:
     ]
 
 
+def add_actions(group: click.Group) -> None:
+    """Import all actions, and add the commands of those that belong to `group`."""
+    from .actions import add_commands
+
+    add_commands(group)
+    ignore_case_of_choices(group)
+
+
 class Group(click.Group):
     """A group that suggests the right command when it is given an unknown one.
 
-    `sections` maps the headings of its help to the names of the commands under them.
+    `sections` maps the headings of its help to the names of the commands under them. `add_more`
+    adds commands that are slow to import. It is not called if one of the others is run.
     """
 
     def __init__(
-        self, *args: Any, sections: Mapping[str, Iterable[str]] | None = None, **extra: Any
+        self,
+        *args: Any,
+        sections: Mapping[str, Iterable[str]] | None = None,
+        add_more: Callable[[click.Group], None] | None = None,
+        **extra: Any,
     ) -> None:
         super().__init__(*args, **extra)
         self.sections = sections or {}
+        self._add_more = add_more
+
+    @property
+    def commands(self) -> MutableMapping[str, click.Command]:
+        add_more, self._add_more = self._add_more, None
+        if add_more is not None:
+            add_more(self)
+        return self.loaded
+
+    @commands.setter
+    def commands(self, commands: MutableMapping[str, click.Command]) -> None:
+        self.loaded = commands
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return self.loaded.get(cmd_name) or super().get_command(ctx, cmd_name)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         if not self.sections:

@@ -2,15 +2,10 @@
 
 import click
 
-from .actions import add_commands
-from .group import Group
+from .group import Group, add_actions
 from .lists import initiator_list
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, commands=[initiator_list], add_more=add_actions)
 def initiator() -> None:
     """List initiators, and dismiss denied logins. To change their access, use `allow` or `deny`."""
-
-
-initiator.add_command(initiator_list)
-add_commands(initiator)

@@ -2,15 +2,10 @@
 
 import click
 
-from .actions import add_commands
-from .group import Group
+from .group import Group, add_actions
 from .lists import target_list
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, commands=[target_list], add_more=add_actions)
 def target() -> None:
     """Manage targets and their CHAP secrets. A running server applies changes immediately."""
-
-
-target.add_command(target_list)
-add_commands(target)
