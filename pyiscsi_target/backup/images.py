@@ -17,11 +17,11 @@ from pathlib import Path
 from ..storage.base import ImageKind, StorageError, StorageFault
 from ..storage.blocks.chain import ParentPaths, paths_between
 from ..storage.copy_before_write import Piece
-from ..storage.create import ImageFormat, format_of
 from ..storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, chunks, runs
 from ..storage.file.allocation import PUNCH, allocate_mode, make_sparse
 from ..storage.file.engine import FileIo
 from ..storage.file.new_file import share_blocks
+from ..storage.formats import ImageFormat, format_of
 from ..storage.space import SpacePlan
 from ..storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from ..storage.vhdx.disk import VhdxDisk

@@ -14,13 +14,13 @@ from typing import Self
 from crc32c import crc32c
 
 from ..storage.base import Buffer, StorageError, StorageFault
-from ..storage.create import ImageFormat, format_of
 from ..storage.file.allocation import make_sparse, set_length
 from ..storage.file.durability import sync_file
 from ..storage.file.engine.calls import best_calls
 from ..storage.file.errors import open_error
 from ..storage.file.file_system import is_remote
 from ..storage.file.new_file import share_blocks
+from ..storage.formats import ImageFormat, format_of
 from ..storage.space import Reserves, SpacePlan
 from ..util.files import open_file
 from .manifest import private

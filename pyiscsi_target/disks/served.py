@@ -28,6 +28,7 @@ from .in_parallel import for_each
 from .offline_disks import OfflineDisks
 from .operation_locks import EVERYTHING, OperationLocks, Scope
 from .records import DiskRecords
+from .renaming import release_name
 from .reservations import StoredReservations, read_boot_id
 from .state_router import StateRouter
 
@@ -112,6 +113,14 @@ class ServedDisks:
         """Return the identities of all disks. Blocking. Raises StateError."""
         self._state.locate_disks(config)
         return identities_of(config.disks, self._state)
+
+    async def release_name(self, name: str) -> None:
+        """Free the name of a former disk for a new one. Raises ExpectedError."""
+        taken = {*self.by_name, *(disk.name for disk in self.removed)}
+        if name in taken:
+            message = f'disk "{name}" is still being served; reload the config, then try again'
+            raise StorageError(StorageFault.BUSY, message)
+        await run_in_thread(partial(release_name, self._state, name, taken))
 
     async def make_all(
         self, names: Sequence[str], config: Config, identities: Mapping[str, Identity]

@@ -9,9 +9,10 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Provisioning, StorageError
 from pyiscsi_target.storage.copy_before_write import CopyBeforeWrite
-from pyiscsi_target.storage.create import NewImage, create_image, format_of
+from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.file.engine import blocking
 from pyiscsi_target.storage.file.engine.copy_range import copy_range
+from pyiscsi_target.storage.formats import format_of
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image, open_store
 from pyiscsi_target.storage.request import DiskRequest

@@ -6,7 +6,7 @@ connection state. `disk_inventory` lists the disks.
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, cast
+from typing import Literal, cast
 
 from typing_extensions import TypedDict
 
@@ -275,9 +275,3 @@ def disk_users(config: Config, sessions: Iterable[SessionReport]) -> dict[str, s
         for disk in luns.values():
             users[disk].add(one["initiator"])
     return dict(users)
-
-
-def __getattr__(name: str) -> Any:
-    from importlib import import_module
-
-    return getattr(import_module(".disk_inventory", __package__), name)

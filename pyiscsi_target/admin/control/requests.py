@@ -269,6 +269,7 @@ REQUESTS: Mapping[str, RequestRow] = {
     "accept_device": RequestRow(
         AcceptDeviceRequest, _CHANGES_DISKS, "replacing the device of {disks}"
     ),
+    "release_name": RequestRow(DiskRequest, _CHANGES_DISKS, "reusing the name of {disks}"),
     "snapshot": RequestRow(SnapshotRequest, _CHANGES_DISKS, "creating a snapshot of {disks}"),
     "restore": RequestRow(SnapshotRequest, _CHANGES_DISKS, "reverting {disks} to a snapshot"),
     "delete-snapshot": RequestRow(

@@ -21,6 +21,7 @@ from ..control.dispatcher import Handler
 from ..control.requests import (
     AcceptDeviceRequest,
     ClearLostRequest,
+    DiskRequest,
     InitiatorChangeRequest,
     Request,
     ResizeRequest,
@@ -81,7 +82,14 @@ class DiskRequests:
             "clear_lost": self._clear_lost,
             "resize": self._resize,
             "accept_device": self._accept_device,
+            "release_name": self._release_name,
         }
+
+    async def _release_name(self, request: DiskRequest) -> Json:
+        """Move the state of the former disk with this name aside, for a new disk."""
+        if not request.dry_run:
+            await self._disks.release_name(request.disk)
+        return {}
 
     async def _reservations(self, request: Request) -> Json:
         """Report the registrations and the reservation of every disk."""

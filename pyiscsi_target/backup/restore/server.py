@@ -15,8 +15,9 @@ from ...config.load import load_config
 from ...config.values import format_size
 from ...state.store import StateError, is_in_use
 from ...storage.base import ImageKind, StorageError, StorageFault
-from ...storage.create import ImageFormat, NewImage
+from ...storage.create import NewImage
 from ...storage.file.durability import sync_directory
+from ...storage.formats import ImageFormat
 from ...storage.vhdx.format import DISK_BYTES_MAX
 from ...util.errors import ExpectedError, UsageError
 from ...util.files import LONG_RETRY_S, remove, remove_tree, rename

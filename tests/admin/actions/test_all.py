@@ -11,7 +11,8 @@ from click.testing import CliRunner
 from pyiscsi_target.admin.actions.all import ACTIONS, action_of
 from pyiscsi_target.cli import main
 from pyiscsi_target.storage.base import ImageKind
-from pyiscsi_target.storage.create import ImageFormat, NewImage, create_image
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
 from tests.support.frontends.action_cases import (
     CONFIG,
     NODE,

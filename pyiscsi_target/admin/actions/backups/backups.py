@@ -35,8 +35,9 @@ from ....disks.restore_marker import delete_marker
 from ....server.reload.change import Detail, Difference, Predicate
 from ....state.store import StateError, StateReader, StateStore, require_state_dir
 from ....storage.base import ImageKind
-from ....storage.create import ImageFormat, NewImage, require_possible
+from ....storage.create import NewImage, require_possible
 from ....storage.file.new_file import new_file
+from ....storage.formats import ImageFormat
 from ....storage.open import require_creatable
 from ....storage.schemes import image_path
 from ....util.errors import ExpectedError, UsageError

@@ -17,12 +17,12 @@ from ....disks.detached import recorded_images
 from ....disks.images import KnownDisks
 from ....state.store import is_in_use
 from ....storage.base import ImageKind
-from ....storage.blocks.chain import folders_of
 from ....storage.ceph.image import Login
-from ....storage.create import SECTOR_BYTES, ImageFormat, NewImage, format_of
+from ....storage.create import SECTOR_BYTES, NewImage
+from ....storage.directories import folders_of
+from ....storage.formats import FORMATS, ImageFormat, format_of
 from ....storage.images.neighbors import Neighbors
 from ....storage.images.orphans import identity, parents_of
-from ....storage.images.source import FORMATS
 from ....storage.schemes import is_volatile, split
 from ....util.errors import ErrorKind, UsageError
 from ...control import ControlError
@@ -42,6 +42,7 @@ from .new_disk import (
     fresh_name,
     new_disk,
     require_creatable,
+    take_name,
     unused_name,
     warn_of_known_name,
 )
@@ -180,7 +181,13 @@ class Attach(Action):
                         web="; a name, size or format can be given only for a new disk",
                     )
                 raise config_error(context.file, ("disks", disk), message, ErrorKind.EXISTS)
-            lun = None if target is None else map_disk(context, edit, target, disk, self.lun)
+            lun = (
+                None
+                if target is None
+                else map_disk(context, edit, target, disk, self.lun, is_new=self.create)
+            )
+            if self.create and not self.name and disk not in config.disks:
+                take_name(context, config, disk)
             result = f'Attached disk "{disk}" {describe_mapping(target, lun)}.'
             outcome = context.apply(edit, result)
         explain_rescan(outcome, context)
@@ -203,7 +210,7 @@ class Attach(Action):
             cli="with --name {}", web="as {}"
         )
         if self.create:
-            name = name or fresh_name(disk_name(image), config.disks, known)
+            name = name or fresh_name(disk_name(image), config.disks)
         name = name or unused_name(image, config.disks, known, rename, context.inform)
         keys = _previous_settings(name, image, config, context) | self._config_keys(context)
         new = self._inspect(context, config, keys.get("differencing_of"))

@@ -20,8 +20,9 @@ from ....config.values import format_size
 from ....disks.detached import announce_new_image, take_announcement
 from ....storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ....storage.blocks.buffers import all_zero
-from ....storage.create import ImageFormat, NewImage, fill_new, format_of
+from ....storage.create import NewImage, fill_new
 from ....storage.file.new_file import new_file_async
+from ....storage.formats import ImageFormat, format_of
 from ....storage.images.convert import copy_disk
 from ....storage.images.snapshots import existing_snapshot, list_snapshots, snapshot_size
 from ....storage.open import open_image, require_creatable
@@ -36,7 +37,7 @@ from ..disk_inventory import list_disks
 from ..inventory import current_status
 from .luns import free_lun
 from .mappings import Lun
-from .new_disk import new_image_path
+from .new_disk import new_image_path, take_name
 from .snapshots import images_with_snapshots
 
 MAX_RESERVE_BYTES = 1 << 30
@@ -82,6 +83,9 @@ class CloneDisk(Action):
             snapshot = self._check_source(context, config, source, image)
             quiet = replace(context, inform=lambda level, text: None)
             target, lun = self._add_to_config(quiet, edit, source, image)
+            take_name(
+                context if context.dry_run else replace(quiet, dry_run=True), config, self.name
+            )
             preview = replace(context, dry_run=True).apply(edit, "")
         facts = {"disk": self.name, "source": source, "path": str(image.absolute())}
         context.inform(
@@ -103,6 +107,7 @@ class CloneDisk(Action):
         try:
             with context.edit() as edit:
                 target, lun = self._add_to_config(context, edit, source, image)
+                take_name(context, edit.config, self.name)
                 message = (
                     f'Cloned {self._describe(source)} to disk "{self.name}", LUN {lun} of target'
                     f" {target}."
@@ -150,7 +155,7 @@ class CloneDisk(Action):
         targets = [one for one, target in config.targets.items() if source in target.disks]
         wanted = self.target or (targets[0] if len(targets) == 1 else None)
         target = require_target(config, context.file, wanted)
-        lun = free_lun(config, context.file, target, name, self.lun, context.inform)
+        lun = free_lun(config, context.file, target, name, self.lun, context.inform, is_new=True)
         add_disk(edit.document, name, relative_path(image, context.file), disk.block_size)
         settings = edit.document.unwrap()["disks"][source]
         inherited = {key: value for key, value in settings.items() if key in _INHERITED_KEYS}

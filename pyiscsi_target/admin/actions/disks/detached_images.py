@@ -16,11 +16,11 @@ from ....disks.detached import DetachedImage, recorded_images
 from ....log import iso_time
 from ....server.reload.change import Predicate, Subject
 from ....storage.base import StorageError
-from ....storage.create import format_of
 from ....storage.file.allocation import space_used
 from ....storage.file.durability import sync_directory
 from ....storage.file.file_mark import file_mark
 from ....storage.file.locks import Locks
+from ....storage.formats import format_of
 from ....storage.images import orphans
 from ....storage.images.neighbors import Neighbors
 from ....storage.schemes import image_path

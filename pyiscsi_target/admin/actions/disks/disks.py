@@ -11,7 +11,7 @@ from ....config.model import DiskConfig
 from ....config.values import format_size
 from ....disks.identities import record_image
 from ....server.reload.change import Difference, Subject
-from ....storage.images.source import FORMATS
+from ....storage.formats import FORMATS
 from ....storage.schemes import is_volatile
 from ..action import SIZE, Action, Button, Description, Disk, Force, FormField, Text, requested_size
 from ..configs import disk_path, no_such_disk, relative_path, require_disk
@@ -28,6 +28,7 @@ from .mappings import (
 from .new_disk import (
     new_image_path,
     require_creatable,
+    take_name,
 )
 from .web_images import usable_directory
 
@@ -83,10 +84,15 @@ class CreateDisk(Action):
             size = requested_size(self.size, context)
             path = relative_path(image, context.file)
             add_disk(edit.document, name, path, 512, size_bytes=size, kind=self.kind)
-            lun = None if target is None else map_disk(context, edit, target, name, self.lun)
+            lun = (
+                None
+                if target is None
+                else map_disk(context, edit, target, name, self.lun, is_new=True)
+            )
             require_creatable(edit.draft()[1].disks[name], context.file)
             context.explain(f"A {self.kind} {format_size(size)} image will be created: {image}")
             result = f'Added disk "{name}" ({format_size(size)}) {describe_mapping(target, lun)}.'
+            take_name(context, config, name)
             outcome = context.apply(edit, result)
         explain_rescan(outcome, context)
         return outcome.with_result(

@@ -15,11 +15,19 @@ _MAX_AUTOMATIC_LUN = 255  # Windows ignores higher LUNs
 
 
 def free_lun(
-    config: Config, path: Path, target: str, disk: str, wanted: int | None, inform: Inform
+    config: Config,
+    path: Path,
+    target: str,
+    disk: str,
+    wanted: int | None,
+    inform: Inform,
+    *,
+    is_new: bool,
 ) -> int:
     """Return the `wanted` LUN, or a free one that no initiator associates with another disk.
 
-    `path` is the config file. Raises ConfigError.
+    `path` is the config file. A disk that `is_new` may have the name of a former one. Raises
+    ConfigError.
     """
     taken, key = config.targets[target].luns, ("targets", target, "luns")
     for lun, mapped in taken.items():
@@ -27,7 +35,7 @@ def free_lun(
             message = f'disk "{disk}" is already mapped as LUN {lun}'
             raise config_error(path, key, message, ErrorKind.EXISTS)
     if wanted is None:
-        seen = _seen_luns(config, target)
+        seen = _seen_luns(config, target, disk if is_new else None)
         others = {*taken, *(lun for lun, mapped in seen if mapped != disk)}
         previous = [lun for lun, mapped in seen if mapped == disk]
         for lun in (*previous, *range(_MAX_AUTOMATIC_LUN + 1)):
@@ -49,11 +57,12 @@ def free_lun(
     return wanted
 
 
-def _seen_luns(config: Config, target: str) -> list[tuple[int, str]]:
+def _seen_luns(config: Config, target: str, reused: str | None) -> list[tuple[int, str]]:
     """Return the (LUN, disk) pairs that initiators may have cached, including detached disks.
 
     A running server knows what each session has seen. Otherwise, initiators may reconnect and
-    expect any disk that the target has ever had.
+    expect any disk that the target has ever had. A `reused` name is blanked for connected
+    initiators only, so that a lab that is rebuilt gets its LUNs back.
     """
     try:
         sessions = ask(config.server.state_dir, "status")["sessions"]
@@ -61,4 +70,5 @@ def _seen_luns(config: Config, target: str) -> list[tuple[int, str]]:
         stored = known_luns(target, StateReader(config.server.state_dir))
         return [(lun, name) for lun, names in stored.items() for name in names]
     sessions = [session for session in sessions if session["target"] == target]
-    return [(one["lun"], one["disk"]) for it in sessions for one in it.get("known_luns", ())]
+    known = (one for session in sessions for one in session.get("known_luns", ()))
+    return [(one["lun"], "" if one["disk"] == reused else one["disk"]) for one in known]

@@ -61,10 +61,16 @@ def explain_rescan(outcome: Outcome, context: ActionContext) -> None:
 
 
 def map_disk(
-    context: ActionContext, edit: ConfigEdit, target: str, disk: str, wanted: int | None
+    context: ActionContext,
+    edit: ConfigEdit,
+    target: str,
+    disk: str,
+    wanted: int | None,
+    *,
+    is_new: bool = False,
 ) -> int:
     """Add the disk to the target's LUN map, and return its LUN. Raises ConfigError."""
-    lun = free_lun(edit.config, context.file, target, disk, wanted, context.inform)
+    lun = free_lun(edit.config, context.file, target, disk, wanted, context.inform, is_new=is_new)
     add_lun(edit.document, target, lun, disk)
     rules = edit.config.targets[target].initiators
     masked = [str(one) for one in rules if one.luns is not None and disk not in one.luns.values()]

@@ -11,17 +11,21 @@ from ....config.edit import disk_name
 from ....config.load import config_error
 from ....config.model import Config, DiskConfig
 from ....config.values import format_size
+from ....disks.detached import recorded_images
 from ....disks.file_checks import parent_warning
 from ....disks.images import KnownDisks
+from ....disks.renaming import successor_name
+from ....disks.reservations import document_name
+from ....state.store import StateReader
 from ....storage.base import ImageKind
 from ....storage.block_sizes import partitioned_block_size
 from ....storage.ceph.image import Login, NoImage
-from ....storage.create import ImageFormat, format_of
 from ....storage.file.new_file import require_valid_name
+from ....storage.formats import FORMATS, ImageFormat, format_of
 from ....storage.images.in_ceph import name_in_ceph, open_in_ceph
 from ....storage.images.neighbors import Neighbors
 from ....storage.images.snapshots import list_snapshots
-from ....storage.images.source import FORMATS, open_source
+from ....storage.images.source import open_source
 from ....storage.open import open_store
 from ....storage.request import DiskRequest
 from ....storage.schemes import check_scheme, image_path, without_filters
@@ -31,7 +35,7 @@ from ....util.similar_names import SimilarNames
 from ...control.command_line import command_line
 from ...control.config_detection import configs_with
 from ..configs import relative_path
-from ..context import Inform
+from ..context import ActionContext, Inform
 
 DEFAULT_DIRECTORY = "disks"  # for new images, next to the config
 
@@ -174,10 +178,7 @@ def directories_for_new_images(config: Config, file: Path) -> list[Path]:
 def new_image_path(
     config: Config, file: Path, name: str, image_format: ImageFormat, directory: Path | None = None
 ) -> Path:
-    """Return the image path for a brand-new disk called `name`. Raises ExpectedError.
-
-    The name must never have been used, because identities and reservations are stored by name.
-    """
+    """Return the image path for a brand-new disk called `name`. Raises ExpectedError."""
     if not _DISK_NAME.fullmatch(name):
         raise UsageError(
             f'"{name}" is not a valid disk name; use up to 64 letters, digits, ".", "_" and "-",'
@@ -190,22 +191,42 @@ def new_image_path(
     image = directory / f"{name}{image_format.value}"
     require_valid_name(image)
     if os.path.lexists(image) or any(disk.path == str(image) for disk in config.disks.values()):
-        message = f"{image}: already exists; attach it, or choose a different name"
-        raise UsageError(message).of_kind(ErrorKind.EXISTS)
-    known = KnownDisks(config.server.state_dir)
-    if name in known:
-        other = fresh_name(name, config.disks, known)
-        raise UsageError(
-            f'"{name}" was the name of another disk, which initiators may still remember; choose a'
-            f' different name, such as "{other}"'
+        message = (
+            f"{image}: already exists; attach it, delete it with `disk delete-image` if it is a"
+            " detached disk, or choose a different name"
         )
+        raise UsageError(message).of_kind(ErrorKind.EXISTS)
     return image
 
 
-def fresh_name(stem: str, taken: Collection[str], known: KnownDisks) -> str:
-    """Return `stem`, numbered if necessary, as a name that no disk has ever had."""
+def take_name(context: ActionContext, config: Config, name: str) -> None:
+    """Make sure that a new disk called `name` gets a new identity and no reservations.
+
+    These are stored by name, so a former disk with that name is renamed. Call this with the config
+    locked, after every check and immediately before the edit is applied. Raises ExpectedError.
+    """
+    state = StateReader(config.server.state_dir)
+    if name in KnownDisks(state.directory) or state.load(document_name(name)) is not None:
+        warn_of_former_disk(context, config, name)
+        context.ask(config, "release_name", disk=name, dry_run=context.dry_run)
+
+
+def warn_of_former_disk(context: ActionContext, config: Config, name: str) -> None:
+    """Report the new name of the detached disk `name`, if any. Raises ExpectedError."""
+    successor = successor_name(StateReader(config.server.state_dir), name, config.disks)
+    for image in recorded_images(config.server.state_dir):
+        if image.name == name:
+            context.inform(
+                logging.WARNING,
+                f'{image.path}: this detached disk will be renamed from "{name}" to'
+                f' "{successor}", and keeps its serial number and WWN',
+            )
+
+
+def fresh_name(stem: str, taken: Collection[str]) -> str:
+    """Return `stem`, numbered if a disk in the config has that name."""
     names = (f"{stem}{suffix}" for suffix in numbers())
-    return next(name for name in names if not _is_taken(name, taken) and name not in known)
+    return next(name for name in names if not _is_taken(name, taken))
 
 
 def _is_taken(name: str, taken: Collection[str]) -> bool:

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from ....config.edit import rename_disk
 from ....config.load import config_error
-from ....disks.renaming import renamed, require_unused_name
+from ....disks.renaming import renamed
 from ....server.identity.lun_history import remember_luns
 from ....server.reload.change import Difference, Subject
 from ....state.store import is_in_use
@@ -12,6 +12,7 @@ from ...control import ControlError
 from ..action import Action, Disk, FormField, Text
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
+from .new_disk import warn_of_former_disk
 
 
 class Rename(Action):
@@ -37,8 +38,8 @@ class Rename(Action):
             rename_disk(edit.document, disk, self.name)
             edit.draft()  # validates the name before the stored state is changed
         facts = {"disk": self.name, "old_name": disk}
+        warn_of_former_disk(context, config, self.name)
         if context.dry_run:
-            require_unused_name(config, disk, self.name)
             details = [Difference("name", disk, self.name)]
             return Outcome(
                 changes=(change("changed", Subject("disk", disk), details),), result=facts

@@ -18,7 +18,8 @@ from ....config.pipe import base_dir_of
 from ....config.values import format_size, parse_disk_size
 from ....server.reload.change import Difference, Subject
 from ....storage.base import StorageError
-from ....storage.create import SECTOR_BYTES, ImageFormat
+from ....storage.create import SECTOR_BYTES
+from ....storage.formats import ImageFormat
 from ....storage.images.orphans import unlocked
 from ....storage.schemes import image_path, is_volatile
 from ....storage.vhdx.header import read_headers
