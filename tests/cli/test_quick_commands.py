@@ -25,4 +25,4 @@ for command in (["status"], ["target", "list"], ["initiator", "list"]):
 def test_status_and_lists_import_neither_image_formats_nor_actions(tmp_path):
     with serving(Setup({"data": {"path": "data.vhdx", "size": "8MiB"}}), tmp_path):
         output = run_tool([sys.executable, "-c", PROGRAM, tmp_path / "config.toml"])
-    assert '"targets"' in output
+    assert '"targets"' in output.stdout
