@@ -86,7 +86,7 @@ class RawStore(BackingStore):
             await require_no_data(self, self.file.name, size_bytes, self.size_bytes)
         if await run_in_thread(self.measure) != size_bytes:  # it may be extended already
             await self.file.set_size(size_bytes)
-            await self.file.flush()
+        await self.file.flush()  # also if another program extended it, because the size is recorded
         self.size_bytes = size_bytes
 
     def measure(self) -> int:

@@ -92,14 +92,14 @@ class BlockingFile:
         self._length_fd = self._control_fd
         if self.medium is Medium.LOCAL and self.length.is_file:
             skip_access_times(fd)
-            if not read_only:
-                self._open_again()
+            self._open_again()
 
     def _open_again(self) -> None:
         if self.calls.durable_writes and (alignment_bytes := direct_alignment(self.fd)):
-            self.direct_fd = reopen(self.fd, direct=True)
+            self.direct_fd = reopen(self.fd, direct=True, read_only=self.read_only)
             self.direct_alignment_bytes = alignment_bytes if self.direct_fd >= 0 else 0
-        if (fd := self.direct_fd if self.direct_fd >= 0 else reopen(self.fd)) >= 0:
+        fd = self.direct_fd if self.direct_fd >= 0 or self.read_only else reopen(self.fd)
+        if fd >= 0:
             self._length_fd = fd
             skip_access_times(fd)
 
@@ -279,6 +279,7 @@ class BlockingFile:
         self.length.minimum_size_bytes = min(minimum_size_bytes, size_bytes)
         try:
             set_length(self._control_fd, size_bytes)
+            self.is_resized = True  # before the new size is visible
             minimum_size_bytes = size_bytes
         except OverflowError:  # more than an offset can hold
             error = OSError(errno.EFBIG, os.strerror(errno.EFBIG))
@@ -291,7 +292,6 @@ class BlockingFile:
         finally:
             self.length.minimum_size_bytes = minimum_size_bytes
             self._extent_finder.forget()
-        self.is_resized = True
 
     def _available_bytes(self) -> int:
         try:

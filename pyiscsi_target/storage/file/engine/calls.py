@@ -178,9 +178,10 @@ def takes_nowait(fd: int) -> bool:
     return True
 
 
-def reopen(fd: int, *, direct: bool = False) -> int:
-    """Open a writable file again, with O_DIRECT if `direct`. Returns -1 if that fails."""
+def reopen(fd: int, *, direct: bool = False, read_only: bool = False) -> int:
+    """Open a file again, with O_DIRECT if `direct`. Returns -1 if that fails."""
+    mode = os.O_RDONLY if read_only else os.O_RDWR
     try:
-        return os.open(f"/proc/self/fd/{fd}", os.O_RDWR | (os.O_DIRECT if direct else 0))
+        return os.open(f"/proc/self/fd/{fd}", mode | (os.O_DIRECT if direct else 0))
     except OSError:  # no /proc, fewer permissions than before, or no support for O_DIRECT
         return -1

@@ -159,9 +159,8 @@ class FileIo(BlockingFile):
 
     @property
     def size_bytes(self) -> int:
-        # Image formats read this on the event loop. Only they extend their files.
-        is_tracked = self.medium is Medium.REMOTE and self.length.is_file
-        return self.length.minimum_size_bytes if is_tracked else self.measure_blocking()
+        # `fstat` would show a size whose `ftruncate` is still running, which no flush covers yet.
+        return self.length.minimum_size_bytes if self.length.is_file else self.measure_blocking()
 
     async def set_size(self, size_bytes: int) -> None:
         # The kernel zeroes the rest of the last page.
