@@ -12,7 +12,7 @@ from .base import BackingStore, Buffer, OnComplete
 from .blocks.image import BlockImage
 from .blocks.image_file import ImageFile
 from .blocks.layout import Piece, Source
-from .blocks.parent import parent_is_zero, read_parent
+from .blocks.parent import parent_is_zero
 from .blocks.table import BlockTable
 
 BLOCK_BYTES = 64 * 1024
@@ -74,7 +74,7 @@ class OverlayStore(BlockImage):
         length = min(BLOCK_BYTES, self.size_bytes - offset)
         if not await parent_is_zero(self.parent, offset, length):
             data = bytearray(length)
-            await read_parent(self.parent, offset, memoryview(data))
+            await self.owners.read(offset, memoryview(data))
             await self.file.write(_file_offset(block), (data,))
 
     async def _discard(self, blocks: Sequence[int]) -> None:

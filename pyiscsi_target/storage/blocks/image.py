@@ -11,8 +11,8 @@ The format alone decides where its metadata is stored, and in which order it rea
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Iterator, Sequence
+from typing import TypeVar
 
 from ..base import (
     BackingStore,
@@ -27,13 +27,15 @@ from ..base import (
     whole_blocks,
 )
 from .buffers import all_zero, fill_zeroes, slice_buffers
-from .image_file import ImageFile
+from .image_file import ImageFile, erase
 from .in_use import BlocksInUse
 from .layout import Piece, Source, extents_of
-from .parent import parent_zeroes, read_parent, read_parent_now, share_parent
+from .owners import OwnerMap
+from .parent import parent_is_zero, parent_zeroes, share_parent
 from .table import PAGE_MASK, PAGE_SHIFT, BlockTable
 
 BLOCKS_PER_SLICE = 256  # processed before other tasks may run
+_BLOCKS_PER_HOLE_SEARCH = 16
 _PIECES_MAX = 1 << 14  # examined per call of `extents`
 
 T = TypeVar("T")
@@ -68,6 +70,8 @@ class BlockImage(BackingStore):
         self.capabilities = capabilities
         self.file = file
         self.parent = parent
+        self.owners = OwnerMap(parent)
+        self.has_holes = capabilities.deallocate_granularity_bytes < block_bytes
         self.block_bytes = block_bytes
         self.table = table
         self.changing = asyncio.Lock()
@@ -76,6 +80,7 @@ class BlockImage(BackingStore):
         self._mask = block_bytes - 1
         self._writes_now = False  # whether the format allows writes in place yet
         self._closed = False
+        self._data_blocks = 0  # see `inherits_zeroes`
         # These are cached because every request needs them.
         self._pages = table.pages
         self._file_read_now = file.read_now
@@ -86,6 +91,16 @@ class BlockImage(BackingStore):
     @abstractmethod
     def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
         """Return the sources of bytes [start, end) of the block, or None if it needs `_load`."""
+
+    def _own_sectors(self, block: int, start: int, end: int) -> int | None:
+        """Like `own_sectors`, for bytes [start, end) of the block."""
+        if (pieces := self._pieces(block, start, end)) is None:
+            return None
+        sectors = 0
+        for piece in reversed(pieces):
+            count = -(-piece.length_bytes // self.capabilities.logical_block_bytes)
+            sectors = sectors << count | (0 if piece.source is Source.PARENT else (1 << count) - 1)
+        return sectors
 
     @abstractmethod
     async def _load(self, block: int) -> None:
@@ -109,6 +124,15 @@ class BlockImage(BackingStore):
         Raises StorageError, after which nothing has changed except that space may be allocated.
         """
 
+    async def _write_first(
+        self, block: int, start: int, end: int, data: Sequence[Buffer], *, durable: bool
+    ) -> int:
+        """Like `_prepare`, or return 0 after writing `data` as well, durably if required.
+
+        It must delay a cancellation until nothing uses `data` any more.
+        """
+        return await uninterrupted(self._prepare(block, start, end))
+
     @abstractmethod
     async def _discard(self, blocks: Sequence[int]) -> None:
         """Make whole blocks read as zeroes and free their space."""
@@ -116,8 +140,8 @@ class BlockImage(BackingStore):
     async def _begin_writing(self) -> None:
         """Prepare for the first write. Called until it sets `_writes_now`."""
 
-    def _metadata_is_durable(self) -> bool:
-        """Return whether all metadata that `_prepare` changed is on the medium."""
+    def _metadata_is_durable(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether the metadata that locates the range is on the medium."""
         return True
 
     async def _finish(self) -> None:
@@ -144,6 +168,44 @@ class BlockImage(BackingStore):
     def free_slots(self) -> int:
         return self.file.free_slots
 
+    # The chain of parents
+
+    def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None:
+        """Return a bit for each sector of the range that hides the parent, starting at bit 0.
+
+        Returns None if the range needs `load`. The disk must have a parent.
+        """
+        sectors = 0
+        for block, start, end, first in self._split(offset_bytes, length_bytes):
+            if (part := self._own_sectors(block, start, end)) is None:
+                return None
+            sectors |= part << first // self.capabilities.logical_block_bytes
+        return sectors
+
+    async def load(self, offset_bytes: int, length_bytes: int) -> None:
+        """Load the metadata of the range, as far as it is within the disk. Raises StorageError."""
+        length_bytes = min(length_bytes, self.size_bytes - offset_bytes)
+        for block, start, end, _ in self._split(offset_bytes, length_bytes):
+            if self._own_sectors(block, start, end) is None:
+                await self._load(block)
+
+    async def inherits_zeroes(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Return whether the parents are known to have no data in the range. Raises StorageError.
+
+        Allocated blocks may be holes in their file. Finding that out takes a thread, so while the
+        search finds data, most calls skip it.
+        """
+        async for layer, at, length in self.owners.runs(offset_bytes, offset_bytes + length_bytes):
+            if layer is None or (
+                isinstance(layer, BlockImage) and await layer._is_zero(at, length)
+            ):
+                continue
+            is_due = not self._data_blocks % _BLOCKS_PER_HOLE_SEARCH
+            is_zero = is_due and await parent_is_zero(self.parent, offset_bytes, length_bytes)
+            self._data_blocks = 0 if is_zero else self._data_blocks + 1
+            return is_zero
+        return True
+
     # Reading
 
     @property
@@ -155,9 +217,19 @@ class BlockImage(BackingStore):
         file_offset = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK]
         if file_offset > 0 and start + len(into) <= self.block_bytes:
             return self._file_read_now(file_offset + start, into)
+        if self._is_inherited(block, start, start + len(into)):
+            return self.owners.read_now(offset_bytes, into)
         return all(
             self._read_block_now(block, start, into[first : first + end - start])
             for block, start, end, first in self._split(offset_bytes, len(into))
+        )
+
+    def _is_inherited(self, block: int, start: int, end: int) -> bool:
+        """Return whether [start, end) is within the block and known to come from the parent."""
+        return (
+            self.parent is not None
+            and end <= self.block_bytes
+            and self._own_sectors(block, start, end) == 0
         )
 
     def _read_block_now(self, block: int, start: int, into: memoryview) -> bool:
@@ -172,7 +244,7 @@ class BlockImage(BackingStore):
             elif piece.source is Source.FILE:
                 if not self._file_read_now(piece.at_bytes, part):
                     return False
-            elif not read_parent_now(self.parent, offset, part):
+            elif not self.owners.read_now(offset, part):
                 return False
             offset += piece.length_bytes
         return True
@@ -184,21 +256,17 @@ class BlockImage(BackingStore):
         position, end = self._pages[block >> PAGE_SHIFT][block & PAGE_MASK], start + length_bytes
         if position > 0 and (end <= self.block_bytes or self._is_contiguous(block, position, end)):
             return self.file.submit_read(position + start, length_bytes, on_complete, token)
-        piece, parent = self._single_piece(block, start, end), self.parent
-        if piece is None or piece.source is Source.ZEROES:
-            return False
-        if piece.source is Source.FILE:
-            return self.file.submit_read(piece.at_bytes, length_bytes, on_complete, token)
-        return (
-            parent is not None
-            and offset_bytes + length_bytes <= parent.size_bytes
-            and parent.submit_read(offset_bytes, length_bytes, on_complete, token)
-        )
+        if self._is_inherited(block, start, end):
+            return self.owners.submit_read(offset_bytes, length_bytes, on_complete, token)
+        position = self._position_in_partial_block(block, start, end)
+        return position > 0 and self.file.submit_read(position, length_bytes, on_complete, token)
 
-    def _single_piece(self, block: int, start: int, end: int) -> Piece | None:
-        """Return the source of [start, end) if it is loaded, uniform and within the block."""
+    def _position_in_partial_block(self, block: int, start: int, end: int) -> int:
+        """Return the file offset of [start, end) if it is loaded and all in the block, or 0."""
         pieces = self._pieces(block, start, end) if end <= self.block_bytes else None
-        return pieces[0] if pieces is not None and len(pieces) == 1 else None
+        if pieces is None or len(pieces) != 1 or pieces[0].source is not Source.FILE:
+            return 0
+        return pieces[0].at_bytes
 
     async def read(self, offset_bytes: int, into: memoryview) -> None:
         for block, start, end, first in self._split(offset_bytes, len(into)):
@@ -213,7 +281,7 @@ class BlockImage(BackingStore):
                 if piece.source is Source.ZEROES:
                     fill_zeroes(part)
                 elif piece.source is Source.PARENT:
-                    await read_parent(self.parent, offset, part)
+                    await self.owners.read(offset, part)
                 elif not self._file_read_now(piece.at_bytes, part):
                     await self.file.read(piece.at_bytes, part)
                 offset += piece.length_bytes
@@ -241,7 +309,7 @@ class BlockImage(BackingStore):
     ) -> bool:
         length_bytes = len(data[0]) if len(data) == 1 else sum(map(len, data))
         position = self._writable_position(offset_bytes, length_bytes)
-        if not position or (durable and not self._metadata_is_durable()):
+        if not position or (durable and not self._metadata_is_durable(offset_bytes, length_bytes)):
             return False
         return self.file.submit_write(position, data, durable, on_complete, token)
 
@@ -254,10 +322,7 @@ class BlockImage(BackingStore):
         if position > 0:
             fits = end <= self.block_bytes or self._is_contiguous(block, position, end)
             return position + start if fits else 0
-        if self.changing.locked():  # the sector bitmap may be about to change
-            return 0
-        piece = self._single_piece(block, start, end)
-        return piece.at_bytes if piece is not None and piece.source is Source.FILE else 0
+        return self._position_in_partial_block(block, start, end)
 
     def _is_contiguous(self, block: int, file_offset: int, length_bytes: int) -> bool:
         """Return whether the first `length_bytes` from `block` on are contiguous in the file."""
@@ -276,23 +341,34 @@ class BlockImage(BackingStore):
         for block, start, end, first in parts:
             part = data if alone else slice_buffers(data, first, end - start)
             is_synced = await self._write_block(block, start, end, part, durable=durable and alone)
-        if durable and not (is_synced and self._metadata_is_durable()):
+        if durable and not is_synced:
             await self.flush()
 
     async def _write_block(
         self, block: int, start: int, end: int, data: Sequence[Buffer], *, durable: bool
     ) -> bool:
-        """Write within one block. Returns whether the data is known to be on the medium."""
+        """Write within one block. Returns whether the write is known to be durable."""
+        extent = (block << self._shift) + start, end - start
         with self.in_use.using(block):  # before the lookup, or the space could be freed meanwhile
             file_offset = self.table[block]
             if file_offset <= 0:
                 if all_zero(data) and await self._reads_zero(block, start, end):
-                    return True
-                file_offset = await uninterrupted(self._prepare(block, start, end))
-            durable = durable and self._metadata_is_durable()  # otherwise one flush covers both
+                    return self._metadata_is_durable(*extent)
+                file_offset = await self._write_first(block, start, end, data, durable=durable)
+                if not file_offset:
+                    return durable
+            # If the metadata needs a flush, that covers the data too.
+            durable = durable and self._metadata_is_durable(*extent)
             if durable or not self._file_write_now(file_offset + start, data):
                 await self.file.write(file_offset + start, data, durable=durable)
             return durable
+
+    async def _is_zero(self, offset_bytes: int, length_bytes: int) -> bool:
+        """Like `_reads_zero`, for any range."""
+        for block, start, end, _ in self._split(offset_bytes, length_bytes):
+            if not await self._reads_zero(block, start, end):
+                return False
+        return True
 
     async def _reads_zero(self, block: int, start: int, end: int) -> bool:
         """Return whether the range is unallocated and known to read as zeroes."""
@@ -410,8 +486,15 @@ class BlockImage(BackingStore):
                 file_offset = await uninterrupted(
                     self._prepare(block, start, end, becomes_zero=True)
                 )
-            zero = self.file.zero if keep else self.file.punch
+            zero = self.file.zero if keep else self.punch
             await zero(file_offset + start, end - start)
+
+    async def punch(self, file_offset: int, length_bytes: int) -> None:
+        """Make a range of the file read as zeroes, as cheaply as its file system allows."""
+        if self.has_holes:
+            await self.file.punch(file_offset, length_bytes)
+        else:
+            await erase(self.file, file_offset, length_bytes)
 
     async def anchor(self, offset_bytes: int, length_bytes: int) -> None:
         if self.parent is not None:  # otherwise its data would be copied and then zeroed
@@ -492,8 +575,8 @@ class BlockImage(BackingStore):
             self.parent.close_blocking()
 
 
-async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
-    """Run the coroutine to completion, and only then raise a cancellation of this task."""
+async def uninterrupted(work: Awaitable[T]) -> T:
+    """Wait for the work to end, and only then raise a cancellation of this task."""
     task = asyncio.ensure_future(work)
     cancelled: asyncio.CancelledError | None = None
     while not task.done():

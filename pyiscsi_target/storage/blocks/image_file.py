@@ -4,10 +4,16 @@
 failures, and compare every state that these can leave with a model of the disk.
 """
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from ..base import BackingStore, Buffer, Extent, OnComplete
+from ..base import BackingStore, Buffer, Completion, Extent, OnComplete, StorageError
+from .buffers import all_zero
+
+_ERASE_READ_BYTES = 1 << 20
+_ERASE_UNIT_BYTES = 64 << 10
+_SUBMITTED_BYTES_MAX = 128 << 10  # submitting a write copies its data
 
 
 class ImageFile(Protocol):
@@ -135,3 +141,50 @@ class ImageFile(Protocol):
 
     def close_blocking(self) -> None:
         """Close without a flush, after an error while opening or if nothing was written."""
+
+
+async def write_all(file: ImageFile, writes: Iterable[tuple[int, Sequence[Buffer]]]) -> None:
+    """Write each (offset, data), in any order. Raises StorageError once all writes have ended.
+
+    Those that cannot run inline are submitted, so that they share a thread.
+    """
+    ended: list[Completion] = []
+    progress, submitted = asyncio.Event(), 0
+
+    def on_complete(completions: list[Completion]) -> None:
+        ended.extend(completions)
+        progress.set()
+
+    try:
+        for offset, data in writes:
+            if file.write_now(offset, data):
+                continue
+            is_small = sum(map(len, data)) <= _SUBMITTED_BYTES_MAX
+            if is_small and file.submit_write(offset, data, False, on_complete, None):
+                submitted += 1
+            else:
+                await file.write(offset, data)
+    finally:
+        while len(ended) < submitted:
+            progress.clear()
+            await progress.wait()
+    for _, outcome in ended:
+        if isinstance(outcome, StorageError):
+            raise outcome
+
+
+async def erase(file: ImageFile, offset_bytes: int, length_bytes: int) -> None:
+    """Write zeroes over the parts of the range that have data. Raises StorageError.
+
+    Hosts trim all their free space regularly, and most of it is already zero.
+    """
+    end = offset_bytes + length_bytes
+    buffer = memoryview(bytearray(min(length_bytes, _ERASE_READ_BYTES)))
+    zeroes = memoryview(bytes(_ERASE_UNIT_BYTES))
+    for start in range(offset_bytes, end, _ERASE_READ_BYTES):
+        await file.read(start, data := buffer[: end - start])
+        units = ((at, data[at : at + len(zeroes)]) for at in range(0, len(data), len(zeroes)))
+        writes = [
+            (start + at, (zeroes[: len(unit)],)) for at, unit in units if not all_zero((unit,))
+        ]
+        await write_all(file, writes)

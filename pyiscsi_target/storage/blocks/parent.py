@@ -1,4 +1,4 @@
-"""Reads from the parent of a differencing disk.
+"""The extents of the parent of a differencing disk, and copies from it. `owners` reads it.
 
 The parent may be smaller than the child, and reads as zeroes beyond its end. A parent of None
 behaves like an empty one. The caller decides which parts of the child hide the parent.
@@ -7,30 +7,8 @@ behaves like an empty one. The caller decides which parts of the child hide the 
 from collections.abc import AsyncIterator
 
 from ..base import BackingStore, Extent, Provisioning, end_of
-from .buffers import fill_zeroes
 
 _EXTENTS = 64  # per query
-
-
-def read_parent_now(parent: BackingStore | None, offset_bytes: int, into: memoryview) -> bool:
-    """See `BackingStore.read_now`."""
-    part = _part_of_parent(parent, offset_bytes, into)
-    return parent is None or not part or parent.read_now(offset_bytes, part)
-
-
-async def read_parent(parent: BackingStore | None, offset_bytes: int, into: memoryview) -> None:
-    """Fill all of `into`. Raises StorageError."""
-    part = _part_of_parent(parent, offset_bytes, into)
-    if parent is not None and part and not parent.read_now(offset_bytes, part):
-        await parent.read(offset_bytes, part)
-
-
-def _part_of_parent(parent: BackingStore | None, offset_bytes: int, into: memoryview) -> memoryview:
-    """Return the part of the buffer that the parent must fill, and zero the rest."""
-    size_bytes = 0 if parent is None else parent.size_bytes
-    count = max(0, min(len(into), size_bytes - offset_bytes))
-    fill_zeroes(into[count:])
-    return into[:count]
 
 
 async def share_parent(

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from ..base import StorageError
 from ..blocks.image import BlockImage
-from ..blocks.parent import parent_is_zero, read_parent
+from ..blocks.parent import parent_is_zero
 from .format import SECTOR
 from .tables import ABSENT, Tables, clear_runs, set_run
 
@@ -134,7 +134,7 @@ class Allocator:
         if change.zeroed:
             change.ranges = [(0, sectors)]
             if not change.is_new:
-                await self._tables.file.punch(change.file_offset, self._tables.block_bytes)
+                await self._disk.punch(change.file_offset, self._tables.block_bytes)
             return not change.is_new
         if self._disk.parent is None or (change.is_new and await self.is_zero_below(change.block)):
             change.ranges = [(0, sectors)]
@@ -154,11 +154,11 @@ class Allocator:
         """Copy [start, end) of the block from the parent, or write zeroes if there is none."""
         offset, file = change.block * self._tables.block_bytes, self._tables.file
         if await parent_is_zero(self._disk.parent, offset + start, end - start):
-            await file.punch(change.file_offset + start, end - start)
+            await self._disk.punch(change.file_offset + start, end - start)
             return
         while start < end:
             data = bytearray(min(_COPY_BYTES, end - start))
-            await read_parent(self._disk.parent, offset + start, memoryview(data))
+            await self._disk.owners.read(offset + start, memoryview(data))
             await file.write(change.file_offset + start, (data,))
             start += len(data)
 
@@ -200,7 +200,8 @@ class Allocator:
                     file_offsets[block] = await tables.remove(block)
         await self._disk.in_use.wait(file_offsets)
         for file_offset in file_offsets.values():
-            await tables.file.punch(file_offset, tables.block_bytes)
+            if self._disk.has_holes:  # otherwise it is zeroed only when it is reused
+                await tables.file.punch(file_offset, tables.block_bytes)
             tables.space.free(file_offset)
 
 

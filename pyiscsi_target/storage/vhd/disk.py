@@ -58,7 +58,7 @@ class VhdDisk(BlockImage):
     async def _discard(self, blocks: Sequence[int]) -> None:
         await self._allocator.discard(blocks)
 
-    def _metadata_is_durable(self) -> bool:
+    def _metadata_is_durable(self, offset_bytes: int, length_bytes: int) -> bool:
         return self._tables.is_durable
 
     async def _begin_writing(self) -> None:

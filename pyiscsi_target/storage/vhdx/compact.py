@@ -43,24 +43,17 @@ async def compact(
 
 
 async def _compact_bat(disk: BlockImage, tables: Tables) -> None:
-    await tables.flush()  # otherwise on-disk metadata could still refer to the punched ranges
-    await tables.space.clean_gaps()
-    await tables.flush()
+    await tables.flush()  # otherwise on-disk metadata could still refer to the gaps
     async with disk.changing:
         await compact_bat(tables)
-    await tables.space.clean_gaps()  # the old BAT, which is no longer referenced
-    await tables.flush()
 
 
 async def _move_down(tables: Tables, block: int) -> bool:
     """Move the block into the first gap before it. Return False if there is none."""
     data_offset, state = offset_and_state(tables.blocks[block])
     size = tables.bat.geometry.block_bytes
-    target = tables.space.take_clean(size) if data_offset else None
+    target = await tables.space.take_below(size, data_offset)
     if target is None:
-        return False
-    if target > data_offset:
-        tables.space.free(target, size, clean=True)
         return False
     await _copy(tables, data_offset, target)
     await tables.file.flush()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from uuid import UUID, uuid4
 
-from ..base import BackingStore, Capabilities, Finding, StorageError, StorageFault
+from ..base import BackingStore, Buffer, Capabilities, Finding, StorageError, StorageFault
 from ..blocks.chain import ParentPaths, how_to_accept
 from ..blocks.image import BlockImage, uninterrupted
 from ..blocks.image_file import ImageFile
@@ -67,6 +67,9 @@ class VhdxDisk(BlockImage):
     def _pieces(self, block: int, start: int, end: int) -> list[Piece] | None:
         return self.tables.pieces(block, start, end)
 
+    def _own_sectors(self, block: int, start: int, end: int) -> int | None:
+        return self.tables.own_sectors(block, start, end)
+
     async def _load(self, block: int) -> None:
         await self.tables.load(block)
 
@@ -78,11 +81,19 @@ class VhdxDisk(BlockImage):
     ) -> int:
         return await self._allocator.prepare(block, start, end, becomes_zero=becomes_zero)
 
+    async def _write_first(
+        self, block: int, start: int, end: int, data: Sequence[Buffer], *, durable: bool
+    ) -> int:
+        return await self._allocator.write(block, start, end, data, durable=durable)
+
     async def _discard(self, blocks: Sequence[int]) -> None:
         await self._allocator.discard(blocks)
 
-    def _metadata_is_durable(self) -> bool:
-        return self.tables.log.is_durable
+    def _metadata_is_durable(self, offset_bytes: int, length_bytes: int) -> bool:
+        log, last = self.tables.log, (offset_bytes + length_bytes - 1) >> self._shift
+        return log.is_durable or all(
+            map(log.is_block_durable, range(offset_bytes >> self._shift, last + 1))
+        )
 
     async def _begin_writing(self) -> None:
         await self._record_parent()

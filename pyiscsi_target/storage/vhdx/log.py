@@ -1,9 +1,9 @@
 """Writes the log of a VHDX file, through which all metadata changes go ([MS-VHDX] section 2.3).
 
 An entry is written before the write that needs it is acknowledged, so it survives a crash of this
-process. The disk's next flush makes the entry and the data durable together. Only then is the entry
-applied in place, and after one more flush its log space is free. An allocation therefore costs two
-writes and no flush.
+process. The disk's next flush makes the entry and the data durable together. Only then may the
+entry be applied in place, and after one more flush its log space is free. An allocation therefore
+costs two writes and no flush.
 
 Each entry records the file's durable size, so that a truncated file is not replayed. After a flush
 that extended the file, an empty entry records the new size.
@@ -16,14 +16,14 @@ because a new log starts with an empty entry before the headers refer to it.
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import islice
 from uuid import UUID, uuid4
 
 from ..base import StorageError, StorageFault
-from ..blocks.image_file import ImageFile
+from ..blocks.image_file import ImageFile, write_all
 from .format import LOG_SECTOR_BYTES, MIB, NO_GUID, LogEntryHeader, damaged
 from .header import Headers
 from .log_entry import SECTORS_PER_ENTRY_MAX, build_entry, entry_length
@@ -65,6 +65,7 @@ class LogWriter:
         self._sequence_number = 0
         self._entries: deque[_Entry] = deque()
         self._last_change: _Entry | None = None  # the newest entry that is not empty
+        self._block_changes: dict[int, _Entry] = {}  # the newest entry for each block
         self._durable_bytes = file.size_bytes  # the file size that survives a power failure
         self._recorded_bytes = 0  # the durable size that the log has recorded
         self._appending = asyncio.Lock()
@@ -74,6 +75,11 @@ class LogWriter:
     def is_durable(self) -> bool:
         """Whether everything appended is on the medium."""
         return self._last_change is None or self._last_change.state is not _State.WRITTEN
+
+    def is_block_durable(self, block: int) -> bool:
+        """Return whether everything appended for this block is on the medium."""
+        entry = self._block_changes.get(block)
+        return entry is None or entry.state is not _State.WRITTEN
 
     @property
     def is_open(self) -> bool:
@@ -112,17 +118,19 @@ class LogWriter:
                 await self._headers.update(log_guid=NO_GUID)
                 self._guid = NO_GUID
 
-    async def append(self, sectors: Mapping[int, bytes]) -> None:
+    async def append(self, sectors: Mapping[int, bytes], blocks: Iterable[int] = ()) -> None:
         """Atomically change sectors of the file, given by offset, of LOG_SECTOR_BYTES each.
 
         On return, the change survives a crash of this process. Sectors that do not fit into one
         entry are changed in several steps. Raises StorageError, after which the failed step has had
-        no effect.
+        no effect. `blocks` are the payload blocks that the change concerns.
         """
         left = iter(sectors.items())
         async with self._appending:
             while part := dict(islice(left, SECTORS_PER_ENTRY_MAX)):
                 await self._append_entry(part, self._guid)
+            if sectors:
+                self._block_changes.update(dict.fromkeys(blocks, self._entries[-1]))
 
     async def record_size(self) -> None:
         """Record the size of the file in the log if it has grown on the medium.
@@ -169,6 +177,7 @@ class LogWriter:
         if self._entries:
             message = f"{self._file.name}: the log is full, and cannot be applied"
             raise StorageError(StorageFault.MEDIUM, message)
+        self._block_changes.clear()
 
     # Flushing
 
@@ -200,14 +209,11 @@ class LogWriter:
     async def apply(self) -> None:
         """Write the sectors of durable entries in place. Raises StorageError."""
         async with self._applying:
-            for entry in tuple(self._entries):
-                if entry.state is _State.WRITTEN:
-                    break
-                if entry.state is _State.DURABLE:
-                    for offset, sector in entry.sectors.items():
-                        if not self._file.write_now(offset, (sector,)):
-                            await self._file.write(offset, (sector,))
-                    entry.state = _State.APPLIED
+            entries = [entry for entry in self._entries if entry.state is _State.DURABLE]
+            newest = {at: sector for entry in entries for at, sector in entry.sectors.items()}
+            await write_all(self._file, [(at, (newest[at],)) for at in sorted(newest)])
+            for entry in entries:
+                entry.state = _State.APPLIED
 
 
 assert LOG_SECTOR_BYTES * (SECTORS_PER_ENTRY_MAX + 1) <= MIB // 2  # an entry fits into a half

@@ -216,10 +216,10 @@ async def compact_bat(tables: Tables) -> None:
     """
     old, entry_count = tables.bat.region, tables.bat.geometry.entry_count
     length = -(-entry_count * BAT_ENTRY_BYTES // MIB) * MIB
-    gap = tables.space.take_clean(length)
-    if gap is not None:
+    gap = await tables.space.take_below(length, old.start)
+    if gap is not None:  # `_copy_bat` takes it again, as the first clean range
         tables.space.free(gap, length, clean=True)
-    moves = gap is not None and gap < old.start
+    moves = gap is not None
     if not moves and length == old.length:
         return
     await tables.open_log()

@@ -2,12 +2,16 @@
 
 New blocks get only space that reads as zeroes even after a power failure: space beyond the end of
 the file, or space that was freed, punched and flushed. It therefore does not matter whether a
-block's data, its log entry or the file's growth is lost. Space that was unused when the file was
-opened may contain anything, so it is punched and flushed before its first use.
+block's data, its log entry or the file's growth is lost.
+
+Space that was unused when the file was opened may contain anything. On a file system without holes,
+where punching means writing zeroes, so does freed space. Such space is punched and flushed when it
+is needed, and the file grows only if there is none.
 """
 
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 
 from ..base import StorageError
@@ -16,6 +20,7 @@ from .format import MIB
 
 GROWTH_BYTES_MAX = 256 * MIB
 _GAPS_MAX = 1024  # punched per pass
+_ZEROED_BYTES = 32 * MIB  # per pass without holes, unless one allocation needs more
 
 
 class SpaceMap:
@@ -52,14 +57,21 @@ class SpaceMap:
         self._reach(first + count)
         self._map[first : first + count] = bytes((self._CLEAN if clean else 0,)) * count
 
-    def take_clean(self, length_bytes: int) -> int | None:
-        """Claim the first clean range of this length and return its start, or None."""
+    def take_clean(self, length_bytes: int, end_bytes: int) -> int | None:
+        """Claim the first clean range of this length below `end_bytes`, and return its start."""
         count = length_bytes // MIB
-        first = self._map.find(bytes((self._CLEAN,)) * count)
+        first = self._map.find(bytes((self._CLEAN,)) * count, 0, end_bytes // MIB)
         if first < 0:
             return None
         self._map[first : first + count] = bytes((self._USED,)) * count
         return first * MIB
+
+    def find_free(self, length_bytes: int, end_bytes: int) -> int | None:
+        """Return the start of the first free range of this length below `end_bytes`, or None."""
+        self._reach(end_bytes // MIB)
+        is_used = self._map.replace(bytes((self._CLEAN,)), b"\0")
+        first = is_used.find(bytes(length_bytes // MIB), 0, end_bytes // MIB)
+        return None if first < 0 else first * MIB
 
     def cut(self, end_bytes: int) -> None:
         """Drop everything beyond the new end of the file."""
@@ -87,20 +99,25 @@ class Space:
         self._file = file
         self._map = used
         self._punched: list[tuple[int, int]] = []  # since the last flush
-        self._looked_for_gaps = False
         self._grown_bytes = 0
 
     async def take(self, length_bytes: int) -> int:
         """Allocate clean space, extending the file if necessary. Raises StorageError."""
-        if not self._looked_for_gaps:
-            self._looked_for_gaps = True
-            await self.clean_gaps()
-        offset = self.take_clean(length_bytes)
+        offset = None
+        with suppress(StorageError):  # growing may succeed anyway
+            offset = await self.take_below(length_bytes, self._file.size_bytes)
         return await self._grow(length_bytes) if offset is None else offset
 
-    def take_clean(self, length_bytes: int) -> int | None:
-        """Allocate the first clean space within the file, or return None."""
-        return self._map.take_clean(length_bytes)
+    async def take_below(self, length_bytes: int, end_bytes: int) -> int | None:
+        """Allocate clean space that ends at or before `end_bytes`, or return None.
+
+        Any block that has moved out of that space must be durable. Raises StorageError.
+        """
+        offset = self._map.take_clean(length_bytes, end_bytes)
+        if offset is None and self._map.find_free(length_bytes, end_bytes) is not None:
+            await self._clean(length_bytes, end_bytes)
+            offset = self._map.take_clean(length_bytes, end_bytes)
+        return offset
 
     async def _grow(self, length_bytes: int) -> int:
         offset = -(-max(self._file.size_bytes, self._map.end_bytes) // MIB) * MIB
@@ -120,12 +137,15 @@ class Space:
         self._map.free(offset, length_bytes, clean=clean)
 
     async def release(self, offsets: Iterable[int], length_bytes: int) -> None:
-        """Punch and free unreferenced space, which can be allocated after the next flush.
+        """Free unreferenced space, and return it to the file system if that supports holes.
 
-        Raises StorageError. Space that could not be punched is not reused.
+        Punched space can be allocated after the next flush. Raises StorageError.
         """
         failure: StorageError | None = None
         for offset in offsets:
+            if not self.punches:
+                self._map.free(offset, length_bytes, clean=False)
+                continue
             try:
                 await self._file.punch(offset, length_bytes)
             except StorageError as error:
@@ -136,16 +156,28 @@ class Space:
         if failure is not None:
             raise failure
 
-    async def clean_gaps(self) -> None:
-        """Punch free space of unknown content, so that it can be used after the next flush."""
-        if not self.punches:
-            return
-        for start, length in list(islice(self._map.gaps(self._file.size_bytes), _GAPS_MAX)):
-            try:
-                await self._file.punch(start, length)
-            except StorageError:
-                return
-            self._punched.append((start, length // MIB * MIB))
+    async def _clean(self, length_bytes: int, end_bytes: int) -> None:
+        """Make the first free range of this length below `end_bytes` clean.
+
+        Further space is cleaned with the same flush: with holes all gaps, and otherwise a few more
+        ranges.
+        """
+        ranges: list[tuple[int, int]] = []
+        for _ in range(1 if self.punches else max(1, _ZEROED_BYTES // length_bytes)):
+            if (start := self._map.find_free(length_bytes, end_bytes)) is not None:
+                self._map.claim(start, length_bytes)  # until it is clean, as in `release`
+                ranges.append((start, length_bytes))
+        for start, length in list(islice(self._map.gaps(end_bytes), _GAPS_MAX * self.punches)):
+            self._map.claim(start, length)
+            ranges.append((start, length // MIB * MIB))
+        try:
+            while ranges:
+                await self._file.punch(*ranges[0])
+                self._punched.append(ranges.pop(0))
+        finally:
+            for start, length in ranges:
+                self._map.free(start, length, clean=False)
+        await self.flush()
 
     async def flush(self) -> None:
         """Flush the file, which makes previously punched space clean. Raises StorageError."""

@@ -26,8 +26,10 @@ from .bat import (
     parse_entries,
     raw_entry,
 )
+from .bitmaps import SectorBitmaps, runs
 from .format import (
     BAT_ENTRY_BYTES,
+    BAT_STATE_MASK,
     BITMAP_BYTES,
     HEADER_SECTION_BYTES,
     LOG_SECTOR_BYTES,
@@ -40,91 +42,10 @@ from .metadata import Span, read_metadata, read_regions
 from .space import Space, SpaceMap
 
 _BLOCKS_KEPT_MAX = 1 << 22  # larger disks load their entries on demand
-_BITMAP_SECTORS_MAX = 4096  # 16 MiB of bitmaps in memory
 _BAT_SECTORS_MAX = 256  # cached as they were logged
 _BAT_PART_BYTES = 64 << 10  # read at a time when a file is opened
 _BLOCKS_PER_SLICE = 4096  # examined before other tasks may run
-
-
-class SectorBitmaps:
-    """The bitmaps that show which sectors of a child's blocks are present (section 2.4).
-
-    Bits are passed as integers in which bit 0 is the first requested sector. `offsets` has the file
-    offset of each chunk's bitmap, or 0. Bitmaps are loaded on demand.
-    """
-
-    def __init__(self, file: ImageFile, geometry: Geometry, offsets: "array[int]") -> None:
-        self.offsets = offsets
-        self._file = file
-        self._ratio = geometry.chunk_ratio
-        self._block_bytes = geometry.block_sectors // 8
-        self._sectors: dict[int, bytearray] = {}
-
-    def _bitmap_offset(self, block: int) -> int:
-        chunk, within = divmod(block, self._ratio)
-        return self.offsets[chunk] + within * self._block_bytes
-
-    def _range(self, block: int, first: int, last: int) -> range:
-        """Return the file offsets of the log sectors that hold the block's bits [first, last)."""
-        file_offset = self._bitmap_offset(block)
-        start = (file_offset + first // 8) // LOG_SECTOR_BYTES * LOG_SECTOR_BYTES
-        return range(start, file_offset + -(-last // 8), LOG_SECTOR_BYTES)
-
-    def is_known(self, block: int, first: int, last: int) -> bool:
-        """Return whether these bits are in memory."""
-        return all(offset in self._sectors for offset in self._range(block, first, last))
-
-    async def load(self, block: int, first: int, last: int) -> None:
-        """Load the bits. Raises StorageError."""
-        for offset in self._range(block, first, last):
-            if offset not in self._sectors:
-                sector = bytearray(LOG_SECTOR_BYTES)
-                await self._file.read(offset, memoryview(sector))
-                self._sectors.setdefault(offset, sector)
-
-    def bits(self, block: int, first: int, last: int) -> int:
-        """Return the block's bits [first, last), which must be in memory."""
-        file_offset = self._bitmap_offset(block)
-        start, end = file_offset + first // 8, file_offset + -(-last // 8)
-        sectors = range(start - start % LOG_SECTOR_BYTES, end, LOG_SECTOR_BYTES)
-        parts = [self._sectors[at][max(0, start - at) : end - at] for at in sectors]
-        value = int.from_bytes(b"".join(parts), "little")
-        return value >> first % 8 & (1 << (last - first)) - 1
-
-    def changed(self, block: int, first: int, last: int, bits: int) -> dict[int, bytes]:
-        """Return the log sectors with bits [first, last) replaced. Log them, then call `store`."""
-        file_offset, start, end = self._bitmap_offset(block), first // 8, -(-last // 8)
-        mask = (1 << (last - first)) - 1 << first % 8
-        old = self.bits(block, start * 8, end * 8)
-        new = (old & ~mask | bits << first % 8).to_bytes(end - start, "little")
-        sectors = {
-            offset: bytearray(self._sectors[offset]) for offset in self._range(block, first, last)
-        }
-        for at, byte in enumerate(new, file_offset + start):
-            sector, within = divmod(at, LOG_SECTOR_BYTES)
-            sectors[sector * LOG_SECTOR_BYTES][within] = byte
-        return {offset: bytes(sector) for offset, sector in sectors.items()}
-
-    def store(self, sectors: Mapping[int, bytes]) -> None:
-        """Update the cache with sectors that have been logged."""
-        self._sectors.update((offset, bytearray(sector)) for offset, sector in sectors.items())
-
-    def forget(self) -> None:
-        """Empty the cache if it is too large. The log must be fully applied."""
-        if len(self._sectors) > _BITMAP_SECTORS_MAX:
-            self._sectors.clear()
-
-
-def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
-    """Yield (length, is set) for each run of equal bits among the first `count`."""
-    while count:
-        is_set = bool(bits & 1)
-        odd = ~bits if is_set else bits
-        length = (odd & -odd).bit_length() - 1 if odd else count
-        length = min(length, count)
-        yield length, is_set
-        bits >>= length
-        count -= length
+_PARTIALLY_PRESENT = int(BlockState.PARTIALLY_PRESENT)  # looking up an enum member is slow
 
 
 class Tables:
@@ -188,21 +109,40 @@ class Tables:
     ) -> list[Piece] | None:
         size = self.bat.geometry.sector_bytes
         first, last = start // size, -(-end // size)
-        if not self.bitmaps.is_known(block, first, last):
+        if (bits := self.bitmaps.bits(block, first, last)) is None:
             return None
         pieces, position = [], start
-        for length, is_own in runs(self.bitmaps.bits(block, first, last), last - first):
+        for length, is_own in runs(bits, last - first):
             source = Source.FILE if is_own else Source.PARENT
             pieces.append(Piece(length * size, source, file_offset + position))
             position += length * size
         return pieces
+
+    def own_sectors(self, block: int, start: int, end: int) -> int | None:
+        """See `BlockImage._own_sectors`."""
+        value = self.blocks[block]
+        if value == NOT_PRESENT:
+            return 0
+        if value == UNKNOWN:
+            return None
+        size = self.bat.geometry.sector_bytes
+        first, last = start // size, -(-end // size)
+        if value < 0 and ~value & BAT_STATE_MASK == _PARTIALLY_PRESENT:
+            return self.bitmaps.bits(block, first, last)
+        return (1 << (last - first)) - 1
+
+    async def loaded_bits(self, block: int) -> int:
+        """Return all bits of the block's bitmap, which stay in memory until the next `await`."""
+        while (bits := self.bitmaps.bits(block, 0, self.bat.geometry.block_sectors)) is None:
+            await self.bitmaps.load(block)
+        return bits
 
     async def load(self, block: int) -> None:
         """Load what `pieces` needs for the block. Raises StorageError."""
         if self.blocks[block] == UNKNOWN:
             await self._load_entries(block)
         if offset_and_state(self.blocks[block])[1] == BlockState.PARTIALLY_PRESENT:
-            await self.bitmaps.load(block, 0, self.bat.geometry.block_sectors)
+            await self.bitmaps.load(block)
 
     async def _load_entries(self, block: int) -> None:
         """Load the log sector of the BAT that has the block's entry."""
@@ -262,7 +202,11 @@ class Tables:
         """
         await self.open_log()
         index = self.bat.geometry.index
-        entries = {index(block): raw_entry(value) for block, value in blocks.items()}
+        entries = {
+            index(block): raw_entry(value)
+            for block, value in blocks.items()
+            if value != self.blocks[block]
+        }
         for chunk, file_offset in (bitmap_offsets or {}).items():
             at = self.bat.geometry.bitmap_index(chunk)
             entries[at] = file_offset | BlockState.FULLY_PRESENT
@@ -270,7 +214,8 @@ class Tables:
         sectors = self._changed_bat(entries)
         await self.log.append(
             {self.bat.offset(at * ENTRIES_PER_SECTOR): data for at, data in sectors.items()}
-            | dict(bitmap_sectors or {})
+            | dict(bitmap_sectors or {}),
+            blocks,
         )
         if len(self._bat_sectors) > _BAT_SECTORS_MAX:
             self._bat_sectors.clear()
@@ -325,16 +270,18 @@ class Tables:
                 found[at][position - at] = byte
         return {at: bytes(sector) for at, sector in found.items()}
 
-    async def flush(self) -> None:
+    async def flush(self, *, applies_log: bool = True) -> None:
         """Flush the file, then apply the log's entries, which are durable now.
 
-        Raises StorageError if the flush fails.
+        Without `applies_log`, they are left until the log or the bitmap cache is full, so that a
+        sector that changes often is written less often. Raises StorageError if the flush fails.
         """
         mark = self.log.mark()
         await self.space.flush()
         self.log.flushed(mark)
         try:
-            await self.log.apply()
+            if applies_log or self.bitmaps.is_full:
+                await self.log.apply()
             await self.log.record_size()
         except StorageError:
             return  # the log keeps the changes, and reports the error when it is full

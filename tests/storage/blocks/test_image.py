@@ -60,7 +60,7 @@ class Blocks(BlockImage):
         await self.in_use.wait(blocks)
         self.discarded += blocks
 
-    def _metadata_is_durable(self):
+    def _metadata_is_durable(self, offset_bytes, length_bytes):
         return self.is_durable
 
     async def flush(self):

@@ -3,13 +3,8 @@
 import pytest
 
 from pyiscsi_target.storage.base import Extent, Provisioning
-from pyiscsi_target.storage.blocks.parent import (
-    parent_extents,
-    parent_is_zero,
-    parent_zeroes,
-    read_parent,
-    read_parent_now,
-)
+from pyiscsi_target.storage.blocks.owners import OwnerMap
+from pyiscsi_target.storage.blocks.parent import parent_extents, parent_is_zero, parent_zeroes
 from tests.support.storage.store import MemoryStore
 
 MAPPED, DEALLOCATED = Provisioning.MAPPED, Provisioning.DEALLOCATED
@@ -21,16 +16,16 @@ async def test_zeroes_follow_the_end(offset):
     parent.content[:] = b"p" * 1024
     expected = (b"p" * 1024 + bytes(8192))[offset : offset + 2048]
     into = memoryview(bytearray(b"x" * 2048))
-    assert read_parent_now(parent, offset, into)
+    assert OwnerMap(parent).read_now(offset, into)
     assert into == expected
     into[:] = b"x" * 2048
-    await read_parent(parent, offset, into)
+    await OwnerMap(parent).read(offset, into)
     assert into == expected
 
 
 async def test_no_parent_is_like_an_empty_one():
     into = memoryview(bytearray(b"x" * 512))
-    assert read_parent_now(None, 0, into)
+    assert OwnerMap(None).read_now(0, into)
     assert into == bytes(512)
     assert [extent async for extent in parent_extents(None, 512, 1024)] == [
         Extent(512, 1024, DEALLOCATED)

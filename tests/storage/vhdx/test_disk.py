@@ -12,7 +12,6 @@ from pyiscsi_target.storage.base import (
     StorageError,
     StorageFault,
 )
-from pyiscsi_target.storage.vhdx import allocation
 from tests.support.storage.images import MIB
 from tests.support.storage.recording_file import RecordingFile
 from tests.support.storage.vhdx_disks import (
@@ -537,11 +536,11 @@ async def test_unmapping_parent_data_copies_nothing(monkeypatch):
     await apply_step(child, model, "write", 0, fill(1, 512))
     copied: list[int] = []
 
-    async def count(parent, offset_bytes, into):
+    def count(offset_bytes, into):
         copied.append(offset_bytes)
 
     with monkeypatch.context() as watched:
-        watched.setattr(allocation, "read_parent", count)
+        watched.setattr(parent, "read_now", count)
         # In a partially present block, and in an absent one.
         for at in (128 * 1024, MIB + 512 * 1024):
             await apply_step(child, model, "deallocate", at, bytes(256 * 1024))

@@ -7,7 +7,7 @@ import pytest
 
 from pyiscsi_target.storage.base import ImageKind, Provisioning
 from pyiscsi_target.storage.blocks.chain import ParentPaths
-from pyiscsi_target.storage.vhdx import tables
+from pyiscsi_target.storage.vhdx import bitmaps
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from pyiscsi_target.storage.vhdx.disk import open_vhdx
 from tests.support.storage.images import MIB
@@ -115,7 +115,7 @@ async def test_large_child_reads_through_its_large_parent():
 
 
 async def test_concurrent_writes_survive_bitmap_eviction(monkeypatch):
-    monkeypatch.setattr(tables, "_BITMAP_SECTORS_MAX", 0)  # at every flush
+    monkeypatch.setattr(bitmaps, "_SECTORS_MAX", 0)  # at every flush
     file, parent, _ = await child_of_filled_parent()
     child = open_disk(file, parent)
 

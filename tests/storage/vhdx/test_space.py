@@ -42,12 +42,12 @@ def test_only_clean_space_is_allocated():
     space = SpaceMap()
     space.claim(0, 2 * MIB)
     space.claim(8 * MIB, MIB)
-    assert space.take_clean(MIB) is None
+    assert space.take_clean(MIB, 9 * MIB) is None
     space.free(2 * MIB, 2 * MIB, clean=True)
     space.free(5 * MIB, 3 * MIB, clean=True)
-    assert space.take_clean(3 * MIB) == 5 * MIB
-    assert space.take_clean(MIB) == 2 * MIB
-    assert space.take_clean(2 * MIB) is None
+    assert space.take_clean(3 * MIB, 9 * MIB) == 5 * MIB
+    assert space.take_clean(MIB, 9 * MIB) == 2 * MIB
+    assert space.take_clean(2 * MIB, 9 * MIB) is None
     assert not space.claim(5 * MIB, MIB)
 
 
@@ -76,9 +76,9 @@ async def test_punched_space_can_be_used_after_a_flush():
     first = await space.take(MIB)
     await space.take(MIB)
     await space.release([first], MIB)
-    assert space.take_clean(MIB) is None
+    assert await space.take_below(MIB, MIB) is None
     await space.flush()
-    assert space.take_clean(MIB) == first
+    assert await space.take_below(MIB, MIB) == first
 
 
 async def test_closing_truncates_the_unused_space():
@@ -111,7 +111,7 @@ async def test_concurrent_allocations_share_a_log_entry():
         assert await read(disk, block * MIB, 512) == fill(2, 512)
 
 
-async def test_space_that_cannot_be_punched_is_not_reused():
+async def test_space_that_cannot_be_punched_is_punched_again_before_it_is_reused():
     file = RecordingFile()
     space = Space(file, SpaceMap(), punches=True)
     offsets = [await space.take(MIB) for _ in range(3)]
@@ -121,6 +121,6 @@ async def test_space_that_cannot_be_punched_is_not_reused():
         await space.release(offsets, MIB)
     await space.flush()
     assert space.unused_bytes == MIB
-    assert [space.take_clean(MIB) for _ in range(2)] == offsets[1:]
-    assert space.take_clean(MIB) is not None  # from the file's earlier growth
-    assert space.take_clean(MIB) is None
+    assert [await space.take(MIB) for _ in range(3)] == [*offsets[1:], 3 * MIB]
+    assert await space.take(MIB) == offsets[0]
+    assert not any(file.durable)

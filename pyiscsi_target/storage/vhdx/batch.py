@@ -1,0 +1,236 @@
+"""Allocates the space for a batch of first writes to a VHDX file.
+
+A sector of a differencing disk is marked present only after its data is on the medium, so that it
+reads as either the parent's data or the new data after any crash. A batch therefore takes three
+steps: write the data, flush, and log the sectors' bits.
+
+Because each batch costs a flush, the parent's data around a write is normally copied too, up to the
+next 64 KiB boundaries, and later writes there need none. Scattered durable writes wait for a flush
+anyway and seldom have such neighbors, so for them only partial 4 KiB pages are completed.
+
+Where the parent is known to be zeroes, nothing is copied or flushed. A block is FULLY_PRESENT, and
+needs no bitmap, if the child has all its sectors or the parent is all zeroes there.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from ..base import Buffer
+from ..blocks.buffers import all_zero
+from ..blocks.image import BlockImage
+from ..blocks.image_file import write_all
+from .bat import offset_and_state
+from .bitmaps import mask, runs
+from .format import BITMAP_BYTES, KIB, MIB, BlockState
+from .log_entry import SECTORS_PER_ENTRY_MAX
+from .tables import Tables
+
+COPY_UNIT_BYTES = 64 * KIB
+BLOCKS_PER_ENTRY = 64  # per log entry; each may change a different BAT sector
+_PAGE_BYTES = 4 * KIB  # libvhdi misreads a bitmap byte whose bits differ
+_COPY_BYTES = MIB  # per read and write
+_COPY_BUFFER_BYTES = 4 * MIB
+_SECTORS_PER_BLOCK_MAX = 17  # the bitmap of a 256 MiB block, and its BAT sector
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """A range of a block that must be in the file.
+
+    Its content becomes `data`, or zeroes with `becomes_zero`, and is otherwise preserved.
+    `is_written` tells whether the batch has written `data`; if not, the caller writes it in place.
+    """
+
+    block: int
+    start: int
+    end: int
+    done: asyncio.Future[None]
+    data: Sequence[Buffer] = ()
+    durable: bool = False
+    becomes_zero: bool = False
+    is_written: bool = False
+
+
+@dataclass(slots=True)
+class _PartialBlock:
+    """A block of a child. `own` has a bit for each sector that will be present, from bit 0."""
+
+    number: int
+    file_offset: int
+    own: int
+    is_new: bool = False  # its space has just been allocated
+
+
+class Batch:
+    """Changes that have not been logged yet. The caller holds `disk.changing` throughout.
+
+    It calls `add` for each request, then `write`, flushes if `must_flush`, calls `commit`, and
+    finally calls `release`, even after an error. All of them raise StorageError.
+    """
+
+    def __init__(self, disk: BlockImage, tables: Tables) -> None:
+        self.must_flush = False
+        self._disk = disk
+        self._tables = tables
+        self._file = tables.file
+        self._space = tables.space
+        self._block_bytes = disk.block_bytes
+        self._sector_bytes = tables.bat.geometry.sector_bytes
+        self._empty: dict[int, int] = {}  # the file offsets of blocks that read as zeroes
+        self._punched: set[int] = set()  # those among them that already had space
+        self._partial: dict[int, _PartialBlock] = {}
+        self._requests: list[Request] = []  # for partial blocks
+
+    async def add(self, request: Request) -> None:
+        """Find or allocate the space of the request's block."""
+        number = request.block
+        if number in self._empty:
+            return
+        if number not in self._partial:
+            file_offset, state = offset_and_state(self._tables.blocks[number])
+            offset, length = number * self._block_bytes, self._sectors(number) * self._sector_bytes
+            if state == BlockState.PARTIALLY_PRESENT:
+                own = await self._tables.loaded_bits(number)
+                self._partial[number] = _PartialBlock(number, file_offset, own)
+            elif state != BlockState.NOT_PRESENT or await self._disk.inherits_zeroes(
+                offset, length
+            ):
+                await self._add_empty(number, file_offset)
+                return
+            else:
+                await self._add_partial(number)
+        self._requests.append(request)
+
+    def _sectors(self, block: int) -> int:
+        """Return how many of the block's sectors are within the disk."""
+        remaining = self._tables.bat.geometry.disk_bytes - block * self._block_bytes
+        return min(self._block_bytes, remaining) // self._sector_bytes
+
+    async def _add_empty(self, block: int, file_offset: int) -> None:
+        """Add a block that reads as zeroes. `file_offset` is its existing file offset, or 0."""
+        if file_offset:  # it contains old data
+            await self._file.punch(file_offset, self._block_bytes)
+            self._punched.add(block)
+            self.must_flush = True
+        self._empty[block] = file_offset or await self._space.take(self._block_bytes)
+
+    async def _add_partial(self, block: int) -> None:
+        """Allocate a block with no sectors present, and its chunk's bitmap if necessary."""
+        file_offset = await self._space.take(self._block_bytes)
+        self._partial[block] = _PartialBlock(block, file_offset, 0, is_new=True)
+        chunk = block // self._tables.bat.geometry.chunk_ratio
+        if self._tables.bitmaps.offsets[chunk]:
+            return
+        bitmap_offset = await self._space.take(BITMAP_BYTES)
+        try:
+            # Preallocate, so that metadata changes cannot fail for lack of space.
+            await self._file.zero(bitmap_offset, BITMAP_BYTES)
+            await self._tables.change({}, {chunk: bitmap_offset})
+        except BaseException:
+            self._space.free(bitmap_offset, BITMAP_BYTES, clean=True)
+            raise
+
+    # Data
+
+    async def write(self, *, is_scattered: bool) -> None:
+        """Write the requests' data to sectors that are not present yet, and fill in around it."""
+        size, writes = self._sector_bytes, list[tuple[int, Sequence[Buffer]]]()
+        for request in self._requests:
+            block = self._partial[request.block]
+            if request.data:
+                self.must_flush = True
+                writes.append((block.file_offset + request.start, request.data))
+            elif not request.becomes_zero:
+                continue
+            elif not block.is_new:  # an interrupted batch may have left data there
+                self.must_flush = True
+                await self._disk.punch(
+                    block.file_offset + request.start, request.end - request.start
+                )
+            block.own |= mask(request.start // size, request.end // size)
+        await write_all(self._file, writes)
+        copies: list[tuple[_PartialBlock, int, memoryview]] = []
+        buffered_bytes = 0
+        for request in self._requests:
+            block = self._partial[request.block]
+            unit = _PAGE_BYTES if is_scattered and request.durable else COPY_UNIT_BYTES
+            for start, length in self._claim_missing(block, request, unit):
+                copies.append((block, start, memoryview(bytearray(length))))
+                if (buffered_bytes := buffered_bytes + length) >= _COPY_BUFFER_BYTES:
+                    await self._copy(copies)
+                    copies, buffered_bytes = [], 0
+        await self._copy(copies)
+
+    def _claim_missing(
+        self, block: _PartialBlock, request: Request, unit_bytes: int
+    ) -> list[tuple[int, int]]:
+        """Add the whole units around the request to `own`. Return (start, length) of the gaps."""
+        size, gaps = self._sector_bytes, list[tuple[int, int]]()
+        position = request.start & -unit_bytes
+        first = position // size
+        last = min(-(-request.end & -unit_bytes) // size, self._sectors(block.number))
+        for count, is_own in runs(block.own >> first & mask(0, last - first), last - first):
+            end = position + count * size
+            if not is_own:
+                gaps += (
+                    (at, min(_COPY_BYTES, end - at)) for at in range(position, end, _COPY_BYTES)
+                )
+            position = end
+        block.own |= mask(first, last)
+        return gaps
+
+    async def _copy(self, copies: Sequence[tuple[_PartialBlock, int, memoryview]]) -> None:
+        """Copy ranges (block, start, buffer) from the parent."""
+        owners = self._disk.owners
+        reads = [(block.number * self._block_bytes + start, into) for block, start, into in copies]
+        # A cache miss starts reading in the background, so trying all first overlaps the reads.
+        for read in [read for read in reads if not owners.read_now(*read)]:
+            await owners.read(*read)
+        writes = [
+            (block.file_offset + start, (data,))
+            for block, start, data in copies
+            if not (block.is_new and all_zero((data,)))
+        ]
+        self.must_flush |= bool(writes)
+        await write_all(self._file, writes)
+
+    # Metadata
+
+    async def commit(self) -> None:
+        """Log the changes. Those of one block are in one entry, and are therefore atomic."""
+        while file_offsets := dict(islice(self._empty.items(), BLOCKS_PER_ENTRY)):
+            await self._tables.change(file_offsets)
+            for number in file_offsets:
+                del self._empty[number]
+        while self._partial:
+            for number in await self._log_partial_blocks():
+                del self._partial[number]
+        for request in self._requests:
+            request.is_written = bool(request.data)
+
+    async def _log_partial_blocks(self) -> list[int]:
+        """Log as many of the partial blocks as fit into one entry, and return their numbers."""
+        values: dict[int, int] = {}
+        sectors: dict[int, bytes] = {}
+        for number, block in self._partial.items():
+            if len(values) + len(sectors) + _SECTORS_PER_BLOCK_MAX > SECTORS_PER_ENTRY_MAX:
+                break
+            if not ~block.own & mask(0, self._sectors(number)):
+                values[number] = block.file_offset
+                continue
+            await self._tables.loaded_bits(number)
+            self._tables.bitmaps.patch(sectors, number, block.own)
+            values[number] = ~(block.file_offset | BlockState.PARTIALLY_PRESENT)
+        await self._tables.change(values, {}, sectors)
+        return list(values)
+
+    def release(self) -> None:
+        """Free the space of the blocks that were not logged."""
+        for number, file_offset in self._empty.items():
+            if number not in self._punched:
+                self._space.free(file_offset, self._block_bytes, clean=True)
+        for block in self._partial.values():
+            if block.is_new:
+                self._space.free(block.file_offset, self._block_bytes, clean=not self.must_flush)

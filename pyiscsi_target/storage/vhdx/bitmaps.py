@@ -1,0 +1,104 @@
+"""The sector bitmaps, which show which sectors of a child's blocks are present (section 2.4)."""
+
+from array import array
+from collections.abc import Iterator, Mapping
+
+from ..blocks.image_file import ImageFile
+from .bat import Geometry
+from .format import LOG_SECTOR_BYTES
+
+_SECTORS_MAX = 4096  # 16 MiB in memory
+
+
+class SectorBitmaps:
+    """The bitmaps of a file, which are loaded on demand, one log sector at a time.
+
+    Bits are passed as integers in which bit 0 is the first requested sector. `offsets` has the file
+    offset of each chunk's bitmap, or 0.
+    """
+
+    def __init__(self, file: ImageFile, geometry: Geometry, offsets: "array[int]") -> None:
+        self.offsets = offsets
+        self._file = file
+        self._ratio = geometry.chunk_ratio
+        self._block_bytes = geometry.block_sectors // 8
+        self._sectors: dict[int, bytes] = {}
+        self._evictions = 0
+
+    def _bitmap_offset(self, block: int) -> int:
+        chunk, within = divmod(block, self._ratio)
+        return self.offsets[chunk] + within * self._block_bytes
+
+    def _range(self, block: int) -> range:
+        """Return the file offsets of the log sectors that hold the block's bits."""
+        start = self._bitmap_offset(block)
+        return range(start & -LOG_SECTOR_BYTES, start + self._block_bytes, LOG_SECTOR_BYTES)
+
+    async def load(self, block: int) -> None:
+        """Load the block's bits, which may be evicted again at any time. Raises StorageError."""
+        while self._file.read_only and self.is_full:
+            del self._sectors[next(iter(self._sectors))]
+        for offset in self._range(block):
+            if offset not in self._sectors:
+                sector, evictions = memoryview(bytearray(LOG_SECTOR_BYTES)), self._evictions
+                if not self._file.read_now(offset, sector):
+                    await self._file.read(offset, sector)
+                if evictions == self._evictions:  # otherwise a newer version may have been dropped
+                    self._sectors.setdefault(offset, bytes(sector))
+
+    def bits(self, block: int, first: int, last: int) -> int | None:
+        """Return the block's bits [first, last), or None if they are not in memory."""
+        file_offset = self._bitmap_offset(block)
+        start, end = file_offset + (first >> 3), file_offset + (last + 7 >> 3)
+        at = start & -LOG_SECTOR_BYTES
+        try:
+            data = self._sectors[at][start - at : end - at]
+            while (at := at + LOG_SECTOR_BYTES) < end:
+                data += self._sectors[at][: end - at]
+        except KeyError:
+            return None
+        return int.from_bytes(data, "little") >> (first & 7) & (1 << (last - first)) - 1
+
+    def patch(self, changed: dict[int, bytes], block: int, bits: int) -> None:
+        """Replace all bits of a loaded block in the log sectors `changed`, adding what is missing.
+
+        Log those sectors, then call `store`.
+        """
+        start, data = self._bitmap_offset(block), bits.to_bytes(self._block_bytes, "little")
+        for at in self._range(block):
+            old, within = changed.get(at) or self._sectors[at], max(0, start - at)
+            part = data[max(0, at - start) :][:LOG_SECTOR_BYTES]
+            if not old.startswith(part, within):
+                changed[at] = old[:within] + part + old[within + len(part) :]
+
+    def store(self, sectors: Mapping[int, bytes]) -> None:
+        """Update the cache with sectors that have been logged."""
+        self._sectors.update(sectors)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the cache is too large."""
+        return len(self._sectors) > _SECTORS_MAX
+
+    def forget(self) -> None:
+        """Empty the cache if it is too large. The log must be fully applied."""
+        if self.is_full:
+            self._sectors.clear()
+            self._evictions += 1
+
+
+def mask(first: int, last: int) -> int:
+    """Return an integer with the bits [first, last) set."""
+    return (1 << (last - first)) - 1 << first
+
+
+def runs(bits: int, count: int) -> Iterator[tuple[int, bool]]:
+    """Yield (length, is set) for each run of equal bits among the first `count`."""
+    while count:
+        is_set = bool(bits & 1)
+        odd = ~bits if is_set else bits
+        length = (odd & -odd).bit_length() - 1 if odd else count
+        length = min(length, count)
+        yield length, is_set
+        bits >>= length
+        count -= length
