@@ -78,6 +78,8 @@ def keys(section: type[BaseModel]) -> None:
         kind = _type(hints[name])
         default = "required" if field.is_required() else _default(field.default, kind)
         description = _from_reference(field.description or "")
+        if Effect.RESTARTS in field.metadata:
+            description += " A change requires a restart."
         print(f"- `{field.alias or name}` ({kind}, {default}): {description}")
 
 

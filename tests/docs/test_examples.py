@@ -86,9 +86,10 @@ class Reader:
         script = f"cd {self._folder}\n{before}"
         run_tool(["bash", "-euxc", script], env=self._env, timeout_s=TIMEOUT_S)
         if serve:
-            command = serve[0].replace("make", f"make --directory={ROOT}")
+            command = serve[0].partition("#")[0].strip().replace("make", f"make --directory={ROOT}")
             if "pyiscsi-target serve" in command and ".toml" not in command:
-                command += f" --allow 127.0.0.1 {portal} --web 127.0.0.1:0"
+                allow = "" if command.endswith("serve") else "--allow 127.0.0.1"  # needs images
+                command += f" {allow} {portal} --web 127.0.0.1:0"
             self._server = Child(
                 ["bash", "-c", f"exec {command}"], cwd=self._folder, env=self._env, merge=True
             )

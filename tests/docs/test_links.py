@@ -94,6 +94,20 @@ def test_links_that_releases_print_lead_to_their_topic(link, term):
     assert term in read(DOCS / link.partition("#")[0])
 
 
+def test_paths_in_the_architecture_exist():
+    """A path is relative to the repository or the package. A bare name may be anywhere in it."""
+    package = ROOT / "pyiscsi_target"
+    paths = set(re.findall(r"`([\w/]+(?:/|\.py))`", prose(ROOT / "ARCHITECTURE.md")))
+    assert paths
+
+    def exists(path):
+        if "/" in path.rstrip("/"):
+            return (package / path).exists() or (ROOT / path).exists()
+        return (ROOT / path).exists() or any(package.rglob(path.rstrip("/")))
+
+    assert sorted(path for path in paths if not exists(path)) == []
+
+
 def test_the_readme_and_the_index_list_every_page():
     listed = (page for page in MANUAL if page.stem != "index" and POINTER not in read(page))
     pages = {page.relative_to(DOCS).with_suffix("").as_posix() for page in listed}
