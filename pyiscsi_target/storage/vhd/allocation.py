@@ -179,8 +179,11 @@ class Allocator:
         """See `BlockImage._discard`."""
         free: list[int] = []
         zeroed: list[int] = []
+        # A writable parent is being merged into, and this disk must keep hiding those writes.
+        parent = self._disk.parent
+        may_free = parent is None or parent.capabilities.read_only
         for block in blocks:
-            (free if await self.is_zero_below(block) else zeroed).append(block)
+            (free if may_free and await self.is_zero_below(block) else zeroed).append(block)
         await asyncio.gather(
             *(self._change(block, 0, self._tables.sectors(block), zeroed=True) for block in zeroed)
         )
