@@ -17,8 +17,7 @@ from ..storage.file.errors import open_error
 from ..storage.file.file_system import reports_holes_reliably
 from ..storage.open import open_image
 from ..storage.raw import RawStore
-from ..storage.vhdx.header import read_headers
-from ..storage.vhdx.metadata import read_metadata, read_regions
+from ..storage.vhdx.metadata import read_header_and_metadata
 from ..util.files import open_file
 from .checksums import (
     DIGEST_BYTES,
@@ -51,7 +50,7 @@ def parent_of(path: Path) -> Path | None:
     except OSError as error:
         raise open_error(error, str(path)) from error
     try:
-        metadata = read_metadata(file, read_regions(file, read_headers(file).current).metadata)
+        _, metadata = read_header_and_metadata(file)
     finally:
         file.close_blocking()
     for relative in metadata.parent_paths.relative:

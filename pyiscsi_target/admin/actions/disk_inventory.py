@@ -27,8 +27,7 @@ from ...storage.images.snapshots import list_snapshots
 from ...storage.schemes import image_path, split, without_filters
 from ...storage.vhd.format import DiskType
 from ...storage.vhd.layout import read_origin
-from ...storage.vhdx.header import read_headers
-from ...storage.vhdx.metadata import read_metadata, read_regions
+from ...storage.vhdx.metadata import read_header_and_metadata
 from ...util.errors import ErrorKind, UsageError
 from ...util.os_errors import reason
 from ..control.names import (
@@ -239,8 +238,7 @@ def _read_header(image: Path, image_format: ImageFormat) -> tuple[int, str]:
         if image_format is ImageFormat.VHD:
             footer = read_origin(file.read_blocking, file.size_bytes, file.name).footer
             return footer.current_size, DiskType(footer.disk_type).name.lower()
-        header = read_headers(file).current
-        metadata = read_metadata(file, read_regions(file, header).metadata)
+        _, metadata = read_header_and_metadata(file)
     kind = "fixed" if metadata.leave_block_allocated else "dynamic"
     return metadata.disk_bytes, "differencing" if metadata.has_parent else kind
 

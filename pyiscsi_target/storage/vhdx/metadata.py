@@ -49,6 +49,7 @@ from .format import (
     RegionTableHeader,
     damaged,
 )
+from .header import read_headers
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +113,12 @@ class Metadata:
         """The DataWriteGuids that the parent may have."""
         texts = (self.locator.get(key) for key in (PARENT_LINKAGE, PARENT_LINKAGE_2))
         return tuple(UUID(text) for text in texts if text is not None)
+
+
+def read_header_and_metadata(file: ImageFile) -> tuple[Header, Metadata]:
+    """Describe an image without reading its BAT, log or parent. Raises StorageError."""
+    header = read_headers(file).current
+    return header, read_metadata(file, read_regions(file, header).metadata)
 
 
 # Section 2.2.3: region table
