@@ -51,9 +51,10 @@ def list_jobs(config: Path, as_json: bool) -> None:
 
 
 def _row(job: BackupJobReport) -> list[str | list[str]]:
+    days = job.get("days", [job["day"]] if job["day"] else [])  # an older server has only `day`
     settings = [
         job["destination"],
-        describe_schedule(job["day"], job["time"]),
+        describe_schedule(days, job["time"]),
         f"{job['format'] or 'automatic'}, keep {job['keep'] or 'all'}, verify {job['verify']}",
     ]
     last = [local_time(job["last_run"], _TIME_FORMAT)] if job["last_run"] else ["never"]

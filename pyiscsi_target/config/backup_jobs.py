@@ -3,8 +3,8 @@
 import datetime
 import os
 import re
-from collections.abc import Mapping
-from typing import Annotated, Literal
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Literal, get_args
 
 from pydantic import BeforeValidator, Field
 
@@ -15,22 +15,34 @@ DEFAULT_TIME = "03:00"
 
 Weekday = Literal["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"]
 VerifyInterval = Literal["always", "weekly", "monthly", "never"]
+WEEKDAYS: tuple[Weekday, ...] = get_args(Weekday)
 
 
 def parse_time_of_day(value: object) -> str:
-    """Return a time of day as HH:MM. Raises ValueError."""
+    """Return a time of day, such as `22:30` or `2am`, as HH:MM. Raises ValueError."""
     if isinstance(value, datetime.time):  # TOML's unquoted 03:00:00
         value = value.isoformat()
-    found = isinstance(value, str) and re.fullmatch(
-        r"([01]?[0-9]|2[0-3]):([0-5][0-9])(:00)?", value
-    )
-    if not found:
-        raise ValueError("is not a time of day; use the 24-hour clock, as in '03:00' or '22:30'")
-    return f"{found[1]:0>2}:{found[2]}"
+    text = value.lower() if isinstance(value, str) else ""
+    if found := re.fullmatch(r"([01]?[0-9]|2[0-3]):([0-5][0-9])(:00)?", text):
+        return f"{found[1]:0>2}:{found[2]}"
+    if found := re.fullmatch(r"(0?[1-9]|1[0-2])(?::([0-5][0-9]))? ?([ap])m", text):
+        return f"{int(found[1]) % 12 + 12 * (found[3] == 'p'):02}:{found[2] or '00'}"
+    raise ValueError("is not a time of day, such as '03:00', '22:30' or '2am'")
+
+
+def parse_days(value: object) -> Weekday | tuple[Weekday, ...] | None:
+    """Return one day, or several days in the order of the week. Raises ValueError."""
+    if value is None:
+        return None
+    given = {str(one).lower() for one in (value if isinstance(value, list | tuple) else [value])}
+    days = tuple(day for day in WEEKDAYS if day in given)
+    if not days or len(days) < len(given):
+        raise ValueError("must be a day of the week, such as 'monday', or a list of days")
+    return days[0] if len(days) == 1 else days
 
 
 class BackupJobConfig(Section):
-    """[backup_jobs.NAME]: a backup that the server makes every day or every week."""
+    """[backup_jobs.NAME]: a backup that the server makes every day, or on some days."""
 
     destination: Destination = Field(
         examples=["/srv/backups"],
@@ -39,8 +51,10 @@ class BackupJobConfig(Section):
     time: Annotated[str, BeforeValidator(parse_time_of_day)] = Field(
         default=DEFAULT_TIME, description="The time of day, in the server's time zone."
     )
-    day: Weekday | None = Field(
-        default=None, description="The day of a weekly job. Default: every day."
+    day: Annotated[Weekday | tuple[Weekday, ...] | None, BeforeValidator(parse_days)] = Field(
+        default=None,
+        description="The day of the week on which the job runs, or a list of days. Default: every"
+        " day.",
     )
     format: Literal["raw", "vhdx"] | None = Field(
         default=None,
@@ -59,13 +73,21 @@ class BackupJobConfig(Section):
     )
 
     @property
+    def days(self) -> tuple[Weekday, ...]:
+        """The days on which the job runs. Empty if it runs every day."""
+        return (self.day,) if isinstance(self.day, str) else self.day or ()
+
+    @property
     def schedule(self) -> str:
-        return describe_schedule(self.day, self.time)
+        return describe_schedule(self.days, self.time)
 
 
-def describe_schedule(day: str | None, time: str) -> str:
+def describe_schedule(days: Sequence[str], time: str) -> str:
     """Return when a job runs, as in "daily at 03:00" or "on Sundays at 03:00"."""
-    return f"on {day.capitalize()}s at {time}" if day else f"daily at {time}"
+    if not days:
+        return f"daily at {time}"
+    *others, last = (f"{day.capitalize()}s" for day in days)
+    return f"on {', '.join(others)}{' and ' if others else ''}{last} at {time}"
 
 
 def require_distinct_destinations(jobs: Mapping[str, BackupJobConfig]) -> None:

@@ -36,7 +36,16 @@ def test_time_is_normalized(tmp_path, time):
 
 @pytest.mark.parametrize(
     "line",
-    ['time = "24:00"', 'time = "3pm"', "time = 3", 'day = "sun"', "keep = 0", "kepp = 7"],
+    [
+        'time = "24:00"',
+        'time = "13pm"',
+        "day = []",
+        'day = ["monday", "sun"]',
+        "time = 3",
+        'day = "sun"',
+        "keep = 0",
+        "kepp = 7",
+    ],
 )
 def test_invalid_key_is_reported_with_its_line(tmp_path, line):
     with pytest.raises(ConfigError) as raised:

@@ -296,7 +296,9 @@ class BackupJobReport(TypedDict):
     time: str
     """the time of day, in the server's time zone"""
     day: str | None
-    """the day of a weekly job"""
+    """the first of `days`"""
+    days: list[str]
+    """the days of the week on which it runs; empty if it runs every day"""
     format: str | None
     keep: int | None
     verify: str

@@ -4,11 +4,10 @@ import datetime
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import get_args
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
-from ...config.backup_jobs import BackupJobConfig, VerifyInterval, Weekday
+from ...config.backup_jobs import WEEKDAYS, BackupJobConfig, VerifyInterval
 from ...config.model import Config
 from ...log import iso_time
 from ...state.store import Document, StateError, StateReader
@@ -60,11 +59,11 @@ def history_for(job: BackupJobConfig, stored: JobHistory | None, now_s: float) -
     A job that is new or has a new schedule has missed nothing, so it waits for its next time. The
     same applies if the clock was set back by so much that the job would skip a day.
     """
-    destination = str(job.destination)
+    destination, day = str(job.destination), ",".join(job.days) or None
     if stored is None or stored.destination != destination:
-        return JobHistory(destination=destination, day=job.day, time=job.time, since_s=now_s)
-    if (stored.day, stored.time) != (job.day, job.time) or stored.since_s > now_s + DAY_S:
-        return stored.model_copy(update={"day": job.day, "time": job.time, "since_s": now_s})
+        return JobHistory(destination=destination, day=day, time=job.time, since_s=now_s)
+    if (stored.day, stored.time) != (day, job.time) or stored.since_s > now_s + DAY_S:
+        return stored.model_copy(update={"day": day, "time": job.time, "since_s": now_s})
     return stored
 
 
@@ -79,7 +78,7 @@ def next_time_s(job: BackupJobConfig, after_s: float) -> float:
     times_s = (
         datetime.datetime.combine(day, clock).timestamp()
         for day in days
-        if job.day in (None, get_args(Weekday)[day.weekday()])
+        if WEEKDAYS[day.weekday()] in (job.days or WEEKDAYS)
     )
     return next(time_s for time_s in times_s if time_s > after_s)
 
@@ -107,7 +106,8 @@ def job_report(
         "name": name,
         "destination": str(job.destination),
         "time": job.time,
-        "day": job.day,
+        "day": job.days[0] if job.days else None,
+        "days": [*job.days],
         "format": job.format,
         "keep": job.keep,
         "verify": job.verify,

@@ -18,6 +18,7 @@ from ....config.backup_jobs import (
     BackupJobConfig,
     VerifyInterval,
     Weekday,
+    parse_days,
     parse_time_of_day,
 )
 from ....config.load import config_error
@@ -56,13 +57,21 @@ def _time_of_day(text: str) -> str:
         raise UsageError(f"time: {text!r} {error}") from error
 
 
+def _days(given: str | tuple[str, ...] | None) -> str | tuple[str, ...] | None:
+    """Return the value of a job's `day` key, or None if the job runs every day."""
+    days = {given} if isinstance(given, str) else set(given or ())
+    if "daily" in days and len(days) > 1:
+        raise UsageError('day: "daily" cannot be combined with a day of the week')
+    return parse_days([*days - {"daily"}] or None)
+
+
 def _parse_keep(text: str) -> None:
     if text != "all" and not (text.isdecimal() and int(text) >= 1):
         raise ValueError("is not a positive number or 'all'")
 
 
 class AddJob(Action):
-    """Create the backup job NAME, which backs up all disks to FOLDER every day or every week.
+    """Create the backup job NAME, which backs up all disks to FOLDER every day, or on some days.
 
     The server runs jobs one at a time and at low priority. It catches up once on a job that it
     missed while it was down, and raises an alert if a job fails. No backup is deleted without
@@ -85,9 +94,9 @@ class AddJob(Action):
         FormField("Time", choices="job time"),
     ] = DEFAULT_TIME
     day: Annotated[
-        Weekday | None,
-        Field(description="Run once a week, on this day.  [default: every day]"),
-        FormField("Day", "Daily"),
+        tuple[Weekday, ...] | Weekday | None,
+        Field(description="Run on this day of the week. Can be repeated.  [default: every day]"),
+        FormField("Days", choices="job day"),
     ] = None
     keep: Annotated[
         int | None,
@@ -125,7 +134,7 @@ class AddJob(Action):
         settings = {
             "destination": _as_in_config(folder, context.file),
             "time": time,
-            "day": self.day,
+            "day": _days(self.day),
             "format": self.format or checked["format"],
             "keep": self.keep,
             "verify": self.verify,
@@ -206,9 +215,9 @@ class ChangeJob(Action):
         FormField("Time", choices="job time"),
     ] = None
     day: Annotated[
-        Literal["daily", Weekday] | None,
-        Field(description="Run daily, or once a week on this day."),
-        FormField("Day", choices="job day"),
+        tuple[Literal["daily", Weekday], ...] | Literal["daily", Weekday] | None,
+        Field(description="Run daily, or on this day of the week. Can be repeated."),
+        FormField("Days", choices="job day"),
     ] = None
     keep: Annotated[
         Annotated[int, Field(ge=1)] | Literal["all"] | None,
@@ -228,6 +237,8 @@ class ChangeJob(Action):
             raise UsageError("specify at least one of --time, --day, --keep and --verify")
         if self.time is not None:
             given["time"] = _time_of_day(self.time)
+        if self.day is not None:
+            given["day"] = _days(self.day) or "daily"
         with context.edit() as edit:
             old = _require_job(edit.config, context.file, self.name)
             table = edit.document[_TABLE][self.name]

@@ -28,7 +28,7 @@ export const BACKUP_CHOICES = {
   },
 
   "job time": ({ time = "03:00" }) => ({ value: time, required: true, hint: "24-hour clock, in the server's time zone." }),
-  "job day": ({ day }) => ({ value: day ?? "daily" }),
+  "job day": ({ day, days = day ? [day] : [] }) => ({ value: days, checkBoxes: true, hint: "Select none to run every day." }),
   "job verify": ({ verify }) => ({ value: verify }),
 
   // The subject has a `keep` only if the job exists.

@@ -105,7 +105,8 @@ export function filled(text, subject) {
 // Return the request fields for a submitted form. Empty fields are undefined, so their defaults apply.
 export function valuesOf(element, fields) {
   const data = new FormData(element);
-  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty }) => {
+  return Object.fromEntries(fields.flatMap(({ name, multiple, type, sendsEmpty, flagIfEmpty, checkBoxes }) => {
+    if (checkBoxes) return [[name, data.getAll(name)]];
     const text = type === "password" ? data.get(name) : data.get(name).trim();
     if (flagIfEmpty) return [[name, text || null], [flagIfEmpty, !text]];
     if (!text) return [[name, sendsEmpty ? "" : undefined]];
@@ -114,10 +115,16 @@ export function valuesOf(element, fields) {
 }
 
 // The field with `index` 0 gets the focus. `scope` distinguishes the forms that are shown together.
-export function drawField({ name, label, hint, options, suggestions, multiple, none, value, sendsEmpty, flagIfEmpty, ...rest }, index, scope = "field") {
+export function drawField({ name, label, hint, options, suggestions, multiple, none, value, sendsEmpty, flagIfEmpty, checkBoxes, ...rest }, index, scope = "field") {
   const id = `${scope}-${name}`;
   const common = { id, name, autofocus: index === 0, "aria-describedby": hint && `${id}-hint` };
   const text = { ...common, autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...rest };
+  if (checkBoxes) {
+    // The option for an empty list, such as "daily", needs no box.
+    const boxes = options.filter(([key]) => key !== "daily").map(([key, title]) =>
+      h("label.check", { key }, h("input", { type: "checkbox", name, value: key, checked: value.includes(key) }), title));
+    return h("fieldset.field", { key: name, "aria-describedby": `${id}-hint` }, h("legend", label), h("div.boxes", boxes), h("p.soft", { id: `${id}-hint` }, hint));
+  }
   const control = () => {
     if (options) return h("select", common, options.map(([key, title]) => h("option", { value: key, key, selected: key === (value === null ? "" : value) }, title)));
     if (multiple) return h("textarea", { ...text, rows: 3 }, value?.join("\n"));

@@ -91,8 +91,8 @@ function backupState({ status, verified }) {
   return status === "damaged" ? badge("bad", "Damaged") : badge("warn", "Incomplete");
 }
 
-function schedule({ day, time }) {
-  return `${day ? `${capitalized(day)}s` : "Daily"} at ${time}`;
+function schedule({ day, days = day ? [day] : [], time }) {
+  return `${days.map((one) => `${capitalized(one)}s`).join(", ") || "Daily"} at ${time}`;
 }
 
 function jobState({ running, error, last_run: last }) {

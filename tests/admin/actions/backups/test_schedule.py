@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+import time
 
 import pytest
 
 from pyiscsi_target.admin.control import ask
+from pyiscsi_target.admin.jobs.history import next_time_s
 from pyiscsi_target.backup.destination import backups_in
 from pyiscsi_target.config.load import load_config
 from tests.support.frontends.commands import fails, succeeds
@@ -45,6 +47,30 @@ async def test_job_is_added_run_and_removed(tmp_path):
     assert file.read_text("utf-8") == before
     (backup,) = backups_in(folder)
     assert backup.manifest.format == job["format"]
+
+
+async def test_job_runs_on_each_of_several_days(tmp_path):
+    config, file = config_of(tmp_path, disks=DISKS), tmp_path / "config.toml"
+    async with serving(config, tmp_path):
+        days = "--day", "Thursday", "--day", "monday"
+        add = "schedule", "add", file, "job", tmp_path / "backups", *days
+        added = await succeeds(*add, "--time", "2am", "--format", "VHDX")
+        assert "on Mondays and Thursdays at 02:00" in added.stdout
+        (job,) = await jobs_of(file)
+        assert (job["day"], job["days"]) == ("monday", ["monday", "thursday"])
+        stored, time_s, weekdays = load_config(file).backup_jobs["job"], 1e9, []
+        for _ in range(4):
+            time_s = next_time_s(stored, time_s)
+            weekdays.append(time.localtime(time_s).tm_wday)
+        assert weekdays == [0, 3, 0, 3]
+
+        change = "schedule", "change", file, "job"
+        assert "cannot be combined" in await fails(*change, *days, "--day", "daily", status=2)
+        await succeeds(*change, "--day", "friday", "--time", "12:30 AM")
+        assert 'day = "friday"' in file.read_text("utf-8")  # which older versions can read
+        assert (await jobs_of(file))[0]["time"] == "00:30"
+        await succeeds(*change, "--day", "Daily")
+        assert (await jobs_of(file))[0]["days"] == []
 
 
 async def test_typo_in_the_config_fails_the_job_and_raises_an_alert(tmp_path):
