@@ -15,18 +15,22 @@ Request bodies are buffered in memory, so their size is limited.
 """
 
 import asyncio
+import logging
 from collections.abc import Container
 from enum import IntEnum
 from http import HTTPStatus
 from secrets import compare_digest
+from typing import Literal
 
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from ..admin.control.origin import Origin, current_origin
 from ..admin.hosting.web_secrets.password import SIGN_IN_PREFIX, PasswordStore
-from .client import is_cross_site, is_local
+from ..log import log_event
+from .client import client_address, is_cross_site, is_local, may_be_unmarked_proxy
 
 ACTIONS = "/api/actions"  # the prefix of all paths that change disks or the configuration
 ACCOUNT = "/api/account"  # the prefix of the paths that change the password or end sign-ins
@@ -38,6 +42,8 @@ _JSON = "application/json"
 _READING = ("GET", "HEAD")
 
 _Denial = tuple[HTTPStatus, str]
+
+_log = logging.getLogger(__name__)
 
 
 class Role(IntEnum):
@@ -65,6 +71,7 @@ class Access:
         self._page = page
         self._tokens = {Role.ADMIN: admin_token, Role.READER: token}
         self._passwords = passwords
+        self._has_warned_of_proxy = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -79,12 +86,26 @@ class Access:
             headers = {"WWW-Authenticate": "Bearer"} if status == HTTPStatus.UNAUTHORIZED else {}
             await JSONResponse({"detail": why}, status, headers)(scope, receive, send)
             return
+        if role is not Role.ANONYMOUS:
+            self._warn_of_proxy(scope)
+            kind: Literal["sign-in", "token"] = "sign-in" if role is Role.SIGNED_IN else "token"
+            current_origin.set(Origin(kind, client_address(scope)))
         if role is Role.SIGNED_IN:
             send = self._while_signed_in(token, send)
         try:
             await self._app({**scope, "auth": role}, _limited(receive, limit), send)
         except* _SignedOut:  # a task group may have wrapped it
             pass
+
+    def _warn_of_proxy(self, scope: Scope) -> None:
+        if not self._has_warned_of_proxy and may_be_unmarked_proxy(scope):
+            self._has_warned_of_proxy = True
+            hint = (
+                "if this request came through a reverse proxy, make it send X-Forwarded-For;"
+                " otherwise its clients can read the status without a token"
+            )
+            host = Headers(scope=scope).get("host")
+            log_event(_log, logging.WARNING, "proxy_header_missing", host=host, hint=hint)
 
     async def _role(self, token: str) -> Role:
         for role, expected in self._tokens.items():

@@ -31,6 +31,14 @@ def is_local(scope: Scope) -> bool:
     )
 
 
+def may_be_unmarked_proxy(scope: Scope) -> bool:
+    """Whether the request comes from the server, for another name, and without a proxy's headers.
+
+    Such a proxy would make a client that sends `Host: localhost` local.
+    """
+    return is_loopback(_peer(scope)) and not (is_local(scope) or _is_proxied(Headers(scope=scope)))
+
+
 def is_secure(scope: Scope) -> bool:
     """Whether secrets may be exchanged: every hop of the request uses HTTPS or loopback."""
     if is_local(scope):

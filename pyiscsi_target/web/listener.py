@@ -7,10 +7,13 @@ connections that are idle or stalled, and limits their number.
 
 import asyncio
 import errno
+import logging
 import socket
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from typing import Any, cast
 
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
@@ -36,6 +39,8 @@ _TLS_HANDSHAKE = b"\x16"  # the type of a TLS client's first record; no HTTP met
 
 Abort = Callable[[], object]
 
+_log = logging.getLogger(__name__)
+
 
 class Clients:
     """The open connections, including those that have not completed a TLS handshake."""
@@ -56,6 +61,24 @@ class Clients:
         self._addresses.pop(abort, None)
 
 
+class _ClosedOnce:
+    """A transport that ignores a second `close`, which uvicorn calls after a malformed request.
+
+    That call would detach a TLS transport from its connection. `abort` would then raise an
+    exception (Python 3.11.2) or do nothing (3.14).
+    """
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def close(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.close()
+
+
 class Connection(H11Protocol):
     """Closes itself if the client makes no progress for `PATIENCE_S` while we wait for it."""
 
@@ -68,7 +91,7 @@ class Connection(H11Protocol):
         self._answering = 0  # requests that the application has not responded to yet
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        super().connection_made(transport)
+        super().connection_made(cast(asyncio.Transport, _ClosedOnce(transport)))
         self._schedule_check()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -150,30 +173,41 @@ async def serve(app: ASGIApp, listening: socket.socket, tls: Tls | None = None) 
 async def _serve_connection(
     accepted: socket.socket, protocol: Callable[[asyncio.Event], Connection], tls: Tls | None
 ) -> None:
-    """Serve a connection until it is closed. Cancelling the task aborts it."""
+    """Serve a connection until it is closed. Cancelling the task aborts it.
+
+    No exception escapes, because it would end the listener and all other connections.
+    """
+    try:
+        await _serve_requests(accepted, protocol, tls)
+    except OSError:  # a timeout, or a browser that has not accepted the certificate yet
+        pass
+    except Exception:
+        _log.exception("an HTTP connection failed")
+
+
+async def _serve_requests(
+    accepted: socket.socket, protocol: Callable[[asyncio.Event], Connection], tls: Tls | None
+) -> None:
     loop, closed = asyncio.get_running_loop(), asyncio.Event()
     context = None
     try:
         if tls is not None and await _first_byte(accepted) == _TLS_HANDSHAKE:
             context = await tls.context()
-    except BaseException as error:
+    except BaseException:
         accepted.close()
-        if isinstance(error, OSError):  # includes TimeoutError
-            return
         raise
-    try:
-        transport, _ = await loop.connect_accepted_socket(
-            partial(protocol, closed),
-            accepted,
-            ssl=context,
-            ssl_handshake_timeout=PATIENCE_S if context else None,
-        )
-    except OSError:  # browsers abort the handshake until the user accepts the certificate
-        return
+    transport, _ = await loop.connect_accepted_socket(
+        partial(protocol, closed),
+        accepted,
+        ssl=context,
+        ssl_handshake_timeout=PATIENCE_S if context else None,
+    )
     try:
         await closed.wait()
     finally:
         if not closed.is_set():
+            with suppress(OSError):  # this ends the connection even if the transport fails to
+                accepted.shutdown(socket.SHUT_RDWR)
             transport.abort()
 
 

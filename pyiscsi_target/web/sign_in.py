@@ -103,7 +103,7 @@ class _Account:
         """Set the first password. The link is checked before any work is done."""
         if not await _stored(lambda: self._store.is_setup_token(token)):
             raise HTTPException(HTTPStatus.FORBIDDEN, _INVALID_LINK)
-        require_acceptable(password.get_secret_value())
+        await self._hash(require_acceptable, password)
         new = await self._hash(PasswordHash.create, password)
         if not await _stored(lambda: self._store.set_first_password(token, new)):
             raise HTTPException(HTTPStatus.FORBIDDEN, _INVALID_LINK)
@@ -111,7 +111,7 @@ class _Account:
         return new
 
     async def change(self, request: Request, change: PasswordChange) -> PasswordHash:
-        require_acceptable(change.new_password.get_secret_value())
+        await self._hash(require_acceptable, change.new_password)
         old = await self.verify(request, change.password, change.device)
         new = await self._hash(PasswordHash.create, change.new_password)
         if not await _stored(lambda: self._store.change_password(old, new)):

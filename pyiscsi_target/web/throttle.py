@@ -45,6 +45,17 @@ class Source:
             self.failed_at_s = now_s
 
     @property
+    def share_of_queue(self) -> float:
+        """How full the common queue may be for this source to add an attempt.
+
+        A person makes one attempt at a time, and few typing errors. Sources that guess in parallel
+        or keep failing cannot take the part of the queue that this needs.
+        """
+        if self.waiting:
+            return 0.5
+        return 0.75 if self.delay_s else 1.0
+
+    @property
     def delay_s(self) -> float:
         """The time between the last failure and the next attempt."""
         if self.failures < FREE_FAILURES:
@@ -64,8 +75,7 @@ class Throttle:
         """Wait until an attempt may run. `device` names a known browser. Raises TooManyAttempts."""
         source = self._source(device or _network(address))
         is_unknown = device is None
-        # Half of the queue is reserved for the first attempts of sources without failures.
-        limit = WAITING_MAX_IN_ALL // (2 if source.failures or source.waiting else 1)
+        limit = WAITING_MAX_IN_ALL * source.share_of_queue
         if source.waiting >= WAITING_MAX or (is_unknown and self._waiting >= limit):
             raise TooManyAttempts
         source.waiting += 1

@@ -88,6 +88,32 @@ async def test_unfinished_handshakes_count_towards_the_connection_limit(
                     assert data.startswith(b"\x15")  # a TLS alert
 
 
+async def test_connection_limit_closes_a_connection_that_sent_a_malformed_request(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(listener, "PATIENCE_S", 3600)
+    monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 3600)
+    async with listening(Certificate.choose(tmp_path, None, None)) as (client, address):
+        with ExitStack() as stack:
+            malformed = stack.enter_context(await asyncio.to_thread(client.send_malformed_request))
+            stack.enter_context(socket.create_connection(address, TIMEOUT_S))
+            assert await asyncio.to_thread(client.status, "/") == 204
+            malformed.settimeout(TIMEOUT_S)
+            assert await asyncio.to_thread(malformed.recv, 100) == b""
+    assert "an HTTP connection failed" not in caplog.messages
+
+
+async def test_bug_in_one_connection_does_not_end_the_listener(tmp_path, monkeypatch, caplog):
+    async with listening(Certificate.choose(tmp_path, None, None)) as (client, _):
+        with monkeypatch.context() as patch:
+            patch.setattr(https.Tls, "context", None)
+            with pytest.raises(OSError):  # noqa: PT011 - a reset or an unexpected end
+                await asyncio.to_thread(client.status, "/")
+        assert await asyncio.to_thread(client.status, "/") == 204
+    assert "an HTTP connection failed" in caplog.messages
+
+
 def started(stack, config):
     """Start a server, and return it and a client of its web UI."""
     process = stack.enter_context(child(serve_command(config), merge=True))

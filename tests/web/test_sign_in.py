@@ -132,7 +132,7 @@ async def test_a_damaged_password_file_admits_nobody_and_does_not_reopen_the_set
     assert (await remote(page, SIGN_IN, {"password": OTHER, "setup": setup_token(page)}))[0] == 403
 
 
-@pytest.mark.parametrize("text", ["\ud800" * 10, "\0" * 10, "é" * 256])
+@pytest.mark.parametrize("text", ["\ud800" + OTHER, "\0" + OTHER, OTHER.ljust(256, "é")])
 async def test_unusual_passwords_work(page, text):
     assert (await remote(page, SIGN_IN, {"password": text, "setup": setup_token(page)}))[0] == 200
     assert await attempt(page, text.replace("é", "e\u0301"), device="é.é") == 200
@@ -246,13 +246,50 @@ async def test_several_failing_sources_cannot_fill_the_queue_for_a_new_one(page,
         "WAITING_MAX_IN_ALL": 4,
     }.items():
         monkeypatch.setattr(throttle, name, value)
-    strangers = [f"198.51.100.{number}" for number in range(3)]
+    strangers = [f"198.51.100.{number}" for number in range(4)]
     assert {await attempt(page, OTHER, client=one) for one in strangers} == {403}
     waiting = [asyncio.create_task(attempt(page, OTHER, client=one)) for one in strangers]
     assert await next(asyncio.as_completed(waiting)) == 429
     assert await attempt(page) == 200
-    assert sum(task.cancel() for task in waiting) == 2
+    assert sum(task.cancel() for task in waiting) == 3
     await asyncio.wait(waiting)
+
+
+async def test_typo_does_not_put_the_administrator_behind_parallel_guesses(page, monkeypatch):
+    await set_up(page)
+    for name in ("FIRST_DELAY_S", "DELAY_MAX_S"):
+        monkeypatch.setattr(throttle, name, 3600)
+    strangers = ["198.51.100.1", "198.51.100.2"]
+    for client in strangers * throttle.FREE_FAILURES:
+        assert await attempt(page, OTHER, client=client) == 403
+    guesses = strangers * throttle.WAITING_MAX
+    waiting = [asyncio.create_task(attempt(page, OTHER, client=one)) for one in guesses]
+    assert await next(asyncio.as_completed(waiting)) == 429
+    assert [await attempt(page, text) for text in (OTHER, OTHER, PASSWORD)] == [403, 403, 200]
+    for task in waiting:
+        task.cancel()
+    await asyncio.wait(waiting)
+
+
+async def test_common_passwords_cannot_be_set(page):
+    request = {"password": "1234567890", "setup": setup_token(page)}
+    status, response = await remote(page, SIGN_IN, request)
+    assert (status, "too common" in response["detail"]) == (400, True)
+    token = (await set_up(page))["token"]
+    for weak in ("Password123", "pyiscsi-target1", "a" * 200):
+        change = {"password": PASSWORD, "new_password": weak}
+        assert (await remote(page, f"{ACCOUNT}/password", change, token))[0] == 400
+    assert await attempt(page) == 200
+
+
+async def test_proxy_without_forwarding_headers_is_logged_once(page, caplog):
+    await page.ask()
+    await page.ask(host="nas.example", x_forwarded_for="192.0.2.7")
+    await page.ask(host="nas.example", authorization="")
+    assert "proxy_header_missing" not in caplog.messages
+    for _ in range(2):
+        await page.ask(host="nas.example")
+    assert caplog.messages.count("proxy_header_missing") == 1
 
 
 async def test_the_right_password_succeeds_from_an_address_that_keeps_failing(page):

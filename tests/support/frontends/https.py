@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -62,6 +63,16 @@ class WebClient:
         """Set the first password through a setup link, and stay signed in."""
         request = {"password": PASSWORD, "setup": link.strip().partition("#setup=")[2]}
         self.token = self.json("/api/sign-in", request, **headers)["token"]
+
+    def send_malformed_request(self) -> socket.socket:
+        """Send an invalid chunk, and return the connection without ending its TLS session."""
+        connection = self.connect()
+        connection.connect()
+        head = "POST /api/status HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n"
+        connection.sock.sendall(f"{head}Connection: close\r\n\r\nnot a chunk\r\n".encode())
+        while connection.sock.recv(4096):
+            pass
+        return socket.socket(fileno=connection.sock.detach())
 
     def fingerprint(self) -> str:
         """Return the fingerprint of the certificate that the server presents."""

@@ -33,6 +33,10 @@ SIGN_IN_PREFIX = "sign-in."  # other tokens contain no dot
 SCRYPT_COST = {"n": 1 << 15, "r": 8, "p": 3}
 _SCRYPT_MEMORY_MAX = 1 << 28
 
+_SCORE_MIN = 2  # on zxcvbn's scale: more than a million guesses
+_RATED_MAX = 72  # characters; zxcvbn rejects longer passwords, because they take too long to rate
+_OBVIOUS_WORDS = ("pyiscsi-target", "pyiscsi", "iscsi")
+
 _PASSWORD_FILE = "password.json"
 _SETUP_FILE = "setup-link.json"
 _SIGN_INS_FILE = "sign-ins.json"
@@ -201,9 +205,16 @@ class PasswordStore:
 
 
 def require_acceptable(password: str) -> None:
-    """Raise ExpectedError if a new password is too short or too long."""
+    """Raise ExpectedError if a new password is too short, too long or easy to guess. Blocking."""
+    from zxcvbn import zxcvbn  # its word lists take time and memory
+
     if not PASSWORD_MIN <= len(password) <= PASSWORD_MAX:
         raise ExpectedError(f"the password must have {PASSWORD_MIN} to {PASSWORD_MAX} characters")
+    if zxcvbn(password[:_RATED_MAX], _OBVIOUS_WORDS)["score"] < _SCORE_MIN:
+        raise ExpectedError(
+            "this password is too common or too easy to guess; use several unrelated words, or a"
+            " generated password"
+        )
 
 
 def _read(path: Path, model: type[_Model]) -> _Model | None:
