@@ -30,7 +30,7 @@ def parse_time_of_day(value: object) -> str:
     raise ValueError("is not a time of day, such as '03:00', '22:30' or '2am'")
 
 
-def parse_days(value: object) -> Weekday | tuple[Weekday, ...] | None:
+def parse_days(value: object) -> tuple[Weekday, ...] | Weekday | None:
     """Return one day, or several days in the order of the week. Raises ValueError."""
     if value is None:
         return None
@@ -51,7 +51,7 @@ class BackupJobConfig(Section):
     time: Annotated[str, BeforeValidator(parse_time_of_day)] = Field(
         default=DEFAULT_TIME, description="The time of day, in the server's time zone."
     )
-    day: Annotated[Weekday | tuple[Weekday, ...] | None, BeforeValidator(parse_days)] = Field(
+    day: Annotated[tuple[Weekday, ...] | Weekday | None, BeforeValidator(parse_days)] = Field(
         default=None,
         description="The day of the week on which the job runs, or a list of days. Default: every"
         " day.",
