@@ -66,6 +66,25 @@ def is_on_share(path: PurePath) -> bool:
     return drive.startswith("\\\\?\\UNC\\") or (drive[:2] == "\\\\" and drive[2:3] not in "?.")
 
 
+def give_to_owner(path: Path, reference: Path) -> None:
+    """Give what root has created to the owner of `reference`, or of its nearest existing ancestor.
+
+    Otherwise a server that runs as that user could not open it. Raises OSError.
+    """
+    if sys.platform != "win32" and os.geteuid() == 0:
+        reference = reference.absolute()
+        status = next(one for one in (reference, *reference.parents) if one.exists()).stat()
+        with suppress(PermissionError):  # a file system without owners, or NFS with root_squash
+            os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
+
+
+def make_directories_for(directory: Path, reference: Path) -> None:
+    """Create a directory and its parents for the owner of `reference`. Raises OSError."""
+    for missing in reversed([one for one in (directory, *directory.parents) if not one.exists()]):
+        missing.mkdir(exist_ok=True)
+        give_to_owner(missing, reference)
+
+
 def copy_permissions(source: Path, copy: Path) -> None:
     """Give a new file the permissions of the one that it will replace. Raises OSError.
 

@@ -192,7 +192,8 @@ class Simulation:
         fill_up(self.lab.destination.parent)
         self.lab.back_up("--keep", KEEP, "--format", self.kind, status=1)
         assert self.lab.alerts()
-        assert self.good_copies() == before
+        for name, after in self.good_copies().items():  # expired backups may have been removed
+            assert after[:KEEP] == before[name][:KEEP]
         (self.lab.destination.parent / "filler").unlink()
 
     def rot(self):

@@ -10,13 +10,17 @@ import json
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from functools import partial
 from struct import Struct
 
+from ...backup.output_file import drop_cache
+from ...disks.change_tracker import layers
 from ...disks.disk import ServedDisk
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
 from ...storage.base import BackingStore, Buffer, StorageError, StorageFault
+from ...storage.blocks.content import read_into
 from ...storage.dirty_bitmap import BLOCK_BYTES
 from ...storage.unavailable import AbsentStore
 from ...util.threads import run_in_thread
@@ -31,6 +35,7 @@ PIECE = Struct(">QQQQI")
 """Precedes each `Piece` on the control socket: its offset, length, mask and unreadable chunks, and
 the number of data bytes that follow. A length of 0 ends a disk."""
 
+_COMPARED_BYTES = 4096  # a multiple of every block size
 _ZEROED_BYTES = 1 << 30  # in one call
 
 _log = logging.getLogger(__name__)
@@ -164,6 +169,7 @@ class _Restore(StreamingResponse):
 
     async def _receive(self, reader: asyncio.StreamReader) -> None:
         store, position = self._store, 0
+        await run_in_thread(partial(_drop_caches, store))
         while True:
             offset, length, *_ = PIECE.unpack(await reader.readexactly(PIECE.size))
             if not length:
@@ -173,7 +179,8 @@ class _Restore(StreamingResponse):
             data = await reader.readexactly(length)
             await self._zero(position, offset)
             self._require_running()
-            await store.write(offset, (data,))
+            for start, end in await _differences(store, offset, data):
+                await store.write(offset + start, (data[start:end],))
             position = offset + length
 
     async def _zero(self, start: int, end: int) -> None:
@@ -186,6 +193,32 @@ class _Restore(StreamingResponse):
     def _require_running(self) -> None:
         if self._stopped is not None:
             raise StorageError(StorageFault.GONE, self._stopped)
+
+
+def _drop_caches(store: BackingStore) -> None:
+    """Make comparisons read the medium, which after a failed write-back lacks what is cached."""
+    for layer in layers(store):
+        if (fd := layer.locked_fd) is not None:
+            with suppress(OSError):
+                drop_cache(fd)
+
+
+async def _differences(store: BackingStore, offset: int, data: bytes) -> list[tuple[int, int]]:
+    """Return the ranges of `data` that the disk lacks at `offset`, or all if it is unreadable.
+
+    After a snapshot, every range that is written takes new space.
+    """
+    current = bytearray(len(data))
+    try:
+        await read_into(store, offset, memoryview(current))
+    except StorageError:
+        return [(0, len(data))]
+    ranges: list[tuple[int, int]] = []
+    for start in range(0, len(data), _COMPARED_BYTES) if current != data else ():
+        end = min(start + _COMPARED_BYTES, len(data))
+        if current[start:end] != data[start:end]:
+            ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == start else start, end))
+    return ranges
 
 
 def _describe(error: Exception) -> str:

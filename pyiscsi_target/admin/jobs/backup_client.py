@@ -12,6 +12,7 @@ from ...config.pipe import base_dir_of
 from ...state.store import StateError, StateStore, require_state_dir
 from ...storage.dirty_bitmap import ALL_CHUNKS, BLOCK_BYTES, DirtyBitmap
 from ...storage.schemes import is_volatile
+from ...util.permissions import give_to_owner, make_directories_for, make_private_directory
 from ..control import ControlError, Incoming, Json, NotRunning, require_support
 from ..handlers.offline import ask_for_data, wait_for_server
 from ..handlers.restore import PIECE
@@ -24,8 +25,11 @@ class ServerStarting(PointInTimeLost):
 def create_state_dir(config: Config, path: Path) -> None:
     """Create the state directory of a config that has never been served, for the next server."""
     if not (state_dir := config.server.state_dir).is_dir():
-        with suppress(StateError):  # no server would start with this directory either
+        with suppress(StateError, OSError):  # no server would start with this directory either
             require_state_dir(state_dir, base_dir_of(path))
+            make_directories_for(state_dir.parent, path)
+            make_private_directory(state_dir, exist_ok=True)
+            give_to_owner(state_dir, path)
             StateStore(state_dir).close()
 
 

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 from ...util import files
+from ...util.permissions import give_to_owner
 from ..base import StorageError, StorageFault
 from ..file_names import why_invalid
 from .allocation import data_runs, make_sparse, overwrite_in_place, overwrites_in_place, set_length
@@ -92,6 +93,7 @@ def _filled(path: Path, replaced: Locks | None) -> Iterator[Path]:
     try:
         yield temporary
         if replaced is not None:
+            give_to_owner(temporary, path)
             replace_file(temporary, path, replaced)
         else:
             _link(temporary, path)
@@ -151,6 +153,7 @@ def copy_file(
             if not share_blocks(file.fileno(), copy.fileno()):
                 _check_limit(source, file.fileno(), copy_limit_bytes)
                 _copy(file.fileno(), copy.fileno())
+            give_to_owner(temporary, target if target.exists() else source)
             os.fsync(copy.fileno())
         replace_file(temporary, target, locks)
         sync_directory(target.parent)

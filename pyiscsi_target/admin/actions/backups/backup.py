@@ -4,7 +4,7 @@ import logging
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal, Self
 
@@ -214,7 +214,8 @@ class BackUp(Action):
         try:
             plan = _Plan(job, served, job.too_large_disks(served), pruner)
             require_some_disk(plan.disks, {**served.not_ready, **plan.too_large})
-            backup_space(folder, served.reserves).require(1)
+            if not (self.keep and expired(earlier, self.keep)):  # or their removal makes room
+                backup_space(folder, served.reserves).require(1)
             small_files(job, served)
         except OSError as error:
             raise open_error(error, str(error.filename or folder)) from error
@@ -260,6 +261,9 @@ class BackUp(Action):
         damage = [*self._recheck(context, plan)]
         for text in damage:
             context.inform(logging.WARNING, text)
+        if self.keep is not None:  # this leaves `keep` good copies, and may make room
+            paths = [old.path for old in expired(job.earlier, self.keep)]
+            lines += remove_backups(replace(context, inform=_ignore), plan.pruner, paths, errors)
         if not self.full:
             job.choose_bases(plan.seeds)
         new = self._write(context, plan)
@@ -274,6 +278,7 @@ class BackUp(Action):
             lines += remove_backups(
                 context, plan.pruner, [old.path for old in expired(job.earlier, self.keep)], errors
             )
+        errors = [*dict.fromkeys(errors)]  # a removal may have failed twice
         try_report(
             job.config.server.state_dir,
             job.destination,
@@ -346,6 +351,10 @@ class BackUp(Action):
                 context.inform(
                     logging.INFO, "A server is starting; the backup restarts through it."
                 )
+
+
+def _ignore(level: int, text: str) -> None:
+    """Drop a message that the removal after the backup will repeat."""
 
 
 def _untracked_changes(context: ActionContext, job: Job, new: Backup) -> str | None:

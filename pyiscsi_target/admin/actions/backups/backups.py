@@ -15,7 +15,6 @@ from ....backup.destination import (
     Backup,
     Image,
     backups_in,
-    hand_over,
     images_by_disk,
     is_backup,
     local_directory,
@@ -42,6 +41,7 @@ from ....storage.open import require_creatable
 from ....storage.schemes import image_path
 from ....util.errors import ExpectedError, UsageError
 from ....util.files import remove
+from ....util.permissions import give_to_owner, make_directories_for
 from ...control import ControlError, Incoming, Json, NotRunning, answer_in, ask
 from ...handlers.offline import ask_for_data
 from ...handlers.restore import PIECE
@@ -457,13 +457,13 @@ class RestoreDisk(Action):
     ) -> None:
         """Create the missing file of the disk."""
         wanted = self._new_image(config, chosen.image, size_bytes)
-        file.parent.mkdir(parents=True, exist_ok=True)
+        make_directories_for(file.parent, config.server.state_dir)
         with ExitStack() as resized, new_file(file) as temporary:
             remove(temporary)
             with context.progress("restoring") as progress:
                 content = extract(chosen.image, temporary, wanted, context.inform, progress)
             _require_unchanged(chosen, content)
-            hand_over(temporary, file.parent)
+            give_to_owner(temporary, config.server.state_dir)
             resized.enter_context(sizes_in_config(context.file, config, {self.disk: size_bytes}))
         delete_marker(config.server.state_dir, self.disk)
 

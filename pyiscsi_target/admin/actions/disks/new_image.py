@@ -17,7 +17,7 @@ from ....storage.images.snapshots import mapped_errors
 from ....storage.open import open_image
 from ....util.errors import ErrorKind, ExpectedError, UsageError
 from ....util.files import remove, remove_if_empty
-from ....util.permissions import make_private_directory
+from ....util.permissions import give_to_owner, make_private_directory
 from ..configs import find_disk
 from ..context import ActionContext
 
@@ -57,10 +57,10 @@ class PlannedImage:
                 for directory in reversed([one for one in self.path.parents if not one.exists()]):
                     _make_directory(directory)
                     undo.callback(remove_if_empty, directory)
-                    _give_to_server(directory, state_dir)
+                    give_to_owner(directory, state_dir)
                 self._create(config)
                 undo.callback(self._remove, context)
-                _give_to_server(self.path, state_dir)
+                give_to_owner(self.path, state_dir)
             announce_new_image(self.path, state_dir)
             try:
                 yield
@@ -98,11 +98,3 @@ def _make_directory(directory: Path) -> None:
         make_private_directory(directory, exist_ok=True)
     else:
         directory.mkdir(exist_ok=True)
-
-
-def _give_to_server(path: Path, state_dir: Path) -> None:
-    """Give a file that root has created to the server's user, who owns the state directory."""
-    if sys.platform != "win32" and os.getuid() == 0:
-        status = next(one for one in (state_dir, *state_dir.parents) if one.exists()).stat()
-        with suppress(PermissionError):  # a file system without owners, or NFS with root_squash
-            os.chown(path, status.st_uid, status.st_gid, follow_symlinks=False)
