@@ -3,6 +3,7 @@
 import errno
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 try:
@@ -54,7 +55,22 @@ def sync_directory(directory: Path) -> None:
 
         flush_directory(directory)
         return
-    descriptor = os.open(directory, os.O_RDONLY)
+    _sync_entries(directory)
+    for branch in _mergerfs_branches(directory):
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # as in a container
+            _sync_entries(branch)
+
+
+def _mergerfs_branches(directory: Path) -> list[bytes]:
+    """Return the directories behind one on mergerfs, which ignores the sync of a directory."""
+    if sys.platform == "linux":
+        with suppress(OSError, AttributeError):
+            return os.getxattr(directory, "user.mergerfs.allpaths").split(b"\0")
+    return []
+
+
+def _sync_entries(directory: Path | bytes) -> None:
+    descriptor = os.open(directory, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0))
     try:
         os.fsync(descriptor)
     except OSError as error:

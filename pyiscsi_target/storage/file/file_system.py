@@ -9,6 +9,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from ...util.mount_table import mount_table
+
 try:
     import fcntl
 except ImportError:  # Windows
@@ -26,7 +28,12 @@ _REMOTE = frozenset({NFS, CIFS, SMB2, SMB, FUSE, V9FS, CEPH, AFS, LUSTRE})
 _RELIABLE_HOLES = frozenset(
     {EXT4, XFS, BTRFS, BCACHEFS, F2FS, ZFS, TMPFS, OVERLAY, OCFS2, GFS2, NFS, CIFS, SMB2}
 )
+# These end each write that has RWF_DSYNC with `generic_write_sync`. FUSE, 9p and SMB skip that if
+# they do not cache the file, and an overlay depends on its upper file system.
+_SYNCS_RANGES = frozenset({EXT4, XFS, BTRFS, F2FS, TMPFS, NFS})
 _STATFS_BYTES = 512  # struct statfs has about 120, and begins with the type
+_FSID = slice(56, 64)
+_ZFS_VERSION = Path("/sys/module/zfs/version")
 
 # linux/fs.h: FS_IOC_GETFLAGS and FS_IOC_SETFLAGS of 64-bit Linux, and inode flags
 _GET_FLAGS, SET_FLAGS = 0x80086601, 0x40086602
@@ -35,6 +42,7 @@ NO_COPY_ON_WRITE = 0x00800000
 
 # statx(2)
 _AT_FDCWD, _AT_EMPTY_PATH, _STATX_BYTES = -100, 0x1000, 256
+_STATX_TYPE, _DEVICE = 0x1, slice(136, 144)
 _STATX_DIOALIGN, _DIO_OFFSET_ALIGN = 0x2000, slice(156, 160)
 
 
@@ -70,7 +78,33 @@ def file_system_type(fd: int) -> int:
     answer = ctypes.create_string_buffer(_STATFS_BYTES)
     if function is None or function(fd, answer):
         return 0
-    return ctypes.c_ulong.from_buffer(answer).value & 0xFFFF_FFFF
+    kind = ctypes.c_ulong.from_buffer(answer).value & 0xFFFF_FFFF
+    if kind in _REMOTE:
+        return kind
+    major, minor = _device_number(fd)
+    return V9FS if not major and _is_9p(minor, kind, answer.raw[_FSID]) else kind
+
+
+def _device_number(fd: int) -> tuple[int, ...]:
+    # `fstat` also queries the modification time, which makes the next write's sync slower.
+    if (status := statx(fd, _STATX_TYPE)) is not None:
+        return tuple(memoryview(status[_DEVICE]).cast("I"))
+    number = os.fstat(fd).st_dev
+    return os.major(number), os.minor(number)
+
+
+@cache
+def _is_9p(minor: int, *identity: object) -> bool:
+    """Return whether a mount without a block device is 9p, which reports its server's type.
+
+    `identity` is part of the cache key, because a later mount may get the same device number.
+    """
+    return any((it.fs_type, it.device_number) == ("9p", f"0:{minor}") for it in mount_table())
+
+
+def syncs_ranges(fd: int) -> bool:
+    """Return whether a write with RWF_DSYNC is known to be durable. Ignoring it is no error."""
+    return stat.S_ISBLK(os.fstat(fd).st_mode) or file_system_type(fd) in _SYNCS_RANGES
 
 
 def is_remote(fd: int) -> bool:
@@ -112,7 +146,17 @@ def reports_holes_reliably(fd: int) -> bool:
         from ...windows.files import has_reliable_ranges
 
         return has_reliable_ranges(fd)
-    return file_system_type(fd) in _RELIABLE_HOLES
+    kind = file_system_type(fd)
+    return kind in _RELIABLE_HOLES and (kind != ZFS or _zfs_reports_holes_reliably())
+
+
+def _zfs_reports_holes_reliably() -> bool:
+    """Return whether OpenZFS has the fix for https://github.com/openzfs/zfs/issues/15526."""
+    try:
+        version = tuple(map(int, re.findall(r"\d+", _ZFS_VERSION.read_text())[:3]))
+    except OSError:
+        return False
+    return version >= (2, 2, 2) or (2, 1, 14) <= version < (2, 2)
 
 
 def inode_flags(fd: int) -> int:

@@ -16,7 +16,7 @@ from ...base import Buffer, Extent, StorageError, StorageFault
 from ..allocation import PUNCH, ZERO, allocate_mode, make_sparse, room_to_grow, set_length
 from ..durability import sync_file
 from ..errors import storage_error
-from ..file_system import is_remote, skip_access_times
+from ..file_system import is_remote, skip_access_times, syncs_ranges
 from .calls import best_calls, reopen
 from .copy_range import copy_range
 from .length import FileLength
@@ -83,7 +83,7 @@ class BlockingFile:
         self.medium = Medium.MEMORY if memory else Medium.LOCAL
         if not self.calls.runs_inline or (self.length.is_file and is_remote(fd)):
             self.medium = Medium.REMOTE
-        self.syncs_ranges = self.calls.durable_writes  # whether `write_through` is supported
+        self.syncs_ranges = self.calls.durable_writes and syncs_ranges(fd)  # see `write_through`
         self._range_sync_fds: list[int] = []  # those that are not in use
         self.direct_fd = -1  # the same file, opened with O_DIRECT
         self.direct_alignment_bytes = 0
