@@ -14,6 +14,7 @@ from ..config.model import Config, DiskConfig
 from ..storage.base import BackingStore, StorageError, StorageFault
 from ..storage.blocks.content import require_no_data
 from ..storage.devices.uses import Use
+from ..storage.file.drives import Drive
 from ..storage.file.locks import Locks
 from ..storage.schemes import kind_of
 from .records import DiskRecords
@@ -58,6 +59,7 @@ class Backend(ABC):
     config: DiskConfig
     full_config: Config  # the config that contains this disk
     harm: str | None = None  # why the open disk could not be reopened, and what to do about it
+    drive: Drive | None = "network"  # what the open disk waits for; None if that is nothing
 
     def __init__(
         self, name: str, records: DiskRecords, base_dir: Path, changed: Callable[[], None]

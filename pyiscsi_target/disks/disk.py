@@ -19,6 +19,7 @@ from ..log import log_event
 from ..scsi.logical_unit import LogicalUnit
 from ..scsi.settings import DiskSettings
 from ..storage.base import BackingStore, StorageError, StorageFault
+from ..storage.file.drives import set_drive
 from ..storage.file.locks import Locks
 from ..storage.unavailable import AbsentStore
 from ..util.tasks import STOP, periodically
@@ -121,6 +122,7 @@ class ServedDisk:
         opening = OpenOptions(self.store is None, self._is_exchanging, self._accepted_bytes, locks)
         store = await self.tracker.open(self.backend, opening)
         self.store = store
+        set_drive(self, self.backend.drive)
         self._record_probe(ProbeResult(store.size_bytes))
         self.unit.take_store(self.tracker.attach(store), settings_of(self.config, store))
         if self.why_not_ready is not None:
@@ -341,6 +343,7 @@ class ServedDisk:
     async def close(self) -> None:
         """Flush and close the store, logging any error. Idempotent."""
         store, self.store = self.store, None
+        set_drive(self, None)
         if store is not None:
             try:
                 await self.tracker.close(self.backend, store)

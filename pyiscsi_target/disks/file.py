@@ -18,6 +18,7 @@ from ..state.store import StateError
 from ..storage.base import BackingStore, ImageKind, StorageError, StorageFault
 from ..storage.devices.writers import recent_writers
 from ..storage.file.allocation import room_to_grow, space_used
+from ..storage.file.drives import drive_of
 from ..storage.file.errors import open_error
 from ..storage.file.locks import Locks, open_locked
 from ..storage.formats import ImageFormat
@@ -91,6 +92,7 @@ class File(Backend):
             self._remember(store.size_bytes, store, origin, must_save=opening.is_first)
             if opening.is_first:
                 self._mark_snapshots()
+            self.drive = drive_of(self._path.stat())
         except BaseException:
             store.close_blocking()
             raise

@@ -8,6 +8,8 @@ from .backend import Backend, OpenOptions
 
 
 class Memory(Backend):
+    drive = None
+
     async def open(self, opening: OpenOptions) -> BackingStore:
         return await run_in_thread(self._open, lambda store: store.close_blocking())
 

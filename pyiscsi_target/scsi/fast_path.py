@@ -25,6 +25,7 @@ from .device_server import failure, finish
 from .limits import INLINE_READ_MAX_BYTES
 from .logical_unit import LogicalUnit, MappedNexus
 from .reservations import Access
+from .scheduling.queue_slots import QueueSlots
 from .task import Result, Task, TaskAttribute, TaskState
 
 _READ_10, _READ_16, _WRITE_10, _WRITE_16 = 0x28, 0x88, 0x2A, 0x8A
@@ -61,12 +62,13 @@ class SubmittedTask(Task):
     stand in for the attributes that only the slow path changes.
     """
 
-    __slots__ = ("length", "lu")
+    __slots__ = ("length", "lu", "slots")
 
     attribute = TaskAttribute.SIMPLE
     on_abort = None
     length: int  # in bytes
     lu: LogicalUnit
+    slots: QueueSlots  # set before `start`
 
     def start(
         self, nexus: MappedNexus, lu: LogicalUnit, lun: int, cdb: bytes, lba: int, blocks: int
@@ -74,10 +76,10 @@ class SubmittedTask(Task):
         """Make this a RUNNING task with a queue slot and a range lock."""
         self.nexus, self.lu, self.lun = nexus, lu, lun
         self.cdb, self.row, self.length = cdb, _ROWS[cdb[0]], blocks * lu.block_size
-        self.aborted = self.answer_aborted = False
+        self.aborted = self.answer_aborted = self.is_stale_read = self.is_overtaken = False
         self.state = _RUNNING
         lu.tasks.unfinished[self] = None
-        lu.tasks.slots.taken[self] = monotonic()
+        self.slots.taken[self] = monotonic()
         lu.ranges.take(self, lba, lba + blocks)
 
     def fail(self, error: StorageError) -> Result:
@@ -88,7 +90,7 @@ class SubmittedTask(Task):
         """End the task, which the store has completed."""
         lu = self.lu
         lu.ranges.release(self)
-        finish(lu, self, lu.tasks.slots.release(self, lu.store))
+        finish(lu, self, self.slots.complete(self))
 
 
 class FastPath:
@@ -183,7 +185,8 @@ class FastPath:
         durable: bool = False,
     ) -> SubmittedTask | None:
         """Submit a read or a write. Return None if the disk has no room or the store declines."""
-        if lu.tasks.slots.is_contended():
+        slots = lu.tasks.slots.of(cdb)
+        if not slots.has_room():
             return None
         task, size = _new(SubmittedTask), lu.block_size
         if not (
@@ -192,6 +195,7 @@ class FastPath:
             else lu.store.submit_read(lba * size, blocks * size, self._on_complete, task)
         ):
             return None
+        task.slots = slots
         task.start(self._nexus, lu, lun, cdb, lba, blocks)
         return task
 

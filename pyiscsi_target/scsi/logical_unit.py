@@ -359,10 +359,11 @@ class LogicalUnit:
                     logger, logging.ERROR, "reservations_not_saved", disk=self.name, reason=error
                 )
                 raise ScsiError(SenseKey.HARDWARE_ERROR, Asc.INTERNAL_TARGET_FAILURE) from error
-            self._log_change(before, request.name, task.nexus.initiator_name)
-            ending = self._abort_preempted(result.aborts, task) + self._forbidden_writes()
+            isid = task.nexus.initiator_port_name.rpartition(",i,0x")[2]
+            self._log_change(before, request.name, task.nexus.initiator_name, isid)
+            ending = self._abort_preempted(result.aborts, task) + self._fenced_tasks()
             self.tasks.mark_stale(ending)
-        await self.tasks.stopped(ending, by=task)
+        await self.tasks.stopped([it for it in ending if not it.is_stale_read], by=task)
         return Result()
 
     async def purge_registrations(self, initiator: str) -> int:
@@ -377,7 +378,7 @@ class LogicalUnit:
             await self._commit(result)
             self._log_change(before, "purge", "operator")
             self._abort_preempted(result.aborts)
-            self.tasks.mark_stale(self._forbidden_writes())
+            self.tasks.mark_stale(self._fenced_tasks())
         return len(result.aborts)
 
     async def clear_lost_reservations(self) -> bool:
@@ -400,7 +401,7 @@ class LogicalUnit:
             if (asc := result.attentions.get(nexus.key)) is not None:
                 self.attentions.establish(nexus, asc)
 
-    def _log_change(self, before: State, action: str, by: str) -> None:
+    def _log_change(self, before: State, action: str, by: str, isid: str | None = None) -> None:
         """Record and log a change of the registrations or the reservation, ignoring repeats."""
         now = self._reservations
         if (now.registrations, now.reservation) == (before.registrations, before.reservation):
@@ -418,6 +419,7 @@ class LogicalUnit:
             by=by,
             removed=", ".join(lost) or None,
             holder=now.holder_name,
+            isid=isid,
         )
 
     def _abort_preempted(
@@ -434,12 +436,13 @@ class LogicalUnit:
         self.prevented_by -= {nexus for nexus in self.prevented_by if nexus.key in preempted}
         return chosen
 
-    def _forbidden_writes(self) -> list[Task]:
-        """Return the running writes that the current reservation forbids."""
+    def _fenced_tasks(self) -> list[Task]:
+        """Return the running reads and writes of the nexuses that may not write any more."""
         return [
             task
             for task in self.tasks.running()
-            if task.row.writes and self._reservations.conflicts(task.nexus.key, Access.WRITES)
+            if (task.row.writes or task.row.accesses_blocks)
+            and self._reservations.conflicts(task.nexus.key, Access.WRITES)
         ]
 
 

@@ -164,6 +164,8 @@ class Task:
         "cdb",
         "data_in_limit",
         "data_out",
+        "is_overtaken",
+        "is_stale_read",
         "lun",
         "nexus",
         "on_abort",
@@ -199,6 +201,8 @@ class Task:
         self.row: CommandInfo  # set before the task is QUEUED or RUNNING
         self.aborted = False  # it gets no response, unless `answer_aborted`
         self.answer_aborted = False  # respond with TASK ABORTED (TAS=1)
+        self.is_stale_read = False  # writes do not wait for its range lock
+        self.is_overtaken = False  # a write has not waited, so its data must be discarded
         self.on_abort: Callable[[], None] | None = None  # interrupts its current wait
 
     def borrow(self, length_bytes: int) -> memoryview:

@@ -132,6 +132,8 @@ class Commands:
                 self._end_aborted(command, task)
             elif failed is not None:
                 self._respond(command, failed)
+            elif task.is_overtaken:
+                self._respond(command, Result(Status.BUSY))
             elif command.transfer is not None:
                 engine.respond(command, Status.GOOD)
             elif result is None:

@@ -203,11 +203,6 @@ class BackingStore(ABC):
     """False for the placeholder of a disk that cannot be opened (`unavailable`)."""
 
     @property
-    def free_slots(self) -> int:
-        """How many more calls the store can accept now; 0 or less if the disk is slow."""
-        return THREADS_PER_STORE
-
-    @property
     def locked_fd(self) -> int | None:
         """The descriptor whose lock keeps other processes from writing the file, if any."""
         return None

@@ -27,10 +27,6 @@ class FilterStore(BackingStore):
         self.capabilities = inner.capabilities
 
     @property
-    def free_slots(self) -> int:
-        return self.inner.free_slots
-
-    @property
     def locked_fd(self) -> int | None:
         return self.inner.locked_fd
 
@@ -114,10 +110,6 @@ class DelayStore(FilterStore):
         self._delay_s = delay_s
         self._sleep = sleep
         self._workers = Workers(name)
-
-    @property
-    def free_slots(self) -> int:
-        return min(self._workers.free_slots, self.inner.free_slots)
 
     def read_now(self, offset_bytes: int, into: memoryview) -> bool:
         return False

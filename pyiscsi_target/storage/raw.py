@@ -20,10 +20,6 @@ class RawStore(BackingStore):
         self._block_size = block_size
 
     @property
-    def free_slots(self) -> int:
-        return self.file.free_slots
-
-    @property
     def locked_fd(self) -> int | None:
         return self.file.locked_fd
 

@@ -88,7 +88,7 @@ def _not_checked(lu, task, row):
 
 FAULTS: list[tuple[object, str, Callable[..., object]]] = [
     (TaskSet, "stopped", _skip_waiting_for_aborts),
-    (LogicalUnit, "_forbidden_writes", _nothing_forbidden),
+    (LogicalUnit, "_fenced_tasks", _nothing_forbidden),
     (LogicalUnit, "_update_unrestricted", _leave_unrestricted),
     (device_server, "check_state", _not_checked),
 ]

@@ -15,7 +15,7 @@ from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.server.limits import memory_budget
 from pyiscsi_target.storage.base import THREADS_PER_STORE
-from tests.support.servers.live import HeldStore, config_of, serving
+from tests.support.servers.live import config_of, serving
 
 BLOCK = 512
 OTHER_ISID = bytes(5) + b"\x01"
@@ -93,7 +93,6 @@ async def test_queued_writes_of_a_dead_path_fail_with_busy(tmp_path, monkeypatch
     """Some of its writes have started, and later writes to those blocks wait for them. The live
     path answers pings, so its writes wait instead of failing.
     """
-    monkeypatch.setattr(HeldStore, "free_slots", 0)  # a slow disk: one slot per thread
     async with serving(config_of(tmp_path), tmp_path) as live:
         dead, alive = await live.log_in(), await live.log_in(isid=OTHER_ISID)
         store = live.hold()

@@ -138,3 +138,67 @@ async def test_a_second_command_for_a_hung_drive_stalls_no_other_disk(
                 assert not commands[0].done()
             await asyncio.gather(*commands)
             assert await read(session, lba) == (b"a" * PAGE if second is read else DATA)
+
+
+def commit_journal(path):
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+
+
+async def reload_with(live, directory, disks):
+    config_of(directory, disks=disks)
+    reloads = len(live.events("reloaded"))
+    live.app._on_reload_signal()
+    await live.until(lambda: len(live.events("reloaded")) > reloads)
+
+
+@pytest.mark.slow(after=1)
+@pytest.mark.parametrize("command", [write, fua_write])
+async def test_a_write_during_a_hung_journal_commit_stalls_no_other_disk(
+    tmp_path, monkeypatch, command
+):
+    """The server does not know of the commit, which the kernel starts every five seconds."""
+    monkeypatch.setattr(direct_io, "STALL_S", 60.0)
+    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
+    with (
+        small_file_system(tmp_path, size_bytes=512 * MIB) as drive,
+        small_file_system(drive) as mounted,
+    ):
+        image = mounted / "disk.img"
+        image.write_bytes(b"a" * 16 * MIB)
+        disks = {"hung": {"path": str(image), "space_warning": 0}}
+        async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+            await reload_with(live, tmp_path, disks | {"other": {"path": "other.img", "size": MIB}})
+            async with Session.connect(Portal(*live.address()), TARGET) as session:
+                for lun in (HUNG, OTHER):
+                    await session.ready(lun)
+                    await session.write(lun, 0, DATA, fua=True)
+                evict(image)
+                async with hung(drive, mounted) as device:
+                    os.utime(image, (0, 0))  # so that the commit locks the image's inode block
+                    commit = asyncio.ensure_future(asyncio.to_thread(commit_journal, image))
+                    await wait_for_requests(device, 2)
+                    writing = asyncio.ensure_future(command(session, FAR))
+                    for _ in range(20):
+                        await session.write(OTHER, 0, DATA)
+                    assert not writing.done()
+                await asyncio.gather(commit, writing)
+                assert await read(session, FAR) == DATA
+
+
+async def test_writes_run_inline_only_while_all_disks_with_storage_share_a_drive(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(blocking_budget, "CREDIT_S", 60.0)
+    disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("one", "two")}
+    disks["ram"] = {"path": "ram:", "size": MIB}
+    with small_file_system(tmp_path) as mounted:
+        async with serving(config_of(tmp_path, disks=disks), tmp_path) as live:
+            one, ram = (live.app._units[name].store for name in ("one", "ram"))
+            assert one.write_now(0, [DATA])
+            usb = {"path": str(mounted / "usb.img"), "size": MIB, "space_warning": 0}
+            await reload_with(live, tmp_path, disks | {"usb": usb})
+            assert not one.write_now(0, [DATA])
+            assert ram.write_now(0, [DATA])
+            await reload_with(live, tmp_path, disks)
+            await live.until(lambda: one.write_now(0, [DATA]))

@@ -10,7 +10,13 @@ from pyiscsi_target.iscsi.constants import TaskManagement
 from pyiscsi_target.scsi.task import Status
 from pyiscsi_target.storage.base import THREADS_PER_STORE, StorageError, StorageFault
 from pyiscsi_target.storage.filters import FilterStore
-from tests.support.protocol.reserving import PREEMPT, REGISTER, RESERVE, reserve_out
+from tests.support.protocol.reserving import (
+    PREEMPT,
+    PREEMPT_AND_ABORT,
+    REGISTER,
+    RESERVE,
+    reserve_out,
+)
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.storage.logical_unit import settle
 
@@ -21,8 +27,6 @@ DISKS = {"disk": {"path": "disk.img", "size": 16 * MIB}}
 
 class SubmittingStore(FilterStore):
     """Submitted requests reach the medium, and complete, only in `complete`."""
-
-    free_slots = THREADS_PER_STORE
 
     def __init__(self, inner):
         super().__init__(inner)
@@ -87,7 +91,7 @@ async def rig(tmp_path):
         rig = Rig(live, await live.log_in(), await live.log_in(initiator=OTHER))
         yield rig
         await rig.store.complete()
-        await live.until(lambda: not rig.unit.tasks.slots.taken)
+        await live.until(lambda: rig.unit.tasks.oldest_s() is None)
 
 
 async def reserve(rig):
@@ -134,6 +138,46 @@ async def test_a_write_back_write_waits_for_a_submitted_read_of_its_blocks(rig):
     await rig.live.until(lambda: bool(rig.store.requests))
     writing = rig.two.command(write_16(0, 1), data=b"n" * BLOCK, immediate_bytes=BLOCK)
     assert (await rig.waits_for_store(writing)).status == Status.GOOD
+    assert (await rig.one.finish(tag)).data == bytes(BLOCK)
+
+
+@pytest.mark.parametrize("how", ["preempt", "preempt and abort", "abort", "lost session"])
+@pytest.mark.parametrize("is_submitted", [True, False])
+async def test_a_hung_read_of_the_old_owner_does_not_block_a_write(rig, how, is_submitted):
+    await reserve(rig)
+    rig.store.is_cached = False
+    held = rig.store if is_submitted else rig.live.hold()
+    held.write = rig.store.write  # only the read hangs
+    tag, pdu = rig.one.scsi(read_16(0, 1), read_bytes=BLOCK)
+    await rig.one.send(pdu)
+    await rig.live.until(lambda: bool(rig.unit.ranges.locks))
+    try:
+        written, pdu = rig.two.scsi(write_16(0, 1), data=b"n" * BLOCK, immediate_bytes=BLOCK)
+        await rig.two.send(pdu)
+        await rig.live.until(lambda: len(rig.unit.ranges.locks) == 2)
+        if how == "abort":
+            assert await rig.one.manage(TaskManagement.ABORT_TASK, tag=tag) == 0
+        elif how == "lost session":
+            rig.one.reset()
+        else:
+            await reserve_out(rig.two, PREEMPT if how == "preempt" else PREEMPT_AND_ABORT, 2, 1)
+        assert (await rig.two.finish(written)).status == Status.GOOD
+    finally:
+        await rig.store.complete()
+        if not is_submitted:
+            held.gate.set()
+    if how == "preempt":  # it must not return the new owner's data, or a torn block
+        assert (await rig.one.finish(tag)).status == Status.BUSY
+
+
+async def test_a_read_of_a_preempted_node_succeeds_unless_a_write_overtakes_it(rig):
+    await reserve(rig)
+    rig.store.is_cached = False
+    tag, pdu = rig.one.scsi(read_16(0, 1), read_bytes=BLOCK)
+    await rig.one.send(pdu)
+    await rig.live.until(lambda: bool(rig.store.requests))
+    await reserve_out(rig.two, PREEMPT, 2, 1)
+    await rig.store.complete()
     assert (await rig.one.finish(tag)).data == bytes(BLOCK)
 
 
@@ -189,8 +233,7 @@ async def test_a_failed_completion_is_a_medium_error(rig, writes):
     assert (done.status, done.asc) == (Status.CHECK_CONDITION, (0x03 if writes else 0x11, 0))
 
 
-async def test_a_slow_disk_gets_no_more_requests_than_it_has_slots(rig):
-    rig.store.free_slots = 0
+async def test_a_disk_gets_no_more_requests_than_it_has_slots(rig):
     for lba in range(THREADS_PER_STORE):
         await rig.submit(rig.one, lba)
     queued = rig.two.command(write_16(100, 1, fua=True), data=bytes(BLOCK), immediate_bytes=BLOCK)

@@ -82,9 +82,9 @@ async def run_in_slot(
     """Run the coroutine of a command once it has a queue slot."""
     if row.flags & (WITHOUT_MEDIUM | IN_PARTS):
         return await pending
-    size = lu.block_size, lu.block_count
+    size, slots = (lu.block_size, lu.block_count), lu.tasks.slots.of(task.cdb)
     try:
-        if await lu.tasks.acquire_slot(task, lu.store):
+        if await lu.tasks.acquire_slot(task, slots):
             check_state(lu, task, row)
             if size != (lu.block_size, lu.block_count):
                 pending.close()
@@ -92,7 +92,9 @@ async def run_in_slot(
                 if isinstance(outcome, Result):
                     return outcome
                 pending = outcome
-        return await pending
+        result = await pending
+        slots.complete(task)  # a rejected command would make the disk look fast
+        return result
     finally:
         pending.close()  # it may never have started
-        lu.tasks.slots.release(task, lu.store)
+        slots.release(task)

@@ -209,7 +209,7 @@ class _Side(Task):
             bool(lu.faults)
             or lu.ranges.conflicts(lba, lba + blocks, self.row.writes)
             or lu.tasks.is_blocked(self)
-            or not lu.tasks.slots.has_room(lu.store)
+            or not lu.tasks.slots.of(self.cdb).has_room()
         )
 
 

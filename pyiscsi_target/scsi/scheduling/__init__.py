@@ -22,7 +22,7 @@ next three groups, and RUNNING in the last. An abort ends every wait, except tha
       ORDERED or HEAD OF QUEUE     those tasks finish or are aborted  task_set
 
     Does the disk have room?
-      a queue slot                 another task releases one          queue_slots
+      a queue slot                 one of its kind is released        queue_slots
 
     While it runs
       a range lock                 older conflicting locks are freed  range_locks

@@ -6,6 +6,10 @@ commands of another one for long. Rate limits use the same kind of queue.
 A command that is waiting for a slot has not reached the store. If it is aborted, it ends
 immediately and frees its memory. A disk that hangs therefore never holds more commands than it has
 slots, however often its initiators reconnect, and a PREEMPT waits only for writes that have a slot.
+
+The number of slots follows the latency of the commands that hold them, so that this wait is bounded
+in time. It is measured here, and not in the store, because only this layer sees the whole command,
+including the syncs that it shares and the blocks that an image format allocates for it.
 """
 
 import asyncio
@@ -13,11 +17,15 @@ from collections import deque
 from functools import partial
 from time import monotonic
 
-from ...storage.base import THREADS_PER_STORE, BackingStore
+from ...storage.base import THREADS_PER_STORE
 from ..task import Task, TaskAborted, TaskAttribute
 
-SLOTS_MAX = 128  # of a fast disk, whose commands mostly need no thread
+SLOTS_MIN = THREADS_PER_STORE
+SLOTS_MAX = 128
+# Another node's write may take twice as long: it waits for a slot, and then for the drive.
+TARGET_LATENCY_S = 0.4
 
+_FUA = 0x08  # in byte 1 of a CDB
 _Waiter = tuple[Task, int, asyncio.Future[bool]]  # with the length of its data
 
 
@@ -75,59 +83,87 @@ def stop_waiting(task: Task) -> None:
         task.on_abort()
 
 
-class QueueSlots:
-    """A fair semaphore for the commands that a disk works on.
+class Slots:
+    """A fair semaphore with `limit` slots."""
 
-    A slow disk has as many slots as its store has threads. A fast one has more, because some
-    commands need no thread, and no thread should have to wait for its next command.
-    """
+    __slots__ = ("_queue", "limit", "taken")
 
-    __slots__ = ("_count", "_queue", "taken")
-
-    def __init__(self, count: int = THREADS_PER_STORE) -> None:
+    def __init__(self, limit: int) -> None:
         self.taken: dict[Task, float] = {}  # with the time of acquisition, oldest first
-        self._count = count
+        self.limit: float = limit
         self._queue = RoundRobinQueue()
 
-    def has_room(self, store: BackingStore | None = None) -> bool:
-        """Return whether a slot is free and no task is waiting for it."""
-        return not self._queue.waiters and self._free(store) > 0
+    def has_room(self) -> bool:
+        """Return whether a slot is free. No task is waiting then."""
+        return len(self.taken) < self.limit
 
-    def is_contended(self) -> bool:
-        """Return whether all slots are taken or a task is waiting, regardless of the store."""
-        return len(self.taken) >= SLOTS_MAX or len(self._queue.waiters) > 0
-
-    def try_acquire(self, task: Task, store: BackingStore | None = None) -> bool:
+    def try_acquire(self, task: Task) -> bool:
         """Take a slot if that requires no waiting."""
-        if not self.has_room(store):
+        if not self.has_room():
             return False
         self.taken[task] = monotonic()
         return True
 
-    async def acquire(self, task: Task, store: BackingStore | None = None) -> None:
+    async def acquire(self, task: Task) -> None:
         """Wait for a slot and take it. Raises TaskAborted."""
         if task.aborted:
             raise TaskAborted
-        if self.try_acquire(task, store):
+        if self.try_acquire(task):
             return
         try:
             if not await self._queue.wait(task):
                 self.taken[task] = monotonic()
         except TaskAborted:
-            self.release(task, store)  # it may have been given one just before the abort
+            self.release(task)  # it may have been given one just before the abort
             raise
 
-    def release(self, task: Task, store: BackingStore | None = None) -> float:
-        """Release the task's slot and pass free slots on. Return when it was taken, or else 0."""
-        taken_s = self.taken.pop(task, 0.0)
-        if self._queue.waiters:
-            for _ in range(self._free(store)):
-                if self._queue.waiters:
-                    self.taken[self._queue.next()[0]] = monotonic()
+    def release(self, task: Task) -> None:
+        """Release the task's slot, if it has one, and pass free slots on."""
+        self.taken.pop(task, None)
+        while self._queue.waiters and self.has_room():
+            self.taken[self._queue.next()[0]] = monotonic()
+
+
+class QueueSlots(Slots):
+    """The slots for one kind of command: as many as the disk completes in `TARGET_LATENCY_S`.
+
+    If each of n commands takes t seconds, that number is n * TARGET_LATENCY_S / t. Each command
+    moves the limit by its share of the difference, and at most by one. A drive that needs 30 ms
+    for each write thus gets 13 slots. One that needs 60 ms for a sync gets all of them, because its
+    latency does not grow with the number of writes that share the sync.
+    """
+
+    __slots__ = ()
+
+    def __init__(self) -> None:
+        super().__init__(SLOTS_MIN)
+
+    def complete(self, task: Task) -> float:
+        """Release the slot of a task that the store has served, and return when it was taken."""
+        taken_s = self.taken[task]
+        latency_s = monotonic() - taken_s
+        if latency_s > TARGET_LATENCY_S:
+            self.limit = max(SLOTS_MIN, self.limit + TARGET_LATENCY_S / latency_s - 1)
+        elif self.limit < SLOTS_MAX and self.limit * latency_s < len(self.taken) * TARGET_LATENCY_S:
+            step = TARGET_LATENCY_S / max(latency_s, TARGET_LATENCY_S / 2) - 1
+            self.limit = min(SLOTS_MAX, self.limit + step)
+        self.release(task)
         return taken_s
 
-    def _free(self, store: BackingStore | None) -> int:
-        taken = len(self.taken)
-        if store is None or taken < self._count:
-            return self._count - taken
-        return min(store.free_slots, SLOTS_MAX - taken)
+
+class SlotsByKind(dict[int, QueueSlots]):
+    """The queue slots of a disk. Each operation code has its own, with and without FUA.
+
+    Commands that the cache serves say nothing about how long a FUA write takes, and reads that hang
+    must not keep writes from starting.
+    """
+
+    __slots__ = ()
+
+    def of(self, cdb: bytes) -> QueueSlots:
+        """Return the slots for a command."""
+        return self[cdb[0] << 8 | cdb[1] & _FUA]
+
+    def __missing__(self, kind: int) -> QueueSlots:
+        slots = self[kind] = QueueSlots()
+        return slots

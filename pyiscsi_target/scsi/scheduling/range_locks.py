@@ -6,12 +6,17 @@ same locks make COMPARE AND WRITE and ORWRITE atomic.
 
 Commands that write lock their blocks exclusively, and those that only read share them. Conflicting
 locks are granted in the order in which they were requested.
+
+A write overtakes a stale read (see `task_set`), so that a read that hangs does not block the node
+that has taken over. The data of that read may then be torn, so it ends with BUSY if it is answered
+at all. That happens after a PREEMPT without AND ABORT.
 """
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ..task import Task
+from ..sense import ScsiError, StatusError
+from ..task import Status, Task
 from .task_set import TaskSet, Waiters
 
 
@@ -21,13 +26,12 @@ class RangeLocks:
     A command that finishes without waiting takes no lock. It only checks `conflicts`.
     """
 
-    __slots__ = ("_exclusive_count", "_tasks", "_waiters", "locks")
+    __slots__ = ("_exclusive_count", "_tasks", "locks")
 
     def __init__(self, tasks: TaskSet) -> None:
         self._tasks = tasks
         self.locks: dict[Task, tuple[int, int, bool]] = {}  # held or requested, oldest first
         self._exclusive_count = 0
-        self._waiters: dict[Task, Waiters] = {}  # by the task whose lock they are waiting for
 
     def conflicts(self, first: int, end: int, writes: bool) -> bool:
         """Return whether a command for this range would have to wait."""
@@ -46,31 +50,36 @@ class RangeLocks:
     def release(self, task: Task) -> None:
         """Release the lock of a task."""
         self._exclusive_count -= self.locks.pop(task)[2]
-        if self._waiters and task in self._waiters:
-            self._waiters.pop(task).wake()
+        if self._tasks.lock_waiters:
+            self._tasks.wake_lock_waiters(task)
 
     @asynccontextmanager
     async def hold(self, task: Task, first: int, end: int) -> AsyncIterator[None]:
         """Hold a lock during the block. A task holds one at a time.
 
-        Raises TaskAborted, or StatusError if the task has become stale.
+        Raises TaskAborted, or StatusError if the task is a stale write or an overtaken read.
         """
         must_wait = self.conflicts(first, end, task.row.writes)
         self.take(task, first, end)
         try:
             self._tasks.check_may_continue(task)
             while must_wait and (blocker := self._blocker_of(task)):
-                waiters = self._waiters.setdefault(blocker, Waiters())
+                waiters = self._tasks.lock_waiters.setdefault(blocker, Waiters())
                 task.on_abort = waiters.wake
                 await waiters.wait()
                 task.on_abort = None
                 self._tasks.check_may_continue(task)
             yield
+        except ScsiError:  # such as a miscompare
+            if not task.is_overtaken:
+                raise
         finally:
             self.release(task)
+        if task.is_overtaken:
+            raise StatusError(Status.BUSY)
 
     def _blocker_of(self, task: Task) -> Task | None:
-        """Return the newest older task with a conflicting lock.
+        """Return the newest older task with a conflicting lock, and overtake stale reads.
 
         Writes to the same block thus form a chain, in which each release wakes only the next one.
         """
@@ -80,5 +89,8 @@ class RangeLocks:
             if other is task:
                 break
             if its_first < end and first < its_end and (writes or its_writes):
-                blocker = other
+                if other.is_stale_read:
+                    other.is_overtaken = True
+                else:
+                    blocker = other
         return blocker

@@ -6,20 +6,20 @@ the disk afterwards. That may be any initiator, or the same one on another path,
 that overlap a stale write wait for it. They wait in the task set rather than for its range lock, so
 that an initiator's retries do not use up the queue slots. Aborts, resets and logins do not wait,
 because an initiator that gets no response to them drops the session and loses its other disks.
+A read becomes stale for the same reasons. Nothing waits for it (see `range_locks`).
 
-Long commands (VERIFY, WRITE SAME, UNMAP, ORWRITE, GET LBA STATUS) run in parts, and only one part
-runs on a logical unit at a time. A 16-byte CDB can demand a lot of memory and time, and this keeps
-many such commands from needing more than one does.
+Long commands (VERIFY, WRITE SAME, UNMAP, ORWRITE, GET LBA STATUS) run in parts, and a logical unit
+runs only one part that writes and one that reads at a time. A 16-byte CDB can demand a lot of
+memory and time, and this keeps many such commands from needing more than two do.
 """
 
 from asyncio import Future, get_running_loop, sleep, timeout
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
-from ...storage.base import BackingStore
 from ..sense import StatusError
 from ..task import PART_OF_COPY, Nexus, Status, Task, TaskAborted, TaskAttribute, TaskState
-from .queue_slots import QueueSlots, stop_waiting
+from .queue_slots import Slots, SlotsByKind, stop_waiting
 from .slow_path import Reason, SlowPath
 
 QUIESCE_TIMEOUT_S = 15.0  # initiators time out a command after 30 s (Linux) or 60 s (Windows)
@@ -69,10 +69,11 @@ class TaskSet:
     __slots__ = (
         "_blocked",
         "_ordering",
-        "_part",
+        "_parts",
         "_stale",
         "_watchers",
         "copied_pieces",
+        "lock_waiters",
         "quiesces",
         "slots",
         "slow_path",
@@ -82,9 +83,10 @@ class TaskSet:
     def __init__(self) -> None:
         self.unfinished: dict[Task, None] = {}  # in order of arrival
         self.slow_path = SlowPath()
-        self.slots = QueueSlots()  # for the tasks that use the store, except long commands
-        self.copied_pieces = QueueSlots(4)  # for copies that hold data in memory for this disk
-        self._part = QueueSlots(1)  # for the parts of long commands
+        self.slots = SlotsByKind()  # for the tasks that use the store, except long commands
+        self.copied_pieces = Slots(4)  # for copies that hold data in memory for this disk
+        self._parts = Slots(1), Slots(1)  # for the parts of long commands that read, and write
+        self.lock_waiters: dict[Task, Waiters] = {}  # by the task whose range lock blocks them
         self.quiesces = 0
         self._ordering = 0  # the number of ORDERED and HEAD OF QUEUE tasks
         # Thousands of tasks can be blocked behind a write that hangs. They are therefore woken only
@@ -172,21 +174,21 @@ class TaskSet:
             raise TaskAborted
         task.state = TaskState.RUNNING
 
-    async def acquire_slot(self, task: Task, store: BackingStore) -> bool:
+    async def acquire_slot(self, task: Task, slots: Slots) -> bool:
         """Wait until the task may run and has a queue slot. Raises TaskAborted.
 
         Returns whether it had to wait, in which case the caller must repeat its checks.
         """
         if task.aborted:
             raise TaskAborted
-        if self.slots.try_acquire(task, store):
+        if slots.try_acquire(task):
             return False
         while True:
             self.queue(task)
-            await self.slots.acquire(task, store)
+            await slots.acquire(task)
             if not self.is_blocked(task):
                 break
-            self.slots.release(task, store)  # others can use it meanwhile
+            slots.release(task)  # others can use it meanwhile
             await self.wait_until_unblocked(task)
         task.state = TaskState.RUNNING
         return True
@@ -207,17 +209,18 @@ class TaskSet:
 
     @asynccontextmanager
     async def part(self, task: Task) -> AsyncIterator[None]:
-        """Run one part of a long command, excluding the parts of all others.
+        """Run one part of a long command, excluding the parts of others of its direction.
 
         Raises TaskAborted, or StatusError if the command has become stale.
         """
-        await self._part.acquire(task)
+        slot = self._parts[task.row.writes]
+        await slot.acquire(task)
         try:
             self.check_may_continue(task)
             yield
             await sleep(0)
         finally:
-            self._part.release(task)
+            slot.release(task)
 
     def quiesce(self) -> AbstractAsyncContextManager[None]:
         """Quiesce this disk; see `quiesce_together`."""
@@ -228,9 +231,9 @@ class TaskSet:
     def mark_stale(
         self, tasks: Iterable[Task], *, rest: Status = Status.RESERVATION_CONFLICT
     ) -> None:
-        """Mark the running writes among `tasks` as stale. Commands that overlap them wait.
+        """Mark those of `tasks` that are running as stale. Commands that overlap a write wait.
 
-        A long command runs no further parts, and a write that is waiting for its range lock does
+        A long write runs no further parts, and a write that is waiting for its range lock does
         not start. Both end with the status `rest`.
         """
         for task in tasks:
@@ -241,6 +244,14 @@ class TaskSet:
                 self._stale[task] = first, end, rest
                 self.slow_path.require(Reason.STALE_WRITE, task)
                 stop_waiting(task)  # for a range lock, or the slot of its next part
+            elif task.row.accesses_blocks:
+                task.is_stale_read = True
+                self.wake_lock_waiters(task)
+
+    def wake_lock_waiters(self, task: Task) -> None:
+        """Wake the tasks that are waiting for the range lock of this one."""
+        if task in self.lock_waiters:
+            self.lock_waiters.pop(task).wake()
 
     def check_may_continue(self, task: Task) -> None:
         """Raise TaskAborted if a running task is aborted, or StatusError if it is stale."""
@@ -297,7 +308,8 @@ class TaskSet:
 
     def oldest_s(self) -> float | None:
         """Return the start time of the oldest task that the store is working on."""
-        return min((*self.slots.taken.values(), *self._part.taken.values()), default=None)
+        all_slots = *self.slots.values(), *self._parts
+        return min((at_s for slots in all_slots for at_s in slots.taken.values()), default=None)
 
     async def ended(self, tasks: Iterable[Task]) -> None:
         """Wait until all these tasks have ended."""

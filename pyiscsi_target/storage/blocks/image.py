@@ -164,10 +164,6 @@ class BlockImage(BackingStore):
             await self._load(block)
         return pieces
 
-    @property
-    def free_slots(self) -> int:
-        return self.file.free_slots
-
     # The chain of parents
 
     def own_sectors(self, offset_bytes: int, length_bytes: int) -> int | None:

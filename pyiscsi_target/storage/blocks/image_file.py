@@ -44,10 +44,6 @@ class ImageFile(Protocol):
         """The file's current length. Safe to read on the event loop."""
 
     @property
-    def free_slots(self) -> int:
-        """See `BackingStore.free_slots`."""
-
-    @property
     def locked_fd(self) -> int | None:
         """See `BackingStore.locked_fd`."""
 

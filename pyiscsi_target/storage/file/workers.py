@@ -20,8 +20,6 @@ from typing import Any, ParamSpec, TypeVar
 
 from ..base import THREADS_PER_STORE, StorageError, StorageFault
 
-CALLS_PER_THREAD = 4  # one that runs, and three that are queued
-
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -88,11 +86,6 @@ class Workers:
         self._ended: deque[Job] = deque()
         self._wake_pending: asyncio.AbstractEventLoop | None = None
         self._idle: asyncio.Event | None = None
-
-    @property
-    def free_slots(self) -> int:
-        """How many more calls may be made. Some are queued, so that no thread runs out of work."""
-        return CALLS_PER_THREAD * self._limit - len(self._unfinished)
 
     def require_thread(self) -> None:
         """Start another thread if all are busy, so that `start` cannot fail.

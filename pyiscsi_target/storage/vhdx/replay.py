@@ -263,10 +263,6 @@ class OverlaidFile:
         self._sectors = sectors
         self._offsets = sorted(sectors)
 
-    @property
-    def free_slots(self) -> int:
-        return self._file.free_slots
-
     def _has_changed(self, offset_bytes: int, length_bytes: int) -> bool:
         """Whether any part of the range comes from the log or lies beyond the end of the file."""
         end = offset_bytes + length_bytes

@@ -51,7 +51,7 @@ def small_pieces(monkeypatch):
     yield
     for lu in created_disks:
         tasks = lu.tasks
-        left = tasks.unfinished, tasks.slow_path, tasks.slots.taken, tasks.copied_pieces.taken
+        left = tasks.unfinished, tasks.slow_path, tasks.oldest_s(), tasks.copied_pieces.taken
         assert not any((*left, lu.ranges.locks))
 
 

@@ -1,12 +1,14 @@
-"""Hosts that share a slow disk with eight queue slots."""
+"""Hosts that share a slow disk and its queue slots."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.device_server import execute
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
+from pyiscsi_target.scsi.scheduling import queue_slots
 from pyiscsi_target.scsi.task import Result, Status, TaskAttribute
 from pyiscsi_target.storage.base import THREADS_PER_STORE
 from tests.support.storage.logical_unit import make_disk, make_nexus, settle, start, task_for
@@ -23,8 +25,6 @@ PREEMPT = "5f 04 05 0000 00000018"
 
 class SlowStore(MemoryStore):
     """A store whose writes complete one at a time, when the test calls `end`."""
-
-    free_slots = 0
 
     def __init__(self):
         super().__init__(1 << 20)
@@ -46,6 +46,19 @@ class SlowStore(MemoryStore):
     def written(self):
         """The LBAs of all writes that have started."""
         return [lba for lba, _ in self.requests("write")]
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    """The time of the queue slots. By default, each command seems to take at least a second."""
+    clock = SimpleNamespace(now_s=0.0, step_s=1.0)
+
+    def monotonic():
+        clock.now_s += clock.step_s
+        return clock.now_s
+
+    monkeypatch.setattr(queue_slots, "monotonic", monotonic)
+    return clock
 
 
 def slow_disk(reservations=None):
@@ -72,7 +85,7 @@ async def test_a_host_does_not_wait_behind_the_queue_of_another():
     assert single.done()
     assert all(running.done() for _, running in queue)
     assert {*store.written} == {*range(MANY), 100}
-    assert not lu.tasks.slots.taken
+    assert lu.tasks.oldest_s() is None
 
 
 async def test_reads_from_the_cache_do_not_wait():
@@ -134,13 +147,55 @@ async def test_queued_write_beyond_a_reduced_capacity_fails():
     assert last not in store.written
 
 
-@pytest.mark.parametrize("idle", [0, 8])
-async def test_asynchronous_io_raises_the_queue_depth_up_to_a_limit(idle):
-    lu, store = slow_disk()
-    store.free_slots = idle
-    queue = [write(lu, BUSY, lba) for lba in range(200)]
+async def depth_after(clock, store, rounds, *, sync_s, write_s):
+    """Complete all writes in flight with one sync in each round. Return how many start next."""
+    clock.step_s = 0
     await settle()
-    assert len(store.written) == (128 if idle else 8)
-    while store.in_flight:
-        await store.end(1)
+    for _ in range(rounds):
+        clock.now_s += sync_s + write_s * len(store.in_flight)
+        ending, store.in_flight = store.in_flight, []
+        for write in ending:
+            write.set()
+        await settle()
+    return len(store.in_flight)
+
+
+async def drain(clock, lu, store, queue):
+    lu.abort([task for task, _ in queue])
+    await depth_after(clock, store, 1, sync_s=0, write_s=0)
     await asyncio.gather(*(running for _, running in queue))
+
+
+@pytest.mark.parametrize(
+    ("sync_s", "write_s", "depths"),
+    [(0, 0.03, range(12, 16)), (0, 1, [8]), (0.06, 0, [128]), (0, 0, [128])],
+)
+async def test_a_disk_gets_as_many_writes_as_it_completes_in_the_target_latency(
+    clock, sync_s, write_s, depths
+):
+    lu, store = slow_disk()
+    queue = [write(lu, BUSY, lba) for lba in range(600)]
+    assert await depth_after(clock, store, 5, sync_s=sync_s, write_s=write_s) in depths
+    await drain(clock, lu, store, queue)
+
+
+async def test_the_queue_of_a_disk_that_becomes_slow_is_short_after_one_round(clock):
+    lu, store = slow_disk()
+    queue = [write(lu, BUSY, lba) for lba in range(600)]
+    assert await depth_after(clock, store, 5, sync_s=0, write_s=0) == 128
+    assert await depth_after(clock, store, 1, sync_s=0, write_s=0.03) < 16
+    await drain(clock, lu, store, queue)
+
+
+async def test_neither_cached_writes_nor_rejected_ones_add_slots_for_fua_writes(clock):
+    lu, store = slow_disk()
+    for lba in range(200):
+        write(lu, BUSY, lba)
+    await depth_after(clock, store, 5, sync_s=0, write_s=0)
+    slots = lu.tasks.slots.of(cdb := write_16(0, 1, fua=True))
+    queue = [start(execute(lu, task_for(BUSY, cdb, [bytes(BLOCK)]))) for _ in range(MANY)]
+    await settle()
+    lu.read_only = True
+    while not all(running.done() for running in queue):
+        await depth_after(clock, store, 1, sync_s=1, write_s=0)
+    assert slots.limit == THREADS_PER_STORE

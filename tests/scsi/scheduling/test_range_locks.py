@@ -122,6 +122,33 @@ async def test_a_write_that_is_aborted_while_it_waits_never_starts():
     assert not any(store.content)
 
 
+async def test_an_aborted_verify_that_hangs_does_not_block_an_unmap():
+    lu, store = make_disk_and_store(DiskSettings(thin=True))
+    store.slow = {"read"}
+    store.gate.clear()
+    task = task_for(ONE, *READERS["verify"])
+    verifying = start(execute(lu, task))
+    await settle()
+    lu.abort([task])
+    unmapping = start(execute(lu, task_for(TWO, *WRITERS["unmap"])))
+    await settle()
+    assert unmapping.result().status == Status.GOOD
+    store.gate.set()
+    await verifying
+
+
+async def test_an_overtaken_verify_reports_no_miscompare():
+    lu, store = make_slow_disk()
+    store.slow = {"read"}
+    task = task_for(ONE, "2f 02 00000004 00 0001 00", [bytes(BLOCK)])
+    verifying = start(execute(lu, task))
+    await settle()
+    lu.tasks.mark_stale([task])
+    assert (await write(lu, 4)).status == Status.GOOD
+    store.gate.set()
+    assert (await verifying).status == Status.BUSY
+
+
 async def test_each_command_in_a_chain_of_writes_is_woken_once(monkeypatch):
     waits, wait = [], Waiters.wait
     monkeypatch.setattr(Waiters, "wait", lambda self: waits.append(self) or wait(self))

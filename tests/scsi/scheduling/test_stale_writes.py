@@ -10,7 +10,7 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.scsi.device_server import execute
 from pyiscsi_target.scsi.reservations import Reservation, ReservationType, State
-from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MAX
+from pyiscsi_target.scsi.scheduling.queue_slots import SLOTS_MAX, SLOTS_MIN
 from pyiscsi_target.scsi.scheduling.task_set import TaskSet
 from pyiscsi_target.scsi.target_device import TargetDevice
 from pyiscsi_target.scsi.task import Result, Status
@@ -76,7 +76,7 @@ async def test_reserve_6_orders_new_writes_after_stale_ones():
 async def test_writes_without_a_queue_slot_conflict_after_a_preempt():
     """They arrive with the PREEMPT, have not started, and must not wait for each other."""
     lu, store = make_slow_disk(REGISTRANTS)
-    working = [start(execute(lu, write(OLD, b"o", lba))) for lba in range(SLOTS_MAX)]
+    working = [start(execute(lu, write(OLD, b"o", lba))) for lba in range(SLOTS_MIN)]
     await settle()
     preempting = start(execute(lu, command(NEW, PREEMPT, KEYS)))
     rejected = [start(execute(lu, write(OLD, b"x"))) for _ in range(2)]
@@ -147,15 +147,15 @@ async def test_a_fenced_write_that_is_waiting_for_its_range_lock_never_starts():
 async def test_a_preempt_does_not_wait_for_the_rest_of_long_commands():
     """They run in chunks and wait for each other. Windows sends many UNMAPs at a time."""
     lu, store = make_slow_disk(REGISTRANTS)
-    verify = start(execute(lu, command(NEW, "2f 00 00000000 00 0001 00")))
+    running = start(execute(lu, command(NEW, "41 00 00000000 00 0001 00", [b"n" * 512])))
     write_same = "41 00 00000010 00 0001 00"
     long = [start(execute(lu, command(OLD, write_same, [b"x" * 512]))) for _ in range(3)]
     await settle()
     assert (await start(execute(lu, command(NEW, PREEMPT, KEYS)))).status == Status.GOOD
     assert {(await one).status for one in long} == {Status.RESERVATION_CONFLICT}
-    assert not store.requests("write")
+    assert store.requests("write") == [(0, 512)]
     store.gate.set()
-    assert (await verify).status == Status.GOOD
+    assert (await running).status == Status.GOOD
     assert not lu.slow_path
     assert lu.tasks.oldest_s() is None
 

@@ -43,7 +43,6 @@ class RecordingFile:
     """
 
     anchors = False
-    free_slots = 8
 
     def __init__(
         self, content: bytes = b"", name: str = "recorded", *, read_only: bool = False

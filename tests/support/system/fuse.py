@@ -24,8 +24,9 @@ _MAX_WRITE = 128 * 1024
 class Passthrough:
     """The request handlers. A node's ID is its descriptor plus one; 1 is the root."""
 
-    def __init__(self, source, writeback, fsync_delay_s):
+    def __init__(self, source, writeback, fsync_delay_s, write_delay_s):
         self.source, self.writeback, self.fsync_delay_s = source, writeback, fsync_delay_s
+        self.write_delay_s = write_delay_s
         self.files = {}
 
     def _attributes(self, fd):
@@ -60,6 +61,7 @@ class Passthrough:
         return os.pread(fd, length, offset)
 
     def write(self, fd, body):
+        time.sleep(self.write_delay_s)
         return struct.pack("I4x", os.pwrite(fd, body[40:], *struct.unpack_from("8xQ", body)))
 
     def lseek(self, fd, body):
@@ -78,13 +80,13 @@ class Passthrough:
         return b""
 
 
-def _serve(source, mounted, log_path, writeback, fsync_delay_s):
+def _serve(source, mounted, log_path, writeback, *delays_s):
     device = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={device},rootmode=40000,user_id=0,group_id=0".encode()
     if ctypes.CDLL(None).mount(b"test", os.fsencode(mounted), b"fuse", 0, options):
         return
     print("mounted", flush=True)
-    handlers = Passthrough(source, writeback == "True", float(fsync_delay_s))
+    handlers = Passthrough(source, writeback == "True", *map(float, delays_s))
     with open(log_path, "a", buffering=1) as log:
         while True:
             request = os.read(device, 2 * _MAX_WRITE)
@@ -102,7 +104,7 @@ def _serve(source, mounted, log_path, writeback, fsync_delay_s):
 
 
 @contextmanager
-def fuse_mount(source, *, writeback, fsync_delay_s=0):
+def fuse_mount(source, *, writeback, fsync_delay_s=0, write_delay_s=0):
     """Mount the directory next to itself. Yields the mount point and `requests`.
 
     `requests(thread)` returns the names of all requests from this native thread ID so far.
@@ -126,6 +128,7 @@ def fuse_mount(source, *, writeback, fsync_delay_s=0):
         log,
         str(writeback),
         str(fsync_delay_s),
+        str(write_delay_s),
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as daemon:
         assert daemon.stdout is not None

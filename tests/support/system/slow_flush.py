@@ -1,7 +1,7 @@
-"""An ext4 file system on a device whose cache flushes are slow. This needs root.
+"""An ext4 file system on a device whose cache flushes or writes are slow. This needs root.
 
-The device is a loop device whose backing file is on FUSE, where each fsync is delayed. As on a SATA
-disk, other requests wait during a flush.
+The device is a loop device whose backing file is on FUSE, where each fsync or write is delayed. As
+on a SATA disk, other requests wait meanwhile.
 """
 
 import subprocess
@@ -17,20 +17,22 @@ from tests.support.system.small_file_system import small_file_system
 def slow_flush_file_system(
     directory: Path,
     *,
-    flush_s: float,
+    flush_s: float = 0,
+    write_s: float = 0,
     size_bytes: int,
     populate: Callable[[Path], object],
     mount_options: str = "defaults",
 ) -> Iterator[Path]:
     """Mount the file system below `directory`, or skip the test if that is not possible.
 
-    `populate` gets the mount point first, while flushes are still fast.
+    `populate` gets the mount point first, while the device is still fast.
     """
     backing = directory / "backing"
     backing.mkdir()
     with small_file_system(backing, size_bytes=size_bytes) as mounted:
         populate(mounted)
-    with fuse_mount(backing, writeback=False, fsync_delay_s=flush_s) as (slow, _):
+    delays = {"fsync_delay_s": flush_s, "write_delay_s": write_s}
+    with fuse_mount(backing, writeback=False, **delays) as (slow, _):
         # Initializing the inode tables in the background would add flushes.
         options = f"loop,noinit_itable,{mount_options}"
         subprocess.run(["mount", "-o", options, slow / "ext4.fs", mounted], check=True)

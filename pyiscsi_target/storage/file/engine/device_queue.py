@@ -9,11 +9,12 @@ requests, such as background write-back and those of other programs, are sampled
 """
 
 import os
-import stat
 from contextlib import suppress
 from pathlib import Path
 from time import monotonic
 from weakref import WeakValueDictionary
+
+from ..drives import Drive
 
 DEFAULT_DEPTH = 64  # of SATA disks
 SPLIT_BYTES = 128 * 1024  # the block layer may split a request into parts of this size
@@ -59,17 +60,10 @@ def _count_in_flight(statistics: bytes) -> int:
         return 0
 
 
-_queues: WeakValueDictionary[object, DeviceQueue] = WeakValueDictionary()
+_queues: WeakValueDictionary[Drive, DeviceQueue] = WeakValueDictionary()
 
 
-def device_queue(fd: int) -> DeviceQueue:
-    """Return the queue of an open block device, or of the device that holds an open file."""
-    status = os.fstat(fd)
-    number = status.st_rdev if stat.S_ISBLK(status.st_mode) else status.st_dev
-    disk = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}")
-    if not os.path.isdir(disk):  # btrfs, ZFS and overlays have no single device
-        return _queues.setdefault(number, DeviceQueue())
-    disk = disk.resolve()
-    if os.path.exists(disk / "partition"):
-        disk = disk.parent
-    return _queues.get(disk) or _queues.setdefault(disk, DeviceQueue(disk))
+def device_queue(drive: Drive) -> DeviceQueue:
+    """Return the queue of a local drive, which all of its files share."""
+    disk = Path(drive) if isinstance(drive, str) else None
+    return _queues.get(drive) or _queues.setdefault(drive, DeviceQueue(disk))

@@ -12,6 +12,7 @@ from functools import partial
 from time import monotonic
 
 from ...base import THREADS_PER_STORE
+from ..drives import holds_all_disks
 from ..workers import Job
 from .aio import DSYNC, NOWAIT, READ, REJECTED, WRITE, AioContext
 from .in_flight import Request
@@ -67,7 +68,8 @@ class DirectIo(Route):
         if (
             skips
             or self._aio.free < len(requests)
-            or (has_writes and in_flight.calls)  # a sync may hold up the update of the timestamps
+            # Even with RWF_NOWAIT, the update of the timestamps waits for a journal commit.
+            or (has_writes and (in_flight.calls or not holds_all_disks(inline.drive)))
             or in_flight.latency_s > STALL_S
             or requests[-1].started_s - oldest.started_s > STALL_S
             or inline.device.is_congested()

@@ -9,7 +9,7 @@ import os
 from collections.abc import Sequence
 from functools import partial
 
-from ...base import THREADS_PER_STORE, BackingStore, Buffer, Extent, OnComplete
+from ...base import BackingStore, Buffer, Extent, OnComplete
 from ..allocation import PUNCH, RESERVE, ZERO
 from ..workers import Workers
 from .aio import LazyContext
@@ -69,15 +69,6 @@ class FileIo(BlockingFile):
         self._accepts_requests = True
         self._closed = False
         self.read_now, self.write_now = inline.read, inline.write
-
-    @property
-    def free_slots(self) -> int:
-        in_flight = self._in_flight
-        if in_flight.depth <= THREADS_PER_STORE:
-            return 0
-        # A write that waits for a shared sync has no thread.
-        taken = len(in_flight.requests) + max(in_flight.calls, self._threaded.durable_writes)
-        return min(self._workers.free_slots, in_flight.depth - taken)
 
     @property
     def locked_fd(self) -> int | None:

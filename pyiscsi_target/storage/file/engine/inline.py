@@ -14,6 +14,9 @@ the waits that a write can cause on its own:
   the rest of a partly written page is read     the page must be cached
   write-back throttling, a journal commit       the file must have been fast (`blocking_budget`)
 
+Those waits never end if the drive hangs, so plain reads and writes run inline **only while all
+served disks are on the file's drive** (`drives`).
+
 Nothing runs inline on Windows, network file systems or FUSE, where any call may hang.
 """
 
@@ -22,6 +25,7 @@ from collections.abc import Callable, Sequence
 from mmap import PAGESIZE
 
 from ...base import Buffer
+from ..drives import drive_of, holds_all_disks
 from ..errors import storage_error
 from ..freeze.probe import always, freeze_probe, never
 from .blocking import BlockingFile, Medium, remaining
@@ -52,7 +56,8 @@ class InlineIo:
         self.write_budget = write_budget
         is_local = file.medium is Medium.LOCAL
         self.cache = CachePolicy()
-        self.device = device_queue(file.fd) if is_local else DeviceQueue()
+        self.drive = drive_of(os.fstat(file.fd))
+        self.device = device_queue(self.drive) if is_local else DeviceQueue()
         self.reads_nowait = is_local and takes_nowait(file.fd)
         can_freeze = is_local and file.length.is_file and not file.read_only
         self._probe = freeze_probe(file.fd, file.direct_fd) if can_freeze else None
@@ -103,6 +108,8 @@ class InlineIo:
         return False
 
     def _read_within_budget(self, offset_bytes: int, into: memoryview) -> bool:
+        if not holds_all_disks(self.drive):
+            return False
         return self.read_budget.attempt(self._read_plainly, offset_bytes, into)
 
     def _read_plainly(self, offset_bytes: int, into: memoryview) -> bool:
@@ -117,7 +124,11 @@ class InlineIo:
         self, offset_bytes: int, data: Sequence[Buffer], unstarted: int = 0, dirties: bool = True
     ) -> bool:
         in_flight = self._in_flight
-        if in_flight.calls or len(in_flight.requests) > unstarted:
+        if (
+            in_flight.calls
+            or len(in_flight.requests) > unstarted
+            or not holds_all_disks(self.drive)
+        ):
             return False
         length_bytes = len(data[0]) if len(data) == 1 else sum(map(len, data))
         if (offset_bytes | length_bytes) % PAGESIZE and self._must_read(offset_bytes, length_bytes):

@@ -28,6 +28,7 @@ from .page_cache import shares_folio
 from .route import Parts, as_storage_error
 
 MAX_BATCH = 8  # with larger batches, the device idles while the rest of the commands are parsed
+SLOW_S = 0.1  # above this latency, durable writes share a sync instead of going direct
 
 
 class RequestQueue:
@@ -53,7 +54,7 @@ class RequestQueue:
         self, offset_bytes: int, length_bytes: int, on_complete: OnComplete, token: object
     ) -> bool:
         """See `BackingStore.submit_read`."""
-        if (depth := len(self._in_flight.requests)) >= self._in_flight.depth:
+        if (depth := len(self._in_flight.requests)) >= QUEUE_DEPTH:
             return False
         read = Request()
         read.opcode, read.offset_bytes, read.length_bytes = READ, offset_bytes, length_bytes
@@ -80,7 +81,7 @@ class RequestQueue:
     ) -> bool:
         """See `BackingStore.submit_write`."""
         depth = len(self._in_flight.requests)
-        if depth >= self._in_flight.depth or (durable and self._durability.failure is not None):
+        if depth >= QUEUE_DEPTH or (durable and self._durability.failure is not None):
             return False
         source = data[0] if len(data) == 1 else b"".join(data)
         length_bytes, write = len(source), Request()
@@ -108,7 +109,7 @@ class RequestQueue:
         alignment = self._direct_io.alignment_bytes if self._direct_io else 0
         buffered = self._threaded.exclusion.buffered
         # A slow disk serves one shared sync faster than the overlapping syncs of direct writes.
-        prefers_group = self._cache.keeps_writes or self._in_flight.depth < QUEUE_DEPTH
+        prefers_group = self._cache.keeps_writes or self._in_flight.latency_s > SLOW_S
         return (
             alignment > 0
             and not (offset_bytes | length_bytes) % alignment
@@ -183,7 +184,7 @@ class RequestQueue:
                 self._loop.call_exception_handler({"message": message, "exception": error})
         if self._aio is not None:
             self._aio.return_buffers(requests)
-        in_flight.record_latency(monotonic() - requests[0].started_s, requests[0].durable)
+        in_flight.record_latency(monotonic() - requests[0].started_s)
         if self._progress is not None:
             self._progress.set()
             self._progress = None

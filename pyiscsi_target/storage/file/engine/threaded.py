@@ -2,7 +2,8 @@
 
 A durable write takes the first of these routes that succeeds:
 
-1. A range sync, if the file has so much dirty data that a sync of all of it would be slow.
+1. A range sync, if the file has so much dirty data that a sync of all of it would be slow, and
+   its file system is known to honor range syncs.
 2. Group commit: a plain write, and then a sync of the file that other writes share.
 3. After a sync has failed: a write and a sync while no other durable write runs, so that each
    write finds out about its own data.
@@ -41,7 +42,7 @@ class ThreadedIo:
 
     def __post_init__(self) -> None:
         self.exclusion = WriteExclusion()
-        self.durable_writes = 0  # on the first two routes
+        self._durable_writes = 0  # on the first two routes
         self._no_durable_writes: asyncio.Event | None = None
         self._writing_alone = asyncio.Lock()
 
@@ -81,12 +82,10 @@ class ThreadedIo:
         call: Callable[[int, Sequence[Buffer]], float],
         offset_bytes: int,
         data: Sequence[Buffer],
-        *,
-        durable: bool = False,
     ) -> float:
         write = partial(call, offset_bytes, remaining(data, 0))
         elapsed_s = await self._modify(offset_bytes, sum(map(len, data)), write)
-        self._in_flight.record_latency(elapsed_s, durable)
+        self._in_flight.record_latency(elapsed_s)
         return elapsed_s
 
     # Durable writes
@@ -97,21 +96,23 @@ class ThreadedIo:
 
     async def write_durably(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
         """Write, and wait until the data is on the medium."""
-        self.durable_writes += 1
+        self._durable_writes += 1
         try:
             if await self._sync_range(offset_bytes, data) or await self._commit(offset_bytes, data):
                 return
         finally:
-            self.durable_writes -= 1
-            if self._no_durable_writes is not None and not self.durable_writes:
+            self._durable_writes -= 1
+            if self._no_durable_writes is not None and not self._durable_writes:
                 self._no_durable_writes.set()
         await self._write_alone(offset_bytes, data)
 
     async def _sync_range(self, offset_bytes: int, data: Sequence[Buffer]) -> bool:
-        if self._durability.failure is not None or not self.prefers_range_sync(self.durable_writes):
+        if self._durability.failure is not None or not self.prefers_range_sync(
+            self._durable_writes
+        ):
             return False
         try:
-            await self._write(self._file.write_through, offset_bytes, data, durable=True)
+            await self._write(self._file.write_through, offset_bytes, data)
         except StorageError as error:
             if isinstance(error.__cause__, OSError):
                 self._durability.durable_write_failed(error.__cause__.errno)
@@ -134,8 +135,8 @@ class ThreadedIo:
 
     async def _write_alone(self, offset_bytes: int, data: Sequence[Buffer]) -> None:
         async with self._writing_alone:
-            while self.durable_writes:
+            while self._durable_writes:
                 self._no_durable_writes = asyncio.Event()
                 await self._no_durable_writes.wait()
             await self._durability.wait_until_idle()  # that sync could take this write's error
-            await self._write(self._file.write_and_sync, offset_bytes, data, durable=True)
+            await self._write(self._file.write_and_sync, offset_bytes, data)

@@ -133,8 +133,7 @@ async def test_a_block_device_has_its_own_queue(tmp_path):
     with loop_device(tmp_path) as path:
         device, file = FileIo(os.open(path, os.O_RDWR), "device"), cold_file(tmp_path)
         assert (
-            device._inline.device
-            is device_queue._queues[Path("/sys/devices/virtual/block", path.name)]
+            device._inline.device is device_queue._queues[f"/sys/devices/virtual/block/{path.name}"]
         )
         assert device._inline.device is not file._inline.device
         await asyncio.gather(device.close(), file.close())

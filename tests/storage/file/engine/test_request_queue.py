@@ -210,16 +210,13 @@ async def test_late_completions_move_durable_writes_to_threads_for_a_while(
     assert not flags
 
 
-@pytest.mark.parametrize(("durable", "depth"), [(True, 32), (False, 8)])
-async def test_slow_syncs_shorten_the_queue_less_than_slow_writes(
-    file, monkeypatch, durable, depth
-):
-    monkeypatch.setattr(in_flight, "SLOW_S", 0.0)
-    await submitted(file.submit_write, 0, [bytes(PAGE)], durable)
-    writes = [submitted(file.submit_write, at * PAGE, [bytes(PAGE)], True) for at in range(64)]
-    assert sum(write is not None for write in writes) == depth
-    assert file.free_slots <= 0
-    await file.drain()
+async def test_slow_durable_writes_use_group_commit(direct_file, monkeypatch):
+    await submit_write(direct_file, 0, bytes(PAGE), durable=True)
+    for slow_s, direct_writes in ((60.0, 1), (0.0, 0)):
+        monkeypatch.setattr(request_queue, "SLOW_S", slow_s)
+        write = submitted(direct_file.submit_write, 0, [bytes(PAGE)], True)
+        assert len(direct_file._threaded.exclusion.direct) == direct_writes
+        await write
 
 
 @pytest.mark.parametrize("has_statx", [True, False])
