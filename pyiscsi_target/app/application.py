@@ -1,7 +1,6 @@
 """Creates the parts of the server, and starts and stops them in order."""
 
 import asyncio
-import gc
 import logging
 from collections.abc import Sequence
 from dataclasses import asdict
@@ -25,6 +24,7 @@ from ..admin.handlers.faults import ActiveFaults
 from ..admin.handlers.reload import answer_reload
 from ..admin.jobs.scheduler import Scheduler
 from ..admin.monitoring import network_problems
+from ..admin.monitoring.certificate_problems import CertificateProblems
 from ..admin.monitoring.host_problems import HostProblems
 from ..admin.monitoring.last_backups import LastBackups
 from ..admin.monitoring.lost_writes import LostWrites
@@ -214,7 +214,10 @@ class Application:
         initiators = HostProblems(
             self.running, self.connections, self._lost_writes, self.alerts.config_file
         )
+        certificate = CertificateProblems(self.running.config.server)
+        self._background.start(certificate.run())
         self.alerts.add(
+            lambda _: certificate.find(),
             lambda _: network_problems.of_ceph(self._ownership.why_waiting()),
             lambda _: network_problems.of_portals(self._portals),
             partial(network_problems.of_gateways, gateway),
@@ -322,8 +325,6 @@ class Application:
         answer = await answer_reload(request, file, self._ownership.reloader())
         self._schedule.update()
         await self._ownership.config_changed()
-        if gc.get_freeze_count():  # as at startup, exempt long-lived objects from collection
-            gc.freeze()
         return answer
 
     async def _reload_standby(self, file: Path, *, dry_run: bool) -> Json:

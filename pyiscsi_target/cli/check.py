@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from ..admin.hosting.preflight import host_problems
+from ..admin.monitoring.certificate_problems import inspect_certificate
 from ..config.load import ConfigError, Problem, load_config, warnings_of
 from ..config.messages import Message
 from ..config.model import Config
@@ -55,10 +56,13 @@ def check(config: Path, config_only: bool) -> None:
         echo(f"{config}: OK: {_summary(loaded)}")
         return
     problems = _host_problems(loaded, config)
+    if not any(problem.key.endswith("web_certificate") for problem in problems):
+        problems += warnings_of(loaded, config, partial(_certificate, is_usable=False))
     base_dir = base_dir_of(config)
+    expiring = partial(_certificate, is_usable=True)
     changing = partial(unstable_device_paths, base_dir=base_dir)
     incomplete = partial(_incomplete, base_dir=base_dir)
-    for find in (_copies, changing, incomplete) if not problems else ():
+    for find in (_copies, changing, incomplete, expiring) if not problems else ():
         for one in warnings_of(loaded, config, find):
             echo(f"{one.describe(config)} [warning]", err=True)
     wrong = {problem.key for problem in problems}
@@ -80,6 +84,13 @@ def _host_problems(config: Config, path: Path) -> list[Problem]:
     # Without a handler, Python would print the log to stderr and duplicate the reported problems.
     logging.getLogger("pyiscsi_target").addHandler(logging.NullHandler())
     return warnings_of(config, path, partial(host_problems, base_dir=base_dir_of(path)))
+
+
+def _certificate(config: Config, *, is_usable: bool) -> Iterator[Message]:
+    """Report a certificate that has expired or, with `is_usable`, one that is about to."""
+    finding = inspect_certificate(config.server)
+    if finding is not None and finding.is_usable == is_usable:
+        yield ("server", "web_certificate"), f"{finding.text}; renew it"
 
 
 def _copies(config: Config) -> Iterator[Message]:

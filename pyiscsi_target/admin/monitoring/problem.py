@@ -43,9 +43,14 @@ KINDS: dict[str, Kind] = {
     "gateway_cut_off":   Kind(),
     "disk_full":         Kind(spreads=True),
     "disk_nearly_full":  Kind(settles_s=TRANSIENT_S, spreads=True),
+    "state_not_saved":   Kind(begins=True),  # see `logged_problems`
+    "control_unavailable": Kind(begins=True),  # no_control_socket
     "backup_failed":     Kind(),
     "backup_late":       Kind(),
     "notification_failed": Kind(begins=True),  # not_told
+    "web_unavailable":   Kind(begins=True),  # no_web or web_ended
+    "certificate_invalid": Kind(),
+    "certificate_expiring": Kind(),
     "name_shared":       Kind(),
     "host_unsteady":     Kind(),
     "registration_left": Kind(begins=True, spreads=True),

@@ -1,16 +1,42 @@
-"""A buffer of recent log events, for the `events` command and the web UI."""
+"""The recent log events, for the `events` command and the web UI.
+
+Events are retained in three groups, so that neither strangers nor busy initiators can displace the
+failovers, alerts and changes. An event that only repeats an earlier one replaces it, with a `count`
+and the `first_time`. None of this affects the log itself.
+"""
 
 import logging
-from collections import deque
+from collections.abc import Hashable
+from enum import Enum, auto
+from itertools import takewhile
 
+from ...iscsi.target.login import NO_TARGET
 from ...log import RateLimitFilter, fields_of
 from ..control import Json
 from ..control.requests import EventsRequest
 from ..control.schema import Event
 
-EVENTS_MAX = 500
+EVENTS_MAX = 500  # in each group
 
 _logger = logging.getLogger(__package__.partition(".")[0])
+
+
+class _Group(Enum):
+    ANONYMOUS = auto()  # anyone who can reach a port can cause these
+    SESSIONS = auto()  # what logged-in initiators do, where the order of repeats matters
+    SERVER = auto()
+
+
+# Events that `_group_of` cannot tell by their fields
+_GROUPS = {
+    "accept_failed": _Group.ANONYMOUS,
+    "sign_in_error": _Group.ANONYMOUS,
+    "reservation_changed": _Group.SESSIONS,
+    "registration_left": _Group.SESSIONS,
+    "password_set": _Group.SERVER,
+    "signed_in": _Group.SERVER,
+}
+_VARYING = {"time", "peer", "isid", "tsih", "left_out"}  # between repeats of an event
 
 
 class RecentEvents(logging.Handler):
@@ -19,7 +45,7 @@ class RecentEvents(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.addFilter(RateLimitFilter())
-        self._events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self._groups: dict[_Group, dict[Hashable, Event]] = {group: {} for group in _Group}
         self._count = 0
 
     def start(self) -> None:
@@ -30,7 +56,17 @@ class RecentEvents(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         self._count += 1
-        self._events.append({"number": self._count, **fields_of(record)})
+        event = fields_of(record)
+        group = _group_of(event)
+        retained = self._groups[group]
+        is_failure = group is _Group.SERVER and record.levelno >= logging.WARNING
+        key = _identity(event) if group is _Group.ANONYMOUS or is_failure else self._count
+        if (earlier := retained.pop(key, None)) is not None:
+            event["count"] = int(earlier.get("count") or 1) + 1
+            event["first_time"] = earlier.get("first_time", earlier["time"])
+        retained[key] = {"number": self._count, **event}
+        if len(retained) > EVENTS_MAX:
+            del retained[next(iter(retained))]
 
     def later_than(self, number: int) -> list[Event]:
         """Return the events after the one with this number, oldest first.
@@ -39,14 +75,40 @@ class RecentEvents(logging.Handler):
         """
         self.acquire()  # other threads log too
         try:
-            missed = self._count - number if number <= self._count else self._count
-            return list(self._events)[-missed:] if missed else []
+            after = number if number <= self._count else 0
+            found: list[Event] = []
+            for retained in self._groups.values():
+                found += takewhile(lambda one: _number(one) > after, reversed(retained.values()))
+            return sorted(found, key=_number)
         finally:
             self.release()
 
     def last(self, count: int) -> list[Event]:
-        return self.later_than(max(0, self._count - count))
+        """Return the newest events, oldest first."""
+        found = self.later_than(max(0, self._count - count))
+        return found if len(found) >= count else self.later_than(0)[-count:]
 
     async def answer(self, request: EventsRequest) -> Json:
         """Return the events after number `after`. Clients poll this to follow the log."""
         return {"events": self.later_than(request.after)}
+
+
+def _group_of(event: Event) -> _Group:
+    if (group := _GROUPS.get(str(event["event"]))) is not None:
+        return _Group.SERVER if event.get("by") == "operator" else group
+    if "peer" not in event:
+        return _Group.SERVER
+    is_logged_in = "isid" in event and event.get("target", NO_TARGET) != NO_TARGET
+    return _Group.SESSIONS if is_logged_in else _Group.ANONYMOUS
+
+
+def _identity(event: Event) -> Hashable:
+    """Return what the repeats of an event have in common. A peer's port changes every time."""
+    address = str(event.get("peer"))
+    if address.startswith("[") or address.count(":") == 1:
+        address = address.rpartition(":")[0]
+    return address, *(item for item in event.items() if item[0] not in _VARYING)
+
+
+def _number(event: Event) -> int:
+    return int(event["number"] or 0)

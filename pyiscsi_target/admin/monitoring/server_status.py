@@ -43,6 +43,7 @@ from ..handlers.disks import report_of
 from ..handlers.faults import ActiveFaults
 from ..handlers.snapshots import unknown_disk
 from .host_problems import HostProblems
+from .logged_problems import LoggedProblems
 from .problem import summary
 from .problem_log import ProblemLog
 from .problems import Problems
@@ -84,6 +85,8 @@ class ServerStatus:
         self._initiators = initiators
         self._gateway = gateway
         self._backup_jobs = backup_jobs
+        self._logged = LoggedProblems()
+        problems.add(lambda _: self._logged.find())
         self._problem_log = ProblemLog()
         self._aliases: dict[str, str] = {}  # including those of disconnected initiators
         self._unused_placeholders = PLACEHOLDERS  # that have not logged in since the start
@@ -110,10 +113,11 @@ class ServerStatus:
         sessions = [*self._sessions()]
         self._learn_aliases(session for session, _ in sessions)
         self._initiators.update(sessions, now_s)
-        begun, ended = self._problem_log.update(self.problems.find(), now_s)
         events = self._events.later_than(self._last_event)
         if events:
             self._last_event = int(str(events[-1]["number"]))
+        self._logged.update(events)
+        begun, ended = self._problem_log.update(self.problems.find(), now_s)
         self.problems.notifier.add(begun, ended, events)
 
     def _learn_aliases(self, sessions: Iterable[Session]) -> None:

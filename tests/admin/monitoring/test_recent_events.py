@@ -6,7 +6,10 @@ import pytest
 
 from pyiscsi_target.admin.control.requests import EventsRequest
 from pyiscsi_target.admin.monitoring.recent_events import EVENTS_MAX, RecentEvents
+from pyiscsi_target.client import Initiator, Portal, discover
 from pyiscsi_target.log import log_event
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.live import config_of, serving
 
 LOGGER = logging.getLogger("pyiscsi_target.test_recent_events")
 
@@ -49,3 +52,23 @@ def test_only_the_newest_events_are_kept(events):
 def test_all_events_are_new_after_a_restart(events):
     log(1)
     assert len(events.later_than(700)) == 1
+
+
+async def test_repeated_discoveries_are_collapsed(tmp_path):
+    async with serving(config_of(tmp_path), tmp_path) as live:
+        for _ in range(5):
+            await discover(Portal(*live.address()), Initiator(INITIATOR))
+        retained = live.app.status.report()["events"]
+        assert [one["count"] for one in retained if one["event"] == "discovery"] == [5]
+        assert max(sum(it["event"] == one["event"] for it in retained) for one in retained) == 1
+        assert len(live.events("discovery")) == 5
+
+
+@pytest.mark.parametrize("session", [{}, {"isid": "00", "target": "iqn.t"}])
+def test_peers_cannot_displace_the_events_of_the_server(events, session):
+    log_event(LOGGER, logging.WARNING, "failover", disk="data")
+    for number in range(EVENTS_MAX + 10):
+        log_event(LOGGER, logging.WARNING, f"event{number % 10}", peer=f"h{number}:1", **session)
+    first, *others = events.later_than(0)
+    assert first["event"] == "failover"
+    assert len(others) == EVENTS_MAX

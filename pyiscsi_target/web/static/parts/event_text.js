@@ -1,6 +1,6 @@
 // Describes log events as sentences.
 
-import { bytes, count, list, wait } from "../format.js";
+import { bytes, count, dateTime, list, wait } from "../format.js";
 import { initiatorOf, nameOf, shorten } from "../names.js";
 
 // One row for each log event. `describe` appends the event's reason.
@@ -123,12 +123,13 @@ const SENTENCES = {
 };
 const OMITS_REASON = new Set(["problem", "logout"]); // already in the sentence, or of no interest
 
-export function describe({ number, time, level, event, left_out: suppressed, ...fields }) {
+export function describe({ number, time, level, event, left_out: suppressed, count: times, first_time: first, ...fields }) {
   const { initiator, peer, reason } = fields;
   const who = initiator ? nameOf(initiator) : peer ?? "An initiator";
   const isKnown = Object.hasOwn(SENTENCES, event);
   let text = isKnown ? SENTENCES[event]({ ...fields, who }) : describeUnknown(event, fields);
   if (isKnown && reason && !OMITS_REASON.has(event)) text += `: ${reason}`;
+  if (times) text = `${text.replace(/\.$/, "")} (${times} times since ${dateTime(first)})`;
   if (suppressed) text += ` (repeated ${count(suppressed, "time")})`;
   return /[.!?]$/.test(text) ? text : `${text}.`;
 }

@@ -1,0 +1,75 @@
+"""Alerts for lasting failures that their component reports only by logging an event."""
+
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from math import inf
+
+from ...util.printable import one_line
+from ..control.schema import Event
+from .problem import Problem
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    kind: str
+    text: str
+    remedy: str
+    lasts_s: float = inf
+    """How long the alert lasts after the last event. By default, until the server restarts."""
+    repeats: int = 1
+    """How many events, each within `lasts_s` of the one before, raise the alert."""
+
+
+_NOT_SAVED = _Row(
+    "state_not_saved",
+    "The server could not save its state",
+    "Check the free space and the permissions of state_dir. This alert clears an hour after the"
+    " last failure.",
+    lasts_s=3600.0,
+)
+_ROWS = {
+    "no_web": _Row(
+        "web_unavailable",
+        "The web UI could not start",
+        "Correct the `web` and `metrics` addresses or the certificate, then restart the server.",
+    ),
+    "web_ended": _Row(
+        "web_unavailable",
+        "The web UI keeps exiting",
+        "The server keeps restarting it. See the server's log for the cause.",
+        lasts_s=150.0,  # more than twice the longest delay of a restart
+        repeats=3,
+    ),
+    "no_control_socket": _Row(
+        "control_unavailable",
+        "Commands and the web UI cannot reach the server",
+        "Check the permissions of state_dir, then restart the server.",
+    ),
+    "backup_jobs_not_saved": _NOT_SAVED,
+    "hosts_not_stored": _NOT_SAVED,
+    "place_not_stored": _NOT_SAVED,
+    "reservations_not_saved": _NOT_SAVED,
+    "size_not_stored": _NOT_SAVED,
+}
+
+
+class LoggedProblems:
+    """Derives alerts from the events in `_ROWS`."""
+
+    def __init__(self) -> None:
+        self._seen: dict[_Row, tuple[float, int, str]] = {}  # the last time, a count, the reason
+
+    def update(self, events: Iterable[Event]) -> None:
+        """Take the events that have been logged since the last call."""
+        now_s = time.monotonic()
+        for event in events:
+            if (row := _ROWS.get(str(event["event"]))) is not None:
+                last_s, count, _ = self._seen.get(row, (now_s, 0, ""))
+                count = count + 1 if now_s - last_s < row.lasts_s else 1
+                self._seen[row] = now_s, count, one_line(event.get("reason") or "see its log")
+
+    def find(self) -> Iterator[Problem]:
+        for row, (last_s, count, reason) in self._seen.items():
+            if count >= row.repeats and time.monotonic() - last_s < row.lasts_s:
+                yield Problem(row.kind, f"{row.text}: {reason.removesuffix('.')}.", row.remedy)
