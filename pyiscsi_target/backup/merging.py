@@ -20,6 +20,7 @@ from ..storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap
 from ..storage.file.allocation import data_runs
 from ..storage.file.durability import sync_directory
 from ..storage.file.new_file import share_blocks
+from ..storage.file.ntfs import fill_ntfs_holes
 from ..storage.images.merge import merge_into_parent
 from ..storage.open import open_image
 from ..storage.space import SpacePlan
@@ -28,7 +29,7 @@ from ..util.files import LONG_RETRY_S, discard, remove, replace
 from .checksums import DIGEST_BYTES, NO_DATA, Records, digest_of, read_records
 from .destination import Image, hand_over, seal
 from .manifest import Ranges
-from .output_file import OutputFile, ScatteredReader, fill_ntfs_holes, unreliable
+from .output_file import OutputFile, ScatteredReader, unreliable
 from .reading import has_all_records, open_backup_image
 
 _WINDOW_PIECES = 4096  # are read back together
@@ -145,7 +146,7 @@ def merge(parent: Path, child: Image, space: SpacePlan) -> None:
     """
     parent.chmod(0o600)
     asyncio.run(_merge(parent, child))
-    fill_ntfs_holes(parent, space)
+    fill_ntfs_holes(parent, space.check)
     seal(parent, max(time.time(), child.path.stat().st_mtime + _TIME_STEP_S))
     replace(parent, child.path, LONG_RETRY_S)
     sync_directory(child.path.parent)

@@ -5,7 +5,7 @@ import os
 import sys
 import tempfile
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
@@ -20,16 +20,13 @@ from ..storage.file.engine.calls import best_calls
 from ..storage.file.errors import open_error
 from ..storage.file.file_system import is_remote
 from ..storage.file.new_file import share_blocks
-from ..storage.formats import ImageFormat, format_of
+from ..storage.file.ntfs import fill_ntfs_holes, ntfs_attributes
 from ..storage.space import Reserves, SpacePlan
 from ..util.files import open_file
 from .manifest import private
 
 _WINDOW_BYTES, _WINDOW_WRITES = 128 << 20, 4096  # are read back together
 _PROBE_BYTES = 4 << 20
-_NTFS_SPARSE = 0x200  # FILE_ATTRIBUTE_SPARSE_FILE
-_FILL_BYTES = 1 << 20
-_EMPTY_CLUSTER = bytes(512)  # the smallest hole
 
 
 class OutputFile:
@@ -79,7 +76,7 @@ class OutputFile:
         assert self._check is not None
         self._check.result()
         sync_file(self.fd, whole=True)
-        fill_ntfs_holes(self.path, self._space)
+        fill_ntfs_holes(self.path, self._space.check)
 
     def _start_check(self) -> None:
         if self._check is not None:
@@ -142,38 +139,6 @@ def drop_cache(fd: int) -> None:
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def fill_ntfs_holes(path: Path, space: SpacePlan | None = None) -> None:
-    """Fill the holes of a VHD or VHDX file that NTFS has marked as sparse, without changing it.
-
-    Windows refuses to mount sparse images. ntfs-3g marks a file as sparse for as long as it has a
-    hole, and does not report where the holes are. Raises StorageError and OSError.
-    """
-    if format_of(path) is ImageFormat.RAW or not (_ntfs_attributes(path) or 0) & _NTFS_SPARSE:
-        return
-    with FileIO(path, "r+") as file:
-        status = os.fstat(file.fileno())
-        space = space or SpacePlan(path, "the image")
-        space.require(status.st_size - status.st_blocks * 512, is_data=False)
-        # Backwards, because after a merge only the new end of the file has holes.
-        for offset in reversed(range(0, status.st_size, _FILL_BYTES)):
-            if not (_ntfs_attributes(path) or 0) & _NTFS_SPARSE:
-                break
-            file.seek(offset)
-            block = file.read(_FILL_BYTES)
-            if (start := block.find(_EMPTY_CLUSTER)) >= 0:
-                file.seek(offset + start)
-                _write_all(file, block[start : block.rfind(_EMPTY_CLUSTER) + len(_EMPTY_CLUSTER)])
-        sync_file(file.fileno(), whole=True)
-
-
-def _ntfs_attributes(path: Path) -> int | None:
-    """Return the Windows attributes of a file, if Linux has mounted its file system as NTFS."""
-    if sys.platform == "linux":
-        with suppress(OSError):
-            return int.from_bytes(os.getxattr(path, "system.ntfs_attrib"), sys.byteorder)
-    return None
-
-
 def _write_all(file: FileIO, data: Buffer) -> None:
     rest = memoryview(data)
     while rest:
@@ -212,7 +177,7 @@ class FileSystem:
             device = existing.stat().st_dev
             with _temporary(existing) as first, _temporary(existing) as second:
                 has_reflinks = share_blocks(first.fileno(), second.fileno())
-                is_ntfs = _ntfs_attributes(existing) is not None
+                is_ntfs = ntfs_attributes(existing) is not None
                 remote = is_remote(first.fileno())
                 if sys.platform == "win32":
                     from ..windows import files

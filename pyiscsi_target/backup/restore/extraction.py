@@ -11,12 +11,13 @@ from ...storage.blocks.buffers import all_zero
 from ...storage.blocks.content import read_into
 from ...storage.create import NewImage, create_image
 from ...storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap, runs
+from ...storage.file.ntfs import fill_ntfs_holes
 from ...storage.formats import ImageFormat
 from ...storage.open import open_image
 from ..destination import (
     Image,
 )
-from ..output_file import fill_ntfs_holes, unreliable
+from ..output_file import unreliable
 from ..reading import drop_caches
 from ..verification import Inform, Progress, record
 from .recovery import Content

@@ -22,6 +22,7 @@ from .durability import sync_directory
 from .errors import open_error
 from .file_system import reports_holes_reliably
 from .locks import Locks, replace_file
+from .ntfs import fill_ntfs_holes
 
 try:
     import fcntl
@@ -92,6 +93,7 @@ def _filled(path: Path, replaced: Locks | None) -> Iterator[Path]:
     temporary = Path(name)
     try:
         yield temporary
+        fill_ntfs_holes(temporary, name=path)
         if replaced is not None:
             give_to_owner(temporary, path)
             replace_file(temporary, path, replaced)
