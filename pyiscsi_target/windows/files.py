@@ -179,13 +179,13 @@ def flush_directory(path: Path) -> None:
         _close(handle)
 
 
-def lock_byte(fd: int, shared: bool) -> bool:
+def lock_byte(fd: int, shared: bool, offset: int = _LOCKED_BYTE) -> bool:
     """Replace the open file's lock. Returns False if the file system does not support locks.
 
-    `msvcrt` has only exclusive locks. This locks the same byte, far beyond the data, so that older
-    versions of the server are excluded too. Raises PermissionError if another lock conflicts.
+    `msvcrt` has only exclusive locks. By default, this locks the same byte, far beyond the data, so
+    that older versions of the server are excluded too. Raises PermissionError on a conflict.
     """
-    handle, region = msvcrt.get_osfhandle(fd), (0, 1, 0, _at(_LOCKED_BYTE))
+    handle, region = msvcrt.get_osfhandle(fd), (0, 1, 0, _at(offset))
     _unlock(handle, *region)  # fails if there is no lock
     flags = _LOCKFILE_FAIL_IMMEDIATELY | (0 if shared else _LOCKFILE_EXCLUSIVE_LOCK)
     if _lock(handle, flags, *region):

@@ -6,10 +6,12 @@ form, the API request and the reference documentation.
 """
 
 import logging
+import os
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import wraps
 from pathlib import Path
 from typing import Annotated, ClassVar, Self, TypeVar
 
@@ -17,9 +19,11 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInf
 from pydantic.fields import FieldInfo
 
 from ...config.edit import EnteredSize, size_warning
+from ...config.model import Config
 from ...util.errors import UsageError
 from ..control.command_line import command_line
 from .context import ActionContext, Outcome
+from .locks import Lock, disk_lock
 
 MAX_TEXT = 1000
 FROM_CLI = {"from_cli": True}
@@ -159,6 +163,21 @@ class Action(BaseModel, ABC):
     cancellable: ClassVar[bool] = False
     """Whether `run` reports its progress, and stops safely if a report raises ExpectedError."""
 
+    def __init_subclass__(cls) -> None:
+        """Make every `run` hold the action's locks, whichever front end calls it."""
+        super().__init_subclass__()
+        if "run" in vars(cls):
+            cls.run = _with_locks(cls.run)  # type: ignore[method-assign]
+
+    def locks(self, config: Config) -> list[Lock]:
+        """Return what must not change while `run` runs: by default, the disks in its arguments."""
+        disks: list[str] = []
+        for name, field in fields_of(type(self)):
+            if name in ("disk", "disks") and field.is_required():
+                value = getattr(self, name)
+                disks += value if isinstance(value, tuple) else [value]
+        return [disk_lock(config, disk) for disk in disks]
+
     @abstractmethod
     def run(self, context: ActionContext, /) -> Outcome:
         """Carry out the action, or preview it in a dry run. Blocking. Raises ExpectedError."""
@@ -187,6 +206,23 @@ class Action(BaseModel, ABC):
         if has_config_option(type(self)):
             return command_line(*self.command.split(), *arguments, "--config", str(file), *options)
         return command_line(*self.command.split(), str(file), *arguments, *options)
+
+
+def _with_locks(
+    run: Callable[[Action, ActionContext], Outcome],
+) -> Callable[[Action, ActionContext], Outcome]:
+    @wraps(run)
+    def locked_run(action: Action, context: ActionContext) -> Outcome:
+        # Image files that are given without a config are protected by their own locks.
+        if context.dry_run or context.has_locks or not os.path.isfile(context.file):
+            return run(action, context)
+        while locks := action.locks(config := context.load()):
+            with context.holding(config, locks):
+                if action.locks(context.load()) == locks:  # or a disk was renamed meanwhile
+                    return run(action, replace(context, has_locks=True))
+        return run(action, context)
+
+    return locked_run
 
 
 def has_config_option(action: type[Action]) -> bool:

@@ -1,7 +1,8 @@
 """The environment of an action: a config file and its server, which may or may not be running."""
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -14,9 +15,11 @@ from ...server.reload.change import Change, Detail, Subject
 from ...server.reload.plan import DiskUse, make_plan
 from ...util.errors import ErrorKind
 from ..control import ControlError, Json, NotRunning, ask_for_change
+from ..control.dispatcher import NOTICE_DELAY_S
 from ..control.messages import without_override
 from ..handlers.offline import MAX_WAIT_S, change_disks
 from ..hosting.grants import Grant, awaits_grants, for_change, granted
+from .locks import Lock, holding_locks
 from .secret_files import release_unused
 
 Inform = Callable[[int, str], None]
@@ -96,6 +99,8 @@ class ActionContext:
     progress: Progress = lambda name: nullcontext(lambda done, total: None)
     from_web_ui: bool = False
     """Whether the user fills in a form, cannot wait for long, and has restricted rights."""
+    has_locks: bool = False
+    """Whether the running action holds its locks, so that one that it calls must not take them."""
 
     @property
     def needs_server(self) -> bool:
@@ -124,6 +129,25 @@ class ActionContext:
         """Add an explanation to the preview. Does nothing in a real run."""
         if self.dry_run:
             self.inform(logging.INFO, text)
+
+    @contextmanager
+    def holding(self, config: Config, locks: Iterable[Lock]) -> Iterator[None]:
+        """Wait for the locks, and hold them during the block. A dry run needs none.
+
+        Raises ControlError if the web UI would have to wait for long.
+        """
+        began_s, announced = time.monotonic(), set[Lock]()
+
+        def on_busy(lock: Lock) -> None:
+            waited_s, why = time.monotonic() - began_s, f"another command is using {lock.subject}"
+            if self.from_web_ui and waited_s > MAX_WAIT_S:
+                raise ControlError(f"{why}; try again when it is done")
+            if waited_s > NOTICE_DELAY_S and lock not in announced:
+                announced.add(lock)
+                self.inform(logging.WARNING, f"Waiting, because {why}.")
+
+        with holding_locks(config.server.state_dir, () if self.dry_run else locks, on_busy):
+            yield
 
     @contextmanager
     def edit(self) -> Iterator[ConfigEdit]:

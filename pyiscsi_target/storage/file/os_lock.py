@@ -62,6 +62,24 @@ def try_lock(fd: int, *, shared: bool) -> bool:
     return True
 
 
+def try_lock_byte(fd: int, offset: int, *, shared: bool) -> bool:
+    """Like `try_lock`, for one byte of a file that is open for reading and writing."""
+    try:
+        if hasattr(fcntl, "F_OFD_SETLK"):
+            _set_lock(fd, fcntl.F_RDLCK if shared else fcntl.F_WRLCK, offset)
+        elif hasattr(fcntl, "lockf"):  # this does not exclude other threads
+            fcntl.lockf(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, 1, offset)
+        elif sys.platform == "win32":
+            from ...windows.files import lock_byte
+
+            lock_byte(fd, shared, offset)
+    except OSError as error:
+        if error.errno not in _CONFLICT:
+            raise
+        return False
+    return True
+
+
 def _lock_description(fd: int, shared: bool) -> bool:
     """Take Linux's open file description locks. Returns False if they are not supported."""
     if not hasattr(fcntl, "F_OFD_SETLK"):

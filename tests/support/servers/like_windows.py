@@ -264,9 +264,13 @@ def _windows() -> ModuleType:
     """Return a Linux implementation of the package's Win32 module."""
     module = ModuleType("windows")
 
-    def lock_byte(fd: int, shared: bool) -> bool:
+    def lock_byte(fd: int, shared: bool, offset: int | None = None) -> bool:
+        flags = (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB
         try:
-            fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+            if offset is None:
+                fcntl.flock(fd, flags)
+            else:
+                fcntl.lockf(fd, flags, 1, offset)
         except BlockingIOError as error:
             raise PermissionError(errno.EACCES, "Permission denied") from error
         return True

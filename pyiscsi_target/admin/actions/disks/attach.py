@@ -29,6 +29,7 @@ from ...control import ControlError
 from ..action import SIZE, Action, Button, Description, FormField, Text, Value, requested_size
 from ..configs import disk_path, find_disk, listed, relative_path
 from ..context import ActionContext, Outcome
+from ..locks import Lock, disk_lock
 from .mappings import (
     Lun,
     NoTarget,
@@ -122,6 +123,10 @@ class Attach(Action):
     t10_id: Annotated[Text | None, Field(description="T10 vendor ID designator.")] = None
     vendor: Annotated[Text | None, Field(description="Vendor in INQUIRY data.")] = None
     product: Annotated[Text | None, Field(description="Product in INQUIRY data.")] = None
+
+    def locks(self, config: Config) -> list[Lock]:
+        name = find_disk(config, self.disk) or disk_name(Path(self.disk))  # as a clone's file has
+        return [disk_lock(config, one) for one in (name, self.name) if one]
 
     def run(self, context: ActionContext) -> Outcome:
         if not self.create and (self.kind or self.block_size):

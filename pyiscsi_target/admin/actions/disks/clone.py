@@ -35,6 +35,7 @@ from ..configs import relative_path, require_disk, require_target
 from ..context import ActionContext, Outcome
 from ..disk_inventory import list_disks
 from ..inventory import current_status
+from ..locks import POINT_IN_TIME, Lock, disk_lock
 from .luns import free_lun
 from .mappings import Lun
 from .new_disk import new_image_path, take_name
@@ -73,6 +74,10 @@ class CloneDisk(Action):
         Target, Field(description="Target of the new disk.  [default: the target of DISK]")
     ] = None
     lun: Lun = None
+
+    def locks(self, config: Config) -> list[Lock]:
+        locks = [disk_lock(config, self.disk, shared=True), disk_lock(config, self.name)]
+        return locks if self.snapshot else [*locks, POINT_IN_TIME]
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

@@ -33,6 +33,7 @@ from ...control.config_detection import server_configs
 from ..action import Action, Button, FormField, Text
 from ..configs import listed
 from ..context import ActionContext, Outcome, change
+from ..locks import Lock, disk_lock
 
 
 class DetachedImageInfo(TypedDict):
@@ -157,6 +158,9 @@ class DeleteImage(Action):
         Field(description="Repeat NAME to confirm that its data will be lost.  [required]"),
         FormField("Type the name of the disk to confirm", choices="confirmation"),
     ] = None
+
+    def locks(self, config: Config) -> list[Lock]:
+        return [disk_lock(config, self.name)]
 
     def run(self, context: ActionContext) -> Outcome:
         if self.confirm != self.name:

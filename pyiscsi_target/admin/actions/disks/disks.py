@@ -7,7 +7,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from ....config.edit import add_disk, remove_disk
-from ....config.model import DiskConfig
+from ....config.model import Config, DiskConfig
 from ....config.values import format_size
 from ....disks.identities import record_image
 from ....server.reload.change import Difference, Subject
@@ -16,6 +16,7 @@ from ....storage.schemes import is_volatile
 from ..action import SIZE, Action, Button, Description, Disk, Force, FormField, Text, requested_size
 from ..configs import disk_path, no_such_disk, relative_path, require_disk
 from ..context import ActionContext, Outcome, change
+from ..locks import Lock, disk_lock
 from .mappings import (
     Lun,
     NoTarget,
@@ -73,6 +74,9 @@ class CreateDisk(Action):
         directory = usable_directory(context.load(), context.file, self.directory)
         return self.model_copy(update={"directory": str(directory)})
 
+    def locks(self, config: Config) -> list[Lock]:
+        return [disk_lock(config, self.name)]
+
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             config, name = edit.config, self.name
@@ -110,6 +114,9 @@ class DescribeDisk(Action):
     action: Literal["describe"] = "describe"
     disk: Disk
     description: Annotated[Description, FormField("Description", choices="description")]
+
+    def locks(self, config: Config) -> list[Lock]:
+        return []  # it only edits the config, so it need not wait for a long operation
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

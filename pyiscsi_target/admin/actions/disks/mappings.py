@@ -19,6 +19,7 @@ from ..action import Action, Button, Disk, Force, FormField, Target
 from ..configs import listed, require_disk, require_target
 from ..context import ActionContext, Outcome
 from ..inventory import current_status, disk_users
+from ..locks import Lock
 from .luns import free_lun
 
 Lun = Annotated[
@@ -99,6 +100,9 @@ class MapDisk(Action):
     target: Annotated[Target, FormField("Target", choices="other targets")] = None
     lun: Annotated[Lun, FormField("LUN", "The next free LUN")] = None
 
+    def locks(self, config: Config) -> list[Lock]:
+        return []  # it only edits the config, so it need not wait for a long operation
+
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:
             disk = require_disk(edit.config, context.file, self.disk)
@@ -127,6 +131,9 @@ class UnmapDisk(Action):
         Target, Field(description="The target. Optional if the disk is mapped to only one.")
     ] = None
     force: Force = False
+
+    def locks(self, config: Config) -> list[Lock]:
+        return []  # it only edits the config, so it need not wait for a long operation
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

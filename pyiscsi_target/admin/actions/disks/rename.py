@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from ....config.edit import rename_disk
 from ....config.load import config_error
+from ....config.model import Config
 from ....disks.renaming import renamed
 from ....server.identity.lun_history import remember_luns
 from ....server.reload.change import Difference, Subject
@@ -12,6 +13,7 @@ from ...control import ControlError
 from ..action import Action, Disk, FormField, Text
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
+from ..locks import Lock, disk_lock
 from .new_disk import warn_of_former_disk
 
 
@@ -27,6 +29,9 @@ class Rename(Action):
     action: Literal["rename"] = "rename"
     disk: Disk
     name: Annotated[Text, FormField("New name")]
+
+    def locks(self, config: Config) -> list[Lock]:
+        return [disk_lock(config, self.disk), disk_lock(config, self.name)]
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

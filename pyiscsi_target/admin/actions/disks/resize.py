@@ -5,13 +5,13 @@ larger. To survive a power failure between the two steps, the config is updated 
 expands and after it shrinks.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
-from ....config.edit import EnteredSize, edit_config, set_size
+from ....config.edit import ConfigEdit, EnteredSize, edit_config, set_size
 from ....config.load import ConfigError, config_error
 from ....config.model import Config, DiskConfig
 from ....config.pipe import base_dir_of
@@ -24,10 +24,14 @@ from ....storage.images.orphans import unlocked
 from ....storage.schemes import image_path, is_volatile
 from ....storage.vhdx.header import read_headers
 from ....storage.vhdx.metadata import read_metadata, read_regions
-from ...control import ControlError, OutdatedServer
+from ....util.errors import ExpectedError
+from ...control import ControlError, NotRunning, OutdatedServer, ask
+from ...handlers.offline import MAX_WAIT_S, change_disks
 from ..action import SIZE, Action, Button, Disk, FormField, Text, requested_size
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
+from ..disk_inventory import list_disks
+from ..inventory import current_status
 from .mappings import rescan_advice
 
 
@@ -144,8 +148,9 @@ def check_sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, 
 def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> Iterator[None]:
     """Write the new sizes to the config at `path`, around a block that resizes the disks.
 
-    Larger sizes are written before the block and smaller ones after it. If the block fails, the
-    config is left unchanged.
+    Larger sizes are written before the block and smaller ones after it. If the block fails, each
+    disk that has not expanded gets its old size back. The caller must hold the disks' locks. The
+    config is not locked during the block, which can take hours.
     """
     changed = _changed_sizes(config, sizes_bytes)
     larger = {
@@ -153,22 +158,56 @@ def sizes_in_config(path: Path, config: Config, sizes_bytes: Mapping[str, int]) 
     }
     smaller = {name: new for name, new in changed.items() if name not in larger}
     check_sizes_in_config(path, config, smaller)
-    with ExitStack() as stack:
+    spellings = {}
+    try:
         if larger:
-            _write(stack, path, larger)
+            with edit_config(path) as edit:
+                spellings = {name: edit.document["disks"][name]["size"] for name in larger}
+                _write(edit, larger)
         yield
+    except BaseException as error:
+        # After a second Ctrl-C, the server may still be expanding the disks.
+        if spellings and not isinstance(error.__context__, KeyboardInterrupt):
+            with suppress(ExpectedError):  # a size that stays too large is harmless
+                _revert_sizes(path, config, spellings)
+        raise
     if smaller:
-        try:
-            with ExitStack() as stack:
-                _write(stack, path, smaller)
-        except ConfigError as error:
-            sizes = ", ".join(f"disks.{name}.size to {new}" for name, new in smaller.items())
-            message = f"{error}; the disk was resized, so set {sizes}, or it will expand again"
-            raise ControlError(message) from error
+        _record_shrinking(path, config, smaller)
 
 
-def _write(stack: ExitStack, path: Path, sizes_bytes: Mapping[str, int]) -> None:
-    edit = stack.enter_context(edit_config(path))
+def _revert_sizes(path: Path, old: Config, spellings: Mapping[str, object]) -> None:
+    """Put back the sizes of the disks that still have them. A failed command may have expanded."""
+    with edit_config(path) as edit:
+        for name, size_bytes in _actual_sizes(path, old, spellings).items():
+            if size_bytes <= (old.disks[name].size_bytes or 0):
+                edit.document["disks"][name]["size"] = spellings[name]
+        edit.write()
+
+
+def _record_shrinking(path: Path, config: Config, sizes_bytes: Mapping[str, int]) -> None:
+    """Write the sizes of disks that have shrunk, and shrink those that a reload has expanded."""
+    try:
+        with edit_config(path) as edit:
+            _write(edit, sizes_bytes)
+            for name, size_bytes in _actual_sizes(path, config, sizes_bytes).items():
+                if size_bytes > (new := sizes_bytes[name]):
+                    change_disks(config, path, "resize", opens=[name], disk=name, size_bytes=new)
+    except ConfigError as error:
+        sizes = ", ".join(f"disks.{name}.size to {new}" for name, new in sizes_bytes.items())
+        message = f"{error}; the disk was resized, so set {sizes}, or it will expand again"
+        raise ControlError(message) from error
+
+
+def _actual_sizes(path: Path, config: Config, names: Iterable[str]) -> dict[str, int]:
+    """Return the sizes of disks, once any reload that has read the config earlier has ended."""
+    with suppress(NotRunning, OutdatedServer):
+        ask(config.server.state_dir, "reload", dry_run=True, max_wait_s=MAX_WAIT_S)
+    only_these = config.model_copy(update={"disks": {name: config.disks[name] for name in names}})
+    disks = list_disks(only_these, path, current_status(config))
+    return {disk["name"]: disk["size_bytes"] or 0 for disk in disks}
+
+
+def _write(edit: ConfigEdit, sizes_bytes: Mapping[str, int]) -> None:
     for name, new in sizes_bytes.items():
         set_size(edit.document, name, new)
     edit.write()

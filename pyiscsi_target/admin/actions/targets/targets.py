@@ -17,11 +17,12 @@ from ....util.errors import ErrorKind
 from ...control import NotRunning, require_support
 from ...control.names import display_name, new_target_name
 from ..action import Action, Button, Description, Force, FormField, Text, Value
-from ..configs import listed, require_target, targets_called
+from ..configs import find_target, listed, require_target, targets_called
 from ..context import ActionContext, Outcome
 from ..disks.disks import explain_removal
 from ..disks.mappings import require_unused, uses_of
 from ..inventory import current_status
+from ..locks import Lock, disk_lock
 from .access import initiator_entries
 
 
@@ -156,6 +157,14 @@ class RemoveTarget(Action):
         bool, Field(description="Keep the target's disks in the config, without a target.")
     ] = False
     force: Force = False
+
+    def locks(self, config: Config) -> list[Lock]:
+        if self.keep_disks:
+            return []
+        with suppress(ValueError):  # `run` reports an ambiguous name
+            if target := find_target(config, self.name):
+                return [disk_lock(config, disk) for disk in config.targets[target].disks]
+        return []
 
     def run(self, context: ActionContext) -> Outcome:
         with context.edit() as edit:

@@ -1,0 +1,93 @@
+"""Locks that keep what a command has checked valid until the command ends.
+
+The server's own locks last for one request, but a command sends several and edits the config in
+between. It therefore locks bytes of an empty file in the state directory, one for each name. This
+works with any server or none, needs no free space, and ends with the process however that ends.
+
+A command takes its locks together, in a fixed order and before it locks the config, and holds none
+of them while it waits. Commands therefore cannot deadlock, or delay those that need other disks.
+"""
+
+import hashlib
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from ...config.model import Config
+from ...state.state_file import give_to_owner_of
+from ...storage.file.os_lock import try_lock_byte
+from .configs import find_disk
+
+_FILE = "commands.lock"
+_POLL_S = 0.05
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Lock:
+    """Something that a command changes or, if `shared`, only needs to stay as it is."""
+
+    subject: str
+    """Identifies the lock, and completes "another command is using ..."."""
+    shared: bool = False
+
+    @property
+    def offset(self) -> int:
+        """Its byte in the file. Case is ignored, as it is in the names of some image files."""
+        digest = hashlib.sha256(self.subject.casefold().encode(errors="replace")).digest()
+        return int.from_bytes(digest[:7])
+
+
+POINT_IN_TIME = Lock("the point-in-time copy for a backup or a clone")
+"""The server provides only one at a time."""
+
+
+def disk_lock(config: Config, disk: str, *, shared: bool = False) -> Lock:
+    """Return the lock of a disk that is given by name or by file, or of an unused name."""
+    return Lock(f'disk "{find_disk(config, disk) or disk}"', shared)
+
+
+def backups_lock(destination: Path, *, shared: bool = False) -> Lock:
+    """Return the lock that a restore shares, and that the removal of a backup needs.
+
+    It covers the destination, because removing one backup rewrites those that depend on it.
+    """
+    return Lock(f"the backups in {os.path.realpath(destination)}", shared)
+
+
+@contextmanager
+def holding_locks(
+    state_dir: Path, locks: Iterable[Lock], on_busy: Callable[[Lock], None]
+) -> Iterator[None]:
+    """Wait for the locks, and hold them during the block. Blocking.
+
+    `on_busy` is called repeatedly while it waits, and may raise an error to give up. The block runs
+    without locks if there is no state directory yet, or if its file system has none.
+    """
+    wanted = {lock.offset: lock for lock in sorted(locks, reverse=True)}  # exclusive ones win
+    while True:
+        with ExitStack() as held:
+            if (busy := _try_all(state_dir, wanted, held)) is None:
+                yield
+                return
+        on_busy(busy)
+        time.sleep(_POLL_S)
+
+
+def _try_all(state_dir: Path, locks: dict[int, Lock], held: ExitStack) -> Lock | None:
+    """Take the locks until `held` is closed. Returns the first one that is busy, if any."""
+    if not locks:
+        return None
+    try:
+        opener = partial(os.open, mode=0o600)
+        file = held.enter_context(open(state_dir / _FILE, "a+b", opener=opener))  # noqa: SIM115
+        give_to_owner_of(state_dir, file.fileno())
+        for offset, lock in sorted(locks.items()):
+            if not try_lock_byte(file.fileno(), offset, shared=lock.shared):
+                return lock
+    except OSError:
+        pass
+    return None
