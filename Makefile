@@ -4,7 +4,7 @@ CONFIG ?= configs/lab.toml
 ARGS ?=
 BIN := .venv/bin
 
-.PHONY: serve demo-cluster test test-all test-hosts check bench tools docs windows-zip dev clean
+.PHONY: serve demo-cluster test test-all test-hosts test-lifecycle check bench tools docs windows-zip dev clean
 
 serve: .venv/runtime
 	$(BIN)/pyiscsi-target serve $(CONFIG)
@@ -27,6 +27,11 @@ test-all: .venv/test tools
 # In one process, because the tests share a guest.
 test-hosts: .venv/test tools
 	$(PYTEST) --require-tools -m hosts $(ARGS) tests/kernel
+
+# New seeds of the life-cycle simulation, or those in ARGS. This needs root.
+MINUTES ?= 30
+test-lifecycle: .venv/test tools
+	env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m tests.lifecycle --minutes $(MINUTES) $(ARGS)
 
 # Two QEMU guests run PostgreSQL and Pacemaker, and one is powered off. Without KVM, this takes
 # 10 minutes or more.

@@ -1,0 +1,56 @@
+"""Routines that a lab repeats for years, and that must therefore leave nothing behind."""
+
+from collections.abc import Awaitable, Callable
+
+from tests.lifecycle.drives import MIB
+from tests.lifecycle.lab import DESTINATIONS
+from tests.lifecycle.processes import require
+from tests.lifecycle.simulation import Simulation
+
+WARM_UP, ROUNDS = 3, 4
+# The growth that is tolerated in one round. Bounded histories of events and samples take memory.
+_TOLERANCE = {"file bytes": MIB // 8, "state bytes": 40, "memory blocks": 900, "descriptors": 0.9}
+
+
+async def snapshots(lab: Simulation, number: int) -> None:
+    await lab.succeed("snapshot", snapshot=f"day{number}", disks=["data", "quorum"])
+    await lab.write("data", 0, 700)
+    await lab.succeed("reload")
+    await lab.succeed("delete-snapshot", snapshot=f"day{number}", disks=["data", "quorum"])
+
+
+async def backups(lab: Simulation, number: int) -> None:
+    await lab.write("data", 0, 700)
+    await lab.succeed("backup", folder=DESTINATIONS[0], keep=2, format="vhdx")
+
+
+async def trims(lab: Simulation, number: int) -> None:
+    if not number:
+        await lab.succeed("create-disk", name="logs", size="4MiB", format="vhdx")
+    await lab.write("logs", 0, 1024)
+    await lab.trim("logs", 0, 1024)
+    await lab.restart("SIGTERM")
+
+
+async def disks(lab: Simulation, number: int) -> None:
+    await lab.succeed("clone", disk="quorum", name="copy")
+    await lab.reserve("copy")
+    await lab.succeed("detach", disk="copy", force=True)
+    await lab.succeed("delete-image", name="copy", confirm="copy")
+
+
+CYCLES: dict[str, Callable[[Simulation, int], Awaitable[None]]] = {
+    cycle.__name__: cycle for cycle in (snapshots, backups, trims, disks)
+}
+
+
+async def repeat(simulation: Simulation, name: str) -> None:
+    """Repeat a cycle, and check that the lab stops growing."""
+    for number in range(WARM_UP + ROUNDS):
+        if number == WARM_UP:
+            before = await simulation.lab.footprint()
+        await CYCLES[name](simulation, number)
+    after = await simulation.lab.footprint()
+    for what, old in before.items():
+        is_bounded = after[what] - old <= _TOLERANCE.get(what, 0) * ROUNDS
+        require(is_bounded, f"a cycle does not add {what}", f"{name}: {old}, then {after[what]}")

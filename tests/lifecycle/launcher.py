@@ -1,0 +1,173 @@
+"""Fork `pyiscsi-target` processes from one that has already imported the whole package.
+
+This script runs on the Python of the checkout under test, so it imports nothing from `tests`. It
+reads one JSON request per line, and writes one line for each change of a child's state.
+
+Every child can be paused at a reproducible point. Its countdown file holds the number of system
+calls with an outside effect that it may still make; at zero, it stops itself with SIGSTOP.
+"""
+
+import contextlib
+import gc
+import importlib
+import json
+import mmap
+import os
+import pkgutil
+import select
+import shlex
+import signal
+import sys
+import traceback
+from pathlib import Path
+from typing import Literal, get_args, get_origin
+
+from pydantic import BaseModel
+
+import pyiscsi_target
+from pyiscsi_target.admin.actions.action import fields_of
+from pyiscsi_target.admin.actions.all import ACTIONS
+from pyiscsi_target.cli import main
+
+EFFECTS = frozenset(
+    ("socket.connect", "os.rename", "os.remove", "os.link", "os.rmdir", "os.truncate")
+)
+# An unprivileged child may be unable to read the Python installation.
+LAZY_IMPORTS = (
+    *("concurrent.futures.thread", "encodings.ascii", "encodings.idna", "encodings.utf_16_le"),
+    *("encodings.utf_16_be", "encodings.utf_8_sig", "encodings.latin_1", "_strptime", "difflib"),
+    *("rich.console", "rich.table", "rich.progress", "ctypes.util", "pwd", "grp", "resource"),
+)
+BY_NAME = {action.model_fields["action"].default: action for action in ACTIONS}
+
+
+def preload():
+    modules = [
+        one.name for one in pkgutil.walk_packages(pyiscsi_target.__path__, "pyiscsi_target.")
+    ]
+    for name in (*LAZY_IMPORTS, *modules):
+        if not name.endswith("__main__") and name.split(".")[1:2] != ["web"]:
+            with contextlib.suppress(ImportError, AttributeError, AssertionError):  # Windows only
+                importlib.import_module(name)
+    models = BaseModel.__subclasses__()
+    for model in models:
+        models += model.__subclasses__()
+        model.model_rebuild(raise_errors=False)
+    gc.collect()
+    gc.freeze()  # or each child's first collection would copy all pages
+
+
+def describe(field):
+    kinds = [field.annotation]
+    for kind in kinds:
+        kinds += get_args(kind) if get_origin(kind) is not Literal else ()
+    choices = [one for kind in kinds if get_origin(kind) is Literal for one in get_args(kind)]
+    return {
+        "required": field.is_required(),
+        "choices": [False, True] if bool in kinds else choices,
+        "is_list": any(get_origin(kind) is tuple for kind in kinds),
+        "is_number": int in kinds,
+    }
+
+
+def action_table():
+    return {
+        name: {field: describe(info) for field, info in fields_of(action)}
+        for name, action in BY_NAME.items()
+    }
+
+
+def command_line(request):
+    """Return the arguments of the command that an action reports as its equivalent."""
+    action = BY_NAME[request["action"]].model_validate(request["fields"])
+    return shlex.split(action.command_line(Path(request["config"])))[1:]
+
+
+def run_child(request):
+    prefix = request["prefix"]
+    with open(f"{prefix}.countdown", "r+b") as file:
+        countdown = memoryview(mmap.mmap(file.fileno(), 4)).cast("i")
+    for number, name in enumerate((os.devnull, f"{prefix}.out", f"{prefix}.err")):
+        descriptor = os.open(name, os.O_RDWR | os.O_APPEND)
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    os.chdir(request["directory"])
+    if user := request["user"]:
+        os.setgroups([])
+        os.setgid(user)
+        os.setuid(user)
+
+    def count(event, arguments):
+        writes = event == "open" and arguments[2] & os.O_CREAT
+        if (writes or event in EFFECTS) and countdown[0] > 0:
+            countdown[0] -= 1
+            if not countdown[0]:
+                os.kill(os.getpid(), signal.SIGSTOP)
+
+    def report_memory(*_):
+        gc.collect()
+        os.write(1, f"\nallocated_blocks={sys.getallocatedblocks()}\n".encode())
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGRTMIN, report_memory)
+    sys.addaudithook(count)
+    sys.orig_argv = [sys.executable, "-m", "pyiscsi_target", *request["arguments"]]
+    main(request["arguments"], prog_name="pyiscsi-target")
+
+
+def fork(request, inherited):
+    if pid := os.fork():
+        return pid
+    status = 1
+    try:
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        for descriptor in inherited:
+            os.close(descriptor)
+        run_child(request)
+    except SystemExit as error:
+        status = error.code or 0
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status)
+
+
+def send(**message):
+    os.write(1, json.dumps(message).encode() + b"\n")
+
+
+def report_children():
+    with contextlib.suppress(ChildProcessError):
+        while (found := os.waitpid(-1, os.WNOHANG | os.WUNTRACED))[0]:
+            pid, status = found
+            send(
+                pid=pid, status=None if os.WIFSTOPPED(status) else os.waitstatus_to_exitcode(status)
+            )
+
+
+def serve():
+    preload()
+    wakeup = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(wakeup[1])
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    send(response=action_table())
+    while True:
+        if 0 not in select.select([0, wakeup[0]], [], [])[0]:
+            os.read(wakeup[0], 4096)
+            report_children()
+        elif not (line := os.read(0, 1 << 16)):  # requests are sent one at a time
+            return
+        elif "arguments" in (request := json.loads(line)):
+            send(response=fork(request, wakeup))
+        else:
+            try:
+                send(response=command_line(request))
+            except ValueError:
+                send(response=None)
+
+
+if __name__ == "__main__":
+    serve()
