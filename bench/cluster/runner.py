@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.clients import MARGIN_S
-from bench.cluster.workloads import LARGE, LOG_BYTES, Disk, Storage, Workload
+from bench.cluster.workloads import LARGE, LOG_BYTES, Disk, Route, Storage, Workload
 from bench.progress import Progress
 from bench.sampling import RunOptions
 from bench.targets import disk_command, filled_image, pinned
@@ -24,7 +24,18 @@ from tests.support.system.slow_flush import slow_flush_file_system
 
 FORMATS = {"raw": ".img", "VHDX": ".vhdx"}
 _NEW_DISKS = (Disk.EMPTY, Disk.ZEROED)
-_DENY_IO_URING = (sys.executable, "-m", "tests.support.system.seccomp")
+# A script instead of a module, because it must also work with an older checkout.
+_THREADS_ONLY = """
+import runpy, sys
+from pyiscsi_target.storage.file.engine.calls import PositionedCalls
+PositionedCalls.runs_inline = False
+del sys.argv[:3]
+runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+_PREFIXES = {
+    Route.NO_IO_URING: (sys.executable, "-m", "tests.support.system.seccomp"),
+    Route.THREADS: (sys.executable, "-c", _THREADS_ONLY),
+}
 # The loop ends with its parent, so that a killed benchmark leaves no CPU busy.
 _BUSY_LOOP = """
 import os, sys
@@ -136,11 +147,16 @@ def _filled_images(parent: Path, storage: Storage, names: Sequence[str]) -> Iter
 
 @contextmanager
 def _this_server(
-    filled: Sequence[Path], new_count: int, parent: Path, prefix: Sequence[str], source: Path
+    filled: Sequence[Path],
+    new_count: int,
+    parent: Path,
+    pin: Sequence[str],
+    route: Route,
+    source: Path,
 ) -> Iterator[list[Luns]]:
     """Serve the filled images, and for each of them `new_count` new ones in its format."""
-    with TemporaryDirectory(dir=parent) as temporary:
-        directory = Path(temporary)
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(TemporaryDirectory(dir=parent)))
         groups = [
             [image, *(directory / f"new{number}{image.suffix}" for number in range(new_count))]
             for image in filled
@@ -150,6 +166,10 @@ def _this_server(
             f"disk{lun}": {"path": path} | ({} if path in filled else {"size": LARGE.image_bytes})
             for lun, path in enumerate(images)
         }
+        if route is Route.TWO_DRIVES:
+            other = Path(stack.enter_context(TemporaryDirectory(dir="/dev/shm")), "other.img")
+            disks["other"] = {"path": other, "size": MIB}
+        prefix = [*pin, *_PREFIXES.get(route, ())]
         with serving(Setup(disks), directory, command=prefix, source=source) as server:
             numbered = [[(images.index(image), image) for image in group] for group in groups]
             yield [Luns(server, first, rest) for first, *rest in numbered]
@@ -194,8 +214,8 @@ class ClusterBenchmark:
         names = [f"this{suffix}" for suffix in suffixes]
         names += [f"other{suffix}" for suffix in (suffixes if self.against else [".img"])]
         with _filled_images(self.directory, storage, names) as images:
-            for denied in dict.fromkeys(workload.deny_io_uring for workload in workloads):
-                group = [workload for workload in workloads if workload.deny_io_uring == denied]
+            for route in dict.fromkeys(workload.route for workload in workloads):
+                group = [workload for workload in workloads if workload.route is route]
                 with self._servers(images, group) as (ours, theirs):
                     for workload in group:
                         compare = partial(self._compare, workload, ours, theirs)
@@ -207,11 +227,11 @@ class ClusterBenchmark:
     ) -> Iterator[tuple[list[Luns], list[Luns]]]:
         new_count = self.options.rounds * sum(workload.disk in _NEW_DISKS for workload in workloads)
         pin = pinned(self.options.server_pin)
-        prefix = [*pin, *(_DENY_IO_URING if workloads[0].deny_io_uring else ())]
+        route = workloads[0].route
         our_images, their_images = images[: len(self.formats)], images[len(self.formats) :]
         with (
-            _this_server(our_images, new_count, self.directory, prefix, ROOT) as ours,
-            _this_server(their_images, new_count, self.directory, prefix, self.against)
+            _this_server(our_images, new_count, self.directory, pin, route, ROOT) as ours,
+            _this_server(their_images, new_count, self.directory, pin, route, self.against)
             if self.against
             else _tgtd(their_images[0], new_count, self.directory, pin) as theirs,
         ):

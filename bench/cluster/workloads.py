@@ -18,6 +18,15 @@ class Disk(Enum):
     ZEROED = auto()  # a new thin disk whose first `LOG_BYTES` the initiator has zeroed and flushed
 
 
+class Route(Enum):
+    """What restricts the I/O of this server. Workloads with equal routes share their servers."""
+
+    ANY = auto()
+    NO_IO_URING = auto()  # as with Docker's default seccomp profile
+    TWO_DRIVES = auto()  # another disk is on another file system, so no write runs inline
+    THREADS = auto()  # each request uses a thread, as on Windows, NFS, SMB and FUSE
+
+
 @dataclass(frozen=True)
 class Storage:
     """Where the images are. Workloads with equal storage share their images and servers."""
@@ -42,7 +51,7 @@ class Workload:
     disk: Disk = Disk.UNCACHED
     storage: Storage = LARGE
     busy_cpus: bool = False  # whether a CPU-bound process runs for each CPU
-    deny_io_uring: bool = False  # as Docker's default seccomp profile does
+    route: Route = Route.ANY
     duration_factor: int = 1
 
 
@@ -69,13 +78,27 @@ WORKLOADS = (
     Workload("oltp", "OLTP: uncached 8 KiB, 30% FUA writes, QD 32", f"{_OLTP} -d 32", 1.3),
     Workload("oltp-2", "OLTP from 2 nodes, QD 16 each", f"{_OLTP} -n 2 -d 16", 1.3),
     Workload("oltp-8", "OLTP from 8 nodes, QD 4 each", f"{_OLTP} -n 8 -d 4", 1.2),
-    Workload("container-oltp", "io_uring denied: OLTP", f"{_OLTP} -d 32", 1.3, deny_io_uring=True),
+    Workload(
+        "container-oltp", "io_uring denied: OLTP", f"{_OLTP} -d 32", 1.3, route=Route.NO_IO_URING
+    ),
     Workload("busy-log", "busy CPUs: log", _LOG, 1.0, busy_cpus=True),
     Workload("busy-fua-q4", "busy CPUs: random 4 KiB FUA, QD 4", _FUA_Q4, 0.85, busy_cpus=True),
     Workload("cached-checkpoint", "cached disk: checkpoint", _CHECKPOINT, 1.0, Disk.CACHED, SMALL),
     Workload("zeroed-log", "zeroed first: log", f"{_LOG} -r {LOG_BYTES}", 1.0, Disk.ZEROED, SMALL),
     Workload("new-log", "empty disk: log", _LOG, 1.0, Disk.EMPTY, SMALL),
     Workload("new-checkpoint", "empty disk: checkpoint", _CHECKPOINT, 1.0, Disk.EMPTY, SMALL),
+    *(
+        Workload(f"{prefix}-{name}", f"{what}: {title}", arguments, None, disk, SMALL, route=route)
+        for prefix, what, route in (
+            ("two-drives", "disks on two drives", Route.TWO_DRIVES),
+            ("threads", "threads only", Route.THREADS),
+        )
+        for name, title, arguments, disk in (
+            ("log", "log", _LOG, Disk.UNCACHED),
+            ("oltp", "OLTP", f"{_OLTP} -d 32", Disk.UNCACHED),
+            ("write", "cached 4 KiB write-back writes, QD 32", "-w 100 -d 32", Disk.CACHED),
+        )
+    ),
     Workload(
         "slow-flush",
         "60 ms flushes: checkpoint",
