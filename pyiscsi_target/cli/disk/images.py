@@ -30,6 +30,7 @@ from ...storage.images.inspect import ImageDescription, describe_chain, mapped_s
 from ...storage.images.merge import merge_image
 from ...storage.images.orphans import require_no_orphans
 from ...storage.images.snapshots import mapped_errors
+from ...storage.images.truncated import accept_truncation, find_truncation
 from ...storage.open import open_image
 from ...storage.schemes import is_in_ceph
 from ...storage.truncation import why_incomplete
@@ -430,10 +431,21 @@ def check(
     help="Accept a parent that has been modified since the image was created. Use this only if you"
     " know that the parent contains the right data.",
 )
+@click.option(
+    "--accept-truncation",
+    "accepts_truncation",
+    is_flag=True,
+    help="Make a VHD or VHDX image usable although the end of its file is missing, and list the"
+    " ranges of the disk that may have lost data. Use this only if you have no intact copy.",
+)
 @parent_folders_option
 @json_result
 def repair(
-    config: Path | None, disk: str, accept_parent: bool, parent_folders: tuple[Path, ...]
+    config: Path | None,
+    disk: str,
+    accept_parent: bool,
+    accepts_truncation: bool,
+    parent_folders: tuple[Path, ...],
 ) -> None:
     """Repair the metadata of DISK, an image file or a disk in CONFIG, after a crash or bad sector.
 
@@ -443,18 +455,35 @@ def repair(
     image = find_image(disk, config, parent_folders)
     path, parent_folders = image.path, image.parent_folders
     found = before = asyncio.run(check_image(path, parent_folders))
-    if accept_parent or any(finding.remedy is Remedy.REPAIR for finding in before):
+    accepted = accepts_truncation and _accept_truncation(path)
+    if accepted or accept_parent or any(finding.remedy is Remedy.REPAIR for finding in before):
         with Locks() as locks:
             locks.lock(path)  # so that no server opens it before it has been checked again
             asyncio.run(
                 repair_image(path, parent_folders, accepts_parent=accept_parent, locks=locks)
             )
             found = asyncio.run(check_image(path, parent_folders, locks=locks))
-    repaired = [finding.text for finding in before if finding not in found]
+    repaired = [finding.text for finding in before if not accepted and finding not in found]
     for text in repaired:
         echo(f"{path}: repaired: {text}")
     add_result(path=path, repaired=repaired)
     _report(path, found, as_json=False)
+
+
+def _accept_truncation(path: Path) -> bool:
+    """List what a truncated image has lost, then extend its file. Return whether it was one."""
+    with Locks() as locks:
+        locks.lock(path)
+        if (truncation := asyncio.run(find_truncation(path, locks))) is None:
+            return False
+        missing = truncation.missing
+        add_result(missing=[{"offset_bytes": at, "length_bytes": end - at} for at, end in missing])
+        for start, end in missing:
+            echo(f"{path}: bytes {start} to {end} of the disk may have lost their data")
+        accept_truncation(path, truncation, locks)
+    advice = "check the file systems on the disk" if missing else "no data is missing"
+    echo(f"{path}: accepted the truncation; {advice}")
+    return True
 
 
 def _report(path: Path, found: list[Finding], *, as_json: bool) -> None:

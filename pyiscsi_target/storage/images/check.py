@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from ...util import shell
+from ...util.sizes import format_size
 from ..base import BackingStore, Finding, Remedy, StorageError, StorageFault
 from ..blocks.chain import ParentFolders
 from ..file.locks import Locks
@@ -13,6 +15,7 @@ from ..truncation import why_incomplete
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhdx.disk import VhdxDisk
+from .truncated import find_truncation
 
 _DAMAGE = frozenset({StorageFault.INVALID, StorageFault.SHORT, StorageFault.MISSING})
 
@@ -46,6 +49,12 @@ async def check_image(
             return [Finding(text, Remedy.REPAIR)]
         if error.fault not in _DAMAGE or not path.exists():  # noqa: ASYNC240 (offline command)
             raise
+        if (truncation := await find_truncation(path, locks)) is not None:
+            words = ["pyiscsi-target", "disk", "repair", "--accept-truncation", str(path)]
+            text += (
+                f"; up to {format_size(truncation.missing_bytes)} of the disk's data is missing;"
+                f" to use the image without that data, run: {shell.join(words)}"
+            )
         return [Finding(text, Remedy.NONE)]
     async with disk:
         found = await _findings(disk)
