@@ -22,8 +22,7 @@ from ....storage.create import SECTOR_BYTES
 from ....storage.formats import ImageFormat
 from ....storage.images.orphans import unlocked
 from ....storage.schemes import image_path, is_volatile
-from ....storage.vhdx.header import read_headers
-from ....storage.vhdx.metadata import read_metadata, read_regions
+from ....storage.vhdx.metadata import read_header_and_metadata
 from ....util.errors import ExpectedError
 from ...control import ControlError, NotRunning, OutdatedServer, ask
 from ...handlers.offline import MAX_WAIT_S, change_disks
@@ -113,8 +112,8 @@ def sector_bytes_of(image: Path, image_format: ImageFormat) -> int:
     if image_format is ImageFormat.VHDX:
         # An image that cannot be read is reported when it is opened.
         with suppress(OSError, StorageError), unlocked(image) as file:
-            regions = read_regions(file, read_headers(file).current)
-            return read_metadata(file, regions.metadata).logical_sector_bytes
+            _, metadata = read_header_and_metadata(file)
+            return metadata.logical_sector_bytes
     return SECTOR_BYTES
 
 
