@@ -117,8 +117,8 @@ def web_app(
 
     app.include_router(_reading(feed))
     app.include_router(_testing(feed, allows_faults=allows_faults))
-    if passwords is not None:
-        app.include_router(sign_in_routes(passwords))
+    if passwords is not None and context is not None:
+        app.include_router(sign_in_routes(passwords, context))
     if context is not None:
         app.include_router(inventory_routes(feed, context))
         app.include_router(action_routes(Previews(context)))

@@ -11,10 +11,17 @@ from fastapi import APIRouter, HTTPException, Request
 from pydantic import BaseModel, SecretStr
 from typing_extensions import TypedDict
 
+from ..admin.actions.context import ActionContext
+from ..admin.control.applied_config import running_config
+from ..admin.handlers.connect_commands import suggested_chap
 from ..admin.hosting.web_secrets.password import PasswordHash, PasswordStore, require_acceptable
+from ..config.values import read_secret
 from ..log import iso_time, log_event
+from ..server.local_addresses import in_container
+from ..util.errors import ExpectedError
 from ..util.os_errors import reason
 from .access import ACCOUNT, SIGN_IN, Role, bearer_token
+from .actions.previews import read_in_thread
 from .client import client_address, is_secure
 from .throttle import DELAY_MAX_S, Throttle, TooManyAttempts
 
@@ -35,6 +42,7 @@ class SignInState(TypedDict):
     has_password: bool
     is_secure: bool
     is_signed_in: bool
+    in_container: bool
 
 
 class SignInRequest(BaseModel):
@@ -63,6 +71,21 @@ class SignInReport(TypedDict):
     token: str
     expires: str
     device: str
+
+
+class SecretRequest(BaseModel):
+    """The full name of a target, and the administrator password."""
+
+    target: str
+    password: SecretStr
+    device: str = ""
+
+
+class SecretReport(TypedDict):
+    """The CHAP credentials that a target's connection commands use."""
+
+    user: str
+    secret: str
 
 
 class _Account:
@@ -129,7 +152,7 @@ class _Account:
         return await asyncio.wrap_future(self._hasher.submit(function, password.get_secret_value()))
 
 
-def sign_in_routes(store: PasswordStore) -> APIRouter:
+def sign_in_routes(store: PasswordStore, context: ActionContext) -> APIRouter:
     """Return the routes. `access` lets anyone reach SIGN_IN, and only administrators ACCOUNT."""
     router, account = APIRouter(), _Account(store)
 
@@ -140,6 +163,7 @@ def sign_in_routes(store: PasswordStore) -> APIRouter:
             "has_password": await _stored(store.has_password),
             "is_secure": is_secure(request.scope),
             "is_signed_in": request.auth is Role.SIGNED_IN,
+            "in_container": in_container(),
         }
 
     @router.post(SIGN_IN)
@@ -158,6 +182,16 @@ def sign_in_routes(store: PasswordStore) -> APIRouter:
         _require_secure(request)
         return await account.sign_in(request, await account.change(request, change))
 
+    @router.post(f"{ACCOUNT}/chap-secret")
+    async def show_chap_secret(given: SecretRequest, request: Request) -> SecretReport:
+        """Get a target's newest CHAP secret. This needs the password, and HTTPS or loopback."""
+        _require_secure(request)
+        await account.verify(request, given.password, given.device)
+        report = await read_in_thread(lambda: _chap_secret(context, given.target))
+        peer = client_address(request.scope)
+        log_event(_log, logging.INFO, "chap_secret_shown", target=given.target, peer=peer)
+        return report
+
     @router.delete(f"{ACCOUNT}/sign-ins")
     async def sign_out(request: Request, everywhere: bool = False) -> None:
         """End this request's sign-in, or all sign-ins. The read and admin tokens stay valid."""
@@ -165,6 +199,19 @@ def sign_in_routes(store: PasswordStore) -> APIRouter:
         await _stored(store.sign_out_everywhere if everywhere else lambda: store.sign_out(token))
 
     return router
+
+
+def _chap_secret(context: ActionContext, name: str) -> SecretReport:
+    assert context.web_state_dir is not None
+    target = running_config(context.file, context.web_state_dir).targets.get(name)
+    if target is None or (chap := suggested_chap(target)[1]) is None:
+        raise ExpectedError(f'target "{name}" does not exist or has no CHAP secret')
+    try:
+        return {"user": chap.user, "secret": read_secret(chap.secret.path).decode()}
+    except UnicodeError:
+        raise ExpectedError(f"the secret is not text; it is in {chap.secret.path}") from None
+    except ValueError as error:
+        raise ExpectedError(str(error)) from None
 
 
 def _require_secure(request: Request) -> None:

@@ -8,6 +8,9 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.serialization import pkcs12
 
 from pyiscsi_target.admin.hosting.web_secrets import certificate as certificates
 from pyiscsi_target.admin.hosting.web_secrets.certificate import Certificate
@@ -112,6 +115,34 @@ async def test_bug_in_one_connection_does_not_end_the_listener(tmp_path, monkeyp
                 await asyncio.to_thread(client.status, "/")
         assert await asyncio.to_thread(client.status, "/") == 204
     assert "an HTTP connection failed" in caplog.messages
+
+
+@pytest.mark.parametrize("in_container", [False, True])
+def test_new_address_reissues_the_certificate_except_in_a_container(
+    tmp_path, monkeypatch, in_container
+):
+    monkeypatch.setattr(certificates, "in_container", lambda: in_container)
+    certificate = Certificate.choose(tmp_path, None, None)
+    hosts = "192.0.2.1", "192.0.2.1", "192.0.2.2"
+    first, again, moved = (certificate.load(host).fingerprint for host in hosts)
+    assert (again == first, moved == first) == (True, in_container)
+
+
+def test_unusable_certificate_files_are_reported_with_a_remedy(tmp_path):
+    own, issuer = (Certificate(tmp_path / f"{it}.crt", tmp_path / f"{it}.key", True) for it in "ab")
+    own.load()
+    issuer.load()
+    parsed, file = x509.load_pem_x509_certificate(own.file.read_bytes()), tmp_path / "exported"
+    encryption = serialization.BestAvailableEncryption(b"secret")
+    for content, remedy in (
+        (parsed.public_bytes(serialization.Encoding.DER), "openssl x509 -inform der"),
+        (pkcs12.serialize_key_and_certificates(None, None, parsed, None, encryption), "pkcs12"),
+        (issuer.file.read_bytes() + own.file.read_bytes(), "wrong order"),
+        (issuer.file.read_bytes(), "is not a usable key"),
+    ):
+        file.write_bytes(content)
+        with pytest.raises(certificates.CertificateError, match=remedy):
+            Certificate(file, own.key_file).load()
 
 
 def started(stack, config):

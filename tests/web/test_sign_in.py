@@ -271,6 +271,19 @@ async def test_typo_does_not_put_the_administrator_behind_parallel_guesses(page,
     await asyncio.wait(waiting)
 
 
+async def test_chap_secret_is_shown_again_only_for_the_password_over_https(page):
+    token, path = (await set_up(page))["token"], f"{ACCOUNT}/chap-secret"
+    request = {"target": next(iter(load_config(page.config).targets)), "password": PASSWORD}
+    assert (await remote(page, path, request, token))[0] == 400  # it has none yet
+    for _ in range(2):
+        new = (await page.do(await page.preview("password")))["password"]
+    expected = {"user": new["user"], "secret": new["secret"]}
+    assert await remote(page, path, request, token) == (200, expected)
+    assert (await remote(page, path, {**request, "password": OTHER}, token))[0] == 403
+    assert (await remote(page, path, request, token, scheme="http"))[0] == 403
+    assert (await remote(page, path, request, TOKEN))[0] == 401
+
+
 async def test_common_passwords_cannot_be_set(page):
     request = {"password": "1234567890", "setup": setup_token(page)}
     status, response = await remote(page, SIGN_IN, request)

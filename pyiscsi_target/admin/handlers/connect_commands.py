@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 
-from ...config.model import ChapConfig, TargetConfig, is_pattern
+from ...config.model import ChapConfig, InitiatorRule, TargetConfig, is_pattern
 from ...config.values import Endpoint
 from ...iscsi.constants import ISCSI_PORT
 from ...server.local_addresses import address, in_container
@@ -65,6 +65,12 @@ async def answer_connect(running: RunningConfig, request: ConnectRequest) -> Jso
     return {"lines": [*instructions.lines()], **asdict(instructions)}
 
 
+def suggested_chap(target: TargetConfig) -> tuple[InitiatorRule | None, ChapConfig | None]:
+    """Return the newest secret of the target, or else of the first rule that has one."""
+    rule = None if target.chap else next((one for one in target.initiators if one.chap), None)
+    return rule, next(reversed((rule or target).chap), None)
+
+
 def _usable_host(host: str) -> str | None:
     """Return the host of a URL if it is safe in a command and other machines can use it."""
     try:
@@ -89,17 +95,15 @@ def _instructions(
         portal = Endpoint(outer_host or _UNKNOWN if is_guess else address(portal.host), portal.port)
     is_short = portal.port == ISCSI_PORT and ":" not in portal.host
     location = portal.host if is_short else str(portal)
-    # If only individual initiators have CHAP secrets, the commands are for the first of them.
-    rule = None if target.chap else next((one for one in target.initiators if one.chap), None)
-    chap = next(reversed((rule or target).chap), None)  # the newest secret
+    rule, chap = suggested_chap(target)
 
     notes = []
     if chap:
         notes.append(f"SECRET is in {chap.secret.path}" + (f", for {rule}" if rule else ""))
     if is_guess and outer_host:
         notes.append(
-            f"{outer_host} is the address that your browser connected to; replace it if the nodes"
-            " reach the machine that runs this container at another one"
+            f"{outer_host} is the address that your browser connected to. Replace it if the nodes"
+            " use a different address for this server"
         )
     elif is_guess:
         notes.append(f"{_UNKNOWN} is the address of the machine that runs this container")

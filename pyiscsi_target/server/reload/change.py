@@ -93,7 +93,21 @@ class Predicate(str):
     __slots__ = ()
 
 
-Detail = Difference | str
+@dataclass(frozen=True, slots=True)
+class Fact:
+    """A detail whose `terse` form, which commands print, is not a `sentence`."""
+
+    terse: str
+    sentence: str
+
+    def __str__(self) -> str:
+        return self.terse
+
+    def sentences(self, be: str) -> Iterator[str]:
+        yield self.sentence
+
+
+Detail = Difference | Fact | str
 
 
 @dataclass(frozen=True, slots=True)

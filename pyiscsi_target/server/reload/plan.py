@@ -13,7 +13,7 @@ from ...config.messages import Message
 from ...config.model import Config, DiskConfig, ServerConfig
 from ...disks.changes import reopens
 from ..access.acl import ConfiguredTargets
-from .change import Change, Detail, Subject, compare
+from .change import Change, Detail, Fact, Subject, compare
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,14 +122,16 @@ def _disks(before: Config, after: Config, disks: Mapping[str, DiskUse]) -> Itera
             yield Change("removed", Subject("disk", name), sessions=disks[name].initiators)
     for name, disk in after.disks.items():
         if name not in before.disks:
-            yield Change("added", Subject("disk", name), (disk.path,))
+            yield Change(
+                "added", Subject("disk", name), (Fact(disk.path, f"Its path is {disk.path}"),)
+            )
             continue
         details: tuple[Detail, ...] = compare(before.disks[name], disk)
         if disks[name].is_replaced:
             details = (*details, f"{disk.path} is now a different file")
         if details:
             if _needs_reopening(before, disk, name, disks[name]):
-                details = (*details, "requires reopening the disk")
+                details = (*details, Fact("requires reopening the disk", "This reopens the disk"))
             yield Change("changed", Subject("disk", name), details, disks[name].initiators)
 
 
@@ -156,9 +158,12 @@ def _backup_jobs(before: Config, after: Config) -> Iterator[Change]:
             yield Change("removed", Subject("backup job", name))
         elif old is None:
             kept = f"keeps {new.keep} copies of each disk" if new.keep else "deletes nothing"
-            yield Change(
-                "added", Subject("backup job", name), (str(new.destination), new.schedule, kept)
+            facts = (
+                Fact(str(new.destination), f"It backs up to {new.destination}"),
+                Fact(new.schedule, f"It runs {new.schedule}"),
+                Fact(kept, f"It {kept.replace(' 1 copies', ' 1 copy')}"),
             )
+            yield Change("added", Subject("backup job", name), facts)
         elif details := compare(old, new):
             yield Change("changed", Subject("backup job", name), details)
 

@@ -1,8 +1,10 @@
 // Shell commands with a Copy button.
 
 import { h } from "./dom.js";
+import { onServer } from "./format.js";
 
-export function lines(text) {
+export function lines(given) {
+  const text = onServer(given);
   return h("div.lines",
     // Each word is a box, so that lines do not wrap at the hyphens of options and names.
     h("code", text.split(/(\s+)/).map((part, index) => (index % 2 ? part : h("span", part)))),

@@ -77,9 +77,20 @@ export function capitalized(text) {
   return /^[a-z]+( |$)/.test(text) ? text[0].toUpperCase() + text.slice(1) : text;
 }
 
+let commandPrefix = "";
+
+export function setInContainer(isInContainer) {
+  commandPrefix = isInContainer ? "docker exec -it CONTAINER " : "";
+}
+
+// Adapt the commands in a text to a shell on the server, which is outside a container.
+export function onServer(text) {
+  return text.replace(/(?<=^|`|: )pyiscsi-target (?=[a-z])/g, `${commandPrefix}$&`);
+}
+
 // Make a sentence of a server message.
 export function sentence(text, capitalize = true) {
-  const start = capitalize ? capitalized(text) : text;
+  const start = onServer(capitalize ? capitalized(text) : text);
   return /[.!?:]$/.test(start) || text.includes("pyiscsi-target ") ? start : `${start}.`;
 }
 

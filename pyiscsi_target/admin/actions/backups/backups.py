@@ -367,7 +367,7 @@ class RestoreDisk(Action):
         details: list[Detail] = [Predicate(f"will be restored from {image.backup.path}")]
         if old_bytes not in (0, new_bytes):
             details.append(Difference("size", format_size(old_bytes), format_size(new_bytes)))
-        sessions = [f"{one} will receive a unit attention" for one in response["users"]]
+        sessions = [f"{one} must rescan the disk afterwards" for one in response["users"]]
         return Outcome(
             changes=(change("changed", f'disk "{self.disk}"', details, sessions),),
             harmful=(response["harmful"],) if response["harmful"] else (),

@@ -1,7 +1,8 @@
 """The HTTPS certificate of the web UI: the user's own, or a self-signed one.
 
-A self-signed certificate is kept when the server's name or address changes, as a container's do,
-because its fingerprint is what the administrator has checked. A renewal keeps the key.
+A self-signed certificate is reissued, with the same key, when it expires or the web UI's address
+changes. In a container, clients do not use that address and it changes often, so the certificate
+keeps the fingerprint that the administrator has checked.
 """
 
 import re
@@ -20,6 +21,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from ....server.local_addresses import in_container
+from ....util import shell
 from ....util.errors import ExpectedError
 from ....util.os_errors import reason
 from ....util.regular_file import open_regular
@@ -73,7 +76,7 @@ class Certificate:
         existing = None
         with suppress(CertificateError):
             existing = self._load()
-            if self._is_current():
+            if self._is_current(host):
                 return existing
         try:
             self._generate(host)
@@ -82,15 +85,29 @@ class Certificate:
                 raise CertificateError(f"{self.file}: {reason(error)}") from error
         return self._load()
 
-    def _is_current(self) -> bool:
+    def _is_current(self, host: str | None) -> bool:
         found, now = self._read(), datetime.now(UTC)
+        if host and not in_container():
+            with suppress(x509.ExtensionNotFound):
+                names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+                if not set(_names(host)) - set(_names(None)) <= set(names):
+                    return False
         return found.not_valid_before_utc <= now < found.not_valid_after_utc - RENEWAL
 
     def _read(self) -> x509.Certificate:
         try:
             return x509.load_pem_x509_certificates(_content(self.file))[0]
         except ValueError:
-            raise CertificateError(f"{self.file}: contains no certificate in PEM format") from None
+            message = f"contains no certificate in PEM format{_conversion(self.file)}"
+            raise CertificateError(f"{self.file}: {message}") from None
+
+    def _is_chain_misordered(self) -> bool:
+        """Return whether the key belongs to a certificate that is not the first of its file."""
+        with suppress(ValueError, TypeError, UnsupportedAlgorithm):
+            key = serialization.load_pem_private_key(_content(self.key_file), None).public_key()
+            keys = [it.public_key() for it in x509.load_pem_x509_certificates(_content(self.file))]
+            return key != keys[0] and key in keys
+        return False
 
     def _load(self) -> Loaded:
         def reject_passphrase() -> NoReturn:  # OpenSSL would prompt on the terminal
@@ -106,6 +123,11 @@ class Certificate:
         try:
             context.load_cert_chain(self.file, self.key_file, reject_passphrase)
         except OSError as error:
+            if self._is_chain_misordered():
+                raise CertificateError(
+                    f"{self.file}: the certificates are in the wrong order; put the server's"
+                    " certificate first, followed by its issuers"
+                ) from error
             why = getattr(error, "reason", None) or "invalid file"
             raise CertificateError(
                 f"{self.key_file}: is not a usable key for the certificate in {self.file}"
@@ -149,6 +171,19 @@ def _content(path: Path) -> bytes:
             return file.read(_FILE_MAX)
     except OSError as error:
         raise CertificateError(f"{path}: {reason(error)}") from error
+
+
+def _conversion(path: Path) -> str:
+    """Return advice if a file has one of the binary formats that Windows exports."""
+    content, files = _content(path), ["-in", str(path), "-out", f"{path}.pem"]
+    with suppress(ValueError):
+        x509.load_der_x509_certificate(content)
+        command = shell.join(["openssl", "x509", "-inform", "der", *files])
+        return f"; to convert it from DER, run: {command}"
+    if re.match(rb"\x30(\x80|\x82..|\x83...)\x02\x01\x03", content, re.DOTALL):  # RFC 7292, 4
+        command = shell.join(["openssl", "pkcs12", "-nodes", *files])
+        return f"; to convert it from PFX, with its key, run: {command}"
+    return ""
 
 
 def _fingerprint(certificate: x509.Certificate) -> str:

@@ -342,8 +342,8 @@ function drawSecret({ user, secret, file }, { target, secret: typed }) {
     h("dl.secret",
       h("dt", "CHAP user"), h("dd", h("code", user)),
       h("dt", "CHAP secret"),
-      h("dd", secret ? [lines(secret), h("p.soft", `It is shown only once. The server stores it in ${file}.`)]
-        : `It is stored in ${file} on the server. It is shown only once, and only over HTTPS or on the server itself.`)),
+      h("dd", secret ? [lines(secret), h("p.soft", `The server stores it in ${file}. After you sign in with the password, the target's connection commands can show it again.`)]
+        : `It is stored in ${file} on the server. It is shown only over HTTPS or on the server itself.`)),
     secret && target && connectCommands(model.status, target, { secret }),
   ];
 }

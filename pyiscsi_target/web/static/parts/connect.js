@@ -6,6 +6,7 @@ import { list, sentence } from "../format.js";
 import { configVersion } from "../model.js";
 import { nameOf } from "../names.js";
 import { resource } from "../resources.js";
+import { account, passwordField, passwordForm, sendPassword } from "./sign_in.js";
 
 const PLACEHOLDER = /(?<=-ChapSecret |\.password -v |%|PASSWORD=)SECRET\b/g;
 
@@ -19,9 +20,13 @@ const SYSTEMS = {
 const LIKELY = ["windows", "linux"]; // for initiators whose operating system is unknown
 
 let selected = "Windows";
+let revealing = null; // the `key` of the commands whose secret was requested, and later the `secret`
+addEventListener("hashchange", () => { revealing = null; });
 
 // `secret`: a CHAP secret to insert into the commands.
-export function connectCommands(status, target, { secret } = {}) {
+export function connectCommands(status, target, { secret: given } = {}) {
+  const key = `${target} ${configVersion(status)}`;
+  const secret = given ?? (revealing?.key === key ? revealing.secret : undefined);
   const { value, error, isOutdated } = resource(`api/connect?${new URLSearchParams({ target, host: location.hostname })}`, configVersion(status));
   // Commands from before a change, such as enabling CHAP, would be copied and then fail.
   if (isOutdated) return error ? h("p.problem", sentence(error)) : h("p.soft", "Loading…");
@@ -33,7 +38,20 @@ export function connectCommands(status, target, { secret } = {}) {
       h("button", { type: "button", "aria-pressed": String(name === selected), onclick: () => { selected = name; redraw(); } }, name))),
     h("p.soft", title),
     lines(inserts ? text.replace(PLACEHOLDER, secret) : text),
-    value.notes.filter((note) => !(inserts && note.startsWith("SECRET "))).map((note) => h("p.soft", note)));
+    value.notes.filter((note) => !(inserts && note.startsWith("SECRET "))).map((note) => h("p.soft", sentence(note))),
+    !given && value.notes.some((note) => note.startsWith("SECRET ")) && revealSecret(target, key));
+}
+
+// Show the CHAP secret again, after asking for the administrator password.
+function revealSecret(target, key) {
+  if (!(account?.is_signed_in && account.is_secure)) return null;
+  const button = (text, next) => h("button", { type: "button", onclick: () => { revealing = next; redraw(); } }, text);
+  if (revealing?.key !== key) return h("div.tools", button("Show secret", { key }));
+  if (revealing.secret) return [h("p.soft", `CHAP secret of user "${revealing.user}"`), lines(revealing.secret), h("div.tools", button("Hide secret", null))];
+  const submit = async ({ password }) => {
+    revealing = { key, ...await sendPassword("api/account/chap-secret", { target, password }) };
+  };
+  return h("div.sign-in", passwordForm("secret", submit, passwordField("password", "Administrator password", 0), "Show secret", button("Cancel", null)));
 }
 
 // The rescan command for each operating system among `initiators`.

@@ -4,7 +4,7 @@ import { drawField } from "../actions/fields.js";
 import { lines } from "../copy.js";
 import { h, redraw } from "../dom.js";
 import { hasSignIn, hasToken, send, setSignIn, setToken } from "../feed.js";
-import { quoted, sentence } from "../format.js";
+import { onServer, quoted, sentence, setInContainer } from "../format.js";
 
 const PATH = "api/sign-in";
 const SETUP = "pyiscsi-target setup link";
@@ -17,6 +17,7 @@ let prefersToken = false;
 
 export async function loadAccount() {
   account = await send("GET", PATH).catch(() => account);
+  setInContainer(account?.in_container);
   redraw();
 }
 
@@ -40,9 +41,14 @@ function useSetupLink(link) {
   redraw();
 }
 
+// Send a request that contains the password, and return its response.
+export function sendPassword(path, body) {
+  return send("POST", path, { ...body, device: localStorage.getItem(DEVICE) ?? "" });
+}
+
 // Send a request whose response is a new sign-in.
 export async function requestSignIn(path, body) {
-  const { token, device } = await send("POST", path, { ...body, device: localStorage.getItem(DEVICE) ?? "" });
+  const { token, device } = await sendPassword(path, body);
   localStorage.setItem(DEVICE, device);
   setSignIn(token);
 }
@@ -84,7 +90,7 @@ export function passwordField(name, label, index, more = { autocomplete: "curren
 // `index`: the number of fields before these.
 export function newPasswordFields(index) {
   return [
-    passwordField("new_password", "New password", index, { autocomplete: "new-password", hint: "Use at least 10 characters." }),
+    passwordField("new_password", "New password", index, { autocomplete: "new-password", hint: "Use at least 10 characters. Common passwords are rejected." }),
     passwordField("confirmation", "Confirm password", index + 1, { autocomplete: "new-password" }),
   ];
 }
@@ -141,7 +147,7 @@ export function signInForm({ heading, config, isForChange, needsAdmin, onDone, o
       hasSignIn() && h("p.soft", { key: "ended" }, "Your sign-in has expired or was ended."),
       passwordField("password", "Password", 0),
       h("details", { key: "forgotten" }, h("summary", "Can't sign in?"),
-        h("p", "To reset the password, run ", h("code", "pyiscsi-target web --reset-password"), " on the server.")),
+        h("p", "To reset the password, run ", h("code", onServer("pyiscsi-target web --reset-password")), " on the server.")),
     ], "Sign in", buttons);
   }
   const needsSetup = !isForChange && account?.is_secure && !account.has_password;
