@@ -7,6 +7,7 @@ import pytest
 from pyiscsi_target.client.cdbs import read_16, write_16
 from tests.support.protocol.peer import Peer
 from tests.support.servers.server import Setup, serving
+from tests.support.storage.vhdx_disks import child_of_full_image
 
 BLOCKS = 8
 LENGTH = BLOCKS * 512
@@ -18,6 +19,11 @@ def data_of(number):
     return (number + 1).to_bytes(8) * (LENGTH // 8)
 
 
+def lba_of(number):
+    """Scatter the writes, so that each is the first to its part of a child."""
+    return number * 33 * BLOCKS
+
+
 async def write_until_killed(server):
     """Return the numbers of the writes that were acknowledged."""
     with await Peer.connect(server.address) as peer:
@@ -27,7 +33,7 @@ async def write_until_killed(server):
         for number in range(ACKNOWLEDGED + DEPTH):
             if number >= DEPTH:
                 await peer.receive_one()
-            cdb = write_16(number * BLOCKS, BLOCKS, fua=True)
+            cdb = write_16(lba_of(number), BLOCKS, fua=True)
             tag, pdu = peer.scsi(cdb, data=data_of(number), immediate_bytes=LENGTH)
             numbers[tag] = number
             await peer.send(pdu)
@@ -42,13 +48,15 @@ async def read_back(server, numbers):
     with await Peer.connect(server.address) as peer:
         await (await peer.log_in()).ready()
         for number in numbers:
-            done = await peer.command(read_16(number * BLOCKS, BLOCKS), read_bytes=LENGTH)
+            done = await peer.command(read_16(lba_of(number), BLOCKS), read_bytes=LENGTH)
             assert done.data == data_of(number)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["disk.img", "disk.vhdx"])
+@pytest.mark.parametrize("name", ["disk.img", "disk.vhdx", "child.vhdx"])
 def test_acknowledged_fua_writes_survive_a_kill(tmp_path, io_engine, name):
+    if name == "child.vhdx":
+        child_of_full_image(tmp_path / name, 16 << 20)
     setup = Setup({"disk": {"path": name, "size": "16MiB"}})
     with serving(setup, tmp_path, command=io_engine.command or None) as server:
         numbers = asyncio.run(write_until_killed(server))

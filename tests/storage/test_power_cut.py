@@ -26,6 +26,7 @@ from pyiscsi_target.storage.images.snapshots import (
 from pyiscsi_target.storage.open import open_image
 from tests.support.storage.images import KIB, MIB, content_of
 from tests.support.storage.submitted import submit_write
+from tests.support.storage.vhdx_disks import child_of_full_image
 from tests.support.system.power_cut import cut_power, power_cut
 from tests.support.system.small_file_system import remount, small_file_system
 
@@ -135,6 +136,7 @@ def test_power_cut_leaves_an_image_before_or_after_its_change(tmp_path, name, su
         ("dynamic.vhd", ImageKind.DYNAMIC),
         ("fixed.vhdx", ImageKind.FIXED),
         ("dynamic.vhdx", ImageKind.DYNAMIC),
+        ("child.vhdx", ImageKind.DIFFERENCING),
     ],
 )
 def test_acknowledged_durable_writes_survive_a_power_cut(tmp_path, name, kind, io_engine):
@@ -165,7 +167,10 @@ def test_acknowledged_durable_writes_survive_a_power_cut(tmp_path, name, kind, i
 
     with small_file_system(tmp_path, size_bytes=FILE_SYSTEM_BYTES) as mounted:
         image = mounted / name
-        create_image(image, NewImage(format_of(image), kind, SIZE))
+        if kind is ImageKind.DIFFERENCING:
+            child_of_full_image(image, SIZE)
+        else:
+            create_image(image, NewImage(format_of(image), kind, SIZE))
         with suppress(StorageError):  # closing reports the lost data
             with_disk(image, work)
         remount(mounted)
@@ -173,6 +178,8 @@ def test_acknowledged_durable_writes_survive_a_power_cut(tmp_path, name, kind, i
         assert before_cut
         lost = [at for at, data in before_cut.items() if content[at : at + 4 * KIB] != data]
         assert lost == []
+        if kind is ImageKind.DIFFERENCING:  # no write touches these
+            assert set(content[8 * KIB :: 32 * KIB]) == {200}
 
 
 def create_chain(image):

@@ -7,6 +7,9 @@ from pathlib import Path
 
 from pyiscsi_target.storage.base import BackingStore, ImageKind
 from pyiscsi_target.storage.blocks.chain import ParentPaths
+from pyiscsi_target.storage.create import NewImage, create_image
+from pyiscsi_target.storage.formats import ImageFormat
+from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.storage.vhdx.create import NewDisk, ParentLink, create_vhdx
 from pyiscsi_target.storage.vhdx.disk import VhdxDisk, open_vhdx
@@ -191,6 +194,19 @@ async def child_of_filled_parent() -> tuple[RecordingFile, VhdxDisk, Model]:
     file = new_file(4 * MIB, parent=parent)
     model.flush()
     return file, parent, model
+
+
+def child_of_full_image(path: Path, size_bytes: int) -> None:
+    """Create an empty child of a new image that is filled with 200."""
+
+    async def fill_parent() -> None:
+        async with open_image(parent, read_only=False) as disk:
+            await disk.write(0, [fill(200, size_bytes)])
+
+    parent = path.with_stem("parent")
+    create_image(parent, NewImage(ImageFormat.VHDX, ImageKind.DYNAMIC, size_bytes))
+    asyncio.run(fill_parent())
+    create_child(path, parent)
 
 
 class PowerLost(Exception):
