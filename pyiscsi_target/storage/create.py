@@ -18,7 +18,7 @@ from .vhd.create import ParentOfNew, new_dynamic, new_fixed
 from .vhd.disk import VhdDisk
 from .vhd.fixed import FixedVhd
 from .vhd.format import DEFAULT_BLOCK_BYTES
-from .vhdx.create import NewDisk, ParentLink, create_vhdx
+from .vhdx.create import NewDisk, ParentLink, child_block_bytes, create_vhdx
 from .vhdx.disk import VhdxDisk
 
 SECTOR_BYTES = 512
@@ -103,7 +103,8 @@ def _fill_vhd(file: ImageFile, path: Path, image: NewImage, parent: BackingStore
         if is_fixed:
             new = new_fixed(image.size_bytes)
         else:
-            block_bytes = image.block_bytes or DEFAULT_BLOCK_BYTES
+            inherited = parent.block_bytes if isinstance(parent, VhdDisk) else DEFAULT_BLOCK_BYTES
+            block_bytes = image.block_bytes or inherited
             new = new_dynamic(image.size_bytes, block_bytes, parent=record)
     except StorageError as error:
         raise _invalid(path, str(error)) from None
@@ -122,17 +123,18 @@ def _vhd_parent(path: Path, parent: BackingStore | None) -> ParentOfNew:
 
 
 def _fill_vhdx(file: ImageFile, path: Path, image: NewImage, parent: BackingStore | None) -> None:
-    link, disk_id, sector_bytes = None, None, image.sector_bytes
+    link, disk_id, block_bytes, sector_bytes = None, None, image.block_bytes, image.sector_bytes
     if image.kind is ImageKind.DIFFERENCING:
         if not isinstance(parent, VhdxDisk):
             raise _invalid(path, "the parent of a VHDX must be a VHDX")
         link = ParentLink(parent.data_write_guid, paths_between(path, Path(parent.file.name)))
         disk_id = parent.metadata.disk_id
+        block_bytes = block_bytes or child_block_bytes(image.size_bytes, parent.block_bytes)
         sector_bytes = sector_bytes or parent.capabilities.logical_block_bytes
     disk = NewDisk(
         image.size_bytes,
         image.kind,
-        image.block_bytes,
+        block_bytes,
         sector_bytes or SECTOR_BYTES,
         parent=link,
         disk_id=disk_id,

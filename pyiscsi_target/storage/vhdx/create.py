@@ -66,6 +66,7 @@ _LOG_START = HEADER_SECTION_BYTES
 _LOG_BYTES_MAX = 4 * MIB
 _LOG_FOR_BLOCKS_OF_BYTES = 32 * MIB
 _BAT_BATCH_ENTRIES = 1 << 17
+_CHILD_BLOCKS_MAX = 1 << 21  # a BAT of 16 MiB, which is preallocated and kept in memory
 
 
 DEFAULT_BLOCK_BYTES = {
@@ -73,6 +74,17 @@ DEFAULT_BLOCK_BYTES = {
     ImageKind.DYNAMIC: 32 * MIB,
     ImageKind.DIFFERENCING: 2 * MIB,
 }
+
+
+def child_block_bytes(disk_bytes: int, parent_block_bytes: int) -> int:
+    """Return the default block size of a child, which is never larger than its parent's.
+
+    Each scattered write allocates a block, so they are 2 MiB, as in Hyper-V, for up to 4 TiB.
+    """
+    block_bytes = DEFAULT_BLOCK_BYTES[ImageKind.DIFFERENCING]
+    while block_bytes * _CHILD_BLOCKS_MAX < disk_bytes:
+        block_bytes *= 2
+    return min(block_bytes, parent_block_bytes)
 
 
 @dataclass(frozen=True, slots=True)
