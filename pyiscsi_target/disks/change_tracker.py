@@ -51,6 +51,7 @@ class ChangeTracker:
         self._file = state_dir / f"{unit.name}.changes"
         self._bitmaps: Bitmaps = {}  # without the most recent changes
         self._filter: TrackingStore | None = None  # has the most recent changes
+        self._unmerged: DirtyBitmap | None = None  # see `take_unmerged`
         self._copy: CopyBeforeWrite | None = None
         self._is_suspended = False
         self._opened: os.stat_result | None = None  # identifies a read-only image file
@@ -88,13 +89,26 @@ class ChangeTracker:
             self._bitmaps[destination] = bitmaps  # last, so that no exception leaves half a bitmap
             for old in [*self._bitmaps][:-MAX_DESTINATIONS]:
                 del self._bitmaps[old]
+        store, wanted = self._tracked_store(), None if reads_all else changes
+        self._copy = store.copy = CopyBeforeWrite(store.inner, scratch, wanted)
+        self._copy.ended.add_done_callback(lambda _: self._end_copy())
+        return self._copy, changes
+
+    def take_unmerged(self) -> DirtyBitmap:
+        """Return the changes since the previous call. The caller has quiesced the disk.
+
+        They are tracked from the first call until the disk is reopened, for a snapshot's deletion.
+        """
+        self._collect()
+        self._tracked_store()
+        changes, self._unmerged = self._unmerged or DirtyBitmap(), DirtyBitmap()
+        return changes
+
+    def _tracked_store(self) -> TrackingStore:
         if self._filter is None:
             self._filter = TrackingStore(self._unit.store)
             self._unit.take_store(self._filter, self._unit.settings)
-        wanted = None if reads_all else changes
-        self._copy = self._filter.copy = CopyBeforeWrite(self._filter.inner, scratch, wanted)
-        self._copy.ended.add_done_callback(lambda _: self._end_copy())
-        return self._copy, changes
+        return self._filter
 
     def copy_of_constant(self, store: BackingStore, scratch: ScratchFile) -> CopyBeforeWrite:
         """Return a copy of a store beneath the disk that hosts cannot change."""
@@ -107,7 +121,7 @@ class ChangeTracker:
         self._copy = None
         if self._filter is not None:
             self._filter.copy = None
-            if not self._bitmaps and self._unit.store is self._filter:
+            if not (self._bitmaps or self._unmerged) and self._unit.store is self._filter:
                 self._unit.take_store(self._filter.inner, self._unit.settings)
                 self._filter = None
 
@@ -120,6 +134,8 @@ class ChangeTracker:
         for bitmaps in self._bitmaps.values():
             for bitmap in bitmaps.values():
                 bitmap.update(self._filter.changes)
+        if self._unmerged is not None:
+            self._unmerged.update(self._filter.changes)
         self._filter.changes = DirtyBitmap()
 
     def forget(self, destination: str | None) -> None:
@@ -167,7 +183,7 @@ class ChangeTracker:
 
     def attach(self, store: BackingStore) -> BackingStore:
         """Return what the logical unit must use for a store that was just opened."""
-        self._is_suspended, self._filter = False, None
+        self._is_suspended, self._filter, self._unmerged = False, None, None
         if not self._bitmaps and not self.is_being_copied:
             return store
         self._filter = TrackingStore(store)

@@ -197,10 +197,10 @@ def _open_existing(
 
 
 def _open_parent(chain: Chain, request: DiskRequest) -> BackingStore:
-    """Open a parent read-only, so that many children can share it."""
+    """Open a parent read-only, so that many children can share it, unless a merge has locked it."""
     request = replace(
         request,
-        read_only=True,
+        read_only=not (request.locks and request.locks.is_writable_parent(chain.path)),
         size_bytes=None,
         limit_bytes=None,
         format=None,

@@ -4,7 +4,7 @@ import pytest
 
 from pyiscsi_target.storage.base import StorageError
 from pyiscsi_target.storage.images import orphans
-from pyiscsi_target.storage.images.children import is_child
+from pyiscsi_target.storage.images.children import descends_from
 from tests.support.frontends.commands import fails, listed, succeeds
 from tests.support.frontends.disk_commands import done
 from tests.support.servers.live import config_of, serving
@@ -68,7 +68,7 @@ async def test_attaching_a_parent_to_a_running_server_needs_the_override(tmp_pat
         live.allowed_error = "reload"
         assert child.name in await fails("disk", "attach", parent, "--config", file, status=1)
         assert list(await listed("disk", file)) == ["disk"]
-        assert is_child(child, parent)
+        assert descends_from(child, parent)
         await succeeds("disk", "attach", parent, "--ignore-children", "--config", file)
         assert not (await listed("disk", file))["data"]["problem"]
 

@@ -25,7 +25,7 @@ from pyiscsi_target.config.edit import edit_config
 from pyiscsi_target.config.load import load_config
 from pyiscsi_target.storage.base import Provisioning, StorageError, StorageFault
 from pyiscsi_target.storage.file.engine import blocking
-from pyiscsi_target.storage.images import snapshot_deletion
+from pyiscsi_target.storage.images.merge import Merge
 from pyiscsi_target.storage.open import open_image
 from pyiscsi_target.util import files
 
@@ -224,14 +224,14 @@ async def test_disk_stays_online_if_a_reader_arrives_during_a_snapshot(monkeypat
 
 @on_server_loop
 async def test_snapshot_deletion_can_be_repeated_if_a_reader_arrives_during_it(monkeypatch):
-    merge, handles = snapshot_deletion.merge_image, []
+    begin, handles = Merge.begin, []
 
-    def read_and_merge(child, *arguments, **options):
+    def read_and_begin(merge):
         if not handles:
-            handles.append(open_handle(child))
-        return merge(child, *arguments, **options)
+            handles.append(open_handle(merge.child.file.name))
+        return begin(merge)
 
-    monkeypatch.setattr(snapshot_deletion, "merge_image", read_and_merge)
+    monkeypatch.setattr(Merge, "begin", read_and_begin)
     async with serving() as first_block:
         await disk_command("snapshot", "one", "data")
         await first_block(then=OLD)

@@ -13,10 +13,11 @@ from typing import TypeVar
 from ...state.store import is_in_use
 from ...storage.base import Buffer
 from ...util import shell
+from ...util.errors import ExpectedError
 from ...util.os_errors import reason
 from .channel import connect
 from .features import Features
-from .messages import ControlError, Json, NotRunning, answer_in, encode
+from .messages import ControlError, Json, NotRunning, answer_in, encode, on_progress
 
 FROZEN_S = 5.0  # a server that is silent for this long is considered hung
 CANCEL_S = 1.0  # for the server to confirm a cancellation, before the user is told of the delay
@@ -70,17 +71,30 @@ def require_support(directory: Path, *features: str) -> None:
 
 @contextmanager
 def _sent(directory: Path, request: str, arguments: Json) -> Iterator["Incoming"]:
-    Features.of(_hello(directory)).require_request(request, arguments)
+    server = Features.of(_hello(directory))
+    server.require_request(request, arguments)
     notices = {} if on_delay.get() is None else {"notices": True}
+    if on_progress.get() is not None and "progress" in server.features:
+        notices["progress"] = True
     with connect(directory, FROZEN_S) as connection:
         connection.sendall(encode({"request": request, **notices, **arguments}))
         yield Incoming(connection, partial(_require_responsive, directory))
 
 
 def _response(incoming: "Incoming") -> Json:
-    while (message := answer_in(incoming.line())).keys() == {"waiting"}:
-        _report_delay(f"Waiting, because the server is {message['waiting']}. Ctrl-C cancels.")
+    while _is_notice(message := answer_in(incoming.line())):
+        if "waiting" in message:
+            _report_delay(f"Waiting, because the server is {message['waiting']}. Ctrl-C cancels.")
+        elif (report := on_progress.get()) is not None:
+            try:
+                report(*message["progress"])
+            except ExpectedError:  # the response will say what the cancellation has left behind
+                incoming.close_output()
     return message
+
+
+def _is_notice(message: Json) -> bool:
+    return message.keys() in ({"waiting"}, {"progress"})
 
 
 def _cancel(incoming: "Incoming") -> bytes | None:
@@ -90,7 +104,7 @@ def _cancel(incoming: "Incoming") -> bytes | None:
             "The server has not cancelled this change. Waiting for it to finish; if you press"
             " Ctrl-C again, it still continues."
         )
-    while (message := json.loads(line := incoming.line())).keys() == {"waiting"}:
+    while _is_notice(message := json.loads(line := incoming.line())):
         pass
     return None if message.get("cancelled") else line
 

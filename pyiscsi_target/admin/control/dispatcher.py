@@ -17,13 +17,14 @@ from pydantic import ValidationError
 from ... import __version__
 from ...disks.operation_locks import NOTHING, Busy, Operation, OperationLocks, Scope
 from ...log import log_event
-from .messages import ControlError, Json, error_response
+from .messages import ControlError, Json, error_response, on_progress
 from .requests import FEATURES, REQUESTS, Flags, Request, RequestRow
 from .streams import Client
 from .validation import describe_error
 
 LOCKING_MAXIMUM = 24  # requests that hold locks or wait for them
 NOTICE_DELAY_S = 0.5  # a client is not told about a shorter wait
+PROGRESS_INTERVAL_S = 0.2
 
 Handler = Callable[[Any], Awaitable[Json]]
 """Receives an instance of its row's model. Raises ControlError to reject the request.
@@ -120,6 +121,8 @@ class Dispatcher:
             raise ControlError("too many commands are waiting; try again when some have finished")
         self.locking += 1
         held.callback(self._end_locking)
+        if client is not None:  # each connection has its own task, and so its own context
+            on_progress.set(self._progress(request, client))
         needed = scope
         while True:
             await self._wait(needed, row, request, client)
@@ -133,6 +136,22 @@ class Dispatcher:
                 if Flags.LOCKS_STREAM in row.flags:
                     held.enter_context(locks.pop_all())
                 return response
+
+    def _progress(self, request: Request, client: Client) -> Callable[[int, int], None]:
+        """Return the `on_progress` of a handler, which stops it if nobody is waiting any more."""
+        due_s = 0.0
+
+        def report(done_bytes: int, total_bytes: int) -> None:
+            nonlocal due_s
+            if self._stopping.is_set():
+                raise ControlError("the server is stopping")
+            if client.has_cancelled():
+                raise ControlError("the command was cancelled")
+            if request.progress and (now_s := asyncio.get_running_loop().time()) >= due_s:
+                due_s = now_s + PROGRESS_INTERVAL_S
+                client.notify({"progress": [done_bytes, total_bytes]})
+
+        return report
 
     def _end_locking(self) -> None:
         self.locking -= 1

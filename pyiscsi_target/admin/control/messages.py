@@ -1,6 +1,8 @@
 """What client and server share: the encoding of messages, and the errors."""
 
 import json
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 from ...util.errors import ErrorKind, ExpectedError, kind_of
@@ -11,6 +13,12 @@ OR_FORCE = ", or use --force"
 """Ends each reason why a request needs `force`. The web UI shows a check box instead."""
 THEN_CONNECTED = ", then use --connected"
 """Ends the reason why a restore needs `connected`."""
+
+on_progress: ContextVar[Callable[[int, int], None] | None] = ContextVar("on_progress", default=None)
+"""Receives (bytes done, total bytes) of a long request, and raises ExpectedError to cancel it.
+
+A command sets it around the request. In a server, the dispatcher sets it for the handler.
+"""
 
 
 class ControlError(ExpectedError):

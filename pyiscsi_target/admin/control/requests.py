@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
 
-FEATURES = ("--dry-run", "disabled targets")
+FEATURES = ("--dry-run", "disabled targets", "progress")
 """What `hello` reports besides the requests."""
 
 _NAMED_DISKS_MAXIMUM = 3  # in a message
@@ -26,6 +26,8 @@ class Request(BaseModel):
 
     notices: bool = False
     """Send a line with `waiting` before the response whenever the request has to wait."""
+    progress: bool = False
+    """Send lines with `progress`, [bytes done, total bytes], during a long request."""
     max_wait_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
     """Reject the request if an operation on a disk delays it for longer than this."""
 

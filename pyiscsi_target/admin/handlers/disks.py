@@ -14,8 +14,7 @@ from ...scsi.reservations import NexusKey, ReservationsNotSaved, ReservationType
 from ...scsi.transport_ids import device_name
 from ...server.access.denied_logins import DeniedLogins
 from ...storage.base import StorageError
-from ...storage.images.orphans import NO_IMAGES, Images
-from ...storage.images.snapshots import COPY_LIMIT_BYTES
+from ...storage.images.orphans import Images
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import (
@@ -47,13 +46,8 @@ def operator_requests(disks: ServedDisks, denied_logins: DeniedLogins) -> dict[s
     }
 
 
-def disk_requests(
-    disks: ServedDisks,
-    *,
-    merge_limit_bytes: int | None = COPY_LIMIT_BYTES,
-    others: Images = NO_IMAGES,
-) -> dict[str, Handler]:
-    """Return the handlers for disk requests. See `snapshot_requests` for the options."""
+def disk_requests(disks: ServedDisks, others: Images | None = None) -> dict[str, Handler]:
+    """Return the handlers for disk requests. See `snapshot_requests` for `others`."""
 
     async def with_open_disks(handler: Handler, request: Request) -> Json:
         async with disks.offline.opened(request.scope()):
@@ -64,7 +58,7 @@ def disk_requests(
 
     handlers = {
         **DiskRequests(disks).handlers,
-        **snapshot_requests(disks, merge_limit_bytes, others),
+        **snapshot_requests(disks, others),
         **BackupRequests(disks).handlers,
     }
     return {name: partial(with_open_disks, handler) for name, handler in handlers.items()}

@@ -152,7 +152,7 @@ async def _handled(
     async with _opened(config, path) as disks:
         for name in opens:
             await _open(disks.by_name[name], may_be_missing=request in ("restore", "backup"))
-        handlers = disk_requests(disks, merge_limit_bytes=None, others=others)
+        handlers = disk_requests(disks, others=others)
         line = encode({"request": request, **arguments})
         async with Dispatcher(handlers, disks.locks).dispatch(line) as response:
             yield response

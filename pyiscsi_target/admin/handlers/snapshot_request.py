@@ -7,7 +7,6 @@ the snapshots already taken are deleted.
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
@@ -15,31 +14,34 @@ from typing import Protocol, TypeVar
 from ...log import log_event
 from ...storage.base import StorageError
 from ...storage.file.locks import Locks
+from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
 from ...storage.images.snapshot_changes import DELETE, RESTORE, TAKE, SnapshotChange
-from ...storage.images.snapshot_deletion import delete_snapshot, require_deletable
+from ...storage.images.snapshot_deletion import Deletion, plan_deletion
+from ...storage.images.snapshot_marks import deletion_mark
 from ...storage.images.snapshots import snapshot_path, snapshot_size
-from ...util.errors import ErrorKind
+from ...storage.space import Reserves
+from ...util.errors import ErrorKind, ExpectedError
 from ..control import ControlError, Json
+from ..control.messages import on_progress
 from ..control.requests import SnapshotRequest
 
 T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
-
-def snapshot_changes(merge_limit_bytes: int | None) -> dict[str, SnapshotChange]:
-    """Return the changes by request name. A deletion copies at most `merge_limit_bytes`."""
-    delete = replace(
-        DELETE,
-        require=partial(require_deletable, merge_limit_bytes=merge_limit_bytes),
-        apply=partial(delete_snapshot, merge_limit_bytes=merge_limit_bytes),
-    )
-    return {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": delete}
+CHANGES = {"snapshot": TAKE, "restore": RESTORE, "delete-snapshot": DELETE}
+"""By the name of the request."""
 
 
 class SnapshotDisks(Protocol):
     """The disks that a snapshot request applies to, by name."""
+
+    is_served: bool
+    """Whether initiators may be waiting while the disks are paused."""
+
+    async def reserves(self) -> Reserves:
+        """Return the space that must stay free for initiators."""
 
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         """Return the disk's image file. Raises ExpectedError if the disk cannot be changed."""
@@ -69,6 +71,12 @@ class SnapshotDisks(Protocol):
     ) -> None:
         """Run a blocking step on the closed image of a paused disk. Raises StorageError."""
 
+    async def measure(self, disk: str, deletion: Deletion, progress: Progress) -> None:
+        """Check that there is enough space for a deletion. Raises ExpectedError."""
+
+    async def delete(self, disk: str, deletion: Deletion, progress: Progress) -> None:
+        """Carry out a measured deletion, while the disk is not paused. Raises ExpectedError."""
+
 
 async def change_snapshots(
     disks: SnapshotDisks, change: SnapshotChange, request: SnapshotRequest
@@ -79,8 +87,12 @@ async def change_snapshots(
     """
     name, configured = request.snapshot, disks.configured_images()
     images = {disk: await disks.image(disk, change) for disk in request.disks}
+    reserves = {} if change is RESTORE else await disks.reserves()
+    options = {"is_served": disks.is_served, "reserves": reserves} if change is TAKE else {}
     for disk, image in images.items():
-        await disks.read(disk, partial(change.check, image, name, configured))
+        await disks.read(disk, partial(change.check, image, name, configured, **options))
+    if change is DELETE:
+        await _delete(disks, images, request, reserves)
 
     def harmful() -> list[str]:
         needs_force = change is RESTORE and not request.force
@@ -89,6 +101,8 @@ async def change_snapshots(
     response: Json = {"snapshot": name, "disks": [*images]}
     if request.dry_run:
         return response | await _preview(disks, change, images, name) | {"harmful": harmful()}
+    if change is DELETE:
+        return response
     if reasons := harmful():
         raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
     async with disks.paused([*images], change):
@@ -96,6 +110,37 @@ async def change_snapshots(
             raise ControlError(reasons[0]).of_kind(ErrorKind.IN_USE)
         await _apply(disks, change, images, name)
     return response
+
+
+async def _delete(
+    disks: SnapshotDisks, images: Mapping[str, Path], request: SnapshotRequest, reserves: Reserves
+) -> None:
+    """Measure the deletion on all disks, then carry it out on each in turn. Raises ControlError."""
+    name, report = request.snapshot, on_progress.get() or (lambda done, total: None)
+    deletions: dict[str, Deletion] = {}
+    done: list[str] = []
+
+    def progress(done_bytes: int, total_bytes: int) -> None:
+        others = {other: one.total_bytes for other, one in deletions.items() if other != disk}
+        report(
+            done_bytes + sum(others[other] for other in done), total_bytes + sum(others.values())
+        )
+
+    for disk, image in images.items():
+        deletions[disk] = await disks.read(disk, partial(plan_deletion, image, name, reserves))
+    try:
+        for disk, deletion in deletions.items():
+            await disks.measure(disk, deletion, progress)
+        for disk, deletion in () if request.dry_run else deletions.items():
+            await disks.delete(disk, deletion, progress)
+            done.append(disk)
+    except ExpectedError as error:
+        message = str(error) if f'disk "{disk}"' in str(error) else f'disk "{disk}": {error}'
+        if await disks.read(disk, deletion_mark(deletion.snapshot).exists):
+            message += f'; snapshot "{name}" is partly deleted, so delete it again'
+        if done:
+            message += f"; disks already changed: {', '.join(done)}"
+        raise ControlError(message).of_kind(error.kind) from error
 
 
 async def _preview(

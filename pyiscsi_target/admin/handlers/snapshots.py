@@ -1,7 +1,8 @@
 """Control socket handlers for crash-consistent snapshots of disks that are being served.
 
 The disks are quiesced together and their sessions stay connected. The pause is brief for VHD and
-VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the steps.
+VHDX, and lasts as long as the copy for raw files. `snapshot_request` has the steps, and
+`live_deletion` those of a deletion.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...disks.in_parallel import for_each
+from ...disks.reserves import measure_reserves
 from ...disks.restore_marker import RestoreMarker
 from ...disks.served import ServedDisks
 from ...log import log_event
@@ -21,13 +23,17 @@ from ...scsi.scheduling.task_set import IO_IN_PROGRESS, QUIESCE_TIMEOUT_S, quies
 from ...scsi.transport_ids import device_name
 from ...storage.base import StorageError
 from ...storage.file.locks import Locks
+from ...storage.images.merge import Progress
 from ...storage.images.orphans import Images
 from ...storage.images.snapshot_changes import RESTORE, SnapshotChange
+from ...storage.images.snapshot_deletion import Deletion
+from ...storage.space import Reserves
 from ...util.threads import run_in_thread, shielded
 from ..control import OR_FORCE, ControlError, Json
 from ..control.dispatcher import Handler
 from ..control.requests import SnapshotRequest
-from .snapshot_request import change_snapshots, snapshot_changes
+from .live_deletion import LiveDeletion
+from .snapshot_request import CHANGES, change_snapshots
 
 T = TypeVar("T")
 
@@ -41,13 +47,10 @@ _EVENTS = {
 _log = logging.getLogger(__name__)
 
 
-def snapshot_requests(
-    disks: ServedDisks, merge_limit_bytes: int | None, others: Images
-) -> dict[str, Handler]:
+def snapshot_requests(disks: ServedDisks, others: Images | None) -> dict[str, Handler]:
     """Return the handlers of the snapshot requests.
 
-    `merge_limit_bytes` limits how much a deletion may copy while I/O is paused. `others` are the
-    configured images that are not among `disks`.
+    If no server is running, `others` are the configured images that are not among `disks`.
     """
 
     async def handle(event: str, change: SnapshotChange, request: SnapshotRequest) -> Json:
@@ -57,17 +60,20 @@ def snapshot_requests(
             log_event(_log, logging.INFO, event, snapshot=request.snapshot, disks=names)
         return response
 
-    changes = snapshot_changes(merge_limit_bytes).items()
-    return {name: partial(handle, _EVENTS[name], change) for name, change in changes}
+    return {name: partial(handle, _EVENTS[name], change) for name, change in CHANGES.items()}
 
 
 class _ServedImages:
     """The served disks as `SnapshotDisks`, for one request."""
 
-    def __init__(self, disks: ServedDisks, others: Images) -> None:
+    def __init__(self, disks: ServedDisks, others: Images | None) -> None:
+        self.is_served = others is None
         self._disks = disks
-        self._others = others
+        self._others = others or {}
         self._replaced: list[str] = []  # even if they failed to reopen
+
+    async def reserves(self) -> Reserves:
+        return (await measure_reserves(self._disks))[0] if self.is_served else {}
 
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         if (served := self._disks.by_name.get(disk)) is None:
@@ -135,6 +141,16 @@ class _ServedImages:
                 RestoreMarker(served.backend).clear()  # any partly restored content is gone
 
         await served.exchange(run, keeps_content=keeps_content)
+
+    async def measure(self, disk: str, deletion: Deletion, progress: Progress) -> None:
+        await self._live(disk, deletion, progress).measure()
+
+    async def delete(self, disk: str, deletion: Deletion, progress: Progress) -> None:
+        await self._live(disk, deletion, progress).run()
+
+    def _live(self, disk: str, deletion: Deletion, progress: Progress) -> LiveDeletion:
+        pause = partial(quiesced, self._disks, [disk])
+        return LiveDeletion(deletion, self._disks.by_name[disk], pause, progress)
 
 
 @asynccontextmanager

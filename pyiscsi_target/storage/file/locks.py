@@ -46,6 +46,7 @@ class _Kept:
 
     fd: int
     is_shared: bool = False  # the image was last opened read-only
+    is_writable_parent: bool = False
 
 
 class Locks:
@@ -109,6 +110,17 @@ class Locks:
                 self._kept[name] = _Kept(open_locked(path, os.O_RDWR, shared=False, locks=self))
         except OSError as error:
             raise open_error(error, str(path)) from error
+
+    def lock_parent(self, path: Path) -> None:
+        """Lock a parent exclusively, so that its chain is opened with it writable for a merge."""
+        self.lock(path)
+        self._kept[path.resolve()].is_writable_parent = True
+
+    def is_writable_parent(self, path: Path) -> bool:
+        """Return whether the file was locked with `lock_parent`. Raises OSError."""
+        return any(
+            kept.is_writable_parent and _has_name(kept.fd, path) for kept in self._kept.values()
+        )
 
     def leave(self, fd: int | None) -> None:
         """Hand the lock over to the store that has the image open as `fd`."""

@@ -59,11 +59,6 @@ def create_child(
         log_event(_log, logging.INFO, "image_created", path=path, parent=parent)
 
 
-def is_child(image: Path, parent: Path, locks: Locks | None = None) -> bool:
-    """Return whether `parent` is the image's unmodified parent. Blocking. Raises StorageError."""
-    return any(ancestor.samefile(parent) for ancestor in ancestors(image, locks=locks)[:1])
-
-
 def descends_from(image: Path, ancestor: Path, locks: Locks | None = None) -> bool:
     """Return whether `ancestor` is in the image's chain. Blocking. Raises StorageError."""
     return any(found.samefile(ancestor) for found in ancestors(image, locks=locks))

@@ -4,21 +4,25 @@ The parent's new time stamp or DataWriteGuid is written last, so the parent appe
 then. If the merge is interrupted, the child on top of the parent still shows the same disk, and the
 merge can be repeated. A smaller parent is expanded first, with zeroes, which is what the child
 returned for that range. A larger parent is shrunk last; the child never reads that range.
+
+The parent changes only where the child hides it, so the chain can be in use during a merge.
 """
 
+import asyncio
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from ..base import BackingStore, StorageError, StorageFault
+from ..base import Extent, Provisioning, StorageError, StorageFault, end_of, whole_blocks
 from ..blocks.chain import ParentFolders
 from ..blocks.content import CHUNK_BYTES, read_into
-from ..blocks.image import BlockImage
-from ..blocks.layout import Source
+from ..blocks.image import BlockImage, uninterrupted
+from ..blocks.layout import Piece, Source
 from ..file.locks import Locks
 from ..formats import format_of
 from ..open import open_image
+from ..space import SpacePlan
+from ..vhd.allocation import COPIED_BYTES
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhdx.disk import VhdxDisk
@@ -27,47 +31,41 @@ from .orphans import require_no_orphans
 
 Progress = Callable[[int, int], None]
 """Called with (bytes processed, total bytes)."""
+Range = tuple[int, int]
+"""(start, end) in bytes."""
 
+_BATCH_EXTENTS = 128  # written concurrently, so that they share the parent's syncs
+_BATCH_BYTES = 4 << 20
+_FLUSH_BYTES = 16 << 20  # more dirty data would delay the syncs of other files
+_SCAN_BYTES = 64 << 20  # searched for holes in one call
 _DEALLOCATED_BYTES = 1 << 30  # per call
 
 
-class NothingMergedError(StorageError):
-    """The merge could not begin: parent and child are unchanged."""
-
-
 async def merge_image(
-    path: Path,
-    progress: Progress,
-    *,
-    adopts: bool = False,
-    parent_folders: ParentFolders = (),
-    locks: Locks | None = None,
+    path: Path, progress: Progress, *, parent_folders: ParentFolders = ()
 ) -> Path:
     """Open the differencing image at `path` and its parent, merge it, and return the parent's path.
 
     The file at `path` is not deleted. Its parents may be in its directory or in `parent_folders`.
-    Raises StorageError like `merge_into_parent`. Unless the parent `adopts` the child's identity,
-    the merge is also rejected if other images depend on either file.
+    Raises StorageError, for example if other images depend on either file.
     """
-    with _nothing_merged():
-        found = ancestors(path, parent_folders, locks)
-        if not found:
-            raise StorageError(StorageFault.INVALID, f"{path}: is not a differencing image")
-        if not adopts:
-            for changed in (found[0], path):
-                require_no_orphans(changed, but=[path], disks={path: format_of(path)})
-        child = _open_pair(path, found[0], locks)
-    async with child:
-        await merge_into_parent(child, progress, adopts=adopts)
+    found = ancestors(path, parent_folders)
+    if not found:
+        raise StorageError(StorageFault.INVALID, f"{path}: is not a differencing image")
+    for changed in (found[0], path):
+        require_no_orphans(changed, but=[path], disks={path: format_of(path)})
+    async with open_pair(path, found[0], read_only=not os.access(path, os.W_OK)) as child:
+        await merge_into_parent(child, progress, space=SpacePlan(found[0], "the merge"))
     return found[0]
 
 
-def _open_pair(path: Path, parent_path: Path, locks: Locks | None) -> BlockImage:
-    """Open the child on a writable parent. `ancestors` has checked the parents' directories."""
+def open_pair(
+    path: Path, parent_path: Path, locks: Locks | None = None, *, read_only: bool = True
+) -> BlockImage:
+    """Open a child on its writable parent. The caller has checked the parents' directories."""
     parent = open_image(parent_path, read_only=False, parent_folders=None, locks=locks)
     try:
-        # The child of a snapshot may be a snapshot too, which must not be written.
-        child = open_image(path, read_only=not os.access(path, os.W_OK), parent=parent, locks=locks)
+        child = open_image(path, read_only=read_only, parent=parent, locks=locks)
     except BaseException:
         parent.close_blocking()
         raise
@@ -75,53 +73,208 @@ def _open_pair(path: Path, parent_path: Path, locks: Locks | None) -> BlockImage
     return child
 
 
-async def merge_into_parent(child: BlockImage, progress: Progress, *, adopts: bool = False) -> None:
+async def merge_into_parent(
+    child: BlockImage, progress: Progress, *, adopts: bool = False, space: SpacePlan | None = None
+) -> None:
     """Write the child's own data to its open, writable parent, and flush.
 
     Neither image may be in use. Afterwards the child no longer matches its parent and must be
     deleted. With `adopts`, the parent takes over the child's identity, so that the child's
-    children match it. Raises StorageError (`NothingMergedError` if nothing has changed).
+    children match it. Raises StorageError.
     """
-    parent = child.parent
-    with _nothing_merged():
-        if not isinstance(parent, FixedVhd | VhdDisk | VhdxDisk):
-            message = f"{child.file.name}: has no parent to merge into"
-            raise StorageError(StorageFault.INVALID, message)
-        await parent.begin_merge()
-        if parent.size_bytes < child.size_bytes:
-            await parent.resize(child.size_bytes)
-    await _merge_data(child, parent, progress)
-    if parent.size_bytes > child.size_bytes:
-        await _shrink(parent, child.size_bytes)
-    await parent.flush()
-    await (parent.adopt(child) if adopts else parent.stamp())
+    merge = Merge(child, space)
+    total_bytes = await merge.plan()
+
+    async def report() -> None:
+        progress(merge.copied_bytes * child.size_bytes // total_bytes, child.size_bytes)
+
+    await merge.begin()
+    await merge.copy_all(report)
+    await (merge.parent.adopt(child) if adopts else merge.parent.stamp())
     progress(child.size_bytes, child.size_bytes)
 
 
-async def _merge_data(child: BlockImage, parent: BackingStore, progress: Progress) -> None:
-    async for offset, length, source in child.own_runs(0, child.size_bytes):
-        progress(offset, child.size_bytes)
-        if source is Source.ZEROES:
+class Merge:
+    """The steps of a merge, except for the parent's new identity. They raise StorageError."""
+
+    def __init__(self, child: BlockImage, space: SpacePlan | None = None) -> None:
+        if not isinstance(child.parent, FixedVhd | VhdDisk | VhdxDisk):
+            message = f"{child.file.name}: has no parent to merge into"
+            raise StorageError(StorageFault.INVALID, message)
+        self.child = child
+        self.parent = parent = child.parent
+        self.copied_bytes = 0
+        self._space = space
+        # The unit in which the parent takes space: a whole block if its file has no holes.
+        self._frees_bytes = parent.capabilities.deallocate_granularity_bytes
+        is_vhd_child = isinstance(parent, VhdDisk) and parent.parent is not None
+        self._unit_bytes = max(self._frees_bytes, COPIED_BYTES if is_vhd_child else 4096)
+
+    async def plan(self, on_batch: Callable[[], object] = lambda: None) -> int:
+        """Check that there is enough space, and return how much there is to copy (at least 1).
+
+        This also works while the parent is read-only.
+        """
+        total_bytes = need_bytes = counted_end = 0
+        async for batch in self._batches([(0, self.child.size_bytes)]):
+            total_bytes += _data_bytes(batch)
+            if self._space is not None and (units := self._units(batch, counted_end)):
+                need_bytes += await self._unallocated_bytes(units)
+                counted_end = units[-1][1]
+            on_batch()
+        if isinstance(self.parent, FixedVhd) or not self._frees_bytes:  # expanding allocates it
+            need_bytes = max(need_bytes, self.child.size_bytes - self.parent.size_bytes)
+        if self._space is not None:
+            await asyncio.to_thread(self._space.require, need_bytes)
+        return max(total_bytes, 1)
+
+    async def begin(self) -> None:
+        """Make the parent writable and large enough. The chain must not be in use meanwhile."""
+        await self.parent.begin_merge()
+        if self.parent.size_bytes < self.child.size_bytes:
+            await self.parent.resize(self.child.size_bytes)
+
+    async def copy_all(self, after_batch: Callable[[], Awaitable[object]]) -> None:
+        """Give the parent the child's content and size, durably."""
+        parent, size_bytes = self.parent, self.child.size_bytes
+        await self.copy([(0, size_bytes)], after_batch)
+        if parent.size_bytes > size_bytes:
+            for start in range(size_bytes, parent.size_bytes, _DEALLOCATED_BYTES):
+                await parent.deallocate(start, min(_DEALLOCATED_BYTES, parent.size_bytes - start))
+            await parent.resize(size_bytes)
+            await parent.flush()
+
+    async def copy(
+        self, ranges: Iterable[Range], after_batch: Callable[[], Awaitable[object]]
+    ) -> None:
+        """Copy what the child owns of these ascending ranges to the parent, and flush it."""
+        flushed_bytes = self.copied_bytes
+        async for batch in self._batches(ranges):
+            if self._space and (need_bytes := await self._unallocated_bytes(self._units(batch))):
+                await self._space.take_async(need_bytes)
+            await uninterrupted(self._copy_batch(batch))
+            self.copied_bytes += _data_bytes(batch)
+            if self.copied_bytes - flushed_bytes >= _FLUSH_BYTES:
+                flushed_bytes = self.copied_bytes
+                await self.parent.flush()
+            await after_batch()
+        await self.parent.flush()
+
+    async def _batches(self, ranges: Iterable[Range]) -> AsyncIterator[list[Extent]]:
+        batch: list[Extent] = []
+        batch_bytes = 0
+        async for extent in _own_extents(self.child, ranges):
+            is_hole = extent.state is Provisioning.DEALLOCATED
+            for part in [extent] if is_hole else _chunks(extent):
+                batch.append(part)
+                batch_bytes += 0 if is_hole else part.length_bytes
+                if len(batch) == _BATCH_EXTENTS or batch_bytes >= _BATCH_BYTES:
+                    yield batch
+                    batch, batch_bytes = [], 0
+        if batch:
+            yield batch
+
+    async def _copy_batch(self, batch: Sequence[Extent]) -> None:
+        """Copy the extents concurrently. None is still being written when this raises."""
+        for error in await asyncio.gather(*map(self._copy_extent, batch), return_exceptions=True):
+            if error is not None:
+                raise error
+
+    async def _copy_extent(self, extent: Extent) -> None:
+        parent, offset, length = self.parent, extent.offset_bytes, extent.length_bytes
+        if extent.state is Provisioning.MAPPED:
+            data = bytearray(length)
+            await read_into(self.child, offset, memoryview(data))
+            if not parent.write_now(offset, (data,)):
+                await parent.write(offset, (data,))
+        elif extent.state is Provisioning.ANCHORED and parent.capabilities.anchors:
+            await parent.anchor(offset, length)
+        elif isinstance(parent, FixedVhd):  # it must stay fully allocated
+            await parent.write_zeroes(offset, length)
+        else:
             await parent.deallocate(offset, length)
+
+    def _units(self, batch: Iterable[Extent], first_bytes: int = 0) -> list[Range]:
+        """Return the allocation units from `first_bytes` on that the batch needs in the parent."""
+        unit, found = self._unit_bytes, list[Range]()
+        for extent in batch:
+            start = max(first_bytes, extent.offset_bytes // unit * unit)
+            end = -(-end_of(extent) // unit) * unit
+            if extent.state is not Provisioning.DEALLOCATED and start < end:
+                found.append((start, end))
+                first_bytes = end
+        return found
+
+    async def _unallocated_bytes(self, ranges: Sequence[Range]) -> int:
+        """Return how much of these ranges has no space in the parent's file."""
+        size_bytes = self.parent.size_bytes
+        inside = [(start, min(end, size_bytes)) for start, end in ranges if start < size_bytes]
+        allocated = [
+            extent.length_bytes
+            async for extent in _own_extents(self.parent, inside)
+            if extent.state is not Provisioning.DEALLOCATED
+        ]
+        size_bytes = self.child.size_bytes
+        return sum(min(end, size_bytes) - start for start, end in ranges) - sum(allocated)
+
+
+def _data_bytes(batch: Iterable[Extent]) -> int:
+    return sum(one.length_bytes for one in batch if one.state is Provisioning.MAPPED)
+
+
+def _chunks(extent: Extent) -> Iterator[Extent]:
+    for start in range(extent.offset_bytes, end_of(extent), CHUNK_BYTES):
+        yield Extent(start, min(CHUNK_BYTES, end_of(extent) - start), extent.state)
+
+
+async def _own_extents(
+    image: BlockImage | FixedVhd, ranges: Iterable[Range]
+) -> AsyncIterator[Extent]:
+    """Yield the parts of the ranges that do not come from the image's parent.
+
+    Holes in the file are told apart from data, or a block with one sector of data would be copied
+    whole, and the parent would need more space than the child gives back.
+    """
+    pieces: list[tuple[int, Piece]] = []
+    scan_bytes = 0
+    for start, end in ranges:
+        async for offset, piece in _own_pieces(image, start, end):
+            pieces.append((offset, piece))
+            scan_bytes += piece.length_bytes
+            if len(pieces) == _BATCH_EXTENTS or scan_bytes >= _SCAN_BYTES:
+                for extent in await _extents_of(image, pieces):
+                    yield extent
+                pieces, scan_bytes = [], 0
+    for extent in await _extents_of(image, pieces):
+        yield extent
+
+
+async def _own_pieces(
+    image: BlockImage | FixedVhd, start: int, end: int
+) -> AsyncIterator[tuple[int, Piece]]:
+    if isinstance(image, FixedVhd):
+        yield start, Piece(end - start, Source.FILE, start)
+    else:
+        async for found in image.own_pieces(start, end):
+            yield found
+
+
+async def _extents_of(
+    image: BlockImage | FixedVhd, pieces: Sequence[tuple[int, Piece]]
+) -> list[Extent]:
+    """Return the extents of pieces at these offsets of the disk."""
+    stored = [(one.at_bytes, one.length_bytes) for _, one in pieces if one.source is Source.FILE]
+    ranges = [(start, start + length) for start, length in stored]
+    in_file = iter(await image.file.extents(ranges, sum(n for _, n in stored)) if ranges else ())
+    found: list[Extent] = []
+    for offset, piece in pieces:
+        end, parts = offset + piece.length_bytes, list[Extent]()
+        if piece.source is Source.ZEROES:
+            found.append(Extent(offset, piece.length_bytes, Provisioning.DEALLOCATED))
             continue
-        for start in range(offset, offset + length, CHUNK_BYTES):
-            data = bytearray(min(CHUNK_BYTES, offset + length - start))
-            await read_into(child, start, memoryview(data))
-            if not parent.write_now(start, (data,)):
-                await parent.write(start, (data,))
-
-
-async def _shrink(disk: BackingStore, size_bytes: int) -> None:
-    """Resize the disk even if there is data after its new end."""
-    for start in range(size_bytes, disk.size_bytes, _DEALLOCATED_BYTES):
-        await disk.deallocate(start, min(_DEALLOCATED_BYTES, disk.size_bytes - start))
-    await disk.resize(size_bytes)
-
-
-@contextmanager
-def _nothing_merged() -> Iterator[None]:
-    """Turn a StorageError into a `NothingMergedError`."""
-    try:
-        yield
-    except StorageError as error:
-        raise NothingMergedError(error.fault, str(error), error.offset_bytes) from error
+        while offset < end:
+            part = next(in_file)
+            parts.append(Extent(offset, part.length_bytes, part.state))
+            offset += part.length_bytes
+        found += whole_blocks(parts, image.capabilities.logical_block_bytes, end)
+    return found

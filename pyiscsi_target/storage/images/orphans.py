@@ -14,7 +14,7 @@ from types import MappingProxyType
 from ...util import shell
 from ...util.files import open_file
 from ..base import StorageError, StorageFault
-from ..blocks.chain import MAX_DEPTH, Chain, ParentPaths
+from ..blocks.chain import MAX_DEPTH, Chain, ParentPaths, how_to_accept
 from ..blocks.image_file import ImageFile
 from ..file.engine import FileIo
 from ..file.new_file import is_replacement
@@ -93,20 +93,27 @@ def _is_child(image: Path, image_format: ImageFormat, parent: Path) -> bool:
     return found is not None and identity(found) == identity(parent) != identity(image)
 
 
-def parent_of(image: Path, image_format: ImageFormat | None = None) -> Path | None:
-    """Return the image's parent, or None if it has no readable, unmodified parent. Blocking."""
+def parent_of(
+    image: Path, image_format: ImageFormat | None = None, *, strict: bool = False
+) -> Path | None:
+    """Return the image's parent, or None if it has no readable, unmodified parent. Blocking.
+
+    With `strict`, None means that it needs no parent; otherwise OSError or StorageError is raised.
+    """
     read_origin = _ORIGINS.get(image_format or format_of(image))
-    with suppress(OSError, StorageError):
-        if read_origin is None or not image.is_file():
+    with suppress(*() if strict else (OSError, StorageError)):
+        if read_origin is None or not (strict or image.is_file()):
             return None
         with unlocked(image) as file:
             origin = read_origin(file)
         if origin is not None:
             paths, fits = origin
             parent = Chain(image, None).to_parent(paths).path
-            if parent.is_file():
-                with unlocked(parent) as file:
-                    return parent if fits(file) else None
+            with unlocked(parent) as file:
+                if fits(file):
+                    return parent
+            message = f"{image}: its parent {parent} has changed; {how_to_accept(str(image))}"
+            raise StorageError(StorageFault.INVALID, message)
     return None
 
 

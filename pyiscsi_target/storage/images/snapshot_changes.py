@@ -7,7 +7,7 @@ from pathlib import Path
 from ..base import StorageError, StorageFault
 from ..file.locks import Locks
 from .orphans import NO_IMAGES, Images, require_no_orphans
-from .snapshot_deletion import delete_snapshot, require_deletable
+from .snapshot_deletion import delete_snapshot, plan_deletion
 from .snapshots import (
     list_snapshots,
     require_restorable,
@@ -29,17 +29,17 @@ Apply = Callable[..., object]
 class SnapshotChange:
     """One kind of snapshot operation."""
 
-    require: Callable[[Path, str], object]  # raises StorageError if `apply` would be rejected
+    require: Callable[..., object]  # raises StorageError if `apply` would be rejected
     apply: Apply
     undo: Step | None = None
     loses: Callable[[Path, str], Path] | None = None  # returns the file whose content is lost
 
-    def check(self, image: Path, name: str, disks: Images = NO_IMAGES) -> None:
+    def check(self, image: Path, name: str, disks: Images = NO_IMAGES, **options: object) -> None:
         """Raise StorageError if the change is not possible. Works while the image is served.
 
         `disks` are the configured images, which must neither be deleted nor orphaned. Blocking.
         """
-        self.require(image, name)
+        self.require(image, name, **options)
         if self.loses is None:
             return
         lost = self.loses(image, name)
@@ -55,4 +55,4 @@ class SnapshotChange:
 
 TAKE = SnapshotChange(require_takeable, take_snapshot, undo=delete_snapshot)
 RESTORE = SnapshotChange(require_restorable, restore_snapshot, loses=lambda image, name: image)
-DELETE = SnapshotChange(require_deletable, delete_snapshot, loses=snapshot_path)
+DELETE = SnapshotChange(plan_deletion, delete_snapshot, loses=snapshot_path)

@@ -18,22 +18,28 @@ Such a parent is accepted, because equal identity means equal data, and a child 
 identity before it changes its own. Other programs reject the chain until the deletion is repeated;
 no order of writes to several files can avoid that.
 
-All functions block.
+`admin.handlers.live_deletion` takes the same steps while the image is served.
 """
 
 import asyncio
 import os
 import stat
-from collections.abc import Sequence
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from ...util import files
+from ...util.threads import run_in_thread
 from ..base import StorageError, StorageFault
+from ..blocks.image import BlockImage, uninterrupted
 from ..file.durability import sync_directory, sync_file
 from ..file.locks import Locks, open_locked, replace_file
-from ..file.new_file import allocated_bytes
-from .children import is_child
-from .merge import NothingMergedError, merge_image
+from ..open import open_image
+from ..space import Reserves, SpacePlan
+from .merge import Merge, Progress, open_pair
 from .orphans import parent_of
 from .snapshot_marks import deletion_mark, protect
 from .snapshots import (
@@ -45,65 +51,121 @@ from .snapshots import (
     supports_differencing,
 )
 
+T = TypeVar("T")
 
-def delete_snapshot(
-    image: Path, name: str, locks: Locks | None = None, *, merge_limit_bytes: int | None = None
-) -> None:
-    """Delete the snapshot `name` of a closed image. Call it in a thread without an event loop.
-
-    At most `merge_limit_bytes` are merged. The caller must have checked the directories of the
-    image's parents. Raises StorageError (MISSING; INVALID if the snapshot has several children or
-    there is too much to merge).
-    """
-    snapshot = _deletable_snapshot(image, name)
-    with mapped_errors(image), locks or Locks() as locks:
-        locks.lock(image)
-        drop_unfinished(image)
-        # Open each relative, so that an unreadable one stops the deletion.
-        children = [one for one in _relatives(image, snapshot) if is_child(one, snapshot, locks)]
-        _require_mergeable(snapshot, children, merge_limit_bytes)
-        if children:
-            _merge_and_replace(children[0], snapshot, locks)
-        else:
-            _require_unused(snapshot, locks)
-            files.remove(snapshot, missing_ok=True)
-        sync_directory(snapshot.parent)
-        files.remove(deletion_mark(snapshot), missing_ok=True)  # only after the snapshot is deleted
-        sync_directory(snapshot.parent)
+_SPACE_ADVICE = (
+    "the space is returned afterwards, so free some and try again, or discard the newer data with"
+    " `disk restore` first"
+)
 
 
-def require_deletable(image: Path, name: str, *, merge_limit_bytes: int | None = None) -> None:
-    """Raise StorageError if `delete_snapshot` would be rejected. The image may be in use."""
-    snapshot = _deletable_snapshot(image, name)
-    with mapped_errors(image):
-        parents = {one: parent_of(one) for one in _relatives(image, snapshot)}
-        children = [one for one, parent in parents.items() if parent and parent.samefile(snapshot)]
-    _require_mergeable(snapshot, children, merge_limit_bytes)
+@dataclass(slots=True)
+class Deletion:
+    """The deletion of one snapshot. Methods raise StorageError, and block unless they are async."""
+
+    image: Path
+    snapshot: Path
+    child: Path | None
+    space: SpacePlan
+    total_bytes: int = 1  # to copy, once it has been measured
+    was_intact: bool = False  # this deletion has marked the snapshot, and not changed it yet
+    _status: os.stat_result | None = field(default=None, init=False)  # the snapshot's, at `begin`
+
+    def begin(self, locks: Locks) -> None:
+        """Mark the snapshot as being deleted and make it writable. It and its child are closed."""
+        assert self.child is not None
+        with mapped_errors(self.image):
+            if self.child == self.image:
+                drop_unfinished(self.image)
+            for path in (self.snapshot, self.child):
+                locks.require_closed(path)
+            mark, self._status = deletion_mark(self.snapshot), self.snapshot.stat()
+            self.was_intact = not mark.exists()
+            mark.touch()
+            sync_directory(mark.parent)
+            self.snapshot.chmod(stat.S_IMODE(self._status.st_mode) | stat.S_IWUSR)
+
+    def back_out(self) -> None:
+        """Make the closed snapshot read-only again after an error, and keep its time."""
+        if self._status is not None:
+            with suppress(OSError):  # it may have been renamed
+                os.utime(self.snapshot, ns=(self._status.st_atime_ns, self._status.st_mtime_ns))
+                protect(self.snapshot)
+                if self.was_intact:
+                    files.remove(deletion_mark(self.snapshot))
+
+    def finish(self, locks: Locks) -> None:
+        """Replace the child with the snapshot that has adopted its identity. Both are closed."""
+        assert self.child is not None
+        with mapped_errors(self.image):
+            status = self.child.stat()
+            _copy_mode_and_time(self.snapshot, status)
+            replace_file(self.snapshot, self.child, locks)
+            self._remove_mark()
+
+    def _remove_mark(self) -> None:
+        sync_directory(self.snapshot.parent)  # the snapshot must be deleted first
+        files.remove(deletion_mark(self.snapshot), missing_ok=True)
+        sync_directory(self.snapshot.parent)
+
+    def _remove(self, locks: Locks) -> None:
+        with mapped_errors(self.image):
+            if self.snapshot.exists() and self.snapshot.stat().st_mode & stat.S_IWUSR:
+                # It may be a live disk.
+                os.close(open_locked(self.snapshot, os.O_RDWR, shared=False, locks=locks))
+            files.remove(self.snapshot, missing_ok=True)
+            self._remove_mark()
+
+    async def measure(self, locks: Locks | None, progress: Progress) -> None:
+        """Check the free space. Neither the snapshot nor its child may be open for writing."""
+        if self.child is not None:
+            child = await run_in_thread(
+                partial(open_image, self.child, read_only=True, parent_folders=None, locks=locks),
+                lambda store: store.close_blocking(),
+            )
+            assert isinstance(child, BlockImage)
+            async with child:
+                self.total_bytes = await Merge(child, self.space).plan(lambda: progress(0, 1))
+
+    async def run(self, locks: Locks, progress: Progress) -> None:
+        """Delete a measured snapshot that is not part of an open chain."""
+        if self.child is None:
+            return await in_thread(partial(self._remove, locks))
+        try:
+            await in_thread(partial(self.begin, locks))
+            async with await in_thread(
+                partial(open_pair, self.child, self.snapshot, locks)
+            ) as child:
+                merge = Merge(child, self.space)
+
+                async def report() -> None:
+                    progress(merge.copied_bytes, self.total_bytes)
+
+                await merge.begin()
+                self.was_intact = False
+                await merge.copy_all(report)
+                await merge.parent.adopt(child)
+            await in_thread(partial(self.finish, locks))
+        except BaseException:
+            await in_thread(self.back_out)
+            raise
 
 
-def _require_unused(snapshot: Path, locks: Locks) -> None:
-    """Raise StorageError (BUSY) if the file is writable and in use, and so may be a live disk."""
-    if snapshot.exists() and snapshot.stat().st_mode & stat.S_IWUSR:
-        os.close(open_locked(snapshot, os.O_RDWR, shared=False, locks=locks))
+async def in_thread(step: Callable[[], T]) -> T:
+    """Run a blocking step to its end, so that the cleanup after a Ctrl-C does not overlap it."""
+    return await uninterrupted(run_in_thread(step))
 
 
-def _deletable_snapshot(image: Path, name: str) -> Path:
-    """Return the snapshot's path. After an interrupted deletion, the file may no longer exist.
+def plan_deletion(image: Path, name: str, reserves: Reserves | None = None) -> Deletion:
+    """Find what a deletion must do. The image may be in use. Blocking.
 
-    Raises StorageError (MISSING), listing the existing snapshots.
+    Raises StorageError (MISSING; INVALID if the snapshot has several children).
     """
     snapshot = snapshot_path(image, name)
-    return snapshot if deletion_mark(snapshot).exists() else existing_snapshot(image, name)
-
-
-def _relatives(image: Path, snapshot: Path) -> list[Path]:
-    """Return the files that could be children of the snapshot: other snapshots and the image."""
-    if not (supports_differencing(image) and snapshot.exists()):
-        return []
-    return [*(one.path for one in list_snapshots(image) if one.path != snapshot), image]
-
-
-def _require_mergeable(snapshot: Path, children: Sequence[Path], limit_bytes: int | None) -> None:
+    if not deletion_mark(snapshot).exists():  # otherwise the file may no longer exist
+        existing_snapshot(image, name)
+    with mapped_errors(image):
+        children = _children(image, snapshot)
     if len(children) > 1:
         names = ", ".join(child.name for child in children)
         message = (
@@ -111,48 +173,47 @@ def _require_mergeable(snapshot: Path, children: Sequence[Path], limit_bytes: in
             " delete the other snapshots in this list"
         )
         raise StorageError(StorageFault.INVALID, message)
-    if (
-        children
-        and limit_bytes is not None
-        and (size := allocated_bytes(children[0])) > limit_bytes
-    ):
-        message = (
-            f"{children[0]}: {size} bytes are too many to merge while I/O is paused (the limit is"
-            f" {limit_bytes}); stop the server, then delete the snapshot"
-        )
-        raise StorageError(StorageFault.INVALID, message)
+    space = SpacePlan(snapshot, "deleting this snapshot", reserves or {}, _SPACE_ADVICE)
+    return Deletion(image, snapshot, next(iter(children), None), space.temporary())
 
 
-def _merge_and_replace(child: Path, snapshot: Path, locks: Locks) -> None:
-    for path in (snapshot, child):
-        locks.require_closed(path)
-    status, mark = child.stat(), deletion_mark(snapshot)
-    is_intact = not mark.exists()
-    if is_intact:  # on a retry, the marker already has the child's original time
-        mark.touch()
-        os.utime(mark, ns=(status.st_atime_ns, status.st_mtime_ns))
-    sync_directory(mark.parent)
-    try:
-        snapshot.chmod(stat.S_IMODE(status.st_mode) | stat.S_IWUSR)  # needed unless we are root
-        merging = merge_image(
-            child, lambda done, total: None, adopts=True, parent_folders=None, locks=locks
-        )
-        asyncio.run(merging)
-        _copy_mode_and_time(snapshot, stat.S_IMODE(status.st_mode), mark.stat().st_mtime_ns)
-        replace_file(snapshot, child, locks)
-    except BaseException as error:
-        protect(snapshot)
-        if is_intact and isinstance(error, NothingMergedError):
-            files.remove(mark)
-        raise
+def delete_snapshot(
+    image: Path, name: str, locks: Locks | None = None, progress: Progress = lambda *_: None
+) -> None:
+    """Delete the snapshot `name` of a closed image. Call it in a thread without an event loop.
+
+    The caller must have checked the directories of the image's parents. Raises StorageError.
+    """
+
+    async def delete(held: Locks) -> None:
+        await deletion.measure(held, progress)
+        await deletion.run(held, progress)
+
+    with mapped_errors(image), locks or Locks() as locks:
+        locks.lock(image)
+        drop_unfinished(image)
+        deletion = plan_deletion(image, name)
+        asyncio.run(delete(locks))
 
 
-def _copy_mode_and_time(snapshot: Path, mode: int, taken_ns: int) -> None:
+def _children(image: Path, snapshot: Path) -> list[Path]:
+    """Return the snapshot's children among the other snapshots and the image.
+
+    Raises StorageError if one of them is unreadable, because it could be a child.
+    """
+    if not (supports_differencing(image) and snapshot.exists()):
+        return []
+    relatives = [*(one.path for one in list_snapshots(image) if one.path != snapshot), image]
+    parents = {one: parent_of(one, strict=True) for one in relatives}
+    return [one for one, parent in parents.items() if parent and parent.samefile(snapshot)]
+
+
+def _copy_mode_and_time(snapshot: Path, child: os.stat_result) -> None:
     """Give the file the child's mode and modification time, which dates a snapshot."""
     descriptor = files.open_file(snapshot, os.O_RDWR)
     try:
-        os.utime(snapshot, ns=(taken_ns, taken_ns))
-        snapshot.chmod(mode)
+        os.utime(snapshot, ns=(child.st_mtime_ns, child.st_mtime_ns))
+        snapshot.chmod(stat.S_IMODE(child.st_mode))
         sync_file(descriptor, whole=True)
     finally:
         os.close(descriptor)

@@ -25,6 +25,8 @@ from tempfile import TemporaryDirectory
 
 from ...util.errors import ErrorKind
 from ...util.files import REPLACES_OPEN_FILES, RETRY_S, discard, remove
+from ...util.permissions import give_to_owner
+from ...util.sizes import format_size
 from ..base import BackingStore, StorageError, StorageFault
 from ..blocks.chain import MAX_DEPTH, Chain
 from ..file import new_file
@@ -36,6 +38,7 @@ from ..file.modes import WRITABLE
 from ..file.new_file import NO_LINKS, copy_file, replacement_for
 from ..formats import ImageFormat, format_of
 from ..open import open_image
+from ..space import Reserves, SpacePlan
 from ..vhd.disk import VhdDisk
 from ..vhd.fixed import FixedVhd
 from ..vhd.format import DiskType
@@ -94,8 +97,10 @@ def _require_unused(image: Path, name: str) -> Path:
     return snapshot
 
 
-def require_takeable(image: Path, name: str) -> None:
-    """Raise StorageError if `take_snapshot` would be rejected. The image may be in use."""
+def require_takeable(
+    image: Path, name: str, *, is_served: bool = False, reserves: Reserves | None = None
+) -> None:
+    """Raise StorageError if a snapshot cannot be taken now. The image may be in use."""
     snapshot = _require_unused(image, name)
     if len(parents_of(image)) + 1 >= MAX_DEPTH:
         message = (
@@ -109,17 +114,22 @@ def require_takeable(image: Path, name: str) -> None:
             source.touch()
             if supports_differencing(image):
                 _link(source, target, image)
-            elif _can_reflink(source, target):
-                return
-            elif (data_bytes := new_file.allocated_bytes(image)) > COPY_LIMIT_BYTES:
-                message = (
-                    f"{image}: {data_bytes} bytes are too many to copy (the limit is"
-                    f" {COPY_LIMIT_BYTES}), and this file system does not support reflinks; convert"
-                    " the image to VHDX, or move it to XFS or btrfs"
-                )
-                raise StorageError(StorageFault.INVALID, message)
+            elif not _can_reflink(source, target):
+                _require_copyable(image, snapshot, is_served, reserves or {})
     except OSError as error:
         raise open_error(error, str(snapshot)) from error
+
+
+def _require_copyable(image: Path, snapshot: Path, is_served: bool, reserves: Reserves) -> None:
+    data_bytes = new_file.allocated_bytes(image)
+    if is_served and data_bytes > COPY_LIMIT_BYTES:
+        message = (
+            f"{image}: {format_size(data_bytes)} is too much to copy while I/O is paused (the limit"
+            f" is {format_size(COPY_LIMIT_BYTES)}), and this file system does not support reflinks;"
+            " stop the server first, or convert the image to VHDX with `disk convert`"
+        )
+        raise StorageError(StorageFault.INVALID, message)
+    SpacePlan(snapshot, "the snapshot", reserves).require(data_bytes)
 
 
 def _can_reflink(source: Path, target: Path) -> bool:
@@ -133,7 +143,7 @@ def take_snapshot(
     """Save the current content of the image as the snapshot `name`.
 
     `size_bytes` is the size at which the disk is served, which the file alone may not determine.
-    Raises StorageError (INVALID if the snapshot exists or there is too much data to copy).
+    Raises StorageError (INVALID if the snapshot exists).
     """
     with mapped_errors(image), locks or Locks() as locks:
         _lock_for_snapshot(image, locks)
@@ -143,7 +153,7 @@ def take_snapshot(
             _become_parent(image, snapshot, locks, size_bytes)
         else:
             mode = stat.S_IMODE(image.stat().st_mode) & ~WRITABLE
-            copy_file(image, snapshot, copy_limit_bytes=COPY_LIMIT_BYTES, mode=mode)
+            copy_file(image, snapshot, mode=mode)
             protect(snapshot)
         return _describe(image, name)
 
@@ -217,6 +227,7 @@ def _replace_with_child(
             is_new=False,
         )
         temporary.chmod(mode)
+        give_to_owner(temporary, image if image.exists() else parent)
         replace_file(temporary, image, locks)
         sync_directory(image.parent)
     finally:

@@ -1,6 +1,7 @@
 """Taking, restoring and deleting snapshots while disks are in use."""
 
 import asyncio
+import errno
 import os
 import shutil
 from pathlib import Path
@@ -222,13 +223,15 @@ async def test_a_snapshot_is_taken_of_all_disks_or_of_none(tmp_path, suffix):
 
 
 async def test_a_disk_works_after_a_failed_snapshot(tmp_path, monkeypatch):
-    monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", 0)
-    monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
+    def fail(*arguments, **options):
+        raise OSError(errno.EIO, "the copy failed")
+
+    monkeypatch.setattr(snapshots, "copy_file", fail)
     async with serving(config_of(tmp_path, disks=BOTH), tmp_path) as live:
         peer = await live.log_in()
         await ready(peer)
         await write(peer, 1)
-        with pytest.raises(ControlError, match="too many to copy"):
+        with pytest.raises(ControlError, match=r"the copy failed|Input/output"):
             await request(live, "snapshot", disks=["quorum", "data"], snapshot="one")
         await write(peer, 2)
         assert await read(peer, 1) == 2
@@ -399,4 +402,4 @@ async def test_a_dry_run_rejects_what_the_real_run_rejects(tmp_path, monkeypatch
         await rejected("snapshot", "vhd", "three", "maximum of 2 files")
         monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", -1)
         monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
-        await rejected("snapshot", "raw", "one", "too many to copy")
+        await rejected("snapshot", "raw", "one", "too much to copy.*`disk convert`")

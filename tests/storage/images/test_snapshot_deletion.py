@@ -15,7 +15,7 @@ import pytest
 from pyiscsi_target.storage.base import ImageKind, Remedy, StorageError, StorageFault
 from pyiscsi_target.storage.create import NewImage, create_image
 from pyiscsi_target.storage.formats import format_of
-from pyiscsi_target.storage.images import merge, snapshot_deletion
+from pyiscsi_target.storage.images import merge
 from pyiscsi_target.storage.images.check import check_image
 from pyiscsi_target.storage.images.children import create_child
 from pyiscsi_target.storage.images.snapshot_deletion import delete_snapshot
@@ -372,16 +372,54 @@ def test_deletion_changes_nothing_if_the_parent_cannot_grow(tmp_path, suffix, mo
     disk.check_files()
 
 
-@pytest.mark.slow
-def test_deletion_above_the_merge_limit_is_rejected(tmp_path, suffix):
-    """The limit applies to the data of the child, which may be the image or a snapshot."""
-    disk = chain(tmp_path / "disk", suffix, ImageKind.DYNAMIC, GROWING)
-    for name in NAMES:
-        with pytest.raises(StorageError, match="stop the server, then delete"):
-            delete_snapshot(disk.image, name, merge_limit_bytes=1)
+def test_unreadable_snapshot_stops_the_deletion_of_what_may_be_its_parent(tmp_path, suffix):
+    disk = new_disk(tmp_path / "disk", suffix)
+    disk.take("one")
+    disk.take("two")
+    restore_snapshot(disk.image, "one")
+    two = snapshot_path(disk.image, "two")
+    two.chmod(0o600)
+    two.write_bytes(bytes(MIB))
+    two.chmod(0o400)
+    with pytest.raises(StorageError, match=two.name):
+        disk.delete("one")
+    disk.delete("two")
+    disk.delete("one")
     disk.check()
-    disk.check_files()
-    delete_snapshot(disk.image, "one", merge_limit_bytes=16 * MIB)
+
+
+@pytest.mark.slow
+def test_deletion_opens_each_file_of_a_deep_chain_only_a_few_times(tmp_path, monkeypatch):
+    disk, opened = new_disk(tmp_path / "disk", ".vhd"), list[object]()
+    for number in range(16):
+        disk.take(str(number))
+    os_open = os.open
+
+    def counted(path, *arguments, **options):
+        opened.append(path)
+        return os_open(path, *arguments, **options)
+
+    monkeypatch.setattr(os, "open", counted)
+    disk.delete("15")
+    assert opened.count(snapshot_path(disk.image, "0")) < 10
+
+
+def test_holes_in_the_child_take_no_space_in_the_parent(tmp_path):
+    """Where its parent is empty, a child owns the whole block around a write."""
+    image = tmp_path / "data.vhdx"
+    create_image(image, NewImage(format_of(image), ImageKind.DYNAMIC, 64 * MIB))
+    take_snapshot(image, "one")
+
+    async def write():
+        async with open_image(image, read_only=False) as disk:
+            for offset in range(0, 64 * MIB, 2 * MIB):
+                await disk.write(offset, [b"x" * 4096])
+
+    asyncio.run(write())
+    before = sum(path.stat().st_blocks for path in tmp_path.iterdir())
+    delete_snapshot(image, "one")
+    assert image.stat().st_blocks <= before
+    assert content_of(image) == (b"x" * 4096).ljust(2 * MIB, b"\0") * 32
 
 
 # Individual steps
@@ -437,10 +475,8 @@ def test_a_snapshot_is_writable_while_it_is_merged(tmp_path, suffix, monkeypatch
         return open_image(path, read_only=read_only, **more)
 
     monkeypatch.setattr(merge, "open_image", recorded)
-    monkeypatch.setattr(os, "access", lambda path, mode: bool(os.stat(path).st_mode & 0o200))
     disk.delete("one")
     assert set(modes) == {0o640}
     assert opened == [(f"data@one{suffix}", False), (f"data@two{suffix}", True)]
     assert snapshot_path(disk.image, "two").stat().st_mode & 0o777 == 0o440
     disk.check()
-    assert snapshot_deletion._deletable_snapshot(disk.image, "two").exists()

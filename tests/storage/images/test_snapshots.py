@@ -165,12 +165,14 @@ def test_files_with_other_names_are_not_snapshots(image):
     assert names(image.with_name("else.img")) == []
 
 
-def test_raw_snapshot_above_the_copy_limit_is_rejected(image, monkeypatch):
+def test_raw_snapshot_above_the_copy_limit_is_rejected_only_while_served(image, monkeypatch):
     monkeypatch.setattr(snapshots, "COPY_LIMIT_BYTES", 4096)
     monkeypatch.setattr(new_file, "share_blocks", lambda *_: False)
-    with pytest.raises(StorageError, match="too many to copy"):
-        take_snapshot(image, "one")
-    assert list(image.parent.iterdir()) == [image]
+    with pytest.raises(StorageError, match="too much to copy"):
+        snapshots.require_takeable(image, "one", is_served=True)
+    snapshots.require_takeable(image, "one")
+    take_snapshot(image, "one")
+    assert names(image) == ["one"]
 
 
 def test_snapshot_of_a_missing_image_fails(tmp_path):

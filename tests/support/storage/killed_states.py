@@ -12,6 +12,7 @@ import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from threading import RLock
 from typing import Any
 from unittest import mock
 
@@ -36,17 +37,19 @@ def killed_states(
     """
     found: list[Path] = []
     flushed: dict[int, int] = {}
+    lock, is_copying = RLock(), list[bool]()
     if loses_growth:
         flushed = {path.stat().st_ino: path.stat().st_size for path in directory.iterdir()}
 
     def before(call: Callable[..., Any]) -> Callable[..., Any]:
         def called(*arguments: Any, **options: Any) -> Any:
-            with mock.patch.dict(vars(os), originals):
-                if not loses_growth or _has_grown(directory, flushed):
-                    copy = copies / str(len(found))
-                    found.append(copy)
-                    _copy(directory, copy, flushed)
-            return call(*arguments, **options)
+            with lock:  # no other thread changes a file during the copy
+                if not is_copying and (not loses_growth or _has_grown(directory, flushed)):
+                    found.append(copies / str(len(found)))
+                    is_copying.append(True)
+                    _copy(directory, found[-1], flushed)
+                    is_copying.clear()
+                return call(*arguments, **options)
 
         return called
 

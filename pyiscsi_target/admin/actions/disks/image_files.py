@@ -12,14 +12,17 @@ from ....disks.file_checks import require_resizable
 from ....storage.base import StorageError, StorageFault
 from ....storage.blocks.chain import ParentFolders
 from ....storage.file.locks import Locks
+from ....storage.images.merge import Progress
 from ....storage.images.orphans import NO_IMAGES, Images
 from ....storage.images.snapshot_changes import RESTORE, TAKE, SnapshotChange
-from ....storage.images.snapshots import settle, supports_differencing
+from ....storage.images.snapshot_deletion import Deletion
+from ....storage.images.snapshots import drop_unfinished, settle, supports_differencing
 from ....storage.open import open_image
+from ....storage.space import Reserves
 from ....util.tasks import run_inline
 from ...control import Json
 from ...control.requests import ResizeRequest, SnapshotRequest
-from ...handlers.snapshot_request import change_snapshots, snapshot_changes
+from ...handlers.snapshot_request import CHANGES, change_snapshots
 from ..context import ActionContext
 
 T = TypeVar("T")
@@ -49,8 +52,8 @@ class ImageFiles(ActionContext):
         wanted = SnapshotRequest.model_validate(arguments)
         with ExitStack() as held:
             files = _Files(wanted.disks, held, self.parent_folders, wanted.dry_run)
-            # Not in an event loop, which would keep Ctrl-C from interrupting a long merge.
-            return run_inline(change_snapshots(files, snapshot_changes(None)[request], wanted))
+            # Not in an event loop, which would keep Ctrl-C from interrupting a long copy.
+            return run_inline(change_snapshots(files, CHANGES[request], wanted))
 
     async def _resize(self, request: ResizeRequest) -> Json:
         image, size_bytes, dry_run = Path(request.disk), request.size_bytes, request.dry_run
@@ -70,6 +73,8 @@ class ImageFiles(ActionContext):
 class _Files:
     """Image files that are not being served, as `SnapshotDisks`. All methods block."""
 
+    is_served = False
+
     def __init__(
         self, names: Sequence[str], held: ExitStack, parent_folders: ParentFolders, dry_run: bool
     ) -> None:
@@ -80,6 +85,9 @@ class _Files:
         # Snapshots are next to a link's target.
         self._images = {name: Path(name).resolve() for name in names}
         self._sizes_bytes: dict[str, int] = {}
+
+    async def reserves(self) -> Reserves:
+        return {}
 
     async def image(self, disk: str, change: SnapshotChange) -> Path:
         image = self._images[disk]
@@ -125,3 +133,10 @@ class _Files:
         except StorageError:
             self._held.close()  # the shared locks would keep the other images from being reverted
             raise
+
+    async def measure(self, disk: str, deletion: Deletion, progress: Progress) -> None:
+        asyncio.run(deletion.measure(self._locks, progress))
+
+    async def delete(self, disk: str, deletion: Deletion, progress: Progress) -> None:
+        drop_unfinished(deletion.image)
+        asyncio.run(deletion.run(self._locks, progress))

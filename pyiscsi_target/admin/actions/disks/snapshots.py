@@ -20,6 +20,7 @@ from ....storage.schemes import image_path, is_in_ceph
 from ....util.errors import UsageError
 from ....util.times import local_datetime
 from ...control import Json, OutdatedServer
+from ...control.messages import on_progress
 from ..action import Action, Button, Force, FormField, Text
 from ..configs import require_disk
 from ..context import ActionContext, Outcome, change
@@ -167,8 +168,8 @@ class RevertToSnapshot(_SnapshotAction):
 class DeleteSnapshot(_SnapshotAction):
     """Delete SNAPSHOT of each DISK. The disks and their other snapshots are not affected.
 
-    A VHD or VHDX snapshot is merged with the image that depends on it. If the command is
-    interrupted, run it again.
+    A VHD or VHDX snapshot is merged with the image that depends on it, while the disk stays online.
+    If the command is interrupted, the snapshot can no longer be restored; run it again.
     """
 
     command = "disk delete-snapshot"
@@ -181,8 +182,19 @@ class DeleteSnapshot(_SnapshotAction):
         destructive=True,
     )
     result = 'Deleted snapshot "{snapshot}" of disk "{disk}".'
+    cancellable = True
 
     action: Literal["delete-snapshot"] = "delete-snapshot"
+
+    def run(self, context: ActionContext) -> Outcome:
+        if context.dry_run:
+            return super().run(context)
+        with context.progress("merging") as progress:
+            token = on_progress.set(progress)
+            try:
+                return super().run(context)
+            finally:
+                on_progress.reset(token)
 
     def preview(self, disk: str, config: Config, taken: str, response: Json) -> Json:
         details = [f"created {taken}", "the disk and its other snapshots will not be affected"]

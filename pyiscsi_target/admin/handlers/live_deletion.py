@@ -1,0 +1,218 @@
+"""Deletes a snapshot from the chain of a served disk while its initiators keep working.
+
+The chain is reopened with the snapshot writable, and the child is merged into it. That changes
+nothing that initiators read. If the child is the image itself, a dirty bitmap records what they
+write meanwhile, and those ranges are copied again, like QEMU's active commit. The disk is paused
+only to reopen the chain, at the beginning and for the final rename.
+
+`storage.images.snapshot_deletion` describes the files, and why every step can be interrupted.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from time import monotonic
+from typing import Any
+
+from ...disks.change_tracker import layers
+from ...disks.disk import ServedDisk
+from ...scsi.scheduling.task_set import QUIESCE_TIMEOUT_S
+from ...storage.base import BackingStore, StorageError, StorageFault
+from ...storage.blocks.image import BlockImage, uninterrupted
+from ...storage.dirty_bitmap import BLOCK_BYTES, runs
+from ...storage.file.locks import Locks
+from ...storage.images.merge import Merge, Progress
+from ...storage.images.orphans import identity
+from ...storage.images.snapshot_deletion import Deletion, in_thread
+from ...storage.images.snapshots import mapped_errors
+from ...util import files
+from ...util.errors import ExpectedError
+from ...util.threads import run_in_thread
+
+PAUSE_S = 0.25  # for the work that must be done in a pause, before the chain is reopened
+MAX_GAP_S, MIN_GAP_S = 0.2, 0.01  # between the pauses that slow initiators down
+
+Work = Callable[[], Coroutine[Any, Any, None]]
+
+
+class LiveDeletion:
+    """One deletion on a disk whose operation lock the caller holds. Raises ExpectedError."""
+
+    def __init__(
+        self,
+        deletion: Deletion,
+        disk: ServedDisk,
+        quiesced: Callable[[], AbstractAsyncContextManager[object]],
+        progress: Progress,
+    ) -> None:
+        self._deletion = deletion
+        self._disk = disk
+        self._quiesced = quiesced
+        self._progress = progress
+
+    async def measure(self) -> None:
+        """Check the free space."""
+        if (child := await self._served_child()) is None:
+            await self._deletion.measure(None, self._progress)
+        else:
+            merge = Merge(child, self._deletion.space)
+            self._deletion.total_bytes = await merge.plan(lambda: self._progress(0, 1))
+
+    async def run(self) -> None:
+        """Delete the measured snapshot."""
+        deletion = self._deletion
+        if await self._served_child() is None:  # a raw copy, or on a branch that a restore has left
+            return await deletion.run(Locks(), self._progress)
+        try:
+            await self._merge()
+        except BaseException:
+            with suppress(ExpectedError):  # the chain is intact as it is, until it is reopened
+                await uninterrupted(self._back_out())
+            raise
+
+    async def _served_child(self) -> BlockImage | None:
+        """Return the snapshot's child if it is a part of the open chain."""
+        images = [one for one in layers(self._disk.unit.store) if isinstance(one, BlockImage)]
+        if (child := self._deletion.child) is None:
+            return None
+
+        def find() -> BlockImage | None:
+            wanted = identity(child)
+            return next((one for one in images if identity(Path(one.file.name)) == wanted), None)
+
+        return await run_in_thread(find)
+
+    async def _merge(self) -> None:
+        deletion, disk = self._deletion, self._disk
+
+        def unlock_parent(locks: Locks) -> None:
+            deletion.begin(locks)
+            locks.lock_parent(deletion.snapshot)  # fails if anything else is using it
+
+        async with self._paused(lambda: disk.unit.store.flush()):
+            await self._reopen(unlock_parent)
+            if (child := await self._served_child()) is None:
+                raise StorageError(StorageFault.GONE, f"{deletion.child}: has been replaced")
+            merge = Merge(child, deletion.space)
+            await merge.begin()
+            deletion.was_intact = False
+            disk.tracker.take_unmerged()
+        await merge.copy_all(self._yielding(merge))
+
+        async def report() -> None:
+            self._report(merge)
+
+        def catch_up() -> Coroutine[Any, Any, None]:
+            changes = disk.tracker.take_unmerged()
+            ranges = (
+                (offset + start, offset + end)
+                for block in (changes.blocks() if deletion.child == deletion.image else ())
+                for offset in [block * BLOCK_BYTES]
+                for start, end in runs(changes.mask(block), child.size_bytes - offset)
+            )
+
+            async def work() -> None:
+                await merge.copy(ranges, report)
+                await disk.unit.store.flush()  # or closing it would take long
+
+            return work()
+
+        async with _freed_last(child), self._paused(catch_up):
+            await uninterrupted(self._switch(merge))
+
+    def _yielding(self, merge: Merge) -> Callable[[], Awaitable[None]]:
+        """Return what follows each batch: while initiators are active, they get half the time."""
+        statistics, began_s, commands = self._disk.unit.statistics, monotonic(), -1
+
+        async def after_batch() -> None:
+            nonlocal began_s, commands
+            self._report(merge)
+            is_busy, commands = commands != statistics.commands, statistics.commands
+            await asyncio.sleep(min(monotonic() - began_s, MAX_GAP_S) if is_busy else 0)
+            began_s = monotonic()
+
+        return after_batch
+
+    def _report(self, merge: Merge) -> None:
+        self._progress(merge.copied_bytes, max(merge.copied_bytes, self._deletion.total_bytes))
+
+    async def _switch(self, merge: Merge) -> None:
+        """Replace the child with its parent, which now has the same content."""
+        await run_in_thread(self._disk.image)  # raises if the chain could not be reopened
+        try:
+            await merge.parent.adopt(merge.child)
+        except StorageError:
+            # The child must not change before it is reopened and has seen its parent's identity.
+            await self._reopen(lambda locks: None)
+            raise
+        await self._reopen(self._deletion.finish)
+
+    async def _back_out(self) -> None:
+        """Make the snapshot read-only again, and release its lock."""
+        store = self._disk.unit.store
+        if any(not one.capabilities.read_only for one in _parents(store)):
+            async with self._paused(store.flush):
+                await self._reopen(lambda locks: None)
+        await in_thread(self._deletion.back_out)
+
+    async def _reopen(self, step: Callable[[Locks], object]) -> None:
+        await uninterrupted(self._disk.exchange(step, keeps_content=True))
+
+    @asynccontextmanager
+    async def _paused(self, catch_up: Work) -> AsyncIterator[None]:
+        """Quiesce the disk during the block, once `catch_up` has fit into the same pause.
+
+        Work that does not fit continues while the disk runs, and is then repeated for what has been
+        written meanwhile. If the rounds do not get shorter, initiators write too fast, and are
+        slowed down with more and more frequent pauses. Only slow storage needs longer ones.
+        """
+        pause_s, gap_s, last_round_s = PAUSE_S, inf, inf
+        work: asyncio.Task[None] | None = None
+        try:
+            while True:
+                async with self._quiesced():
+                    if is_new := work is None:
+                        work, began_s = asyncio.create_task(catch_up()), monotonic()
+                    if (await asyncio.wait([work], timeout=pause_s))[0] and is_new:
+                        work.result()
+                        yield
+                        return
+                await asyncio.sleep(MIN_GAP_S)  # the commands that have waited run now
+                if (await asyncio.wait([work], timeout=None if gap_s == inf else gap_s))[0]:
+                    work.result()
+                    work, round_s = None, monotonic() - began_s
+                    if round_s > last_round_s / 2:
+                        if gap_s < MIN_GAP_S:
+                            pause_s = min(2 * pause_s, QUIESCE_TIMEOUT_S)
+                        gap_s = min(gap_s / 4, MAX_GAP_S)
+                    last_round_s = round_s
+        finally:
+            if work is not None:
+                work.cancel()
+                await asyncio.gather(work, return_exceptions=True)
+
+
+def _parents(store: BackingStore) -> list[BackingStore]:
+    """Return the parents of the image behind a store."""
+    images = (one for one in layers(store) if isinstance(one, BlockImage))
+    return [one.parent for one in images if one.parent is not None]
+
+
+@asynccontextmanager
+async def _freed_last(image: BlockImage) -> AsyncIterator[None]:
+    """Keep an image's file open during the block, because freeing a large one takes seconds."""
+    if not files.REPLACES_OPEN_FILES:
+        yield
+        return
+    with mapped_errors(Path(image.file.name)):
+        descriptor = await run_in_thread(
+            partial(files.open_file, image.file.name, os.O_RDONLY), os.close
+        )
+    try:
+        yield
+    finally:
+        await in_thread(partial(os.close, descriptor))
