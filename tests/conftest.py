@@ -28,7 +28,8 @@ def pytest_configure(config):
     # A shell's background job ignores Ctrl-C, and so would the commands that the tests interrupt.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    settings.load_profile("quick" if "not slow" in config.option.markexpr else "thorough")
+    is_quick = any(f"not {name}" in config.option.markexpr for name in ("slow", "exhaustive"))
+    settings.load_profile("quick" if is_quick else "thorough")
 
 
 def pytest_asyncio_loop_factories():
@@ -68,14 +69,6 @@ def _is_external(item):
     return bool(fixtures) or is_marked or item.nodeid.startswith("tests/kernel/")
 
 
-def _has_marker(item, name, case):
-    """Return True if a marker applies to this case of a test, given its `after` argument."""
-    mark = item.get_closest_marker(name)
-    if mark is not None and case <= mark.kwargs.get("after", 0):
-        item.own_markers.remove(mark)
-    return item.get_closest_marker(name) is not None
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
     """Assign each test to its tier.
@@ -86,14 +79,15 @@ def pytest_collection_modifyitems(items):
     for item in items:
         test = item.nodeid.partition("[")[0]
         cases[test] += 1
-        is_marked = any(map(item.get_closest_marker, ("slow", "exhaustive")))
-        has_fast_cases = "after" in getattr(item.get_closest_marker("slow"), "kwargs", ())
-        is_slow = _has_marker(item, "slow", cases[test]) if has_fast_cases else is_marked
-        _has_marker(item, "exhaustive", cases[test])
-        if _is_external(item):
+        markers = {mark.name for mark in item.iter_markers()}
+        for name in ("slow", "exhaustive"):
+            mark = item.get_closest_marker(name)
+            if mark is not None and cases[test] <= mark.kwargs.get("after", 0):
+                item.own_markers.remove(mark)
+        if is_external := _is_external(item):
             item.add_marker("external")
-            is_slow = is_slow or item.get_closest_marker("hosts") is None
-        if is_slow:
+        is_only_exhaustive = "exhaustive" in markers and "slow" not in markers
+        if (is_external or is_only_exhaustive) and "hosts" not in markers:
             item.add_marker("slow")
     items.sort(key=lambda item: item.get_closest_marker("slow") is None)
 

@@ -35,7 +35,7 @@ jobs:
       - run: make test
 
   all:
-    name: Everything, as before a release
+    name: Checks, and all tests except the exhaustive ones
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:

@@ -290,7 +290,7 @@ def good_disks(backup):
     return {one["name"].removesuffix(RENAMED) for one in backup["disks"] if not one["damaged"]}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("kind", "file_system"), [("raw", "xfs"), ("vhdx", "ext4")])
 def test_nightly_backups_always_match_the_model(tmp_path, kind, file_system):

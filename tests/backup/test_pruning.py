@@ -98,6 +98,7 @@ def test_a_damaged_child_is_not_merged_into_its_good_parent(lab):
     assert lab.restored(source=lab.backups()[-1]) == lab.disks
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("step", ["seal", "adopt", "flush", "write_now", "remove_tree"])
 def test_a_merge_survives_a_crash(lab, monkeypatch, step):

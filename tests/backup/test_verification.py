@@ -160,7 +160,7 @@ def test_reflinks_share_only_what_is_intact(lab, tmp_path):
         assert lab.restored(source=lab.backups()[-1]) == lab.disks
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_backup_of_the_first_format_loses_only_its_damaged_disk(lab, tmp_path):
     shutil.unpack_archive(ROOT / "tests/releases/c9a2225/backup.tar.xz", tmp_path / "old")
     backup = next((tmp_path / "old").rglob("backup.json")).parent

@@ -15,7 +15,7 @@ def test_only_a_complete_run_replaces_the_recorded_results(options):
     assert bench.arguments(options).output is None
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_results_reach_the_manual_although_a_later_measurement_fails(tmp_path, monkeypatch, capsys):
     for program in ("cc", "tgtd"):
         tool(program)

@@ -127,7 +127,7 @@ async def test_a_frozen_gateway_writes_nothing_after_its_successor(pair):
     assert len(active.matches(ACTIVE)) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_only_one_of_two_gateways_that_start_together_is_active(pair):
     gateways = [pair.start(name) for name in "ab"]
     for gateway in gateways:
@@ -137,7 +137,7 @@ async def test_only_one_of_two_gateways_that_start_together_is_active(pair):
     assert sum(len(gateway.matches(ACTIVE)) for gateway in gateways) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_one_gateway_becomes_active_after_both_were_killed(pair):
     """The recorded owner does not respond, so one of the two replaces it."""
     for gateway in pair.start_both():
@@ -153,6 +153,7 @@ async def test_one_gateway_becomes_active_after_both_were_killed(pair):
     assert not standby.matches(ACTIVE)
 
 
+@pytest.mark.exhaustive
 async def test_a_gateway_with_another_config_does_not_take_over(pair):
     """This holds even if the owner is down, unless the operator forces it."""
     active = pair.start("a")
@@ -169,7 +170,7 @@ async def test_a_gateway_with_another_config_does_not_take_over(pair):
         assert host.connected_to == pair.portals["b"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_missing_pool_does_not_block_the_other_disks(pair):
     pair.tables["disks.lost"] = {"path": "rbd:absent/image"}
     active, _ = pair.start_both()
@@ -178,6 +179,7 @@ async def test_missing_pool_does_not_block_the_other_disks(pair):
         await host.ready(0)
 
 
+@pytest.mark.exhaustive
 async def test_new_chap_secret_differs_until_both_gateways_reload(pair):
     chap = {"user": "cluster", "secret_file": "secret"}
     pair.tables[f'targets."{TARGET}"']["chap"] = chap
@@ -199,7 +201,7 @@ async def test_new_chap_secret_differs_until_both_gateways_reload(pair):
         assert session.connected_to == pair.portals["b"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_the_standby_serves_a_disk_that_was_resized(pair):
     """The new size is written only to the config of the active gateway."""
     pair.tables["disks.disk"]["size"] = "64 MiB"
@@ -235,6 +237,7 @@ async def test_gateways_of_two_versions_take_over_from_each_other(pair, tmp_path
         assert host.connected_to == pair.portals["a"]
 
 
+@pytest.mark.exhaustive
 async def test_a_stopped_gateway_leaves_the_disks_to_the_other(pair):
     active, standby = pair.start_both()
     assert active.stop() == 0
@@ -262,14 +265,14 @@ async def assert_roles_survive_clock_changes(pair, clock, *, active=()):
     return gateways[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_gateway_clock_changes_cause_no_failover(pair, tmp_path):
     clock = FakeClock(tmp_path)
     active = await assert_roles_survive_clock_changes(pair, clock, active=clock.prefix)
     assert len({date[1] for date in active.matches(r"^time=(\S+)T")}) >= 3
 
 
-@pytest.mark.slow  # it needs a dedicated cluster
+@pytest.mark.exhaustive
 @pytest.mark.external
 async def test_monitor_clock_changes_cause_no_failover(tmp_path):
     clock = FakeClock(tmp_path)
@@ -302,6 +305,7 @@ async def test_move_hands_the_disks_to_the_other_gateway(pair):
     assert not [one for one in (first, second) if one.matches("predecessor_fenced|event=replaced")]
 
 
+@pytest.mark.exhaustive
 async def test_status_shows_both_gateways(pair):
     active, _ = pair.start_both()
     for gateway in "ab":
@@ -317,6 +321,7 @@ async def test_status_shows_both_gateways(pair):
     active.stop()
 
 
+@pytest.mark.exhaustive
 async def test_disks_move_to_the_standby_if_a_host_reaches_only_it(pair):
     """The host is redirected to the active gateway and returns until the standby takes over."""
     pair.start_both()
@@ -334,7 +339,7 @@ async def test_disks_move_to_the_standby_if_a_host_reaches_only_it(pair):
         assert host.connected_to == pair.portals["b"]
 
 
-@pytest.mark.slow  # it waits for a timeout on each network
+@pytest.mark.exhaustive
 @pytest.mark.skipif(
     not hasattr(os, "geteuid") or os.geteuid() != 0, reason="a network namespace needs root"
 )

@@ -68,6 +68,7 @@ async def test_an_empty_volume_becomes_a_server_whose_data_survives_a_restart(en
             assert container.stop() == 0
 
 
+@pytest.mark.exhaustive
 def test_an_existing_volume_is_served_and_checked_whatever_its_config_is_called(engine, tmp_path):
     """This is what compose.yaml does, but with a state directory that is harder to find."""
     lab = (ROOT / "configs/lab.toml").read_text(encoding="utf-8")
@@ -82,6 +83,7 @@ def test_an_existing_volume_is_served_and_checked_whatever_its_config_is_called(
         container.execute("rm", "-r", "disks", "var")  # the test's user may not be able to
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("arguments", ["", "serve data.vhdx --size 1GiB --allow 127.0.0.1"])
 def test_the_server_does_not_start_without_a_volume(engine, arguments):
     with engine.run(None, *arguments.split(), read_only=False) as container:
@@ -89,6 +91,7 @@ def test_the_server_does_not_start_without_a_volume(engine, arguments):
         assert "--volume DIRECTORY:/config" in container.process.output
 
 
+@pytest.mark.exhaustive
 def test_a_bind_mount_of_another_user_is_left_alone_and_the_remedy_is_printed(engine, tmp_path):
     if os.getuid() == 1000:
         pytest.skip("the test's directory belongs to the container's user")
@@ -100,6 +103,7 @@ def test_a_bind_mount_of_another_user_is_left_alone_and_the_remedy_is_printed(en
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.exhaustive
 def test_a_derived_image_serves_its_own_config_without_a_volume(engine, tmp_path):
     shutil.copy(ROOT / "configs/lab.toml", tmp_path / "config.toml")
     dockerfile = f"FROM {IMAGE}\nCOPY config.toml /config/\n"

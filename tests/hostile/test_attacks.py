@@ -25,7 +25,7 @@ async def test_server_withstands_every_attack(tmp_path, areas):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_every_io_engine_withstands_the_command_attacks(tmp_path, io_engine):
     async with attacking(tmp_path, io_engine.command) as attacker:
         for name, attack in ATTACKS.items():

@@ -124,7 +124,7 @@ def assert_as_listed(printed, allowed):
     assert sorted(printed) == sorted(allowed), "a listed test did not do what the list says"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("kind", DISKS)
 def test_all_suites_pass_except_the_listed_tests(tmp_path, kind):
     report = run_all_suites(kind, tmp_path)

@@ -11,7 +11,7 @@ from tests.support.storage.images import MIB
 from tests.support.system.qemu import QemuDisk, qemu_io
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("block_bytes", [32 * MIB, 256 * MIB])
 def test_qemu_writes_zeroes_to_an_image_without_holes(serve, tmp_path, monkeypatch, block_bytes):
     """Such an image frees whole blocks only. 32 MiB is the default of VHDX."""

@@ -77,7 +77,7 @@ def server(kind, serve, tmp_path):
     return serve(Setup({"disk": disk(tmp_path / "disk.img")}, target=target))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=3)
 def test_image_round_trips_through_the_server(kind, server, tmp_path):
     image = random_image(tmp_path / "source.img", SIZE, holes=True)
     where = kind.where(server)

@@ -93,7 +93,7 @@ async def test_unmap_frees_the_space_of_a_raw_image_but_never_makes_a_vhdx_spars
     assert not os.listxattr(vhdx)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_snapshot_of_an_image_that_is_being_read_leaves_the_disk_online(serve, tmp_path):
     server = serve(Setup({"data": disk(tmp_path, "data.vhdx")}))
     state = tmp_path / "server0" / "state"
@@ -106,7 +106,7 @@ async def test_snapshot_of_an_image_that_is_being_read_leaves_the_disk_online(se
     assert {*os.listdir(tmp_path)} == {"server0", "data.vhdx"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_purge_fails_if_the_running_server_cannot_be_reached(serve, tmp_path):
     server = serve(Setup({"disk": disk(tmp_path)}))
     state = tmp_path / "server0" / "state"
@@ -126,7 +126,7 @@ async def test_purge_fails_if_the_running_server_cannot_be_reached(serve, tmp_pa
         assert (await reservations.read_keys())[1] == [0x22]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_web_ui_serves_the_status(serve):
     server = serve(
         Setup({"data": {"path": "ram:", "size": "1 MiB"}}, server={"web": "127.0.0.1:0"})
@@ -137,7 +137,7 @@ def test_web_ui_serves_the_status(serve):
     assert server.process.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_second_server_cannot_use_the_same_state_directory(serve, tmp_path):
     serve(Setup({"disk": disk(tmp_path)}))
     state = {"state_dir": tmp_path / "server0" / "state"}
@@ -152,7 +152,7 @@ def run_like_windows(*arguments):
     return run_tool(command, env={"PYTHONPATH": str(ROOT)}, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_parent_of_a_served_disk_cannot_be_modified(serve, tmp_path):
     """Its children would break."""
     base, child = tmp_path / "base.vhdx", tmp_path / "child.vhdx"
@@ -164,7 +164,7 @@ def test_parent_of_a_served_disk_cannot_be_modified(serve, tmp_path):
     assert "base.vhdx: in use by another process" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_closed_pipe_ends_a_command_silently():
     reader, writer = os.pipe()
     os.close(reader)

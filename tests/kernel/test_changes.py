@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 OLD_SECRET = "secret-of-linux"
 
 
+@pytest.mark.exhaustive
 def test_load_continues_until_the_host_is_denied(linux, tmp_path):
     setup = Setup(
         {"data": {"path": "ram:", "size": "64 MiB"}},

@@ -12,6 +12,7 @@ from tests.support.storage.images import MIB
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 
+@pytest.mark.exhaustive
 def test_the_job_file_measures_its_four_loads(linux, tmp_path):
     page = (ROOT / "docs" / "performance.md").read_text(encoding="utf-8")
     command = re.search(r"^fio .*/dev/sdX.*$", page, re.MULTILINE)

@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.hosts, pytest.mark.timeout(TEST_TIMEOUT_S)]
 WRITE = "dd if=/dev/zero bs=64k count=16 oflag=direct of="
 
 
+@pytest.mark.exhaustive
 def test_other_disk_stays_usable(linux, tmp_path):
     with small_file_system(tmp_path) as mounted:
         paths = {"good": "ram:", "bad": mounted / "bad.img"}

@@ -51,6 +51,7 @@ def test_guest_boots_from_lun_0(tmp_path):
         console.wait_for_line("started from LUN 0", timeout_s=BOOT_TIMEOUT_S)
 
 
+@pytest.mark.exhaustive
 def test_lun_18_is_written_in_hexadecimal(tmp_path):
     disks = {f"lun{lun}": make_disk(tmp_path / f"{lun}.img", f"LUN {lun}.") for lun in (0, 12, 18)}
     setup = Setup(
@@ -64,6 +65,7 @@ def test_lun_18_is_written_in_hexadecimal(tmp_path):
         assert console.wait_for_line(r"LUN \d+\.", timeout_s=BOOT_TIMEOUT_S)[0] == "LUN 18."
 
 
+@pytest.mark.exhaustive
 def test_mutual_chap_boots_only_with_both_correct_secrets(tmp_path):
     secrets = {"chap": "secret-of-ipxe", "mutual_chap": "secret-of-disks"}
     accounts = {

@@ -34,6 +34,7 @@ def test_a_server_killed_under_load_loses_nothing(linux, tmp_path):
         linux.run(f"{LOAD} --verify_only")
 
 
+@pytest.mark.exhaustive
 def test_writes_wait_until_the_images_are_mounted_again(linux, tmp_path):
     images, unmounted = tmp_path / "images", tmp_path / "unmounted"
     images.mkdir()

@@ -149,6 +149,7 @@ def test_names_and_descriptions_stay_text(powershell):
     assert (target["TargetName"], target["Description"]) == (name, date)
 
 
+@pytest.mark.exhaustive
 def test_relative_path_starts_at_the_location_and_the_variable_selects_the_config(
     powershell, config, tmp_path
 ):
@@ -166,6 +167,7 @@ def test_relative_path_starts_at_the_location_and_the_variable_selects_the_confi
     assert cli(config, "disk", "list", "--disk", tmp_path / name)["disks"][0]["block_size"] == 4096
 
 
+@pytest.mark.exhaustive
 def test_set_replaces_the_initiators_and_changes_nothing_if_a_value_is_rejected(powershell, config):
     target = cli(config, "target", "add", "access", "--allow", NODE1)["target"]
 
@@ -202,6 +204,7 @@ def test_set_replaces_the_initiators_and_changes_nothing_if_a_value_is_rejected(
     assert not any((after.initiators, after.chap, after.mutual_chap))
 
 
+@pytest.mark.exhaustive
 def test_piped_object_does_not_pass_its_initiators_on_to_the_next(powershell, config):
     targets = [cli(config, "target", "add", name)["target"] for name in ("open", "closed")]
     powershell.run(
@@ -211,6 +214,7 @@ def test_piped_object_does_not_pass_its_initiators_on_to_the_next(powershell, co
     assert [len(load_config(config).targets[one].initiators) for one in targets] == [1, 0]
 
 
+@pytest.mark.exhaustive
 def test_removed_disk_keeps_its_file_and_serial_number(powershell, config, tmp_path):
     add_mapped_disk(config, "removal", tmp_path / "base.vhdx")
     (disk,) = powershell.run("($disk = Get-IscsiVirtualDisk -TargetName removal)")
@@ -222,6 +226,7 @@ def test_removed_disk_keeps_its_file_and_serial_number(powershell, config, tmp_p
     assert disk["SerialNumber"]
 
 
+@pytest.mark.exhaustive
 def test_differencing_disk_has_the_size_of_its_parent(powershell, tmp_path):
     run_tool(["qemu-img", "create", "-f", "vhdx", tmp_path / "parent.vhdx", "24M"])
     (disk,) = powershell.run(
@@ -232,6 +237,7 @@ def test_differencing_disk_has_the_size_of_its_parent(powershell, tmp_path):
     assert (disk["ParentPath"], disk["Description"]) == (str(tmp_path / "parent.vhdx"), "child")
 
 
+@pytest.mark.exhaustive
 def test_ram_disk_is_found_by_its_path(powershell, config):
     cli(config, "target", "add", "memory", "--allow", "192.0.2.7")
     powershell.run(
@@ -267,6 +273,7 @@ def test_snapshot_is_restored_only_while_the_disk_is_not_in_use(
     assert not [*tmp_path.glob("*@*")]
 
 
+@pytest.mark.exhaustive
 def test_connected_target_is_expanded_and_disabled_but_not_removed(
     powershell, server, config, tmp_path
 ):
@@ -280,6 +287,7 @@ def test_connected_target_is_expanded_and_disabled_but_not_removed(
     assert not succeeds(qemu_io_command(server, target), "read 0 512")
 
 
+@pytest.mark.exhaustive
 def test_removed_initiator_is_disconnected_without_force(powershell, server, config, tmp_path):
     target = add_mapped_disk(config, "revoked", tmp_path / "data.vhdx")
     with connected(server, target):
@@ -290,6 +298,7 @@ def test_removed_initiator_is_disconnected_without_force(powershell, server, con
             time.sleep(0.1)
 
 
+@pytest.mark.exhaustive
 def test_change_without_a_running_server_is_saved_with_a_warning(powershell, tmp_path):
     config = tmp_path / "config.toml"
     cli(config, "init", "--empty")
@@ -299,11 +308,13 @@ def test_change_without_a_running_server_is_saved_with_a_warning(powershell, tmp
     assert len(load_config(config).targets) == 1
 
 
+@pytest.mark.exhaustive
 def test_settings_list_the_portals(powershell, server):
     script = "(Get-IscsiTargetServerSetting).Portals | Where-Object Enabled"
     assert powershell.run(f'"$(({script}).IPEndpoint)"') == [server.portal]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("server")
 def test_ctrl_c_stops_the_script_after_the_current_change(config, tmp_path):
     script, image = tmp_path / "script.ps1", tmp_path / "first.vhdx"

@@ -199,7 +199,7 @@ def test_only_the_reference_is_exported_and_every_parameter_has_help(imported):
     assert imported.run(script, names=[*REFERENCE]) == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("microsoft")
 def test_microsofts_module_is_hidden_only_while_this_one_is_imported(powershell):
     powershell.run(
@@ -220,7 +220,7 @@ def test_unsupported_cmdlets_fail_instead_of_loading_microsofts(imported):
         assert name in imported.fails(f"{name} x -Path y -Enable $false", "NotImplemented")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     ("call", "alternative"),
     [
@@ -236,7 +236,7 @@ def test_unsupported_parameter_fails_before_the_command_runs(imported, call, alt
     assert alternative in imported.fails(call, "NotImplemented")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize(
     "call",
     [
@@ -268,7 +268,7 @@ def test_errors_follow_the_error_action(imported):
     assert imported.run(script) == [0, False, 1, "parameter", "preference"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("layout", [*LAYOUTS, "installed zip"])
 def test_module_runs_the_command_of_its_own_installation(powershell, tmp_path, layout):
     root = tmp_path / "O'Neil $é"
@@ -284,7 +284,7 @@ def test_module_runs_the_command_of_its_own_installation(powershell, tmp_path, l
     assert arguments.read_text() == f"{python}target list --json --\n"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_command_on_the_path_is_used_only_if_it_reports_this_module(powershell, tmp_path):
     module = tmp_path / "pyiscsi_target/powershell/PyIscsiTarget"
     shutil.copytree(MODULE_DIRECTORY, module)

@@ -189,6 +189,7 @@ def test_every_step_passes_and_is_undone(tmp_path):
     assert steps == {step for _, step, _ in FAULTS} | {*INDEPENDENT_FAULTS.values(), "Log out"}
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow(after=2)
 @pytest.mark.parametrize(("broken", "step", "next_step"), FAULTS)
 def test_failed_step_is_reported_and_its_dependents_are_skipped(tmp_path, broken, step, next_step):
@@ -208,6 +209,7 @@ def test_failed_step_is_reported_and_its_dependents_are_skipped(tmp_path, broken
     assert proof.left == ("a session" if broken == "Disconnect-IscsiTarget" else "")
 
 
+@pytest.mark.exhaustive
 def test_each_independent_fault_fails_only_its_step(tmp_path):
     proof = Proof(tmp_path, ",".join(INDEPENDENT_FAULTS))
     failed = {name for name, outcome in proof.outcomes.items() if outcome == "fail"}
@@ -217,6 +219,7 @@ def test_each_independent_fault_fails_only_its_step(tmp_path):
     assert proof.left == ""
 
 
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize(("missing", "step", "why"), PREREQUISITES)
 def test_step_without_its_prerequisite_is_skipped(tmp_path, missing, step, why):
@@ -237,7 +240,7 @@ def test_windows_is_not_changed_without_permission(tmp_path):
     assert proof.left == ""
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_step_passes_with_the_real_program(tmp_path):
     """The commands, the config, the log and the JSON are those of this version."""
     proof = Proof(tmp_path, PYTHON=sys.executable)

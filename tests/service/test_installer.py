@@ -405,7 +405,7 @@ def interrupted(system, monkeypatch, command, error, point):
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=3)
 @pytest.mark.parametrize(
     ("first", "error", "second"),
     [

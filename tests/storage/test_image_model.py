@@ -370,7 +370,7 @@ def other_disk():
     return RawStore(io, SIZE_MAX, Capabilities(logical_block_bytes=UNIT))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=4)
 @pytest.mark.parametrize("image_format", FORMATS, ids=lambda image_format: image_format.name)
 def test_image_matches_the_model_after_any_steps(image_format):
     machine = type("Machine", (ImageMachine,), {"format": image_format})

@@ -37,7 +37,7 @@ async def read_forever(session, lun):
 VIEWS = ("Overview", "Targets", "Disks", "Initiators", "Backups", "Events")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=1)
 @pytest.mark.parametrize("count", [0, 2, 500])
 async def test_every_view_is_accessible_and_fits_the_screen(tmp_path, browser, count):
     """This covers a phone and a desktop. Even 500 disks must take only a few screens."""
@@ -59,6 +59,7 @@ async def test_every_view_is_accessible_and_fits_the_screen(tmp_path, browser, c
         await session.close()
 
 
+@pytest.mark.exhaustive
 async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
     """Its graphs can be read with the keyboard too."""
     with served(tmp_path, 30) as (server, url):
@@ -95,7 +96,7 @@ async def test_a_disk_is_found_with_the_keyboard(tmp_path, browser):
         await session.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_link_to_a_missing_object_shows_a_message(tmp_path, browser):
     with served(tmp_path, 1) as (_, url):
         async with open_page(browser, f"{url}#/disks/%3Cb%3Egone") as page:
@@ -117,7 +118,7 @@ async def test_events_can_be_filtered(tmp_path, browser):
             await expect(page.locator("table")).to_contain_text("Login denied for stranger")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_hovering_shows_the_values_in_all_graphs(tmp_path, browser):
     with served(tmp_path, 1) as (server, url):
         session = await log_in(server)

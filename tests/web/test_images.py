@@ -18,6 +18,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 NODES = ["iqn.2026-11.lab.example:node1", "iqn.2026-11.lab.example:node2"]
 
 
+@pytest.mark.exhaustive
 async def test_images_are_managed_and_edits_applied_in_the_browser(tmp_path, browser):
     (tmp_path / "foreign.img").write_bytes(bytes(1 << 20))
     disks = {"data": {"path": "data.vhdx", "size": "8 MiB"}, "foreign": {"path": "foreign.img"}}

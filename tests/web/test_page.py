@@ -107,6 +107,7 @@ async def test_failover_timeline_is_shown_and_can_be_saved(tmp_path, browser):
         assert min(gap["width"], gap["height"]) > 50
 
 
+@pytest.mark.exhaustive
 async def test_overview_is_accessible_and_fits_the_screen(tmp_path, browser):
     """This includes a phone screen and a screen reader."""
     with served(tmp_path) as (server, url):
@@ -120,7 +121,7 @@ async def test_overview_is_accessible_and_fits_the_screen(tmp_path, browser):
                 assert await page.evaluate("document.documentElement.scrollWidth") == width
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_a_fault_needs_the_token(idle_server, browser):
     _, url, folder = idle_server
     async with open_page(browser, url) as page:
@@ -171,7 +172,7 @@ async def test_alert_shows_its_remedy_until_it_is_resolved(tmp_path, browser):
             await node.session.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_connection_commands_can_be_copied(idle_server, browser):
     options = {"permissions": ["clipboard-read"]}
     server, url, _ = idle_server
@@ -183,7 +184,7 @@ async def test_connection_commands_can_be_copied(idle_server, browser):
         assert copied.endswith(f"iscsiadm -m node -T {TARGET} -p {server.portal} --login")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_missing_chap_alert_shows_setup_steps_without_the_secret(tmp_path, browser):
     (tmp_path / "secret").write_text("never-shown-16-b")
     chap = {"user": "cluster", "secret_file": "secret"}
@@ -199,7 +200,7 @@ async def test_missing_chap_alert_shows_setup_steps_without_the_secret(tmp_path,
             assert "never-shown" not in await page.content()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_hidden_page_closes_its_stream(idle_server, browser):
     hide = """(hidden) => {
         Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
@@ -214,7 +215,7 @@ async def test_hidden_page_closes_its_stream(idle_server, browser):
             await page.evaluate(hide, False)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_page_recovers_after_the_server_restarts(tmp_path, browser):
     with served(tmp_path) as (server, url):
         web = url.removeprefix("http://").rstrip("/")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 EUI, NODE = "eui.02004567a425678d", "iqn.2026-11.lab.example:node1.lab.example"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_names_and_changes_come_from_the_server(tmp_path, browser):
     disks = {name: {"path": f"{name}.img", "size": "8 MiB"} for name in ("data", "logs")}
     setup = Setup(disks, target={"initiators": [EUI, NODE]}, server={"web": "127.0.0.1:0"})

@@ -70,6 +70,7 @@ async def test_a_remote_administrator_sets_uses_and_changes_the_password(tmp_pat
                 await expect(one.locator("h1")).to_have_text("Sign in")
 
 
+@pytest.mark.exhaustive
 async def test_a_local_reader_signs_in_to_finish_an_action(tmp_path, browser):
     with serving(Setup(DISKS, server={"web": "127.0.0.1:0"}), tmp_path) as server:
         web_url(server)

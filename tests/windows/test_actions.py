@@ -62,6 +62,7 @@ class WindowsLab(Lab):
         return done
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("scenario", [name for name in SCENARIOS if name != "devices"])
 def test_previews_change_nothing_and_actions_take_effect(windows, run, tmp_path, scenario):
     directory = tmp_path / DIRECTORY

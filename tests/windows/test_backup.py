@@ -20,6 +20,7 @@ async def write(portal, offset):
         await session.write(0, offset // 512, DATA)
 
 
+@pytest.mark.exhaustive
 def test_incremental_backups_are_merged_and_restored(windows, run, tmp_path):
     def at(name):
         return windows.path(tmp_path / name)

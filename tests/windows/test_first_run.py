@@ -12,6 +12,7 @@ first_run = pytest.importorskip("tests.support.frontends.first_run", reason="nee
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(os.name == "nt", reason="it changes the registry")
 async def test_web_ui_sets_up_a_cluster_even_if_the_registry_has_wrong_types(
     fresh_windows, tmp_path

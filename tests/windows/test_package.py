@@ -82,6 +82,7 @@ def test_bytecode_does_not_depend_on_timestamps(windows_package):
         assert bytecode.read_bytes()[:8] == magic + UNCHECKED_HASH, bytecode
 
 
+@pytest.mark.exhaustive
 def test_python_ignores_other_installations_and_loads_every_extension(
     windows, windows_zip, windows_package, tmp_path
 ):
@@ -115,6 +116,7 @@ def test_launcher_passes_arguments_and_the_exit_status(windows, launcher, tmp_pa
     assert run_inside(launcher, "--unknown-option").returncode == 2
 
 
+@pytest.mark.exhaustive
 def test_support_bundle_has_the_dependencies_and_the_memory_size(windows, launcher, tmp_path):
     config, bundle = Setup({}).write(tmp_path), tmp_path / "report.zip"
     done = run_inside(launcher, "report", windows.path(config), "--output", windows.path(bundle))
@@ -125,6 +127,7 @@ def test_support_bundle_has_the_dependencies_and_the_memory_size(windows, launch
     assert system["memory_bytes"] > 1 << 30  # which is assumed if the size is unknown
 
 
+@pytest.mark.exhaustive
 def test_ctrl_c_stops_the_server_behind_the_launcher(windows, windows_package, tmp_path):
     Setup({"data": {"path": "ram:", "size": "1 MiB"}}).write(tmp_path)
     arguments = map(windows.path, (tmp_path / "config.toml", windows_package / LAUNCHER))
@@ -153,6 +156,7 @@ def test_web_process_and_backup_job_run_without_compiling(windows, launcher, run
     assert {file: file.stat().st_mtime_ns for file in package.rglob("*")} == before
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("files", "reason"),
     [((), "license"), (("x.dist-info/LICENSE", f"{'long' * 30}.txt"), "longlong")],

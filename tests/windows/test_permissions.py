@@ -24,6 +24,7 @@ pytestmark = [
 CONFIG = r"C:\lab\config.toml"
 
 
+@pytest.mark.exhaustive
 def test_service_is_granted_directories_but_only_backups_go_to_a_drives_root(
     fresh_windows, tmp_path
 ):

@@ -108,6 +108,7 @@ def check_other_commands(run, config):
     run("report", config, "--output", f"{config}.zip")
 
 
+@pytest.mark.exhaustive
 def test_image_commands_keep_the_data_and_reject_invalid_names(windows, run, tmp_path):
     def at(name):
         return windows.path(tmp_path / name)
@@ -128,10 +129,12 @@ def test_image_commands_keep_the_data_and_reject_invalid_names(windows, run, tmp
     assert "1969-12-3" in run("disk", "snapshots", at("b.img"))
 
 
+@pytest.mark.exhaustive
 def test_failover_demo_succeeds(run):
     run("demo", "failover", "--plain")
 
 
+@pytest.mark.exhaustive
 def test_ctrl_c_stops_the_server(windows, tmp_path):
     config = tmp_path / "lab.toml"
     config.write_text(ONE_DISK, encoding="utf-8")
@@ -140,6 +143,7 @@ def test_ctrl_c_stops_the_server(windows, tmp_path):
     assert "event=stopped" in done.stdout
 
 
+@pytest.mark.exhaustive
 def test_locks_and_times_work_as_on_linux(windows, tmp_path):
     done = run_inside(
         windows,

@@ -182,6 +182,7 @@ def start(windows):
     wait_for_state(windows, "lab", "RUNNING")
 
 
+@pytest.mark.exhaustive
 def test_service_of_a_pip_installation_serves_and_is_adopted(
     pip_installation, windows_package, tmp_path
 ):

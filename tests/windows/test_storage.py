@@ -36,6 +36,7 @@ with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
 """
 
 
+@pytest.mark.exhaustive
 def test_a_thin_image_with_concurrent_io_and_known_free_space(windows, tmp_path):
     image = tmp_path / "thin.img"
     done = run_inside(windows, "-c", SCRIPT, windows.path(image))
@@ -44,6 +45,7 @@ def test_a_thin_image_with_concurrent_io_and_known_free_space(windows, tmp_path)
     assert getattr(status, "st_file_attributes", 0) & 0x200 or status.st_blocks * 512 < 1 << 20
 
 
+@pytest.mark.exhaustive
 def test_commands_cope_with_files_that_other_programs_have_open(windows, tmp_path):
     done = run_inside(
         windows,

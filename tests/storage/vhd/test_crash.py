@@ -204,6 +204,7 @@ def parent_content():
     )
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
 async def test_dynamic_disk_keeps_flushed_data_through_crashes(seed):
@@ -219,6 +220,7 @@ async def make_parent(content):
     return file.killed()
 
 
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.slow(after=1)
 @pytest.mark.parametrize("seed", range(6))
 async def test_differencing_disk_keeps_flushed_data_through_crashes(seed):

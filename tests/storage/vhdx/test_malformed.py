@@ -175,7 +175,7 @@ def random_offsets(clean, dirty):
         yield content
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=2)
 @pytest.mark.parametrize(
     "fields",
     [bat_fields, region_table_fields, header_fields, metadata_fields, log_fields, random_offsets],

@@ -133,7 +133,7 @@ async def disk_to_resize(kind):
     return file, parent, fill(1) + bytes(size - MIB)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive(after=3)
 @pytest.mark.parametrize("kind", ["dynamic", "fixed", "child"])
 @pytest.mark.parametrize("size_bytes", [5 * MIB, 6 * MIB, MIB])
 async def test_a_resize_that_fails_changes_nothing_and_can_be_repeated(kind, size_bytes):

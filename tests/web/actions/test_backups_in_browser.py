@@ -37,6 +37,7 @@ async def act(page, label, fields=None):
     await press(page, "Close")
 
 
+@pytest.mark.exhaustive
 async def test_backups_are_scheduled_cancelled_verified_and_deleted(lab, browser):
     async with open_page(browser, lab.url) as page:
         await go_to(page, "Backups")

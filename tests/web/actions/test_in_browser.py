@@ -80,7 +80,7 @@ async def test_action_is_previewed_and_then_applied(tmp_path, browser):
     assert load_config(tmp_path / "config.toml").disks["data"].size_bytes == 16 * MIB
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_dialogs_are_accessible_and_fit_the_screen(tmp_path, browser):
     """This includes a phone screen."""
     with served(tmp_path) as (_, url):
@@ -112,7 +112,7 @@ async def test_dialogs_are_accessible_and_fit_the_screen(tmp_path, browser):
             await check()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
     with served(tmp_path, initiators=[FIRST]) as (server, url):
         async with open_page(browser, url) as page:
@@ -142,6 +142,7 @@ async def test_alerts_have_buttons_that_resolve_them(tmp_path, browser):
             await expect(page.locator(".state")).to_contain_text("Healthy")
 
 
+@pytest.mark.exhaustive
 async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path, browser):
     """They are cloned and deleted individually."""
     with served(tmp_path, count=3) as (server, url):
@@ -168,7 +169,7 @@ async def test_snapshots_of_all_disks_are_created_and_restored_together(tmp_path
             await go_to(page, "Disks", "copy")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
     with served(tmp_path, initiators=[FIRST, "192.0.2.0/24"]) as (server, url):
         async with open_page(browser, url) as page:
@@ -193,7 +194,7 @@ async def test_a_target_is_disabled_edited_and_removed(tmp_path, browser):
             await expect(page.locator(".empty")).to_contain_text("No targets")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_double_click_does_not_apply_the_preview(tmp_path, browser):
     """The second click lands on the button that applies it."""
     with served(tmp_path) as (_, url):
@@ -207,7 +208,7 @@ async def test_double_click_does_not_apply_the_preview(tmp_path, browser):
             await expect(page.get_by_role("heading", name="Done")).to_be_visible()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 async def test_restart_after_a_preview_requires_a_new_confirmation(tmp_path, browser):
     """The dialog reports that nothing was done, and shows a new preview."""
     with served(tmp_path) as (server, url):

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 NEW = "iqn.2026-11.lab.example:sql"
 
 
+@pytest.mark.exhaustive
 async def test_disk_is_created_without_a_target_and_then_mapped_and_unmapped(tmp_path, browser):
     file = tmp_path / "config.toml"
     with serving(Setup({}, server={"web": "127.0.0.1:0"}), tmp_path) as server:
