@@ -164,13 +164,14 @@ class Lab:
         return {one.path: one for destination in destinations for one in backups_in(destination)}
 
     def files(self) -> Iterator[Path]:
-        """Yield the files on the drives, except for the state and for empty lock files."""
+        """Yield the files on the drives, except for the state and for empty locks and probes."""
         for top in {self.config.parent, self.data.path, self.vault.path}:
             for directory, _, names in os.walk(top):
                 if Path(directory).is_relative_to(self.state_dir):
                     continue
                 for file in (Path(directory, name) for name in names if name != FILLER):
-                    if not file.name.startswith(".") or (file.is_file() and file.stat().st_size):
+                    is_helper = file.name.startswith((".", "pyiscsi-target-"))
+                    if not is_helper or (file.is_file() and file.stat().st_size):
                         yield file
 
     async def footprint(self) -> dict[str, int]:

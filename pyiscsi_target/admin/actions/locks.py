@@ -6,6 +6,7 @@ works with any server or none, needs no free space, and ends with the process ho
 
 A command takes its locks together, in a fixed order and before it locks the config, and holds none
 of them while it waits. Commands therefore cannot deadlock, or delay those that need other disks.
+Only `backups_lock` is also taken later, which is safe because its holders wait for no other lock.
 """
 
 import hashlib

@@ -113,6 +113,12 @@ async def test_only_commands_for_the_same_disk_wait_for_a_clone(lab):
     assert [*load_config(lab.file).disks] == ["logs", "copy"]
 
 
+async def test_a_backup_waits_for_a_clone(lab, tmp_path):
+    async with lab.paused("clone", disk="data", name="copy"):
+        backup = await lab.start_waiting("backup", folder=str(tmp_path / "backups"))
+    assert (await backup).result["disks"] == ["data", "logs", "copy"]
+
+
 async def test_the_web_ui_is_told_that_a_disk_is_busy(lab, monkeypatch):
     monkeypatch.setattr(context_module, "MAX_WAIT_S", 0.0)
     async with lab.paused("clone", disk="data", name="copy"):

@@ -11,6 +11,7 @@ from typing import Annotated, Literal, Self
 from pydantic import Field
 
 from ....backup.destination import (
+    LOCK,
     Backup,
     InUse,
     backups_in,
@@ -22,6 +23,7 @@ from ....backup.destination import (
     mount_point,
     require_unused,
 )
+from ....backup.offline_lock import is_locked
 from ....backup.output_file import FileSystem, backup_space
 from ....backup.point_in_time import PointInTime
 from ....backup.pruning import (
@@ -55,6 +57,7 @@ from ...jobs.backup_report import known_destinations
 from ...monitoring.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
+from ..locks import POINT_IN_TIME, Lock
 from .backup_removal import remove_backups
 from .web_backups import is_permitted, outside_config
 
@@ -126,6 +129,11 @@ class BackUp(Action):
             " the whole disk. 0 checks now.",
         ),
     ] = CHECK_DAYS
+
+    def locks(self, config: Config) -> list[Lock]:
+        if is_locked(Path(self.folder, LOCK)):
+            return []  # `run` rejects it, so that overlapping cron jobs do not pile up
+        return [POINT_IN_TIME]
 
     def run(self, context: ActionContext) -> Outcome:
         config, folder = context.load(), local_directory(self.folder)

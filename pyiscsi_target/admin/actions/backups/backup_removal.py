@@ -21,6 +21,7 @@ from ....storage.base import StorageError
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
 from ..context import ActionContext, Outcome, change
+from ..locks import backups_lock
 
 
 def remove_backups(
@@ -30,8 +31,7 @@ def remove_backups(
     lines = []
     for path in paths:
         try:
-            with context.progress("removing") as progress:
-                merges = pruner.remove(path, progress)
+            merges = _remove(context, pruner, path)
         except StillNeeded as why:
             context.inform(logging.WARNING, f"Kept {path}: {why}")
             if isinstance(why, DamageFound):  # older backups may have the last good copies now
@@ -42,6 +42,15 @@ def remove_backups(
         else:
             lines.append(f"Removed {path}" + (" and merged its images." if merges else "."))
     return lines
+
+
+def _remove(context: ActionContext, pruner: Pruner, path: Path) -> bool:
+    """Remove a backup once no restore reads its destination. Returns whether images were merged."""
+    with (
+        context.holding(context.load(), [backups_lock(path.parent)]),
+        context.progress("removing") as progress,
+    ):
+        return bool(pruner.remove(path, progress))
 
 
 def delete_backup(context: ActionContext, path: Path) -> Outcome:
@@ -74,8 +83,7 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
         for error in errors:
             context.inform(logging.WARNING, error)
         try:
-            with context.progress("removing") as progress:
-                pruner.remove(path, progress)
+            _remove(context, pruner, path)
         except StillNeeded as why:
             raise StillNeeded(f"{path}: was not deleted, because {why}") from why
     return Outcome((*lines, f"Deleted {path}."))

@@ -28,6 +28,7 @@ from ....storage.images.snapshots import existing_snapshot, list_snapshots, snap
 from ....storage.open import open_image, require_creatable
 from ....storage.schemes import image_path, is_volatile
 from ....util.files import discard
+from ....util.permissions import give_to_owner, make_directories_for
 from ...control import ControlError, require_support
 from ...jobs.backup_client import point_in_time_of
 from ..action import Action, Button, Disk, FormField, Target, Text
@@ -101,13 +102,14 @@ class CloneDisk(Action):
         if context.dry_run:
             context.explain(f"A copy of {self._describe(source)} will be written to {image}.")
             return preview.with_result(**facts, target=target, lun=lun)
-        image.parent.mkdir(parents=True, exist_ok=True)
+        make_directories_for(image.parent, config.server.state_dir)
         # The config is unlocked while the data is copied, which can take hours.
         with context.progress("copying") as progress:
             if snapshot is None:
                 _copy_disk(context, config, source, image, progress)
             else:
                 asyncio.run(_copy_snapshot(context, config, source, snapshot, image, progress))
+        give_to_owner(image, config.server.state_dir)
         announce_new_image(image, config.server.state_dir)
         try:
             with context.edit() as edit:
