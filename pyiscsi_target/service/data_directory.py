@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ..admin.control.config_detection import server_configs
 from ..util.errors import ExpectedError
+from ..util.files import is_link
 from ..util.permissions import is_on_share, make_private_directory
 from ..windows.sddl import REPLACE, WRITE, Access, service_sid
 from .steps import Plan, Step
@@ -51,7 +52,7 @@ def _check_location(system: System, directory: Path, sid: str) -> None:
     if not os.path.isdir(directory.anchor):
         raise ExpectedError(f"there is no drive {directory.anchor}; {_REMEDY}")
     for path in (*reversed(directory.parents), directory):
-        if _is_link(path):
+        if is_link(path):
             raise ExpectedError(f"{path} is a link to {os.path.realpath(path)}; {_REMEDY}")
         if not path.exists():
             return
@@ -66,17 +67,8 @@ def _check_location(system: System, directory: Path, sid: str) -> None:
             )
 
 
-def _is_link(path: Path) -> bool:
-    """Return True for a symbolic link or a junction, but not for the mount point of a volume."""
-    try:
-        path.readlink()
-    except (OSError, ValueError):
-        return False
-    return not path.exists() or path.resolve() != path
-
-
 def _require_trusted(system: System, path: Path, sid: str) -> None:
-    if _is_link(path):
+    if is_link(path):
         raise ExpectedError(f"{path} is a link to {os.path.realpath(path)}; {_REMEDY}")
     if accounts := accounts_with(system, WRITE, path, sid):
         raise ExpectedError(
@@ -94,5 +86,5 @@ def _create(system: System, directory: Path, sid: str) -> None:
     # Someone else may have created or filled it since it was planned.
     _check_location(system, directory, sid)
     system.restrict(directory, sid)
-    if _is_link(directory) or any(directory.iterdir()):
+    if is_link(directory) or any(directory.iterdir()):
         raise ExpectedError(f"{directory} was changed by another program; {_REMEDY}")

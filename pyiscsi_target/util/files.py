@@ -257,3 +257,12 @@ def locked_directory(directory: Path) -> Iterator[None]:
             with suppress(OSError):
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
+
+
+def is_link(path: Path) -> bool:
+    """Return True for a symbolic link or a junction, but not for the mount point of a volume."""
+    try:
+        path.readlink()
+    except (OSError, ValueError):
+        return False
+    return not os.path.exists(path) or path.resolve() != path.parent.resolve() / path.name

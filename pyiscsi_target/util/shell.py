@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 # PowerShell splits a word such as -a.b in two.
 _BARE_ON_WINDOWS = re.compile(r"--?[a-z][a-z-]*|[\w\\/.][\w\\/.:=+-]*", re.ASCII)
+_BARE_FOR_CMDLET = re.compile(r"[A-Za-z][A-Za-z0-9._:-]*")
 _ESCAPED_IN_POWERSHELL = "`$\u201c\u201d\u201e"  # it treats curly quotes as quotes
 _ACTIVE_IN_CMD = '"%'  # even between quotes
 
@@ -28,13 +29,20 @@ def advice(*, posix: str, windows: str) -> str:
 
 
 def quote_for_windows(word: str) -> str:
-    """Quote a word for PowerShell.
+    """Quote a program's argument for PowerShell.
 
     Double quotes also work in cmd.exe. A word that needs escapes is wrong there, but harmless.
     """
     if _BARE_ON_WINDOWS.fullmatch(word):
         return word
     return f'"{"".join(map(_escape_for_powershell, word))}"'
+
+
+def quote_for_cmdlet(word: str) -> str:
+    """Quote a string for a PowerShell cmdlet, which takes 1kb for a number and -x for a name."""
+    if _BARE_FOR_CMDLET.fullmatch(word):
+        return word
+    return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", word) + "'"
 
 
 def _escape_for_powershell(letter: str) -> str:

@@ -11,6 +11,7 @@ from ...config.values import Endpoint
 from ...iscsi.constants import ISCSI_PORT
 from ...server.local_addresses import address, in_container
 from ...server.running_config import RunningConfig
+from ...util.shell import quote_for_cmdlet
 from ..control import ControlError, Json
 from ..control.requests import ConnectRequest
 
@@ -21,7 +22,6 @@ _QEMU = "iqn.2008-11.org.linux-kvm"  # QEMU's default initiator name
 _DNS_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
 _PLAIN = re.compile(r"[A-Za-z0-9._-]+")  # needs no quoting in a URL
 # PowerShell takes other words for parameters, numbers or expressions.
-_POWERSHELL_WORD = re.compile(r"[A-Za-z][A-Za-z0-9._:-]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,11 +129,12 @@ def _windows(
     port = "" if portal.port == ISCSI_PORT else f" -TargetPortalPortNumber {portal.port}"
     yield f"New-IscsiTargetPortal -TargetPortalAddress {portal.host}{port}"
     login = (
-        f" -AuthenticationType ONEWAYCHAP -ChapUsername {_powershell(chap.user)} -ChapSecret SECRET"
+        f" -AuthenticationType ONEWAYCHAP -ChapUsername {quote_for_cmdlet(chap.user)}"
+        " -ChapSecret SECRET"
         if chap
         else ""
     )
-    yield f"Connect-IscsiTarget -NodeAddress {_powershell(name)} -IsPersistent $true{login}"
+    yield f"Connect-IscsiTarget -NodeAddress {quote_for_cmdlet(name)} -IsPersistent $true{login}"
     if has_two_gateways:
         yield "Set-MPIOSetting -NewPDORemovePeriod 60  # only with MPIO; then restart Windows"
 
@@ -162,10 +163,3 @@ def _qemu(url: str, chap: ChapConfig | None) -> str:
         user = shlex.quote(chap.user)
         variables = f"LIBISCSI_CHAP_USERNAME={user} LIBISCSI_CHAP_PASSWORD=SECRET "
     return f"{variables}qemu-img info {shlex.quote(f'iscsi://{url}')}"
-
-
-def _powershell(text: str) -> str:
-    """Quote a word for PowerShell, which also treats curly quotes as quotes."""
-    if _POWERSHELL_WORD.fullmatch(text):
-        return text
-    return "'" + re.sub("(['\u2018\u2019\u201a\u201b])", r"\1\1", text) + "'"

@@ -15,6 +15,7 @@ from ....backup.destination import is_backup
 from ....config.model import Config
 from ....config.pipe import base_dir_of
 from ....storage.schemes import image_path
+from ....util.files import is_link
 from ...control import ControlError
 
 
@@ -30,7 +31,7 @@ def is_permitted(config: Config, destination: Path) -> bool:
         root is not None
         and path.parent == _normalized(root)
         and path.name[0].isalpha()  # the backups and their lock files have the other names
-        and not _is_link(path)
+        and not is_link(path)
         and not is_backup(path)
     )
 
@@ -41,7 +42,7 @@ def is_permitted_backup(config: Config, backup: Path) -> bool:
     return (
         backup.is_absolute()
         and is_permitted(config, path.parent)
-        and not _is_link(path)
+        and not is_link(path)
         and is_backup(path)
     )
 
@@ -58,11 +59,6 @@ def outside_config(folder: object, command: str) -> ControlError:
 def _normalized(path: Path) -> Path:
     """Resolve ".." as `local_directory` does, so that the path that is checked is the one used."""
     return Path(os.path.abspath(path))
-
-
-def _is_link(path: Path) -> bool:
-    """Unlike `Path.is_symlink`, this also detects a Windows junction."""
-    return Path(os.path.realpath(path)) != Path(os.path.realpath(path.parent), path.name)
 
 
 def disks_by_device(config: Config, file: Path) -> dict[int | None, list[str]]:
