@@ -29,7 +29,7 @@ _EVENTS = 5
 def status(config: Path, watch: bool, as_json: bool) -> None:
     """Show the running server's disks, reservation owners, sessions, backup jobs and alerts.
 
-    --json includes more detail; see docs/metrics.md.
+    --json includes more detail; see docs/reference/metrics.md.
 
     Exit status: 0 on success, 1 if the server is not running, 2 if CONFIG has errors.
     """

@@ -111,12 +111,12 @@ class ServerConfig(Section):
     )
     web: Restarts[WebAddress] = Field(
         default=Endpoint("127.0.0.1", WEB_PORT),
-        description="Address and port of the [web UI](monitoring.md), which also serves the"
+        description="Address and port of the [web UI](web.md), which also serves the"
         " Prometheus metrics. `false` disables it.",
     )
     web_https: Restarts[bool] = Field(
         default=False,
-        description="Serve the web UI over [HTTPS](monitoring.md#remote-access). Without"
+        description="Serve the web UI over [HTTPS](web.md#remote-access). Without"
         " `web_certificate`, the server generates and renews a self-signed certificate.",
     )
     web_certificate: Restarts[ConfigPath | None] = Field(

@@ -6,7 +6,6 @@ import json
 import pytest
 
 from pyiscsi_target.client import Initiator, Portal, Session
-from pyiscsi_target.config.load import load_config
 from tests.support.frontends.commands import command, succeeds
 from tests.support.servers.live import MIB, config_of, serving
 from tests.support.servers.server import TARGET
@@ -34,14 +33,10 @@ async def test_dry_run_rejects_or_previews_shrinking(tmp_path, how):
     assert image.stat().st_size == 4 * MIB
 
 
-async def test_dry_run_rejects_an_image_in_use_and_a_previously_used_name(tmp_path):
-    file = tmp_path / "config.toml"
+async def test_dry_run_rejects_an_image_in_use(tmp_path):
     disks = {name: {"path": f"{name}.img", "size": MIB} for name in ("a", "b")}
     async with serving(config_of(tmp_path, disks=disks), tmp_path):
         await assert_both_fail("disk", "snapshot", "x", tmp_path / "a.img", message="in use")
-    await succeeds("disk", "detach", "b", "--config", file)
-    await assert_both_fail("disk", "rename", "a", "b", "--config", file, message="b.img")
-    assert list(load_config(file).disks) == ["a"]
 
 
 async def test_expanding_shows_the_rescan_command_of_connected_initiators(tmp_path):

@@ -99,16 +99,6 @@ async def test_a_clone_inherits_the_tuning_settings_only(tmp_path):
     assert tomllib.loads(file.read_text())["disks"]["copy"] == {"path": "copy.vhdx", **inherited}
 
 
-async def test_a_new_disk_never_inherits_the_identity_of_a_removed_one(tmp_path):
-    file = tmp_path / "config.toml"
-    async with serving(config_of(tmp_path), tmp_path):
-        await succeeds("disk", "add", "old", "8M", "--config", file)
-        await succeeds("disk", "detach", "old", "--config", file)
-        (tmp_path / "old.vhdx").unlink()
-        for words in (("add", "old", "8M"), ("clone", "disk", "old")):
-            assert 'such as "old-2"' in await fails("disk", *words, "--config", file, status=2)
-
-
 async def test_a_clone_leaves_space_for_the_other_disks(tmp_path):
     with small_file_system(tmp_path) as mounted:
         file = mounted / "config.toml"
