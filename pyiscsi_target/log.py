@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
 from logging.handlers import QueueHandler, QueueListener
 from queue import SimpleQueue
 from typing import Literal, TextIO
@@ -43,27 +42,18 @@ _log = logging.getLogger(__name__)
 _BARE = re.compile(r"[^\s\"=\\]+")
 
 
-@dataclass(slots=True)
-class Attribution:
-    """The fields that identify who caused the current events, and how many events have had them."""
-
-    fields: dict[str, Field]
-    events: int = 0
-
-
-_attribution: ContextVar[Attribution | None] = ContextVar("attribution", default=None)
+_attribution: ContextVar[dict[str, Field] | None] = ContextVar("attribution", default=None)
 
 
 @contextmanager
-def attributed(**fields: Field) -> Iterator[Attribution]:
+def attributed(**fields: Field) -> Iterator[None]:
     """Add fields to the events that the block causes, except those about a peer."""
-    attribution = Attribution(fields)
-    token = _attribution.set(attribution)
+    token = _attribution.set(fields)
     try:
-        yield attribution
+        yield
     finally:
         _attribution.reset(token)
-        attribution.fields = {}  # tasks and callbacks that outlive the block have inherited it
+        fields.clear()  # tasks and callbacks that outlive the block have inherited them
 
 
 def log_event(
@@ -77,9 +67,8 @@ def log_event(
 ) -> None:
     """Log an event. Fields that are None are omitted. `exc` adds its message and traceback."""
     if logger.isEnabledFor(level):
-        if (attribution := _attribution.get()) is not None and "peer" not in fields:
-            attribution.events += 1
-            fields = {**fields, **attribution.fields}
+        if (attribution := _attribution.get()) and "peer" not in fields:
+            fields = {**fields, **attribution}
         logger.log(level, event, exc_info=exc, extra={"event_fields": fields})
 
 

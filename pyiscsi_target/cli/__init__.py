@@ -6,6 +6,7 @@ Subcommands raise errors without catching them. `main` is the one place that pri
 and sets the exit status.
 """
 
+import os
 import sys
 from functools import partial
 from importlib import import_module
@@ -90,10 +91,13 @@ class _Main(Group):
 
     def invoke(self, ctx: click.Context) -> object:
         from ..admin.control.client import on_delay  # --help does not need it
+        from ..admin.control.origin import Origin, current_origin
 
         prepare_output()
         unlock_new_volume()
         token = on_delay.set(partial(inform, WARNING))
+        user = next(filter(None, map(os.environ.get, ("SUDO_USER", "USER", "USERNAME"))), None)
+        origin = current_origin.set(Origin("cli", user))
         try:
             return super().invoke(ctx)
         except ExpectedError as error:
@@ -106,6 +110,7 @@ class _Main(Group):
             inform(ERROR, why)
             sys.exit(UsageError.exit_status)
         finally:
+            current_origin.reset(origin)
             on_delay.reset(token)
 
 

@@ -15,9 +15,11 @@ from ...storage.base import Buffer
 from ...util import shell
 from ...util.errors import ExpectedError
 from ...util.os_errors import reason
+from ...util.printable import one_line
 from .channel import connect
 from .features import Features
 from .messages import ControlError, Json, NotRunning, answer_in, encode, on_progress
+from .origin import DETAIL_MAX, current_origin
 
 FROZEN_S = 5.0  # a server that is silent for this long is considered hung
 CANCEL_S = 1.0  # for the server to confirm a cancellation, before the user is told of the delay
@@ -73,6 +75,9 @@ def require_support(directory: Path, *features: str) -> None:
 def _sent(directory: Path, request: str, arguments: Json) -> Iterator["Incoming"]:
     server = Features.of(_hello(directory))
     server.require_request(request, arguments)
+    if (origin := current_origin.get()) is not None and "origin" in server.features:
+        detail = origin.detail and one_line(origin.detail)[:DETAIL_MAX]
+        arguments = {"origin": origin.kind, "origin_detail": detail, **arguments}
     notices = {} if on_delay.get() is None else {"notices": True}
     if on_progress.get() is not None and "progress" in server.features:
         notices["progress"] = True

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from ... import __version__
 from ...disks.operation_locks import NOTHING, Busy, Operation, OperationLocks, Scope
-from ...log import log_event
+from ...log import attributed, log_event
 from .messages import ControlError, Json, error_response, on_progress
 from .requests import FEATURES, REQUESTS, Flags, Request, RequestRow
 from .streams import Client
@@ -25,6 +25,8 @@ from .validation import describe_error
 LOCKING_MAXIMUM = 24  # requests that hold locks or wait for them
 NOTICE_DELAY_S = 0.5  # a client is not told about a shorter wait
 PROGRESS_INTERVAL_S = 0.2
+# Changes that log no event of their own, which could record their origin
+_SILENT = {"backup", "corrupt", "dismiss_denied_login", "drop", "move", "stop", "writes_checked"}
 
 Handler = Callable[[Any], Awaitable[Json]]
 """Receives an instance of its row's model. Raises ControlError to reject the request.
@@ -76,7 +78,13 @@ class Dispatcher:
             name = None
             try:
                 name, request = self._parse(line)
+                if request.origin is not None:
+                    origin = attributed(origin=request.origin, origin_detail=request.origin_detail)
+                    held.enter_context(origin)
                 response = await self._run(name, request, client, held)
+                if request.origin and name in _SILENT and not getattr(request, "dry_run", False):
+                    initiator = getattr(request, "initiator", None)
+                    log_event(_log, logging.INFO, "request_done", request=name, initiator=initiator)
             except _Cancelled as error:
                 log_event(_log, logging.INFO, "request_cancelled", request=name)
                 response = {"error": str(error), "cancelled": True}

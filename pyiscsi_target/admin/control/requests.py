@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from ...disks.operation_locks import CONFIG, EVERYTHING, NOTHING, Scope
 
-FEATURES = ("--dry-run", "disabled targets", "progress")
+FEATURES = ("origin", "--dry-run", "disabled targets", "progress")
 """What `hello` reports besides the requests."""
 
 _NAMED_DISKS_MAXIMUM = 3  # in a message
@@ -30,6 +30,9 @@ class Request(BaseModel):
     """Send lines with `progress`, [bytes done, total bytes], during a long request."""
     max_wait_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
     """Reject the request if an operation on a disk delays it for longer than this."""
+    origin: str | None = None
+    """Who sent the request. See `origin.Origin`."""
+    origin_detail: str | None = None
 
     def scope(self) -> Scope:
         """Return the locks that the request needs."""

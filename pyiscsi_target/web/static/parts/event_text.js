@@ -9,6 +9,7 @@ const SENTENCES = {
   active: ({ gateway, instead_of: other }) =>
     `Gateway "${gateway}" is now active${other ? `, replacing "${other}"` : ""}`,
   active_gateway_not_reached: ({ peer }) => `${peer} cannot reach the active gateway`,
+  backup_deleted: ({ path }) => `The backup ${path} was deleted`,
   backup_job_failed: ({ job }) => `Backup job "${job}" failed`,
   backup_job_finished: ({ job, result }) => `Backup job "${job}" finished${result ? `: ${result}` : ""}`,
   backup_job_started: ({ job, destination }) => `Backup job "${job}" started writing to ${destination}`,
@@ -51,6 +52,7 @@ const SENTENCES = {
   hosts_not_stored: () => "The list of connected initiators could not be saved",
   identities_copied: () => "The state directory may be a copy, so initiators could see two disks with the same serial number",
   image_created: ({ disk, path }) => `${disk ? `Disk "${disk}"` : "An image"} was created: ${path}`,
+  image_deleted: ({ name }) => `The image of the detached disk "${name}" was deleted`,
   image_harmed: ({ disk }) => `The image of disk "${disk}" may not open after a restart`,
   image_incomplete: ({ path }) => `The image ${path} is truncated`,
   image_renamed: ({ disk }) => `The image of disk "${disk}" was renamed. Update its path in the configuration`,
@@ -69,10 +71,11 @@ const SENTENCES = {
   no_ipv6: ({ portal }) => `Portal ${portal} is unavailable, because the server has no IPv6`,
   no_space_known: ({ disk }) => `The free space for disk "${disk}" is unknown`,
   no_web: () => "The web UI could not start",
-  not_told: () => "The notification program (on_problem) failed",
+  not_told: ({ notification: name }) => (name ? `Notification "${name}" could not be delivered` : "The notification program (on_problem) failed"),
   not_watching: ({ where }) => `The server cannot watch ${where} for other clients`,
   old_librbd: ({ hint }) => `The installed Ceph library is outdated: ${hint}`,
   parent_time_differs: ({ path }) => `The parent image of ${path} may have been modified`,
+  password_removed: () => "The administrator password was removed",
   password_set: ({ peer }) => `The administrator password was set from ${peer}`,
   place_not_stored: () => "The location of the server's state could not be saved",
   portal_missing: ({ portal }) => `Portal ${portal} is unavailable, because the server does not have that address`,
@@ -88,6 +91,8 @@ const SENTENCES = {
   reload_refused: ({ key, message }) => `The new configuration was rejected: ${key ? `${key}: ` : ""}${message}`,
   reload_unfinished: () => "The new configuration was only partly applied",
   request_cancelled: ({ request }) => `The request "${request}" was cancelled before it began`,
+  request_done: ({ request, initiator, who }) =>
+    REQUESTS[request]?.(initiator ? who : "all initiators") ?? `The request "${request}" was carried out`,
   reloaded: () => "The configuration was reloaded",
   replaced: () => "The server is stopping, because another server has taken over",
   reservation_changed: ({ disk, action, by, removed, holder }) => {
@@ -115,15 +120,36 @@ const SENTENCES = {
   target_admits_nobody: ({ target }) => `Target "${nameOf(target)}" has no allowed initiators`,
   task_management: ({ who, function: name }) => `${who} sent a task management request: ${name.replaceAll("_", " ")}`,
   two_writers: ({ disk, initiators }) => `${names(initiators)} are writing to disk "${disk}" without a reservation`,
+  validation: ({ target, result }) => `Target "${nameOf(target)}" ${result ? `was validated. ${result}` : "is being validated"}`,
   waiting_for_ceph: () => "The server is waiting for the Ceph cluster",
   waiting_for_control_request: () => "The server is waiting for a management command to finish",
   waiting_for_disks: ({ disks }) => `The server is waiting for ${disks}`,
   web: () => "The web UI started",
   web_ended: () => "The web UI process exited and is being restarted",
 };
+const REQUESTS = {
+  backup: () => "A backup was started",
+  corrupt: (who) => `Digest errors were injected for ${who}`,
+  dismiss_denied_login: (who) => `The denied logins of ${who} were dismissed`,
+  drop: (who) => `The connections of ${who} were closed`,
+  move: () => "A failover to the other gateway was requested",
+  stop: () => "The server was asked to stop",
+  writes_checked: (who) => `The alert about lost writes of ${who} was cleared`,
+};
+const ORIGINS = {
+  "sign-in": (address) => `Signed in at ${address}`,
+  token: (address) => `API token from ${address}`,
+  cli: (user) => `Command line${user ? `, user ${user}` : ""}`,
+  job: (name) => (name ? `Job "${name}"` : "Scheduled job"),
+};
 const OMITS_REASON = new Set(["problem", "logout"]); // already in the sentence, or of no interest
 
-export function describe({ number, time, level, event, left_out: suppressed, count: times, first_time: first, ...fields }) {
+// Return where a change came from, or undefined.
+export function originOf({ origin, origin_detail: detail }) {
+  return Object.hasOwn(ORIGINS, origin) ? ORIGINS[origin](detail) : origin;
+}
+
+export function describe({ number, time, level, event, left_out: suppressed, count: times, first_time: first, origin, origin_detail: detail, ...fields }) {
   const { initiator, peer, reason } = fields;
   const who = initiator ? nameOf(initiator) : peer ?? "An initiator";
   const isKnown = Object.hasOwn(SENTENCES, event);

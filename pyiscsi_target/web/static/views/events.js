@@ -2,7 +2,7 @@
 
 import { h, redraw } from "../dom.js";
 import { clock, day } from "../format.js";
-import { describe } from "../parts/event_text.js";
+import { describe, originOf } from "../parts/event_text.js";
 import { resource } from "../resources.js";
 import { table } from "../table.js";
 import { badge, viewTitle } from "../widgets.js";
@@ -11,7 +11,7 @@ const LEVELS = { warning: ["warn", "Warning"], error: ["bad", "Error"], critical
 const COLUMNS = [
   { title: "Time", style: "time", cell: ({ time }) => h("time", { datetime: time }, h("span.wide", `${day(time)} `), clock(time)) },
   { title: "Level", style: "wide slim", cell: ({ level }) => badge(...(LEVELS[level] ?? ["", "Info"])) },
-  { title: "Message", cell: (event) => h("span", { class: event.level }, describe(event)) },
+  { title: "Message", cell: (event) => [h("span", { class: event.level }, describe(event)), event.origin && h("div.soft", originOf(event))] },
   { title: "Event", style: "wider", cell: ({ event }) => h("code.soft", event) },
 ];
 
@@ -30,7 +30,7 @@ export function eventsView({ status }) {
     viewTitle("Events", { actions }),
     h("div.card", table("events", COLUMNS, events, {
       key: ({ number }) => number,
-      search: (event) => [describe(event), event.event, event.initiator],
+      search: (event) => [describe(event), event.event, event.initiator, originOf(event)],
       searchLabel: "Search events",
       empty: hidesInfo ? "No warnings or errors." : "No events.",
     })),

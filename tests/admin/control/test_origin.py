@@ -1,0 +1,27 @@
+"""The events of a change record where it came from."""
+
+import asyncio
+
+from click.testing import CliRunner
+
+from pyiscsi_target.cli import main
+from tests.support.frontends.web_api import serving_web_api
+from tests.support.protocol.peer import INITIATOR
+from tests.support.servers.server import TARGET
+
+
+def origins(live, name):
+    events = live.app.status.report()["events"]
+    return [(one.get("origin"), one.get("origin_detail")) for one in events if one["event"] == name]
+
+
+async def test_changes_record_their_origin_and_other_events_do_not(tmp_path, monkeypatch):
+    monkeypatch.setenv("SUDO_USER", "ada")
+    async with serving_web_api(tmp_path, targets={TARGET: {"initiators": [INITIATOR]}}) as api:
+        words = ["allow", str(api.config), f"{INITIATOR}2"]
+        assert (await asyncio.to_thread(CliRunner().invoke, main, words)).exit_code == 0
+        preview = await api.preview("allow", initiators=[f"{INITIATOR}3"])
+        await api.do(preview, client="192.0.2.7")
+        await api.live.log_in()
+        assert origins(api.live, "config_changed") == [("cli", "ada"), ("token", "192.0.2.7")]
+        assert origins(api.live, "login") == [(None, None)]
