@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from tests.lifecycle.drives import MIB
-from tests.lifecycle.lab import DESTINATIONS
+from tests.lifecycle.lab import DESTINATIONS, DISKS
 from tests.lifecycle.processes import require
 from tests.lifecycle.simulation import Simulation
 
@@ -26,9 +26,10 @@ async def backups(lab: Simulation, number: int) -> None:
 
 async def trims(lab: Simulation, number: int) -> None:
     if not number:
-        await lab.succeed("create-disk", name="logs", size="4MiB", format="vhdx")
+        image = f"{DISKS}/logs.vhdx"
+        await lab.succeed("attach", disk=image, create=True, size="4MiB", block_size="1MiB")
     await lab.write("logs", 0, 1024)
-    await lab.trim("logs", 0, 1024)
+    await lab.trim("logs", number % 2, 512)  # alternate, or truncating the file would be enough
     await lab.restart("SIGTERM")
 
 
