@@ -70,6 +70,7 @@ class Route:
         on_complete = partial(_calls_ended, budget, ended)
         for request in requests:
             self._workers.start(Job(partial(call, request), on_complete, request))
+        self._reactor.stop_polling()  # the threads need the processor and the interpreter lock
 
 
 def _calls_ended(budget: BlockingBudget, ended: Handler, jobs: list[Job]) -> None:
