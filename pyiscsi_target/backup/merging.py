@@ -8,7 +8,8 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
+from itertools import pairwise
 from pathlib import Path
 
 from crc32c import crc32c
@@ -17,7 +18,7 @@ from ..storage.base import StorageError, StorageFault
 from ..storage.blocks.buffers import all_zero
 from ..storage.blocks.layout import Piece, Source
 from ..storage.dirty_bitmap import BLOCK_BYTES, CHUNK_BYTES, DirtyBitmap
-from ..storage.file.allocation import data_runs
+from ..storage.file.allocation import data_runs, space_used
 from ..storage.file.durability import sync_directory
 from ..storage.file.new_file import share_blocks
 from ..storage.file.ntfs import fill_ntfs_holes
@@ -26,13 +27,14 @@ from ..storage.open import open_image
 from ..storage.space import SpacePlan
 from ..storage.vhdx.disk import VhdxDisk
 from ..util.files import LONG_RETRY_S, discard, remove, replace
-from .checksums import DIGEST_BYTES, NO_DATA, Records, digest_of, read_records
-from .destination import Image, hand_over, seal
+from .checksums import DIGEST_BYTES, NO_DATA, Records, differing, digest_of, read_records
+from .destination import Backup, Image, hand_over, images_by_disk, seal
 from .manifest import Ranges
 from .output_file import OutputFile, ScatteredReader, unreliable
 from .reading import has_all_records, open_backup_image
 
 _WINDOW_PIECES = 4096  # are read back together
+_CHECKED_PIECES = 16  # between two checks of the free space
 _TIME_STEP_S = 4  # more than the tolerance of `robocopy /FFT` and `rsync --modify-window=2`
 
 
@@ -106,6 +108,38 @@ async def _changed_records(child: Image, parent: Image) -> AsyncGenerator[tuple[
         yield record
 
 
+def growth_bytes(parent: Path, child: Image) -> int:
+    """Return by how much a full image with the content of `parent` grows if `child` is merged.
+
+    Data that replaces other data takes no space. This reads only the checksum files.
+    Raises OSError.
+    """
+    status, size_bytes = parent.stat(), child.entry.size_bytes
+    has_holes = space_used(parent, status) < status.st_size
+    old, growth = Records(read_records(parent, size_bytes)), 0
+    for block, digests in read_records(child.path, size_bytes):
+        if (before := old.take(block)) != digests:
+            added = differing(digests, NO_DATA) & ~differing(before, NO_DATA)
+            growth += (
+                added.bit_count() * CHUNK_BYTES if has_holes else BLOCK_BYTES * (before == NO_DATA)
+            )
+    return min(growth, space_used(child.path, child.path.stat()))
+
+
+def require_room_to_merge(backups: list[Backup], space: SpacePlan) -> None:
+    """Raise OUT_OF_SPACE unless each VHDX chain can be shortened from its oldest image on.
+
+    Otherwise no backup could be deleted from a full destination.
+    """
+    spare_bytes = space.spare_bytes()
+    for images in images_by_disk(backups).values():
+        for child, parent in pairwise(images):
+            if child.entry.format == "vhdx" and child.entry.family == parent.entry.family:
+                with suppress(OSError):  # an image that is missing cannot be merged anyway
+                    if space_used(child.path, child.path.stat()) > spare_bytes:
+                        space.require(growth_bytes(parent.path, child))
+
+
 def unshare(image: Path, space: SpacePlan) -> None:
     """Replace a file that has other names, as after `cp -al`, with a copy that may be changed.
 
@@ -145,7 +179,7 @@ def merge(parent: Path, child: Image, space: SpacePlan) -> None:
     earlier file of that name, or else rsync and similar tools would not copy it.
     """
     parent.chmod(0o600)
-    asyncio.run(_merge(parent, child))
+    asyncio.run(_merge(parent, child, space))
     fill_ntfs_holes(parent, space.check)
     seal(parent, max(time.time(), child.path.stat().st_mtime + _TIME_STEP_S))
     replace(parent, child.path, LONG_RETRY_S)
@@ -153,7 +187,7 @@ def merge(parent: Path, child: Image, space: SpacePlan) -> None:
     sync_directory(parent.parent)
 
 
-async def _merge(path: Path, child: Image) -> None:
+async def _merge(path: Path, child: Image, space: SpacePlan) -> None:
     """Like `merge_image`, but reads the result back, and opens the child only for reading."""
     parent = open_image(path, read_only=False, parent_folders=(child.backup.path.parent,))
     try:
@@ -168,19 +202,21 @@ async def _merge(path: Path, child: Image) -> None:
             await merge_into_parent(source, lambda *_: None, adopts=True)
             return
         await parent.begin_merge()  # keeps its DataWriteGuid, so the child stays valid
-        changed = await _copy(source, parent)
+        changed = await _copy(source, parent, space)
         if parent.parent is None and has_all_records(child):
             await _free_empty_blocks(parent, child, changed)
             await parent.flush()
         await parent.adopt(source)
 
 
-async def _copy(child: VhdxDisk, parent: VhdxDisk) -> DirtyBitmap:
+async def _copy(child: VhdxDisk, parent: VhdxDisk, space: SpacePlan) -> DirtyBitmap:
     """Write the child's own data to the parent durably, and return where that is."""
     changed, crc = DirtyBitmap(), 0
     unchecked: list[tuple[int, int]] = []
     with closing(_Medium(child.file.name, is_cached=True)) as medium:
         async for offset, piece in child.own_pieces(0, child.size_bytes):
+            if not len(unchecked) % _CHECKED_PIECES:
+                space.check()
             data = medium.read(piece)
             if piece.source is Source.ZEROES:
                 await parent.deallocate(offset, len(data))

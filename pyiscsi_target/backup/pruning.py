@@ -30,7 +30,8 @@ from .destination import (
     locked,
 )
 from .manifest import DISKS, MANIFESTS, read_verification, write_private, write_verification
-from .merging import has_intact_changes, merge, unshare
+from .merging import growth_bytes, has_intact_changes, merge, unshare
+from .reading import parent_of
 from .verification import Inform, Progress, verify_images
 
 Merges = dict[Path, Image]
@@ -185,21 +186,33 @@ class Pruner:
             if child.check and child.check.is_damaged:
                 raise DamageFound(child)
 
+    def require_space(self, path: Path, merges: Merges) -> SpacePlan:
+        """Return the plan for these merges. Raises StorageError (OUT_OF_SPACE) and OSError."""
+        space = SpacePlan(path, "merging it into the next backup", self.reserves).temporary()
+        for parent, child in merges.items():  # each merge returns its space before the next one
+            need_bytes = space_used(child.path, child.path.stat())
+            # The rest of an interrupted merge is unknown, so it is only watched.
+            if need_bytes > space.spare_bytes() and not (path / REMOVING).exists():
+                space.require(need_bytes if parent_of(parent) else growth_bytes(parent, child))
+        return space
+
     def remove(self, path: Path, progress: Progress) -> Merges:
         """Remove a backup. Raises StillNeeded, StorageError and OSError."""
         merges = self.plan(path)
         self.verify(merges, progress)
-        space = SpacePlan(path, "merging it into the next backup", self.reserves)
         if merges:
             for parent in merges:
-                unshare(parent, space)
-            growth = max(space_used(child.path, child.path.stat()) for child in merges.values())
-            space.require(growth)
+                unshare(parent, SpacePlan(path, "copying a hard-linked image", self.reserves))
+            space = self.require_space(path, merges)
             write_private(path / REMOVING, b"")
             sync_directory(path)
             self._forget(path)
             for name in MANIFESTS:  # older versions do not know the marker
                 remove(path / name, missing_ok=True)
+            for file in [*path.rglob("*")]:  # on a full drive, this makes room for the VHDX log
+                if file.is_file() and file not in merges and file.name != REMOVING:
+                    with suppress(OSError):
+                        remove(file)
             self._merge(merges, space)
         # A partly deleted backup must not look like one.
         rename(path, path.parent / REMOVED, LONG_RETRY_S)

@@ -17,7 +17,8 @@ from ....backup.pruning import (
 from ....backup.verification import problems_of
 from ....config.pipe import base_dir_of
 from ....server.reload.change import Predicate
-from ....storage.base import StorageError
+from ....storage.base import StorageError, StorageFault
+from ....storage.space import Reserves
 from ....util.errors import ExpectedError, UsageError
 from ...jobs.backup_client import point_in_time_of
 from ..context import ActionContext, Outcome, change
@@ -25,10 +26,18 @@ from ..locks import backups_lock
 
 
 def remove_backups(
-    context: ActionContext, pruner: Pruner, paths: Iterable[Path], errors: list[str]
+    context: ActionContext,
+    pruner: Pruner,
+    paths: Iterable[Path],
+    errors: list[str],
+    space_errors: list[str] | None = None,
 ) -> list[str]:
-    """Remove backups, newest first. Returns what to report, and adds failures to `errors`."""
-    lines = []
+    """Remove backups, newest first. Returns what to report, and adds failures to `errors`.
+
+    A merge that lacks space is repeated after the other removals. If it still does, the failure is
+    added to `space_errors`, if given.
+    """
+    lines, too_large = [], {}
     for path in paths:
         try:
             merges = _remove(context, pruner, path)
@@ -38,9 +47,16 @@ def remove_backups(
                 errors += [f"{why.image.backup.path}: {text}" for text in problems_of(why.image)]
                 break
         except (StorageError, OSError) as error:
-            errors.append(f"{path} could not be removed: {error}")
+            text = f"{path} could not be removed: {error}"
+            if isinstance(error, StorageError) and error.fault is StorageFault.OUT_OF_SPACE:
+                too_large[path] = text
+            else:
+                errors.append(text)
         else:
             lines.append(f"Removed {path}" + (" and merged its images." if merges else "."))
+    if lines and too_large:
+        return lines + remove_backups(context, pruner, too_large, errors, space_errors)
+    (errors if space_errors is None else space_errors).extend(too_large.values())
     return lines
 
 
@@ -62,7 +78,10 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
 
     def prepare() -> tuple[Pruner, list[Path]]:
         others = [other for other in interrupted_removals(destination) if other != path]
-        return Pruner(backups_in(destination), configured, context.inform, {}), others
+        reserves: Reserves = {}
+        with suppress(ExpectedError), point_in_time_of(config, context.file, dry_run=True) as now:
+            reserves = now.reserves
+        return Pruner(backups_in(destination), configured, context.inform, reserves), others
 
     if context.dry_run:
         require_unused(destination)
@@ -71,14 +90,14 @@ def delete_backup(context: ActionContext, path: Path) -> Outcome:
         if not context.from_web_ui:  # the web UI cannot wait; the real run verifies anyway
             with context.progress("verifying") as progress:
                 pruner.verify(merges, progress)
+        if merges and not interrupted:
+            pruner.require_space(path, merges)
         details = [Predicate(f"will be merged into {child.path}") for child in merges.values()]
         changes = [change("removed", f"the rest of backup {other}") for other in interrupted]
         return Outcome(changes=(*changes, change("removed", f"backup {path}", details)))
     errors: list[str] = []
     with changing(destination):
         pruner, interrupted = prepare()
-        with suppress(ExpectedError), point_in_time_of(config, context.file, dry_run=True) as now:
-            pruner.reserves = now.reserves
         lines = remove_backups(context, pruner, interrupted, errors)
         for error in errors:
             context.inform(logging.WARNING, error)
