@@ -47,6 +47,7 @@ from .point_in_time import seeds_in
 
 UNFINISHED, REMOVED = ".unfinished", ".removed"
 REMOVING = ".removing"  # in a backup whose images are being merged into later ones
+RELEASED = ".released-"  # followed by the name of a disk whose copy no longer counts for --keep
 LOCK, VERIFY_LOCK = ".lock", ".verifying"
 
 _NAME, _TIME_FORMAT = re.compile(r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\dZ"), "%Y-%m-%dT%H-%M-%SZ"
@@ -139,6 +140,11 @@ class Image:
     def is_good(self) -> bool:
         """Whether it is complete and no damage has been found in it."""
         return not self.entry.unreadable and not (self.check and self.check.is_damaged)
+
+    @property
+    def release_marker(self) -> Path:
+        """The file that exists if retention is to ignore this copy of a removed disk."""
+        return self.backup.path / f"{RELEASED}{self.disk}"
 
     def why_denied(self) -> str | None:
         """Return the error if this process may not read the image or its checksums."""

@@ -4,20 +4,22 @@ Disks are told apart by identity, because a disk can be renamed, and a new disk 
 a lost one. The backups of one disk therefore never displace those of another.
 """
 
+import os
 from collections.abc import Collection, Iterable, Sequence
 
 from .destination import Backup, Image
 
 
 def copies_by_identity(backups: Iterable[Backup]) -> list[list[Image]]:
-    """Return the images of each disk, in the order of `backups`.
+    """Return the images of each disk, in the order of `backups`, except for released ones.
 
     An image whose identity is unknown may be the only copy of its disk, so it counts as that.
     """
     found: dict[object, list[Image]] = {}
     for backup in backups:
         for image in backup.images.values():
-            found.setdefault(image.seed or image.path, []).append(image)
+            if not os.path.exists(image.release_marker):
+                found.setdefault(image.seed or image.path, []).append(image)
     return [*found.values()]
 
 
@@ -33,6 +35,11 @@ def expired(
     readable = [backup for backup in backups if backup.manifest is not None]
     kept = set(readable[: keep - (coming is not None)])
     for images in copies_by_identity(readable):
-        ranked = sorted(images, key=lambda image: not image.is_good)
-        kept.update(image.backup for image in ranked[: keep - (images[0].seed in (coming or ()))])
+        count = keep - (images[0].seed in (coming or ()))
+        kept.update(image.backup for image in best_copies(images, count))
     return [backup for backup in readable if backup not in kept]
+
+
+def best_copies(images: Sequence[Image], count: int | None) -> list[Image]:
+    """Return the images of one disk that `--keep count` keeps."""
+    return sorted(images, key=lambda image: not image.is_good)[:count]

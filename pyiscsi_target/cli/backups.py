@@ -35,7 +35,7 @@ def list_backups(config: Path | None, folder: str | None, as_json: bool) -> None
     """List the backups in FOLDER, or in every destination that the server of CONFIG has used."""
     config = config or (optional_config() if folder else default_config())
     directory = None if folder is None else local_directory(folder)
-    report = backup_report(load_config(config) if config else None, directory)
+    report = backup_report(load_config(config) if config else None, directory, config)
     if directory is not None and (unavailable := report["destinations"][0]["unavailable"]):
         raise ExpectedError(unavailable)
     if as_json:
@@ -64,6 +64,10 @@ def _print_destination(destination: DestinationReport) -> None:
     for backup in destination["backups"]:
         for problem in backup["problems"]:
             echo(f"{backup['name']}: {problem}")
+    for kept in destination["kept"]:
+        first, *others = kept["backups"]
+        names = f"{first} and {len(others)} more" if others else first
+        echo(f"{names}: {kept['reason']} {kept['remedy']}")
     if destination["unavailable"]:
         echo(destination["unavailable"])
     if destination["running"]:

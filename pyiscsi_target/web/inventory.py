@@ -101,7 +101,7 @@ def _list_images(context: ActionContext) -> ImageList:
 def _list_backups(context: ActionContext) -> BackupList:
     config = context.load()
     folder = config.server.backup_folder
-    report, disks = backup_report(config), disks_by_device(config, context.file)
+    report, disks = backup_report(config, file=context.file), disks_by_device(config, context.file)
     paths = [Path(one["folder"]) for one in report["destinations"]]
     return {
         **report,

@@ -1,19 +1,24 @@
 """Lists destinations and their backups, for `backups list`, the API and the web UI."""
 
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
 from typing_extensions import TypedDict
 
 from ...backup.chains import Chains
-from ...backup.destination import VERIFY_LOCK, Backup, backups_in, is_backup
+from ...backup.destination import VERIFY_LOCK, Backup, Image, backups_in, is_backup
 from ...backup.offline_lock import is_locked
+from ...backup.retention import best_copies, copies_by_identity
 from ...backup.verification import problems_of
 from ...backup.writing import remembered_format
 from ...config.model import Config
+from ...disks.identities import seeds_of
 from ...log import iso_time
-from ...state.store import StateReader
+from ...state.store import StateError, StateReader
 from ...storage.base import StorageError
+from ..control.command_line import command_line
 from ..monitoring.last_backups import INTERRUPTED, Results, load_results, running_lock
 
 Status = Literal["ok", "incomplete", "damaged", "unreadable"]
@@ -45,6 +50,17 @@ class OneBackupReport(TypedDict):
     disks: list[BackupDiskReport]
 
 
+class KeptReport(TypedDict):
+    """Backups that do not expire, because they have the last copies of a disk."""
+
+    disk: str
+    removed: bool
+    """Whether the disk has been removed, so that `backups forget --disk` releases its copies."""
+    backups: list[str]
+    reason: str
+    remedy: str
+
+
 class DestinationReport(TypedDict):
     """A directory of backups, newest first. `running` includes verification."""
 
@@ -55,6 +71,7 @@ class DestinationReport(TypedDict):
     last_success: str | None
     unavailable: str | None
     backups: list[OneBackupReport]
+    kept: list[KeptReport]
 
 
 class BackupReport(TypedDict):
@@ -74,18 +91,83 @@ def known_destinations(config: Config) -> dict[Path, Results]:
     return dict(sorted(known.items()))
 
 
-def backup_report(config: Config | None, folder: Path | None = None) -> BackupReport:
-    """Describe `folder`, or all known destinations. Blocking, and needs no running server."""
+def current_seeds(config: Config) -> dict[str, str | None]:
+    """Return the identity of each disk of a config, if it has one yet. Raises StateError."""
+    seeds = seeds_of(StateReader(config.server.state_dir))
+    return {name: seeds.get(name) for name in config.disks}
+
+
+def is_removed(image: Image, current: Mapping[str, str | None]) -> bool:
+    """Return whether an image is of none of the disks in `current_seeds`."""
+    return image.seed not in current.values() if image.seed else image.disk not in current
+
+
+def kept_backups(
+    config: Config | None, file: Path | None, folder: Path, backups: Sequence[Backup]
+) -> list[KeptReport]:
+    """Explain which backups stay because of a disk that the newest one lacks. Blocking."""
+    newest = next((backup for backup in backups if backup.manifest), None)
+    if newest is None or (manifest := newest.manifest) is None:
+        return []
+    names = (*manifest.disks, *manifest.missing, *manifest.excluded)
+    current, keep = {name: newest.seeds.get(name) for name in names}, None
+    if config is not None:
+        jobs = config.backup_jobs.values()
+        keep = next((job.keep for job in jobs if job.destination == folder), None)
+        with suppress(StateError):
+            current = current_seeds(config)
+    reports: list[KeptReport] = []
+    for images in copies_by_identity(backups):
+        last, removed = images[0], is_removed(images[0], current)
+        if not removed and (
+            last.disk in manifest.excluded or (last.backup is newest and last.is_good)
+        ):
+            continue
+        if removed:
+            about = f'{"an earlier" if last.disk in current else "the removed"} disk "{last.disk}"'
+            words = ("backups", "forget", str(file or "CONFIG"), str(folder), "--disk", last.disk)
+            remedy = f"If you no longer need them, run `{command_line(*words)}`."
+        elif last.seed is None:
+            about = f'a disk "{last.disk}" of unknown identity'
+            remedy = "If you no longer need them, use `backups delete`."
+        else:
+            about = f'disk "{last.disk}", of which the newest backup has no good copy'
+            remedy = "They expire when the disk is backed up again."
+        if kept := [
+            one.backup.path.name for one in best_copies(images, keep) if one.backup is not newest
+        ]:
+            reason = f"Retention keeps the last copies of {about}."
+            reports.append(
+                {
+                    "disk": last.disk,
+                    "removed": removed,
+                    "backups": kept,
+                    "reason": reason,
+                    "remedy": remedy,
+                }
+            )
+    return reports
+
+
+def backup_report(
+    config: Config | None, folder: Path | None = None, file: Path | None = None
+) -> BackupReport:
+    """Describe `folder`, or all known destinations. Blocking, and needs no running server.
+
+    `file` is the path of the config, for the commands that the report suggests.
+    """
     known = {} if config is None else known_destinations(config)
     destinations = []
     for one in known if folder is None else [folder]:
         results = known.get(one, Results())
         running = config is not None and is_locked(running_lock(config.server.state_dir, str(one)))
-        destinations.append(_destination(one, results, running))
+        destinations.append(_destination(config, file, one, results, running))
     return {"destinations": destinations}
 
 
-def _destination(folder: Path, results: Results, running: bool) -> DestinationReport:
+def _destination(
+    config: Config | None, file: Path | None, folder: Path, results: Results, running: bool
+) -> DestinationReport:
     backups, unavailable = [], None
     try:
         backups = backups_in(folder)
@@ -103,6 +185,7 @@ def _destination(folder: Path, results: Results, running: bool) -> DestinationRe
         "last_success": iso_time(results.times_s[-1]) if results.times_s else None,
         "unavailable": unavailable,
         "backups": [_backup(backup, chains) for backup in backups],
+        "kept": kept_backups(config, file, folder, backups),
     }
 
 

@@ -53,7 +53,7 @@ from ....util.errors import ExpectedError, UsageError
 from ...control.command_line import command_line
 from ...hosting.grants import show_backups
 from ...jobs.backup_client import ServerStarting, create_state_dir, point_in_time_of
-from ...jobs.backup_report import known_destinations
+from ...jobs.backup_report import kept_backups, known_destinations
 from ...monitoring.last_backups import running_backup, try_report
 from ..action import Action, Button, FormField, Text
 from ..context import ActionContext, Outcome, change
@@ -163,6 +163,8 @@ class BackUp(Action):
                 failure = (
                     error if isinstance(error, ExpectedError) else open_error(error, str(folder))
                 )
+                if isinstance(failure, StorageError) and failure.fault is StorageFault.OUT_OF_SPACE:
+                    failure = _with_ways_out(failure, context, config, folder)
                 try_report(state_dir, folder, error=str(failure))
                 raise failure from None
             except Exception as error:
@@ -265,13 +267,20 @@ class BackUp(Action):
         job = plan.job
         errors: list[str] = []
         before = directories_in(job.destination)
-        lines = remove_backups(context, plan.pruner, interrupted_removals(job.destination), errors)
+        no_room: list[str] = []  # such removals are repeated after the backup
+        lines = remove_backups(
+            context, plan.pruner, interrupted_removals(job.destination), errors, no_room
+        )
         damage = [*self._recheck(context, plan)]
         for text in damage:
             context.inform(logging.WARNING, text)
         if self.keep is not None:  # this leaves `keep` good copies, and may make room
             paths = [old.path for old in expired(job.earlier, self.keep)]
-            lines += remove_backups(replace(context, inform=_ignore), plan.pruner, paths, errors)
+            lines += remove_backups(
+                replace(context, inform=_ignore), plan.pruner, paths, errors, no_room
+            )
+        for text in no_room:
+            context.inform(logging.WARNING, text)
         if not self.full:
             job.choose_bases(plan.seeds)
         new = self._write(context, plan)
@@ -282,10 +291,9 @@ class BackUp(Action):
         lines.append(_summary(new))
         errors += [problem for image in new.images.values() for problem in problems_of(image)]
         errors += [f'disk "{name}" is missing: {why}' for name, why in new.manifest.missing.items()]
-        if self.keep is not None:
-            lines += remove_backups(
-                context, plan.pruner, [old.path for old in expired(job.earlier, self.keep)], errors
-            )
+        paths = interrupted_removals(job.destination) if no_room else []
+        paths += [old.path for old in expired(job.earlier, self.keep)] if self.keep else []
+        lines += remove_backups(context, plan.pruner, paths, errors)
         errors = [*dict.fromkeys(errors)]  # a removal may have failed twice
         try_report(
             job.config.server.state_dir,
@@ -359,6 +367,22 @@ class BackUp(Action):
                 context.inform(
                     logging.INFO, "A server is starting; the backup restarts through it."
                 )
+
+
+def _with_ways_out(
+    error: StorageError, context: ActionContext, config: Config, folder: Path
+) -> StorageError:
+    """Add to the error of a full destination how its backups can be released."""
+    backups = []
+    with suppress(StorageError):
+        backups = backups_in(folder)
+    texts = [
+        f"{one['reason']} {one['remedy']}"
+        for one in kept_backups(config, context.file, folder, backups)
+    ]
+    if len(backups) > 1:
+        texts.append("A lower --keep removes older backups first.")
+    return StorageError(error.fault, f"{error}. {' '.join(texts)}") if texts else error
 
 
 def _ignore(level: int, text: str) -> None:

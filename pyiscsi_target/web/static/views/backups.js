@@ -1,6 +1,6 @@
 // The Backups view: the backup jobs, and each backup directory with its last result and its backups.
 
-import { actionsFor } from "../actions/buttons.js";
+import { actionButton, actionsFor } from "../actions/buttons.js";
 import { lines } from "../copy.js";
 import { h } from "../dom.js";
 import { age, bytes, capitalized, dateTime, sentence } from "../format.js";
@@ -14,7 +14,7 @@ const REFRESH_MS = 4000; // backups run in the background, and other programs ca
 
 const COLUMNS = [
   { title: "Created", cell: ({ time, name }) => h("time", { datetime: time, title: name }, dateTime(time)) },
-  { title: "Status", cell: (backup) => [backupState(backup), backup.problems.map((text) => h("div.soft", sentence(text)))] },
+  { title: "Status", cell: (backup) => [backupState(backup), [...backup.problems, ...backup.keptFor].map((text) => h("div.soft", sentence(text)))] },
   { title: "Disks", style: "wide", cell: ({ disks }) => diskNames(disks.map(({ name }) => name)) },
   { title: "Size", style: "wider number", cell: (backup) => bytes(backup.size_bytes) },
   { title: "Written", style: "wide number", cell: (backup) => bytes(backup.written_bytes) },
@@ -63,7 +63,11 @@ function sameFileSystem({ same_file_system: shared, permitted }) {
 
 function destination(one, { backup_folder: backupFolder, permitted }, jobs, now) {
   const { folder, last_success: last } = one;
-  const backups = one.backups.map((backup) => ({ ...backup, isPermitted: permitted.includes(folder) }));
+  const backups = one.backups.map((backup) => ({
+    ...backup,
+    isPermitted: permitted.includes(folder),
+    keptFor: one.kept.filter((kept) => kept.backups.includes(backup.name)).map(({ disk }) => `Kept for disk "${disk}"`),
+  }));
   const isConfigured = folder === backupFolder || jobs.some((job) => job.destination === folder);
   // The first backup creates the directory.
   if (isConfigured && !backups.length && !last && !one.error && !one.running) {
@@ -75,7 +79,14 @@ function destination(one, { backup_folder: backupFolder, permitted }, jobs, now)
       ["Last successful backup", last ? `${dateTime(last)} (${age(last, now)} ago)` : "Never"],
       ["Format", { raw: "Raw images", vhdx: "VHDX images" }[one.format]]),
     [one.error, one.unavailable].filter(Boolean).map((text) => h("p.problem", sentence(text))),
+    one.kept.map((kept) => whyKept(kept, folder, permitted.includes(folder))),
     table(`backups ${folder}`, COLUMNS, backups, { empty: one.unavailable ? null : "This directory has no backups yet.", pageRows: 10 }));
+}
+
+function whyKept({ disk, removed, reason, remedy }, folder, isPermitted) {
+  const title = `Release the backups of the removed disk "${disk}"`;
+  const release = removed && isPermitted && actionButton("forget-destination", { folder, disk }, { label: "Release", title });
+  return h("p.soft", `${reason} `, release || remedy);
 }
 
 function lastResult({ running, error, unavailable, backups }) {
