@@ -22,6 +22,8 @@ from ..admin.handlers.connect_commands import answer_connect
 from ..admin.handlers.disks import operator_requests, report_of
 from ..admin.handlers.faults import ActiveFaults
 from ..admin.handlers.reload import answer_reload
+from ..admin.handlers.validator_access import allow_validator
+from ..admin.jobs.operations import LongOperations
 from ..admin.jobs.scheduler import Scheduler
 from ..admin.monitoring import network_problems
 from ..admin.monitoring.certificate_problems import CertificateProblems
@@ -110,6 +112,7 @@ class Application:
         self._file = file
         self._reload_pending = False  # a reload requested by a signal is pending
         self._schedule = Scheduler(lambda: self.running.config, file, self._ownership.is_active)
+        self._operations = LongOperations(file, config.server.state_dir) if file else None
         self.handlers = self._handlers()
         dispatcher = Dispatcher(self.handlers, self._disks.locks, self._ownership.require_active)
         self._control = ControlServer(config.server.state_dir, dispatcher)
@@ -119,6 +122,7 @@ class Application:
         handlers: dict[str, Handler] = {
             **operator_requests(self._disks, self.running.denied_logins),
             **self.faults.handlers(),
+            "allow_validator": partial(allow_validator, self.running),
             "backup_ended": lambda request: self._backups.answer(
                 request.model_dump(exclude_unset=True)
             ),
@@ -147,6 +151,8 @@ class Application:
         if self._file is not None:
             handlers["reload"] = partial(self._reload, self._file)
             handlers["running_config"] = self._running_config
+        if self._operations is not None:
+            handlers |= self._operations.handlers()
         return handlers
 
     async def _running_config(self, request: Request) -> Json:
@@ -378,6 +384,8 @@ class Application:
         )
         self._portals.close()
         await self._schedule.stop()
+        if self._operations is not None:
+            await self._operations.stop()
         self._control.close()
         self.faults.clear()  # stalled and throttled commands would delay the shutdown
         self.running.lift_rate_limits()

@@ -190,6 +190,31 @@ class CheckDestinationRequest(Request):
     folder: str
 
 
+# The web UI's validation
+
+
+class AllowValidatorRequest(Request):
+    target: str
+    host: str = ""
+    """The address that the validator connects from."""
+    names: list[str] = Field(default_factory=list)
+    """The names of its nodes. An empty list ends its access."""
+
+
+# Long operations of the web UI
+
+
+class OperationRequest(Request):
+    id: str
+
+
+class StartOperationRequest(OperationRequest):
+    action: dict[str, Any]
+    """The action's API request."""
+    summary: dict[str, Any]
+    """What a new web process needs to show the operation. The server only stores it."""
+
+
 # The server
 
 
@@ -291,6 +316,12 @@ REQUESTS: Mapping[str, RequestRow] = {
     "run_backup_job": RequestRow(RunBackupJobRequest, _CHANGES | _ACTIVE),
     "cancel_backup_job": RequestRow(CancelBackupJobRequest, _CHANGES),
     "check_destination": RequestRow(CheckDestinationRequest),
+    "allow_validator": RequestRow(AllowValidatorRequest, _ACTIVE),
+    "start_operation": RequestRow(StartOperationRequest, _CHANGES),
+    "operations": RequestRow(),
+    "operation": RequestRow(OperationRequest),
+    "cancel_operation": RequestRow(OperationRequest, _CHANGES),
+    "dismiss_operation": RequestRow(OperationRequest, _CHANGES),
     "reload": RequestRow(ReloadRequest, _CHANGES, "reloading the config"),
     "move": RequestRow(MoveRequest, _CHANGES),
     "stop": RequestRow(Request, _CHANGES),

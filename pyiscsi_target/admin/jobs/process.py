@@ -1,8 +1,10 @@
-"""Runs one backup job in a low-priority child process, `admin.actions.backups.job_worker`.
+"""Runs a backup job or a long action in a child process, `admin.actions.backups.job_worker`.
 
-The child reads a `Run` from its standard input, and writes `RunProgress` lines and then a
-`RunResult` to its standard output. It exits when that input is closed, so it never outlives the
-server, even one that was killed.
+The child reads a `Run` or an `ActionRun` from its standard input, and writes `RunProgress` lines
+and then a `RunResult` to its standard output. Any further input asks it to cancel. It exits when
+that input is closed, so it never outlives the server, even one that was killed.
+
+The child may be of a later release than the server, so new fields need defaults.
 """
 
 import json
@@ -13,12 +15,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from threading import Event
-from typing import Any, Literal
+from typing import IO, Any, Literal
 
 from pydantic import BaseModel
 
 from ...util.os_errors import reason
 from ...util.threads import run_in_thread
+from ..control import Json
+from ..control.origin import Origin
 from ..control.schema import ProgressReport
 
 NICENESS = 10  # Linux also derives the I/O priority from it
@@ -35,12 +39,24 @@ class Run(BaseModel):
     format: Literal["raw", "vhdx"] | None
     keep: int | None
     verify: bool
+    origin: Origin = Origin("job")
+
+
+class ActionRun(BaseModel):
+    """One run of an action that the web UI has requested. It has normal priority."""
+
+    config_file: str
+    state_dir: str
+    action: Json
+    """The action's API request."""
+    origin: Origin | None = None
 
 
 class RunProgress(BaseModel):
     """The progress of a run."""
 
     progress: ProgressReport
+    warnings: list[str] = []
 
 
 class RunResult(BaseModel):
@@ -49,50 +65,74 @@ class RunResult(BaseModel):
     errors: list[str]
     output: list[str] = []
     verified: bool = False
+    warnings: list[str] = []
+    facts: Json = {}
+    """The `result` of an action's outcome."""
+    ending: Literal["returned", "raised", "cancelled"] = "returned"
 
 
 async def run_in_process(run: Run, on_progress: Callable[[ProgressReport], None]) -> RunResult:
-    """Run a job and return its result. Cancellation kills the process.
-
-    `on_progress` is called in another thread.
-    """
-    child = _Child()
-    try:
-        return await run_in_thread(partial(child.run, run, on_progress))
-    finally:
-        child.kill()
+    """Run a job at low priority, and return its result. See `Worker.run`."""
+    return await Worker().run(run, lambda message: on_progress(message.progress))
 
 
-class _Child:
-    """A process that one thread runs and another may kill, even before it has started."""
+class Worker:
+    """A process that one thread runs and another may stop, even before it has started."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
+        self._input: IO[bytes] | None = None  # set when the run has been sent
         self._killed = Event()
+        self.is_cancelling = False
 
-    def kill(self) -> None:
-        self._killed.set()
-        if self._process is not None:
-            with suppress(OSError):
-                self._process.kill()
+    async def run(
+        self, run: Run | ActionRun, on_progress: Callable[[RunProgress], None]
+    ) -> RunResult:
+        """Return the result of a run. Cancelling the task kills the process.
 
-    def run(self, run: Run, on_progress: Callable[[ProgressReport], None]) -> RunResult:
+        `on_progress` is called in another thread.
+        """
+        try:
+            return await run_in_thread(partial(self._run, run, on_progress))
+        finally:
+            self._killed.set()
+            if self._process is not None:
+                with suppress(OSError):
+                    self._process.kill()
+
+    def cancel(self) -> None:
+        """Ask the process to clean up and stop at its next progress report."""
+        if not self.is_cancelling:
+            self.is_cancelling = True
+            self._send_cancellation()
+
+    def _send_cancellation(self) -> None:
+        if self.is_cancelling and self._input is not None:
+            with suppress(OSError, ValueError):  # it has finished
+                self._input.write(b"\n")
+                self._input.flush()
+
+    def _run(self, run: Run | ActionRun, on_progress: Callable[[RunProgress], None]) -> RunResult:
+        is_job = isinstance(run, Run)
         # -P: do not import from the current directory. The Windows service runs with -I.
         command = [sys.executable, "-I" if sys.flags.isolated else "-P", "-m", _WORKER]
         try:
             process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **_options()
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **_options(is_job)
             )
         except OSError as error:
-            return RunResult(errors=[f"its process could not be started: {reason(error)}"])
+            return _failure(f"its process could not be started: {reason(error)}")
         assert process.stdin is not None
         assert process.stdout is not None
         self._process, line = process, b""
         with suppress(OSError), process:  # the pipe breaks if the child has already exited
-            _lower_priority(process.pid)
+            if is_job:
+                _lower_priority(process.pid)
             if not self._killed.is_set():
                 process.stdin.write(encode(run))
                 process.stdin.flush()
+                self._input = process.stdin
+                self._send_cancellation()
                 while (progress := _progress_in(line := process.stdout.readline())) is not None:
                     on_progress(progress)
         try:
@@ -102,26 +142,30 @@ class _Child:
             how = (
                 f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
             )
-            return RunResult(errors=[f"its process {how} before it had finished"])
+            return _failure(f"its process {how} before it had finished")
 
 
-def _progress_in(line: bytes) -> ProgressReport | None:
+def _failure(why: str) -> RunResult:
+    return RunResult(errors=[why], ending="raised")
+
+
+def _progress_in(line: bytes) -> RunProgress | None:
     try:
-        return RunProgress.model_validate_json(line).progress
+        return RunProgress.model_validate(json.loads(line))
     except ValueError:
         return None
 
 
 def encode(message: BaseModel) -> bytes:
     """Return a message as one line. Unlike pydantic, `json` accepts names that are not Unicode."""
-    return json.dumps(message.model_dump()).encode() + b"\n"
+    return json.dumps(message.model_dump(), default=str).encode() + b"\n"
 
 
-def _options() -> dict[str, Any]:
+def _options(is_low_priority: bool) -> dict[str, Any]:
     """Return Popen options for a new process group, so that Ctrl-C reaches only the server."""
     if sys.platform == "win32":
-        flags = subprocess.CREATE_NEW_PROCESS_GROUP | subprocess.BELOW_NORMAL_PRIORITY_CLASS
-        return {"creationflags": flags}
+        priority = subprocess.BELOW_NORMAL_PRIORITY_CLASS if is_low_priority else 0
+        return {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP | priority}
     return {"process_group": 0}
 
 

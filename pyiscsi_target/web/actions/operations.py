@@ -1,33 +1,40 @@
-"""Runs actions in the background, so that a client can follow them, leave, and cancel them.
+"""Tracks the actions that are being applied, so that a client can follow, leave and cancel them.
 
 An operation resembles a QMP job. It is listed while it runs, and if its client did not wait for it,
-also afterwards until it is dismissed. Operations live in the web process and end with the server,
-which is safe because every action must survive being killed.
+also afterwards until it is dismissed.
 
-Cancellation is cooperative, like Ctrl-C: the action's next progress report raises `Cancelled`, and
-the action then cleans up as after any other error.
+A short action runs in a thread of the web process. A long one, which is `cancellable`, runs in a
+worker of the server (`admin.jobs.operations`), and its `Operation` only mirrors that. A new web
+process resumes following those.
 """
 
 import asyncio
 import logging
-import secrets
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import replace
-from threading import Event
-from typing import Literal
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Literal, Self
 
 from typing_extensions import TypedDict
 
 from ...admin.actions.action import Action
 from ...admin.actions.context import ActionContext, Outcome
+from ...admin.control import ControlError, Json, NotRunning, ask
+from ...admin.control.dispatcher import parse_arguments
+from ...admin.control.messages import OutdatedServer
 from ...admin.control.schema import ProgressReport
+from ...admin.jobs.operations import FINISHED_MAX, LongOperations
+from ...admin.jobs.process import RunResult
 from ...log import iso_time
 from ...util.errors import ExpectedError
+from ...util.tasks import BackgroundTasks
+from ...util.threads import run_in_thread
 
-FINISHED_MAX = 20  # the oldest result is dismissed first
+POLL_S = 0.25
 
 State = Literal["running", "cancelling", "succeeded", "failed", "cancelled"]
 
@@ -61,79 +68,71 @@ class OperationReport(TypedDict):
     errors: list[str]
 
 
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """What is known about an operation from its start. It contains no secrets.
+
+    The server keeps it for the next web process, which may be of a later release.
+    """
+
+    id: str
+    action: str
+    title: str
+    cancellable: bool
+    command: str
+    started_s: float
+
+    @classmethod
+    def of(cls, operation_id: str, action: Action, file: Path) -> Self:
+        name, command = action.model_dump(include={"action"})["action"], action.command_line(file)
+        return cls(operation_id, name, _title(action), action.cancellable, command, time.time())
+
+
 class Operation:
-    """One run of an action. Its thread reports progress, and the event loop does all else."""
+    """One run of an action."""
 
-    def __init__(
-        self,
-        action: Action,
-        context: ActionContext,
-        run: Callable[[ActionContext, asyncio.Event], Awaitable[Outcome]],
-    ) -> None:
-        """Start `run` with a context that reports to this operation.
-
-        It sets the event when it has checked the preview and begins the action.
-        """
-        self.id = secrets.token_hex(8)
-        self.action = action
+    def __init__(self, summary: Summary, run: Callable[["Operation"], Awaitable[Outcome]]) -> None:
+        """Start `run`, which sets `begun` when it has checked the preview and begins the action."""
+        self.summary = summary
         self.is_detached = False  # whether a client was told to look for the result later
         self.is_reported = False  # whether a client has received the result
         self.warnings: list[str] = []
-        self._started_s = time.time()
-        self._progress: ProgressReport | None = None
-        self._cancel = Event()
-        self._was_cancelled = False
-        context = replace(context, inform=self._inform, progress=self._step)
-        self._begun = asyncio.Event()
-        self.task = asyncio.ensure_future(run(context, self._begun))
-        self.task.add_done_callback(lambda task: self._begun.set())
+        self.progress: ProgressReport | None = None
+        self.begun = asyncio.Event()
+        self.cancelling = asyncio.Event()
+        self.task = asyncio.ensure_future(run(self))
+        self.task.add_done_callback(lambda task: self.begun.set())
         self.task.add_done_callback(self._log_bug)
 
     def _log_bug(self, task: asyncio.Future[Outcome]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, ExpectedError) and self.is_detached:
-            _log.error("%s failed", self.action.command, exc_info=error)
+            _log.error("%s failed", self.summary.action, exc_info=error)
 
-    def _inform(self, level: int, text: str) -> None:
+    def inform(self, level: int, text: str) -> None:
+        """Receive a message of the action."""
         if level >= logging.WARNING:
             self.warnings.append(text)
-
-    @contextmanager
-    def _step(self, name: str) -> Iterator[Callable[[int, int], None]]:
-        def report(done_bytes: int, total_bytes: int) -> None:
-            if self._cancel.is_set():
-                self._was_cancelled = True
-                raise Cancelled(f"it was cancelled while {name}")
-            self._progress = {"step": name, "done_bytes": done_bytes, "total_bytes": total_bytes}
-
-        report(0, 0)
-        yield report
-
-    async def wait_until_begun(self) -> None:
-        """Wait until the action has begun or was rejected."""
-        await self._begun.wait()
 
     def cancel(self) -> None:
         """Ask the action to stop. It may finish anyway if it is past its last progress report."""
         if not self.task.done():
-            if not self.action.cancellable:
-                raise ExpectedError(
-                    f"`{self.action.command}` cannot be cancelled once it has begun"
-                )
-            self._cancel.set()
+            if not self.summary.cancellable:
+                raise ExpectedError("this operation cannot be cancelled once it has begun")
+            self.cancelling.set()
             self.is_detached = True  # whoever cancels it needs the result, too
 
     def report(self) -> OperationReport:
         """Describe the operation."""
         state, output, errors = self._result()
         return {
-            "id": self.id,
-            "action": self.action.model_dump(include={"action"})["action"],
-            "title": _title(self.action),
-            "started": iso_time(self._started_s),
+            "id": self.summary.id,
+            "action": self.summary.action,
+            "title": self.summary.title,
+            "started": iso_time(self.summary.started_s),
             "state": state,
-            "cancellable": self.action.cancellable,
-            "progress": self._progress,
+            "cancellable": self.summary.cancellable,
+            "progress": self.progress,
             "warnings": [*self.warnings],
             "output": output,
             "errors": errors,
@@ -141,13 +140,13 @@ class Operation:
 
     def _result(self) -> tuple[State, list[str], list[str]]:
         if not self.task.done():
-            return "cancelling" if self._cancel.is_set() else "running", [], []
+            return "cancelling" if self.cancelling.is_set() else "running", [], []
         if (error := self.task.exception()) is None:
             outcome = self.task.result()
             return "failed" if outcome.errors else "succeeded", [*outcome.lines], [*outcome.errors]
         if not isinstance(error, ExpectedError):
             return "failed", [], [f"internal error: {error!r}; see the server's log"]
-        return "cancelled" if self._was_cancelled else "failed", [], [*error.lines]
+        return "cancelled" if isinstance(error, Cancelled) else "failed", [], [*error.lines]
 
 
 def _title(action: Action) -> str:
@@ -164,34 +163,114 @@ def _title(action: Action) -> str:
 class Operations:
     """The operations that clients can see, oldest first."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: ActionContext) -> None:
+        assert context.web_state_dir is not None
+        self._context, self._state_dir = context, context.web_state_dir
         self._by_id: dict[str, Operation] = {}
+        self._own_workers = LongOperations(context.file, self._state_dir)
+        self._has_resumed = False
+        self._background = BackgroundTasks()
 
-    def add(self, operation: Operation) -> None:
-        """List an operation that has just started."""
-        self._by_id[operation.id] = operation
+    async def resume(self) -> None:
+        """List the operations that an earlier web process has started. Raises ControlError."""
+        if not self._has_resumed:
+            summaries = (await self._ask("operations"))["summaries"]
+            for summary in summaries if not self._has_resumed else ():  # another call was faster
+                if summary["id"] not in self._by_id:
+                    self.add(Summary(**summary), self._follow).is_detached = True
+            self._has_resumed = True
+
+    def add(self, summary: Summary, run: Callable[[Operation], Awaitable[Outcome]]) -> Operation:
+        """Start an operation, and list it."""
+        operation = self._by_id[summary.id] = Operation(summary, run)
         operation.task.add_done_callback(lambda task: self._finished(operation))
+        return operation
+
+    async def run(self, operation: Operation, action: Action) -> Outcome:
+        """Carry out the action of an operation. Raises ExpectedError."""
+        if not action.cancellable:
+            operation.begun.set()
+            context = replace(self._context, inform=operation.inform)
+            return await run_in_thread(partial(action.run, context))
+        if operation.cancelling.is_set():
+            raise Cancelled("it was cancelled before it began")
+        request, summary = action.model_dump(), operation.summary
+        await self._ask("start_operation", id=summary.id, action=request, summary=asdict(summary))
+        return await self._follow(operation)
+
+    async def _follow(self, operation: Operation) -> Outcome:
+        """Mirror an operation of the server until it has a result. Raises ExpectedError."""
+        operation.begun.set()
+        while True:
+            try:
+                if (result := await self._poll(operation)) is not None:
+                    break
+            except NotRunning:
+                raise
+            except ControlError:  # the server is busy, and the operation continues
+                pass
+            await asyncio.sleep(POLL_S)
+        operation.warnings = result.warnings or operation.warnings
+        if result.ending != "returned":
+            kind = Cancelled if result.ending == "cancelled" else ExpectedError
+            raise kind("; ".join(result.errors))
+        return Outcome(tuple(result.output), tuple(result.errors), result=result.facts)
+
+    async def _poll(self, operation: Operation) -> RunResult | None:
+        report = await self._ask("operation", id=operation.summary.id)
+        if report.get("is_gone"):
+            raise ExpectedError("the server stopped before the operation had finished")
+        if report["is_cancelling"]:
+            operation.cancelling.set()
+        elif operation.cancelling.is_set():  # it was cancelled while it was starting
+            await self._ask("cancel_operation", id=operation.summary.id)
+        if report["progress"] is not None:
+            operation.progress = report["progress"]["progress"]
+            operation.warnings = report["progress"]["warnings"]
+        return report["result"] and RunResult.model_validate(report["result"])
+
+    async def _ask(self, request: str, **arguments: object) -> Json:
+        try:
+            return await run_in_thread(partial(ask, self._state_dir, request, **arguments))
+        except OutdatedServer:  # until it is restarted, the workers are children of this process
+            return await self._own_workers.handlers()[request](parse_arguments(request, arguments))
 
     def _finished(self, operation: Operation) -> None:
         if not operation.is_detached:
-            self._by_id.pop(operation.id, None)
+            self._remove(operation)
         for old in [one for one in self._by_id.values() if one.task.done()][:-FINISHED_MAX]:
-            del self._by_id[old.id]
+            self._remove(old)
+
+    def _remove(self, operation: Operation) -> None:
+        async def dismiss() -> None:
+            with suppress(ControlError):  # at worst, the next web process lists it again
+                await self._ask("dismiss_operation", id=operation.summary.id)
+
+        if self._by_id.pop(operation.summary.id, None) and operation.summary.cancellable:
+            self._background.start(dismiss())
 
     def report(self) -> list[OperationReport]:
         """Describe all operations."""
         return [operation.report() for operation in self._by_id.values()]
 
-    def get(self, operation_id: str) -> Operation:
-        """Return a listed operation. Raises UnknownOperation."""
-        if operation_id not in self._by_id:
+    def find(self, operation_id: str) -> Operation | None:
+        """Return an operation if it is listed."""
+        return self._by_id.get(operation_id)
+
+    async def cancel(self, operation_id: str) -> Operation:
+        """Ask an operation to stop, and return it. Raises ExpectedError."""
+        if (operation := self.find(operation_id)) is None:
             raise UnknownOperation(
                 "there is no such operation; it was dismissed, or the server was restarted"
             )
-        return self._by_id[operation_id]
+        operation.cancel()
+        with suppress(ControlError):  # `_poll` tries again
+            await self._ask("cancel_operation", id=operation_id)
+        return operation
 
     def dismiss(self, operation_id: str) -> None:
         """Stop listing a finished operation. Raises ExpectedError if it is still running."""
-        if (operation := self._by_id.get(operation_id)) and not operation.task.done():
-            raise ExpectedError("the operation is still running; cancel it or wait for it")
-        self._by_id.pop(operation_id, None)
+        if (operation := self.find(operation_id)) is not None:
+            if not operation.task.done():
+                raise ExpectedError("the operation is still running; cancel it or wait for it")
+            self._remove(operation)

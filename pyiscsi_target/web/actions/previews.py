@@ -22,7 +22,7 @@ from ...util.errors import ExpectedError
 from ...util.files import read_file
 from ...util.os_errors import reason
 from ...util.threads import run_in_thread
-from .operations import Operation, Operations
+from .operations import Operation, Operations, Summary
 
 T = TypeVar("T")
 
@@ -61,7 +61,7 @@ class Previews:
 
     def __init__(self, context: ActionContext) -> None:
         self.context = context
-        self.operations = Operations()
+        self.operations = Operations(context)
         self._entries: dict[str, _Entry] = {}
         self._changing = asyncio.Lock()
 
@@ -102,20 +102,22 @@ class Previews:
 
     def start(self, preview_id: str) -> Operation:
         """Start to apply a preview, unless that has already happened. Raises Outdated."""
+        # A new web process finds the operation by this ID. Clients that may only read see it too,
+        # so it must not reveal the preview's.
+        operation_id = sha256(preview_id.encode(errors="replace")).hexdigest()[:16]
         entry = self._entries.get(preview_id)
         if entry is None:
+            if (resumed := self.operations.find(operation_id)) is not None:
+                return resumed
             raise Outdated(
                 "nothing was changed, because the preview has expired or the server was restarted"
             )
         if entry.operation is None:
-            run = partial(self._apply, entry.preview)
-            entry.operation = Operation(entry.preview.action, self.context, run)
-            self.operations.add(entry.operation)
+            summary = Summary.of(operation_id, entry.preview.action, self.context.file)
+            entry.operation = self.operations.add(summary, partial(self._apply, entry.preview))
         return entry.operation
 
-    async def _apply(
-        self, preview: Preview, context: ActionContext, begun: asyncio.Event
-    ) -> Outcome:
+    async def _apply(self, preview: Preview, operation: Operation) -> Outcome:
         try:
             async with asyncio.timeout(LOCK_TIMEOUT_S):
                 await self._changing.acquire()
@@ -123,8 +125,7 @@ class Previews:
             raise Outdated("nothing was changed, because another change is in progress") from None
         try:
             await self._require_current(preview)
-            begun.set()
-            running = asyncio.create_task(run_in_thread(partial(preview.action.run, context)))
+            running = asyncio.create_task(self.operations.run(operation, preview.action))
             await asyncio.wait([running], timeout=EXCLUSIVE_S)
         finally:
             self._changing.release()

@@ -5,13 +5,11 @@ from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Query, Request
+from fastapi import APIRouter, Depends, Query, Request
 from fastapi.responses import JSONResponse, Response
 from typing_extensions import TypedDict
 
 from ...admin.actions.all import AnyAction
-from ...admin.actions.backups.backup import BackUp
-from ...admin.actions.backups.backups import VerifyBackups
 from ...admin.control import Json
 from ...admin.control.messages import without_override
 from ...config.values import read_secret
@@ -23,7 +21,7 @@ from .operations import Operation, OperationReport, Operations, UnknownOperation
 from .previews import Outdated, Previews, read_in_thread
 
 _STATUSES = {Outdated: HTTPStatus.CONFLICT, UnknownOperation: HTTPStatus.NOT_FOUND}
-_NOT_AWAITED = (BackUp, VerifyBackups)  # clients have always received an immediate response
+_NOT_AWAITED = ("backup", "verify-backups")  # clients have always received an immediate response
 
 
 class PreviewReport(TypedDict):
@@ -99,12 +97,13 @@ def action_routes(previews: Previews) -> APIRouter:
         its `operation`. Repeat the request to get the result. By default, there is no limit, except
         that `backup` and `verify-backups` respond as soon as they have started.
         """
+        await previews.operations.resume()
         operation = previews.start(number)
-        if wait_s is None and isinstance(operation.action, _NOT_AWAITED):
-            await operation.wait_until_begun()
+        if wait_s is None and operation.summary.action in _NOT_AWAITED:
+            await operation.begun.wait()
         else:
             await asyncio.wait([operation.task], timeout=wait_s)
-        command = operation.action.command_line(previews.context.file)
+        command = operation.summary.command
         if not operation.task.done():
             return _detach(operation, command)
         done = operation.task.result()
@@ -144,7 +143,7 @@ def _detach(operation: Operation, command: str) -> DoneReport:
 
 
 def _operation_routes(operations: Operations) -> APIRouter:
-    router = APIRouter()
+    router = APIRouter(dependencies=[Depends(operations.resume)])
 
     @router.get("/api/operations")
     async def list_operations() -> list[OperationReport]:
@@ -154,9 +153,7 @@ def _operation_routes(operations: Operations) -> APIRouter:
     @router.post(ACTIONS + "/operations/{operation_id}/cancel")
     async def cancel_operation(operation_id: str) -> OperationReport:
         """Ask an operation to stop. If it is about to finish, it may succeed anyway."""
-        operation = operations.get(operation_id)
-        operation.cancel()
-        return operation.report()
+        return (await operations.cancel(operation_id)).report()
 
     @router.post(ACTIONS + "/operations/{operation_id}/dismiss")
     async def dismiss_operation(operation_id: str) -> list[OperationReport]:

@@ -3,16 +3,22 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
+from threading import Event
 from typing import Any
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
 from starlette.types import Message
 
+from pyiscsi_target.admin.actions.backups.job_worker import Execution
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.hosting.web_secrets.files import secrets_directory
 from pyiscsi_target.admin.hosting.web_secrets.password import PasswordStore
+from pyiscsi_target.admin.jobs import operations
+from pyiscsi_target.admin.jobs.process import ActionRun, RunProgress, RunResult, Worker, encode
+from pyiscsi_target.web.actions import operations as web_operations
 from pyiscsi_target.web.app import web_app
 from pyiscsi_target.web.feed import Feed
 from tests.support.servers.live import Live, config_of, serving
@@ -112,8 +118,27 @@ class WebApi:
         return str(answer["detail"])
 
 
+class _WorkerThread(Worker):
+    """Runs the worker's code in a thread, because a process for each action is too slow."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cancel = Event()
+
+    def _send_cancellation(self) -> None:
+        self._cancel.set()
+
+    def _run(self, run: Any, on_progress: Callable[[RunProgress], None]) -> RunResult:
+        result = Execution(on_progress, self._cancel).run(ActionRun(**json.loads(encode(run))))
+        return RunResult(**json.loads(encode(result)))
+
+
 @contextlib.asynccontextmanager
 async def serving_web_api(directory: Path, **config: Any) -> AsyncIterator[WebApi]:
     """Run a server and its web application. `config` is passed to `config_of`."""
     async with serving(config_of(directory, **config), directory) as live:
-        yield WebApi(directory, live)
+        with (
+            patch.object(operations, "Worker", _WorkerThread),
+            patch.object(web_operations, "POLL_S", 0.02),
+        ):
+            yield WebApi(directory, live)

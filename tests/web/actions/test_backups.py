@@ -7,11 +7,11 @@ from threading import Event
 
 import pytest
 
+from pyiscsi_target.admin.actions.backups.job_worker import Execution
 from pyiscsi_target.admin.control import ask
 from pyiscsi_target.backup.destination import directories_in
 from pyiscsi_target.client.cdbs import read_16, write_16
 from pyiscsi_target.config.load import load_config
-from pyiscsi_target.web.actions.operations import Operation
 from tests.support.frontends.web_api import PATH, TOKEN, serving_web_api
 from tests.support.protocol.peer import PATIENCE_S
 from tests.support.servers.live import MIB
@@ -74,7 +74,7 @@ async def disk_status(page):
 @contextlib.asynccontextmanager
 async def paused(page, monkeypatch, step, action, **fields):
     """Start an action, and hold it in the middle of a step during the block."""
-    reached, resume, real = Event(), Event(), Operation._step
+    reached, resume, real = Event(), Event(), Execution._step
 
     @contextlib.contextmanager
     def slow_step(self, name):
@@ -88,7 +88,7 @@ async def paused(page, monkeypatch, step, action, **fields):
             yield report
 
     with monkeypatch.context() as patch:
-        patch.setattr(Operation, "_step", slow_step)
+        patch.setattr(Execution, "_step", slow_step)
         _, started = await apply(page, action, wait_s=0, **fields)
         try:
             assert await asyncio.to_thread(reached.wait, PATIENCE_S)
@@ -139,9 +139,12 @@ async def test_cancelled_restore_keeps_the_disk_offline_until_it_is_repeated(pag
     async with paused(page, monkeypatch, "restoring", "restore-disk", **request) as path:
         disk = await disk_status(page)
         assert (disk["restoring"], disk["ready"]) == (True, False)
-        (operation,) = (await page.ask(OPERATIONS, authorization=f"Bearer {TOKEN}"))[1]
-        assert operation["progress"]["step"] == "restoring"
-        assert operation["progress"]["total_bytes"] == 8 * MIB
+        page.restart()
+        progress = {}
+        while (progress.get("step"), progress.get("total_bytes")) != ("restoring", 8 * MIB):
+            await asyncio.sleep(0.01)
+            (operation,) = (await page.ask(OPERATIONS, authorization=f"Bearer {TOKEN}"))[1]
+            progress = operation["progress"] or {}
         assert (await page.ask(f"{path}/cancel", {}, authorization=f"Bearer {TOKEN}"))[0] == 401
         assert (await page.ask(f"{path}/dismiss", {}))[0] == 400
         assert (await page.ask(f"{path}/cancel", {}))[1]["state"] == "cancelling"
@@ -182,6 +185,22 @@ async def test_backup_and_verify_respond_immediately_and_list_their_result(page)
         assert (operation["id"], operation["state"]) == (started["operation"]["id"], "succeeded")
         await page.ask(f"{PATH}/operations/{operation['id']}/dismiss", {})
     assert (directories_in(page.folder)[0] / "verified.json").exists()
+
+
+async def test_worker_applies_the_restrictions_of_the_web_ui(page, tmp_path):
+    request = {"id": "a", "action": {"action": "backup", "folder": str(tmp_path / "other")}}
+    await asyncio.to_thread(ask, page.state_dir, "start_operation", summary={}, **request)
+    result = None
+    while result is None:
+        result = (await asyncio.to_thread(ask, page.state_dir, "operation", id="a"))["result"]
+    assert "can use only the config's backup_folder" in result["errors"][0]
+    assert not (tmp_path / "other").exists()
+
+
+async def test_long_action_works_under_a_server_without_operations(page):
+    for name in [name for name in page.live.app.handlers if "operation" in name]:
+        del page.live.app.handlers[name]
+    assert (await back_up(page)).is_dir()
 
 
 async def test_deleting_a_base_keeps_the_later_backup_intact(page):

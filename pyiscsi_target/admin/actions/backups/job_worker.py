@@ -1,4 +1,4 @@
-"""The process that runs one backup job for the server. `jobs.process` describes its pipes."""
+"""The process that runs a backup job or a long action. `jobs.process` describes its pipes."""
 
 import json
 import logging
@@ -9,19 +9,24 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
 
 from ....backup.destination import LOCK
 from ....backup.offline_lock import is_locked
 from ....config.model import Config
+from ....storage.file_names import why_unusable
 from ....util.errors import ExpectedError
 from ....util.permissions import make_private_directory
 from ...control import ControlError
+from ...control.origin import current_origin
+from ...control.schema import ProgressReport
 from ...jobs.backup_report import known_destinations
 from ...jobs.destination import check_destination, missing_backup_folder
-from ...jobs.process import Run, RunProgress, RunResult, encode
+from ...jobs.process import ActionRun, Run, RunProgress, RunResult, encode
 from ...monitoring.last_backups import running_lock
+from ..all import action_of
 from ..context import ActionContext
 from .backup import BackUp
 from .backups import VerifyBackups
@@ -64,22 +69,66 @@ def _wait_for_other_backups(config: Config, destination: Path) -> None:
         time.sleep(_POLL_S)
 
 
-@contextmanager
-def _progress(step: str) -> Iterator[Callable[[int, int], None]]:
-    next_s = 0.0
+class Execution:
+    """Carries out one run, and reports its progress to `send`."""
 
-    def report(done_bytes: int, total_bytes: int) -> None:
-        nonlocal next_s
-        if time.monotonic() >= next_s:
-            next_s = time.monotonic() + _PROGRESS_S
-            _send(
-                RunProgress(
-                    progress={"step": step, "done_bytes": done_bytes, "total_bytes": total_bytes}
-                )
-            )
+    def __init__(self, send: Callable[[RunProgress], None], cancel: Event) -> None:
+        self._send = send
+        self._cancel = cancel
+        self._was_cancelled = False
+        self._warnings: list[str] = []
 
-    report(0, 0)
-    yield report
+    def run(self, run: Run | ActionRun) -> RunResult:
+        """Return the result, whatever the run raises. Blocking."""
+        current_origin.set(run.origin)
+        context = ActionContext(Path(run.config_file), inform=self._inform, progress=self._step)
+        try:
+            result = run_job(run, context) if isinstance(run, Run) else _run_action(run, context)
+        except Exception as error:
+            ending = "cancelled" if self._was_cancelled else "raised"
+            result = RunResult.model_validate({"errors": [_describe(error)], "ending": ending})
+        if isinstance(run, Run):
+            result.output[:0] = self._warnings
+        else:
+            result.warnings = self._warnings
+        return result
+
+    def _inform(self, level: int, text: str) -> None:
+        if level >= logging.WARNING:
+            self._warnings.append(text)
+
+    @contextmanager
+    def _step(self, step: str) -> Iterator[Callable[[int, int], None]]:
+        next_s = 0.0
+
+        def report(done_bytes: int, total_bytes: int) -> None:
+            nonlocal next_s
+            if self._cancel.is_set():  # like Ctrl-C: the action cleans up as after any error
+                self._was_cancelled = True
+                raise ExpectedError(f"it was cancelled while {step}")
+            if time.monotonic() >= next_s:
+                next_s = time.monotonic() + _PROGRESS_S if done_bytes else 0.0
+                progress = ProgressReport(step=step, done_bytes=done_bytes, total_bytes=total_bytes)
+                self._send(RunProgress(progress=progress, warnings=self._warnings))
+
+        report(0, 0)
+        yield report
+
+
+def _run_action(run: ActionRun, context: ActionContext) -> RunResult:
+    """Run an action under the web UI's restrictions, which are checked here again."""
+    context = replace(context, web_state_dir=Path(run.state_dir), from_web_ui=True)
+    outcome = action_of(run.action).for_web_ui(context).run(context)
+    return RunResult(errors=[*outcome.errors], output=[*outcome.lines], facts=outcome.result)
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ExpectedError):
+        return "; ".join(error.lines)
+    if isinstance(error, OSError | UnicodeError) and (why := why_unusable(error)):
+        return why
+    traceback.print_exception(error)
+    return f"internal error: {error!r}; see the server's log"
 
 
 def _send(message: RunProgress | RunResult) -> None:
@@ -87,37 +136,24 @@ def _send(message: RunProgress | RunResult) -> None:
     sys.stdout.buffer.flush()
 
 
-def _exit_with_server() -> None:
+def _watch_server(cancel: Event) -> None:
     while os.read(sys.stdin.fileno(), 4096):  # reading `sys.stdin` would block its close at exit
-        pass
+        cancel.set()
     os._exit(1)
 
 
 def main() -> None:
-    """Run the job that the standard input describes, unless that input is closed first."""
+    """Carry out the run that the standard input describes, unless that input is closed first."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd sends it to all processes
     logging.getLogger().addHandler(logging.NullHandler())  # events would repeat the result
-    if not (line := sys.stdin.buffer.readline()):
-        return
-    run = Run.model_validate(json.loads(line))
-    Thread(target=_exit_with_server, daemon=True).start()
-    warnings: list[str] = []
-
-    def inform(level: int, text: str) -> None:
-        if level >= logging.WARNING:
-            warnings.append(text)
-
-    try:
-        result = run_job(
-            run, ActionContext(Path(run.config_file), inform=inform, progress=_progress)
-        )
-    except ExpectedError as error:
-        result = RunResult(errors=["; ".join(error.lines)])
-    except Exception as error:
-        traceback.print_exc()
-        result = RunResult(errors=[f"internal error: {error!r}; see the server's log"])
-    result.output[:0] = warnings
-    _send(result)
+    # A buffer could swallow a cancellation that follows the line.
+    with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as unbuffered:
+        if not (line := unbuffered.readline()):
+            return
+    given, cancel = json.loads(line), Event()
+    run = ActionRun.model_validate(given) if "action" in given else Run.model_validate(given)
+    Thread(target=_watch_server, args=[cancel], daemon=True).start()
+    _send(Execution(_send, cancel).run(run))
 
 
 if __name__ == "__main__":

@@ -30,6 +30,8 @@ class TargetAccess:
     url: TargetUrl
     names: tuple[str, ...]
     credentials: Credentials | None
+    needs_rule: bool = False
+    """Whether the server must first be asked to allow the names."""
 
     def names_for(self, node_count: int) -> tuple[str, ...]:
         """Return a name for each node. Nodes that share a name are told apart by their ISIDs."""
@@ -37,12 +39,18 @@ class TargetAccess:
 
 
 def find_access(
-    file: Path, wanted: str | None, names: Sequence[str], *, may_rename: bool
+    file: Path,
+    wanted: str | None,
+    names: Sequence[str],
+    *,
+    may_rename: bool,
+    may_add_rule: bool = False,
 ) -> TargetAccess:
     """Find a portal of the running server at which the `wanted` target allows `names`.
 
     With `may_rename`, fall back to names that the target allows. The result can then have fewer
-    names than were asked for. Raises ExpectedError.
+    names than were asked for. `may_add_rule` accepts a target that allows only the addresses of
+    other machines. Raises ExpectedError.
     """
     config = load_config(file)
     target = require_target(config, file, wanted)
@@ -69,6 +77,10 @@ def find_access(
             f"target {target} does not allow all of {', '.join(names)} with the same CHAP secret"
             " and LUNs"
         )
+    if may_add_rule and any(rule.address for rule in config.targets[target].initiators):
+        return TargetAccess(TargetUrl(portals[0], target), tuple(names), None, needs_rule=True)
+    if may_add_rule and not config.targets[target].initiators:
+        raise UsageError(f"target {target} allows no initiators yet; add the nodes first")
     command = command_line("allow", str(file), portals[0].host, "--target", target)
     raise UsageError(
         f"target {target} does not allow logins from the server itself; run this command on an"

@@ -2,13 +2,17 @@
 
 import asyncio
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
-from threading import Lock
+from functools import partial
+from pathlib import Path
 from typing import Annotated, Literal
 
 from pydantic import Field
 
-from ....client import ConnectionLost
+from ....backup.offline_lock import holding, is_locked
+from ....client import ConnectionLost, Credentials
 from ....config.fields import MAX_LUN
 from ....server.reload.change import Subject
 from ....util.errors import ExpectedError
@@ -16,12 +20,12 @@ from ....validate import NODES_DEFAULT, Check, CheckResult, Conclusion, Options,
 from ....validate import validate as run_checks
 from ....validate.report import Verdict
 from ....validate.reports.json import as_json
-from ...control import ControlError
+from ...control import ControlError, ask
 from ..action import Action, Button, FormField, Target
 from ..context import ActionContext, Outcome, change
-from .own_target import find_access
+from .own_target import TargetAccess, find_access
 
-_running = Lock()  # two runs would use the same initiator ports, and close each other's sessions
+_LOCK = "validate.lock"
 
 
 class Validate(Action):
@@ -45,24 +49,47 @@ class Validate(Action):
     ] = None
 
     def run(self, context: ActionContext) -> Outcome:
-        access = find_access(context.file, self.target, node_names(NODES_DEFAULT), may_rename=True)
+        names = node_names(NODES_DEFAULT)
+        access = find_access(context.file, self.target, names, may_rename=True, may_add_rule=True)
         url = replace(access.url, lun=self.lun)
         if context.dry_run:
             context.explain(
                 "Simulated nodes will log in and test the disk without writing to it. They will"
                 " reserve it only if it contains no data and no initiator is registered on it."
             )
+            if access.needs_rule:
+                context.explain(
+                    "The target allows only other addresses, so the simulated nodes will get"
+                    " temporary access with a one-time secret. This does not test the access rules"
+                    " or the CHAP secret of the real nodes."
+                )
             return Outcome(changes=(change("validated", Subject("target", url.target)),))
-        options = Options(url, access.names_for(NODES_DEFAULT), access.credentials)
-        if not _running.acquire(blocking=False):
+        # Two runs would use the same initiator ports, and close each other's sessions.
+        state_dir = context.load().server.state_dir
+        if is_locked(state_dir / _LOCK):
             raise ControlError("another validation is running; wait until it has finished")
         try:
-            report = asyncio.run(_validate(options, context))
+            with holding(state_dir / _LOCK), _allowed(access, state_dir) as credentials:
+                options = Options(url, access.names_for(NODES_DEFAULT), credentials)
+                report = asyncio.run(_validate(options, context))
         except ConnectionLost as error:
             raise ControlError(f"cannot reach the target: {error}") from error
-        finally:
-            _running.release()
         return _outcome(report)
+
+
+@contextmanager
+def _allowed(access: TargetAccess, state_dir: Path) -> Iterator[Credentials | None]:
+    """Yield the credentials to log in with, and add a temporary rule if that is necessary."""
+    if not access.needs_rule:
+        yield access.credentials
+        return
+    request = partial(ask, state_dir, "allow_validator", target=access.url.target)
+    chap = request(host=access.url.portal.host, names=[*access.names])
+    try:
+        yield Credentials(chap["user"], chap["secret"].encode())
+    finally:
+        with suppress(ControlError):  # the rule is useless without its secret
+            request()
 
 
 async def _validate(options: Options, context: ActionContext) -> Report:

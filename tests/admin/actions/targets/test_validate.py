@@ -7,7 +7,9 @@ import pytest
 
 from pyiscsi_target.admin.actions.context import ActionContext
 from pyiscsi_target.admin.actions.targets.validate import Validate
+from pyiscsi_target.admin.control import ask
 from pyiscsi_target.util.errors import ExpectedError
+from pyiscsi_target.validate import node_names
 from tests.support.frontends.web_api import serving_web_api
 from tests.support.protocol.reserving import REGISTER, reserve_out
 from tests.support.servers.live import MIB
@@ -36,6 +38,25 @@ async def test_only_an_empty_unused_disk_is_reserved_and_none_is_written(tmp_pat
         assert (reservations_of(page) == before) == bool(use)  # this includes the generation
         assert reservations_of(page).registrations == before.registrations
         assert image.stat().st_mtime_ns == modified_ns
+
+
+@pytest.mark.slow
+async def test_target_that_allows_only_remote_addresses_is_validated(tmp_path):
+    async with serving_web_api(tmp_path) as page:
+        page.config.write_text(page.config.read_text().replace('["*"]', '["192.0.2.7"]'))
+        await asyncio.to_thread(ask, page.state_dir, "reload")
+        before, running = page.config.read_text(), page.live.app.running
+        preview = await page.preview("validate")
+        assert "temporary access" in preview["warnings"][-1]
+        assert (await page.do(preview))["result"]["conclusion"] == "ready"
+        assert page.config.read_text() == before
+        (target,), name = running.config.targets, node_names(2)[0]
+        assert running.luns_for(target, name, "127.0.0.1") is None
+
+        rule = {"target": target, "host": "127.0.0.1", "names": [name]}
+        await asyncio.to_thread(ask, page.state_dir, "allow_validator", **rule)
+        assert running.targets.authentication(target, name, "127.0.0.1").chap
+        assert running.luns_for(target, name, "192.0.2.8") is None
 
 
 @pytest.mark.slow

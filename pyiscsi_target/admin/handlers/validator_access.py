@@ -1,0 +1,45 @@
+"""Lets the validator log in to a target that allows only the addresses of other machines.
+
+The rules exist only in memory, until the validator or a reload removes them. They require a secret
+that only the validator receives, so they give nobody else access, even if it is killed.
+"""
+
+import secrets
+from pathlib import Path
+
+from ...config.model import ChapConfig, InitiatorRule
+from ...config.values import Secret
+from ...server.access.acl import ConfiguredTargets
+from ...server.running_config import RunningConfig
+from ..control import ControlError, Json
+from ..control.requests import AllowValidatorRequest
+
+_USER = "validator"
+
+
+async def allow_validator(running: RunningConfig, request: AllowValidatorRequest) -> Json:
+    """Allow `names` from `host` on a `target`, and return their CHAP `user` and `secret`.
+
+    They see the same LUNs as the target's first rule with an address.
+    """
+    config = running.config
+    if not request.names:
+        running.targets = ConfiguredTargets(config)
+        return {}
+    target = config.targets.get(request.target)
+    model = target and next((rule for rule in target.initiators if rule.address), None)
+    if target is None or model is None:
+        raise ControlError(f"target {request.target} has no rule with an address; reload first")
+    secret = secrets.token_hex(8)
+    chap = ChapConfig.model_construct(user=_USER, secret=Secret(secret.encode(), Path()))
+    settings = {"chap": (chap,), "luns": model.luns}
+    rules = [
+        InitiatorRule.model_validate({"name": name, "address": request.host}).model_copy(
+            update=settings
+        )
+        for name in request.names
+    ]
+    changed = target.model_copy(update={"initiators": (*rules, *target.initiators)})
+    targets = {**config.targets, request.target: changed}
+    running.targets = ConfiguredTargets(config.model_copy(update={"targets": targets}))
+    return {"user": _USER, "secret": secret}
