@@ -21,6 +21,7 @@ from ..storage.file_names import why_unfit_for_backups, why_unusable
 from ..util.files import discard, locked_directory, open_private, read_file, remove, replace
 from ..util.os_errors import reason
 from ..util.permissions import copy_permissions
+from ..util.spare_space import using_spare_space
 from ..util.user_text import decode_text
 from .iscsi_names import copied_names, normalise
 from .load import ConfigError, Problem, config_error, load_config
@@ -77,6 +78,7 @@ def edit_config(path: Path) -> Iterator[ConfigEdit]:
         target = path.resolve()
         with locked_directory(target.parent), ExitStack() as files:
             before, config = read_file(target), load_config(path)
+            files.enter_context(using_spare_space(config.server.state_dir, target.parent))
             yield ConfigEdit(path, config, parse_toml(decode_text(before)), before, files)
     except OSError as error:
         why = why_unusable(error) or reason(error)

@@ -11,6 +11,7 @@ import secrets
 import sys
 import tempfile
 import time
+import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import count
@@ -83,6 +84,8 @@ class Runner:
                 life.violation = violation
             except ClientError as error:
                 life.violation = Violation("hosts can use their disks", error)
+            except Exception:
+                life.violation = Violation("the state can be inspected", traceback.format_exc())
             finally:
                 await simulation.hosts.disconnect(log_out=False)
             if life.violation and lab.server is not None:

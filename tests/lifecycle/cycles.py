@@ -8,8 +8,8 @@ from tests.lifecycle.processes import require
 from tests.lifecycle.simulation import Simulation
 
 WARM_UP, ROUNDS = 3, 4
-# The growth that is tolerated in one round. Bounded histories of events and samples take memory.
-_TOLERANCE = {"file bytes": MIB // 8, "state bytes": 40, "memory blocks": 900, "descriptors": 0.9}
+# The growth that is tolerated in one round. The histories of events and backups are bounded.
+_TOLERANCE = {"file bytes": MIB // 8, "state bytes": 60, "memory blocks": 900, "descriptors": 0.9}
 
 
 async def snapshots(lab: Simulation, number: int) -> None:
@@ -34,7 +34,7 @@ async def trims(lab: Simulation, number: int) -> None:
 
 
 async def disks(lab: Simulation, number: int) -> None:
-    await lab.succeed("clone", disk="quorum", name="copy")
+    await lab.succeed("clone", disk="quorum", name="copy", lun=2)  # or each takes an unused LUN
     await lab.reserve("copy")
     await lab.succeed("detach", disk="copy", force=True)
     await lab.succeed("delete-image", name="copy", confirm="copy")

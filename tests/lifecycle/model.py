@@ -65,6 +65,7 @@ class Image:
     wwn: str | None = None
     exists: bool = False
     is_reserved: bool = False
+    may_have_keys: bool = False
 
     def write(self, start: int, blocks: Content, *, is_certain: bool = True) -> None:
         written = {overwritten(content, start, blocks) for content in self.possible}
@@ -247,8 +248,11 @@ class Model:
     ) -> None:
         if any(run.action in _END_RESERVATIONS for run in runs):
             image.is_reserved = False
+        image.may_have_keys |= any(run.action == "validate" for run in runs)
         if (served := view.served.get(name)) is None:
             return
+        keys = served["reservations"]["registrations"]
+        require(image.may_have_keys or not keys, "a new disk has no reservations", name)
         if image.is_reserved:
             require(served["reservations"]["type"], "a reservation is kept", name)
             if unit := await self._hosts.unit(view, name, RIVAL):

@@ -55,7 +55,8 @@ class Simulation:
     def _problems(self) -> list[object]:
         """Return what is not served, or would be served differently after a restart."""
         view = self.view
-        problems: list[object] = [*self._pending()]
+        if problems := self._pending():
+            return problems
         for name, disk in view.disks.items():
             problems += [(name, one) for one in disk["snapshots"] if not one["complete"]]
             served, size = view.served.get(name), view.config["disks"][name].get("size")
@@ -292,7 +293,7 @@ class Simulation:
                 await found[0].reserve()
             except ClientError as error:
                 raise Violation("hosts can reserve", error) from error
-            found[1].is_reserved = True
+            found[1].is_reserved = found[1].may_have_keys = True
 
     async def log_out(self) -> None:
         self._log("# the hosts log out")
@@ -365,8 +366,6 @@ class Simulation:
         for name, size in (("quorum", "4MiB"), ("data", "8MiB")):
             image_format = random.choice(("vhdx", "vhdx", "vhd", "raw"))
             await self.succeed("create-disk", name=name, size=size, format=image_format)
-            keys = self.view.served[name]["reservations"]["registrations"]
-            require(not keys, "a new disk has no reservations", keys)
             await self.write(name, 0, 700)
 
     async def lose_volume(self) -> None:

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -24,6 +25,8 @@ from ...config.values import parse_endpoint
 from ...server.limits.descriptors import raise_limit
 from ...util import shell
 from ...util.event_loop import PollingEventLoop
+from ...util.spare_space import keep_spare_space, using_spare_space
+from ...util.threads import run_in_thread
 from ..output import echo, echo_json, print_table
 from .create_missing import create_missing_images
 from .ready_file import ready_file, require_writable
@@ -91,16 +94,19 @@ async def _serve(
     close_log: Callable[[], None],
 ) -> int:
     app = Application(config, base_dir_of(file), file)
+    state_dir = config.server.state_dir
     supervisor.attach(app)
     try:
         require_writable(options.ready_file)
-        await app.start(require_disks=options.require_disks)
+        with using_spare_space(state_dir, state_dir):  # XFS needs space for the control socket
+            await app.start(require_disks=options.require_disks)
     except StoppedWhileStarting:
         log.log_event(_log, logging.INFO, "stopped")
         return 0
     except StartError as error:
         supervisor.start_failed(str(error))
         return EXIT_START
+    await run_in_thread(partial(keep_spare_space, state_dir))
     web = await start_web(config, file, options.log_format, options.allow_faults)
     if web is not None:
         app.status.web, app.status.allows_faults = web.url, options.allow_faults
